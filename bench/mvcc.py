@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from plasmacloud.chainfire.mvcc.records import EmptyRecordStore
 from plasmacloud.chainfire.state.commands import encode_batch
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.chainfire.state.state_machine import StateMachine
@@ -23,6 +22,7 @@ from plasmacloud.rpc.proto.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
+from plasmacloud.sim.runtime.store import EmptyRecordStore
 
 ROUNDS = 5
 VALUE = b"v" * 100

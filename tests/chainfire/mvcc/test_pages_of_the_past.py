@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from plasmacloud.chainfire.mvcc.records import EmptyRecordStore
 from plasmacloud.chainfire.mvcc.store import MvccStore
 from plasmacloud.rpc.proto.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse
+from plasmacloud.sim.runtime.store import EmptyRecordStore
 
 
 def key(number):

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from plasmacloud.base.address import Address
 from plasmacloud.chainfire.mvcc import errors as refusals
-from plasmacloud.chainfire.mvcc.records import EmptyRecordStore, RecordMissing
+from plasmacloud.chainfire.mvcc.records import RecordMissing
 from plasmacloud.chainfire.state.cluster_state import ClusterState
 from plasmacloud.chainfire.state.commands import CommandError, encode_batch
 from plasmacloud.chainfire.state.member_commands import CommandKind
@@ -27,6 +27,7 @@ from plasmacloud.rpc.proto.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
+from plasmacloud.sim.runtime.store import EmptyRecordStore
 from plasmacloud.storage.entry import EntryKind
 from plasmacloud.storage.entry_codec import make_entry
 from plasmacloud.storage.state import StateStore

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
+from litestar.handlers import HTTPRouteHandler
 
 from plasmacloud.client import Client
 from plasmacloud.common.http_api.problems import UNAUTHENTICATED, Problem
@@ -68,7 +69,11 @@ async def assert_refused(call):
 
 
 def test_every_route_for_the_other_site_is_tested_here():
-    assert {route.fn.__name__ for route in routes.SITE_PEER_ROUTES} == {"accept_site", "report_to_site", "send_to_site"}
+    assert {name for name, member in vars(routes).items() if isinstance(member, HTTPRouteHandler)} == {
+        "accept_site",
+        "report_to_site",
+        "send_to_site",
+    }
 
 
 def test_a_wrong_used_revoked_or_expired_token_does_not_pair(invited, monkeypatch):

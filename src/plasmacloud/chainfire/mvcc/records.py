@@ -39,22 +39,6 @@ class RecordStore(Protocol):
         """Return a metadata value of the last checkpoint."""
 
 
-class EmptyRecordStore:
-    """The store of a member that has never committed a checkpoint."""
-
-    def get(self, key: bytes, /) -> bytes | None:
-        return None
-
-    def get_many(self, keys: Sequence[bytes], /) -> Sequence[bytes | None]:
-        return [None] * len(keys)
-
-    def scan(self, start: bytes = b"", end: bytes | None = None, /) -> Iterator[tuple[bytes, bytes]]:
-        return iter(())
-
-    def meta(self, name: str, /) -> bytes | None:
-        return None
-
-
 class RecordMissing(StorageError):
     """A record is in the index but not in the store, so the data directory is damaged."""
 

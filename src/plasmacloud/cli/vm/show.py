@@ -83,7 +83,7 @@ async def _read(cloud: "Cloud", name: str) -> "tuple[Protections, tuple[Move, ..
     from plasmacloud.vmc.model.replica_status import replica_status_in
     from plasmacloud.vmc.service.vms import no_such_vm
 
-    protections = await cloud.protections()
+    protections = await cloud.protections(name)
     vms = protections.inventory.vms
     if name not in vms:
         raise no_such_vm(name, vms)

@@ -61,7 +61,7 @@ class RequestBody:
         return bytes(data)
 
     def unread_data(self, data: bytes) -> None:
-        """Push data back, so that the next read returns it."""
+        """Push data back, so that the next read returns it. The multipart reader of aiohttp calls this."""
         if data:
             self._stream.give_back(data)
             self._left += len(data)

@@ -5,8 +5,6 @@ because building the whole application takes most of a second. Errors and cancel
 """
 
 import contextlib
-import functools
-import importlib
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple, get_args
@@ -21,6 +19,7 @@ from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import requirement_of, resource_of
 from plasmacloud.common.authorization.request_notes import format_check, note_check
 from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, Problem
+from plasmacloud.common.http_api.route_discovery import discover_routes
 from plasmacloud.operations.api.follower import SCOPE_KEY, Follower
 from plasmacloud.operations.api.local_audit import audited
 from plasmacloud.operations.api.long_requests import IN_COMMAND
@@ -28,37 +27,7 @@ from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.api.vm_actions import VmActions
 from plasmacloud.vmc.api.waits import Waits
 
-_MODULES: Final = {
-    "vmc.api.vm_routes": ("vms",),
-    "vmc.api.change_routes": ("vms", "vm-checks"),
-    "vmc.api.device_routes": ("vms",),
-    "vmc.api.snapshot_routes": ("vms",),
-    "vmc.api.rename_route": ("vms",),
-    "vmc.api.move_route": ("vms",),
-    "vmc.api.import_route": ("vms",),
-    "vmc.api.pool_routes": ("vms", "pools", "drives", "orphaned-disks"),
-    "vmc.api.host_routes": ("hosts", "what-if"),
-    "vmc.api.image_routes": ("images",),
-    "operations.api.image_download_route": ("images",),
-    "vmc.api.quota_routes": ("quotas",),
-    "vmc.api.task_routes": ("tasks",),
-    "operations.api.network_routes": ("topology",),
-    "common.network_model.routes": ("topology",),
-    "operations.api.status_routes": ("status", "doctor"),
-    "operations.api.cluster_routes": ("cluster",),
-    "operations.api.backup_routes": ("vms",),
-    "operations.api.backup_job_routes": ("backup-jobs",),
-    "operations.api.backup_coverage_routes": ("backup-coverage",),
-    "operations.api.backup_catalog_routes": ("backup-catalog", "backup-destinations"),
-    "operations.api.administration.ceph_routes": ("pools",),
-    "operations.api.administration.flaredb_routes": ("flaredb",),
-    "operations.api.administration.s3_routes": ("s3",),
-    "operations.api.administration.bucket_site_routes": ("s3",),
-    "operations.api.administration.tenant_site_routes": ("flaredb",),
-    "operations.api.administration.destination_routes": ("backup-destinations",),
-    "operations.api.administration.silence_routes": ("backup-silence",),
-}
-"""The modules with the routes that commands use, and their collections. They are imported until one has the route."""
+_PACKAGES: Final = ("plasmacloud.vmc.api", "plasmacloud.operations.api", "plasmacloud.common.network_model")
 
 
 class Upload(NamedTuple):
@@ -108,8 +77,8 @@ async def serve_request(
 def find_route(method: str, path: str) -> tuple[HTTPRouteHandler, dict[str, str]]:
     """Return the handler of a request, and its path parameters. Raises `Problem`."""
     segments = [unquote(each, errors="surrogateescape") for each in path.split("/") if each]
-    for module in (name for name, collections in _MODULES.items() if segments[1] in collections):
-        for pattern, handler in _routes_of(module):
+    for route in discover_routes(*_PACKAGES, collection=segments[1]):
+        for pattern, handler in _handlers_of(route):
             if method in handler.http_methods and len(pattern) == len(segments):
                 pairs = list(zip(pattern, segments, strict=True))
                 if all(part == given or part.startswith("{") for part, given in pairs):
@@ -117,17 +86,13 @@ def find_route(method: str, path: str) -> tuple[HTTPRouteHandler, dict[str, str]
     raise Problem(NOT_FOUND, f"there is no resource at {path}")
 
 
-@functools.cache
-def _routes_of(module: str) -> list[tuple[list[str], HTTPRouteHandler]]:
-    return list(_routes_in(importlib.import_module(f"plasmacloud.{module}"), ""))
-
-
-def _routes_in(owner: object, prefix: str) -> Iterator[tuple[list[str], HTTPRouteHandler]]:
-    for member in vars(owner).values():
-        if isinstance(member, HTTPRouteHandler):
-            yield from (([*filter(None, f"{prefix}/{path}".split("/"))], member) for path in member.paths)
-        elif isinstance(member, type) and Controller in member.__bases__:
-            yield from _routes_in(member, vars(member).get("path", ""))
+def _handlers_of(route: object, prefix: str = "") -> Iterator[tuple[list[str], HTTPRouteHandler]]:
+    """Yield the handlers of a route or a controller, each with the segments of its path."""
+    if isinstance(route, HTTPRouteHandler):
+        yield from (([*filter(None, f"{prefix}/{path}".split("/"))], route) for path in route.paths)
+    elif isinstance(route, type) and Controller in route.__bases__:
+        for member in vars(route).values():
+            yield from _handlers_of(member, vars(route).get("path", ""))
 
 
 def _converted(

@@ -89,6 +89,3 @@ def _secret_of(request: _Request) -> Iterator[str]:
         yield request.headers.get("authorization", "").removeprefix("Bearer ")
     except pairing.WrongToken as error:
         raise Problem(UNAUTHENTICATED, str(error)) from None
-
-
-SITE_PEER_ROUTES: Final = (accept_site, report_to_site, send_to_site)

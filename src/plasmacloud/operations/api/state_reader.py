@@ -1,15 +1,39 @@
-"""Reads groups of records from the store at one revision."""
+"""Answers ``GET /v1/state``. It needs no web framework, whose import would double the time of `plasma vm list`."""
 
+import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from plasmacloud.client import RangeResult, Txn, get
-from plasmacloud.operations.api.state import Part, prefixes_of
-from plasmacloud.vmc.model.inventory import View
-from plasmacloud.vmc.service.store_health import StoreHealth, read_store_health
+from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.operations.api.state import ClusterState, Part, changes_between, prefixes_of
+from plasmacloud.vmc.model.failover_settings import SUSPENSION_KEY
+from plasmacloud.vmc.model.inventory import InventoryReader, View
+from plasmacloud.vmc.model.replica_status import replica_status_in
+from plasmacloud.vmc.service.protection import Protection, Protections
+from plasmacloud.vmc.service.store_health import StoreHealth, read_store_health, store_health_if_known
+from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm, visible_view
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
+
+
+async def read_state(
+    client: "Client", actor: Actor, part: Sequence[Part], *, protections: bool = False, protection_of: str = ""
+) -> ClusterState:
+    """Return what the actor may see. The other arguments are the route's query. Raises `ClientError`."""
+    view, store = await read_parts(client, [*part, "inventory", "replicas"] if protections else part)
+    protected: dict[str, Protection] = {}
+    if protections and (store is None or store.spare >= 0):
+        health, suspension = await asyncio.gather(store_health_if_known(client), client.get(SUSPENSION_KEY))
+        known = Protections(
+            InventoryReader().read(view), health, replica_status_in(view), suspended=bool(suspension.kvs)
+        )
+        for name, vm in known.inventory.vms.items():
+            if protection_of in ("", name) and sees_vm(actor, name) and (protection := known.of(vm)) is not None:
+                protected[name] = protection
+    records, _ = changes_between({}, visible_view(view, actor))
+    return ClusterState(records=records, complete=sees_cluster(actor), store=store, protections=protected)
 
 
 async def read_parts(client: "Client", parts: Sequence[Part]) -> tuple[View, StoreHealth | None]:

@@ -15,36 +15,34 @@ from plasmacloud.client import Client, ClientError, Mirror
 from plasmacloud.common.authorization.guard import actor_of, lists, needs, still_admitted
 from plasmacloud.common.http_api.problems import NOT_FOUND, STORE, Problem, refusals
 from plasmacloud.operations.api.state import ClusterState, ConsoleLocation, Part, changes_between, prefixes_of
-from plasmacloud.operations.api.state_reader import read_parts
+from plasmacloud.operations.api.state_reader import read_state
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.model.inventory import View
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation, locate_vm
-from plasmacloud.vmc.service.protection import Protection, read_protections
 from plasmacloud.vmc.service.store_health import StoreHealth, read_store_health
-from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm, visible_view
+from plasmacloud.vmc.service.visibility import sees_cluster, visible_view
 
 _TICK_S: Final = 1.0
 """The longest time between two messages of a stream. A client takes a longer silence for a dead server."""
 
 _Parts = Annotated[list[Part] | None, QueryParameter(name="part", description="Default: inventory.")]
 _Protections = Annotated[bool, QueryParameter(name="protections", description="Say which VMs are protected.")]
+_ProtectionOf = Annotated[str, QueryParameter(name="protection_of", description="Say that only for this VM.")]
 _Last = Annotated[bool, QueryParameter(name="last", description="If the VM has no host now, return its last one.")]
 
 
 @get("/v1/state", summary="Read the state", responses=refusals(STORE), opt=lists("vm.read"), tags=["state"])
 async def get_state(
-    client: Client, scope: Scope, part: _Parts = None, protections: _Protections = False
+    client: Client,
+    scope: Scope,
+    part: _Parts = None,
+    protections: _Protections = False,
+    protection_of: _ProtectionOf = "",
 ) -> ClusterState:
     """Return the records that the caller may see. Their format follows the release, unlike other routes."""
-    actor = actor_of(scope)
-    protected: dict[str, Protection] = {}
-    view, store = await read_parts(client, part or ["inventory"])
-    if protections and (store is None or store.spare >= 0):
-        known = await read_protections(client)
-        found = ((name, known.of(vm)) for name, vm in known.inventory.vms.items() if sees_vm(actor, name))
-        protected = {name: protection for name, protection in found if protection is not None}
-    records, _ = changes_between({}, visible_view(view, actor))
-    return ClusterState(records=records, complete=sees_cluster(actor), store=store, protections=protected)
+    return await read_state(
+        client, actor_of(scope), part or ["inventory"], protections=protections, protection_of=protection_of
+    )
 
 
 @get("/v1/state/stream", summary="Follow the state", responses=refusals(STORE), opt=lists("vm.read"), tags=["state"])
@@ -134,6 +132,3 @@ async def locate_console(name: str, client: Client, last: _Last = False) -> Cons
     return ConsoleLocation(
         host=place.host, reachable=bool(place.address), over=place.over, screen=place.screen, network=place.network
     )
-
-
-STATE_ROUTES: Final = (get_state, follow_state, locate_console)

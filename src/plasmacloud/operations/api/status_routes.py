@@ -1,7 +1,5 @@
 """``/v1/status`` and ``/v1/doctor``: the health of the cluster, or of the caller's VMs."""
 
-from typing import Final
-
 from litestar import get
 from litestar.types import Scope
 
@@ -37,6 +35,3 @@ async def get_status(client: Client, scope: Scope) -> StatusReport:
 async def run_doctor(client: Client, pools: PoolAccess, scope: Scope) -> list[Advice]:
     """Return the findings of `plasma doctor`, each with the command that fixes or explains it."""
     return await examine(client, pools.tls, actor_of(scope))
-
-
-STATUS_ROUTES: Final = (get_status, run_doctor)

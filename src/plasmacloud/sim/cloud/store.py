@@ -11,12 +11,12 @@ from typing import NamedTuple
 from plasmacloud.chainfire.mvcc.errors import RpcRefusal
 from plasmacloud.chainfire.mvcc.events import Selection
 from plasmacloud.chainfire.mvcc.range_query import range_end
-from plasmacloud.chainfire.mvcc.records import EmptyRecordStore
 from plasmacloud.chainfire.mvcc.slices import finish
 from plasmacloud.chainfire.mvcc.store import MvccStore
 from plasmacloud.chainfire.mvcc.watch_hub import Watch
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.status import StatusCode
+from plasmacloud.sim.runtime.store import EmptyRecordStore
 
 STORE_ID = 1
 _MEMBER_ID = 1

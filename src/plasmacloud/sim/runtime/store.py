@@ -24,6 +24,22 @@ _RECORD_OVERHEAD_BYTES = 24
 _CHUNK_RECORDS = 256
 
 
+class EmptyRecordStore:
+    """The store of a member that has never committed a checkpoint."""
+
+    def get(self, key: bytes, /) -> bytes | None:
+        return None
+
+    def get_many(self, keys: Sequence[bytes], /) -> Sequence[bytes | None]:
+        return [None] * len(keys)
+
+    def scan(self, start: bytes = b"", end: bytes | None = None, /) -> Iterator[tuple[bytes, bytes]]:
+        return iter(())
+
+    def meta(self, name: str, /) -> bytes | None:
+        return None
+
+
 class Tables(Inode):
     """The store's file: records and metadata as of the last commit. It never holds unsynced data."""
 

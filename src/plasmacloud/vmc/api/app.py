@@ -17,27 +17,14 @@ from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.application import make_application, name_of_handler
 from plasmacloud.common.http_api.problems import answer_store_problem
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
+from plasmacloud.common.http_api.route_discovery import discover_routes
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.routes import NETWORK_ROUTES, answer_network_refusal
 from plasmacloud.vmc.api.auth import Callers
-from plasmacloud.vmc.api.change_routes import CHANGE_ROUTES
-from plasmacloud.vmc.api.console_routes import CONSOLE_ROUTES
-from plasmacloud.vmc.api.device_routes import DeviceRoutes
-from plasmacloud.vmc.api.events import list_events
-from plasmacloud.vmc.api.host_routes import HostRoutes, what_if_any_host_dies
-from plasmacloud.vmc.api.image_routes import ImageRoutes
-from plasmacloud.vmc.api.import_route import import_vm
-from plasmacloud.vmc.api.metrics import Metrics, get_metrics
-from plasmacloud.vmc.api.move_route import move_vm
+from plasmacloud.vmc.api.metrics import Metrics
 from plasmacloud.vmc.api.pool_access import PoolAccess
-from plasmacloud.vmc.api.pool_routes import POOL_ROUTES
 from plasmacloud.vmc.api.problems import answer_refusal
-from plasmacloud.vmc.api.quota_routes import QuotaRoutes
-from plasmacloud.vmc.api.rename_route import rename_vm
-from plasmacloud.vmc.api.snapshot_routes import SnapshotRoutes
-from plasmacloud.vmc.api.task_routes import TASK_ROUTES
 from plasmacloud.vmc.api.vm_actions import VmActions
-from plasmacloud.vmc.api.vm_routes import VmRoutes
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.model import records
 
@@ -85,31 +72,12 @@ def make_app(
     ``routes`` and ``values`` add the routes that span services; see `plasmacloud.operations.api.app`.
     """
     metrics = Metrics(verifier)
+    # Litestar refuses a controller that shares a path with a handler which was registered before it.
+    own = sorted(discover_routes("plasmacloud.vmc.api"), key=lambda route: not isinstance(route, type))
     app = make_application(
         title="PlasmaVMC",
         description="Virtual machines, hosts, networks and storage pools.",
-        routes=[
-            VmRoutes,
-            DeviceRoutes,
-            SnapshotRoutes,
-            QuotaRoutes,
-            *CONSOLE_ROUTES,
-            HostRoutes,
-            *NETWORK_ROUTES,
-            *CHANGE_ROUTES,
-            rename_vm,
-            move_vm,
-            import_vm,
-            ImageRoutes,
-            what_if_any_host_dies,
-            *POOL_ROUTES,
-            *TASK_ROUTES,
-            *routes,
-            list_events,
-            livez,
-            readyz,
-            get_metrics,
-        ],
+        routes=[*own, *NETWORK_ROUTES, *routes],
         values={
             "client": client,
             "waits": waits,

@@ -112,5 +112,4 @@ async def check_vms(data: dict[str, WantedVm], client: Client, scope: Scope) -> 
     return warnings
 
 
-CHANGE_ROUTES = (create_vm, patch_vm, add_disk, patch_disk, add_nic, cancel_migration, check_vms)
 """Plain handlers, because Litestar lets only those share a path with a controller that was registered before them."""

@@ -94,9 +94,6 @@ async def open_port(
     return (await _connect(request.scope, client, pools, name, place, f"ports/{port}")).accept({})
 
 
-CONSOLE_ROUTES: Final = (open_console, open_screen, open_screenshot, open_port)
-
-
 async def _locate(scope: Scope, client: Client, vm: str, *, last: bool = False) -> VmLocation:
     require_handshake(scope)
     try:

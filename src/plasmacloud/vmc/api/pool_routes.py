@@ -116,14 +116,3 @@ async def drain_drive(data: DriveDrain, client: Client) -> DriveDrain:
     """Start to move all volumes off a drive of a storage server. If ``draining`` is false, use the drive again."""
     current_notes().details = f"{'drain' if data.draining else 'undrain'} {data.path} on {data.server}"
     return await pool_requests.drain_drive(client, data)
-
-
-POOL_ROUTES = (
-    list_pools,
-    drain_drive,
-    scrub_pool,
-    rebalance_pool,
-    promote_vm_replica,
-    list_orphaned_disks,
-    adopt_orphaned_disk,
-)

@@ -86,6 +86,3 @@ async def get_task(task_id: str, client: Client, scope: Scope) -> TaskDetails:
         return await read_task(client, task_id, actor_of(scope))
     except NoSuchTask as error:
         raise Problem(NOT_FOUND, str(error), hint=error.hint) from None
-
-
-TASK_ROUTES = (list_tasks, cancel_task, list_task_history, get_task)

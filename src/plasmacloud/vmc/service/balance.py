@@ -9,7 +9,6 @@ from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.service.protection import once_placed
 
-BalanceMove = PlannedMove
 _TRANSITIONAL: Final = (Phase.FENCING, Phase.STARTING, Phase.MIGRATING, Phase.STOPPING)
 
 

@@ -5,26 +5,24 @@ Modules that only few commands need are imported where they are used, so that th
 
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.cli.common.cloud.interface import Cloud, LiveHealth, LiveState
-from plasmacloud.cli.common.cloud.operations.base import State
 from plasmacloud.cli.common.cloud.transport import ApiRefused, Query, Transport
+from plasmacloud.common.authorization.actor import UNRESTRICTED
 from plasmacloud.common.authorization.projects import project_of, short_name
 from plasmacloud.operations.api.state import Part, prefixes_of
-from plasmacloud.operations.api.state_reader import read_parts
+from plasmacloud.operations.api.state_reader import read_state
 from plasmacloud.vmc.service.console_location import VmLocation, locate_vm
-from plasmacloud.vmc.service.protection import Protections, read_protections
 
 if TYPE_CHECKING:
     from websockets.asyncio.client import ClientConnection
 
     from plasmacloud.base.tls import TlsFiles
     from plasmacloud.client import Client
-    from plasmacloud.operations.health.snapshot import Snapshot
     from plasmacloud.vmc.storage.shared.images.volume_io import VolumeSource
 
 
@@ -42,6 +40,8 @@ class LocalTransport(Transport):
         self, method: str, path: str, kind: type[T], body: object = None, *, query: Query | None = None, **options: Any
     ) -> T:
         """Serve a request. The options are ``follower`` and those of `PoolAccess`."""
+        if path == "/v1/state":
+            return cast(T, await read_state(self._client, UNRESTRICTED, **cast(dict[str, Any], query)))
         from plasmacloud.common.http_api.problems import Problem
         from plasmacloud.operations.api.local import serve_request
         from plasmacloud.vmc.api.pool_access import PoolAccess
@@ -74,19 +74,8 @@ class DirectCloud(Cloud):
         self._tls = tls
         self._api = LocalTransport(client, tls)
 
-    async def state(self, *parts: Part) -> State:
-        return State((await read_parts(self._client, parts))[0])
-
     def mirror(self, *parts: Part) -> AbstractAsyncContextManager[LiveState]:
         return self._client.mirror(prefixes_of(parts))
-
-    async def protections(self) -> Protections:
-        return await read_protections(self._client)
-
-    async def snapshot(self) -> "Snapshot":
-        from plasmacloud.operations.health.snapshot_watcher import read_snapshot
-
-        return await read_snapshot(self._client)
 
     def follow_health(self) -> AbstractAsyncContextManager[LiveHealth]:
         from plasmacloud.operations.health.snapshot_watcher import follow

@@ -1,11 +1,12 @@
 """The operations that the commands need from a cluster.
 
-Every change is an API request. Only the abstract methods below, which read records or stream data, differ between
-`direct.DirectCloud` and `remote.RemoteCloud`: loading the API's routes would double the time of `plasma vm list`.
+Every change and every read of records is an API request. Only the abstract methods below, which open streams, differ
+between `direct.DirectCloud` and `remote.RemoteCloud`.
 """
 
 import time
-from abc import abstractmethod
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Protocol
 
@@ -18,16 +19,16 @@ from plasmacloud.cli.common.cloud.operations.networks import NetworkOperations
 from plasmacloud.cli.common.cloud.operations.snapshots import SnapshotOperations
 from plasmacloud.cli.common.cloud.operations.vms import VmOperations
 from plasmacloud.common.authorization.api_paths import at
-from plasmacloud.vmc.model.inventory import InventoryReader, View
+from plasmacloud.operations.api.state import ClusterState, Part, with_changes
+from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, View, Vm
+from plasmacloud.vmc.service.protection import Protection, Protections
 
 if TYPE_CHECKING:
     from websockets.asyncio.client import ClientConnection
 
-    from plasmacloud.operations.api.state import Part
     from plasmacloud.operations.health.snapshot import Snapshot
     from plasmacloud.vmc.model.records import VmSpec
     from plasmacloud.vmc.service.console_location import VmLocation
-    from plasmacloud.vmc.service.protection import Protections
     from plasmacloud.vmc.storage.shared.images.volume_io import VolumeSource
 
 
@@ -56,22 +57,38 @@ class LiveHealth(Protocol):
         """Wait for a change since the last `current`. Return False on timeout."""
 
 
-class Cloud(VmOperations, SnapshotOperations, HostOperations, ClusterOperations, NetworkOperations):
+class _ReportedProtections(Protections):
+    """The protection of VMs as the server has computed it, including from VMs that the user does not see."""
+
+    def __init__(self, inventory: Inventory, reported: Mapping[str, Protection]) -> None:
+        super().__init__(inventory)
+        self._reported = reported
+
+    def of(self, vm: Vm) -> Protection | None:
+        return self._reported.get(vm.name)
+
+
+class Cloud(VmOperations, SnapshotOperations, HostOperations, ClusterOperations, NetworkOperations, ABC):
     """A cluster. Names are full names. All methods raise `PlasmaError`.
 
     A method that returns a `VmSpec` has stored a request; the predicates of `vmc.service.convergence` take that spec.
     """
 
     @abstractmethod
-    def mirror(self, *parts: "Part") -> AbstractAsyncContextManager[LiveState]: ...
+    def mirror(self, *parts: Part) -> AbstractAsyncContextManager[LiveState]: ...
 
-    @abstractmethod
-    async def protections(self) -> "Protections":
-        """Return the visible VMs, with their protection as computed from all VMs."""
+    async def protections(self, vm: str = "") -> Protections:
+        """Return the visible VMs, with the protection of ``vm`` or of each, as computed from all VMs."""
+        query = {"part": ["inventory"], "protections": True, "protection_of": vm}
+        state = await self._api.get("/v1/state", ClusterState, query)
+        return _ReportedProtections(InventoryReader().read(with_changes({}, state)), state.protections)
 
-    @abstractmethod
     async def snapshot(self) -> "Snapshot | None":
         """Return the state of the whole cluster, or None for a user who sees only some projects."""
+        from plasmacloud.operations.health.snapshot import SnapshotReader
+
+        state = await self._api.get("/v1/state", ClusterState, {"part": ["health"]})
+        return SnapshotReader().read(with_changes({}, state), state.store, time.time_ns()) if state.complete else None
 
     @abstractmethod
     def follow_health(self) -> AbstractAsyncContextManager[LiveHealth]: ...

@@ -1,10 +1,8 @@
-"""The records and streams of a cluster, as an API server relays them."""
+"""The streams of a cluster, as an API server relays them."""
 
 import asyncio
 import contextlib
-import time
-from collections.abc import AsyncIterator, Mapping
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
 
 import aiohttp
 from websockets.asyncio.client import ClientConnection
@@ -12,29 +10,12 @@ from websockets.asyncio.client import ClientConnection
 from plasmacloud.cli.common.cloud.api_connection import ApiConnection
 from plasmacloud.cli.common.cloud.api_mirror import ApiHealth, ApiMirror
 from plasmacloud.cli.common.cloud.interface import Cloud, LiveHealth
-from plasmacloud.cli.common.cloud.operations.base import State
 from plasmacloud.cli.common.cloud.transport import ANSWER_S, ApiRefused
 from plasmacloud.client.errors import Unavailable
 from plasmacloud.common.authorization.api_paths import at
-from plasmacloud.operations.api.state import ClusterState, ConsoleLocation, Part, with_changes
-from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
+from plasmacloud.operations.api.state import ConsoleLocation, Part
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
-from plasmacloud.vmc.service.protection import Protection, Protections
 from plasmacloud.vmc.storage.shared.images.volume_io import VolumeSource
-
-if TYPE_CHECKING:
-    from plasmacloud.operations.health.snapshot import Snapshot
-
-
-class _ReportedProtections(Protections):
-    """The protection of VMs as the server has computed it, including from VMs that the user does not see."""
-
-    def __init__(self, inventory: Inventory, reported: Mapping[str, Protection]) -> None:
-        super().__init__(inventory)
-        self._reported = reported
-
-    def of(self, vm: Vm) -> Protection | None:
-        return self._reported.get(vm.name)
 
 
 class _Download:
@@ -69,22 +50,8 @@ class RemoteCloud(Cloud):
     def __init__(self, api: ApiConnection) -> None:
         self._api = api
 
-    async def state(self, *parts: Part) -> State:
-        state = await self._api.get("/v1/state", ClusterState, {"part": parts})
-        return State(with_changes({}, state), state.complete)
-
     def mirror(self, *parts: Part) -> contextlib.AbstractAsyncContextManager[ApiMirror]:
         return ApiMirror(self._api, parts).opened()
-
-    async def protections(self) -> Protections:
-        state = await self._api.get("/v1/state", ClusterState, {"protections": True})
-        return _ReportedProtections(InventoryReader().read(with_changes({}, state)), state.protections)
-
-    async def snapshot(self) -> "Snapshot | None":
-        from plasmacloud.operations.health.snapshot import SnapshotReader
-
-        state = await self._api.get("/v1/state", ClusterState, {"part": "health"})
-        return SnapshotReader().read(with_changes({}, state), state.store, time.time_ns()) if state.complete else None
 
     @contextlib.asynccontextmanager
     async def follow_health(self) -> AsyncIterator[LiveHealth]:

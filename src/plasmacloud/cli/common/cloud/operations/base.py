@@ -1,18 +1,17 @@
 """The connection and the types that all operations share."""
 
-from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.operations.api.state import ClusterState, Part, with_changes
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, View
 from plasmacloud.vmc.model.records import VmSpec
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.transport import Transport
-    from plasmacloud.operations.api.state import Part
     from plasmacloud.vmc.service.requests.vm_requests import VmChange
 
 Power = Literal["start", "stop", "restart", "pause", "resume"]
@@ -40,13 +39,14 @@ class VmResponse(msgspec.Struct):
     warnings: list[str] = []
 
 
-class CloudAccess(ABC):
+class CloudAccess:
     """Access to a cluster."""
 
     _api: "Transport"
 
-    @abstractmethod
-    async def state(self, *parts: "Part") -> State: ...
+    async def state(self, *parts: Part) -> State:
+        state = await self._api.get("/v1/state", ClusterState, {"part": parts})
+        return State(with_changes({}, state), state.complete)
 
     async def inventory(self) -> Inventory:
         return (await self.state("inventory")).inventory

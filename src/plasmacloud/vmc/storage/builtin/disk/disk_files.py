@@ -1,4 +1,15 @@
-"""The files of one disk on this server: its metadata, and its volumes as the data path has them open."""
+"""The files of one disk on this server: its metadata, and its volumes as the data path has them open.
+
+A thread that needs several locks takes them in this order:
+
+1. ``group.lock``, the write lock of the data path, guards the set of volumes.
+2. ``_saving`` guards the files of the history and of the VM's definition, for which a fence must not wait.
+3. ``_stamping`` keeps a volume's new file from missing a serial number.
+4. ``_writing`` guards the metadata.
+5. ``_locating`` guards `DiskFiles.linked`.
+
+The lock of `StagedResync` precedes all of these, except in the first write of the metadata, which precedes any resync.
+"""
 
 import contextlib
 import errno
@@ -62,7 +73,7 @@ class DiskFiles:
         """The files of the volumes on further drives, available or not. The dictionary is replaced, never changed."""
         self._drives = directory.drives
         self._locating = threading.Lock()
-        self._stamping = threading.Lock()  # keeps a new file from missing a serial number; taken before `_writing`
+        self._stamping = threading.Lock()
         self.group = VolumeGroup(on_fault)
         self.staged = StagedResync(self.group, directory.path(self.name).with_suffix(".staged"))
         self.record = directory.read_beside(self.name, ".history", Copies) if metadata.marks else None
@@ -71,7 +82,7 @@ class DiskFiles:
         self.definition = directory.read_beside(self.name, ".vm", VmDefinition) if metadata.marks else None
         self._saved_record = self.record
         self._writing = threading.RLock()
-        self._saving = threading.RLock()  # for the other two files, which a fence does not wait for; taken first
+        self._saving = threading.RLock()
         if not (sizes or self.linked or metadata.serial):
             self.metadata = msgspec.structs.replace(metadata, serial=_first_serial())
         for volume, size_bytes in sizes.items():
