@@ -111,9 +111,11 @@ def _of_replication(rng: random.Random, decide: replication.Decide, forwards_flu
     world = replication.first_world(
         faults=faults, moves=1, drains=drains, forwards_flushes=forwards_flushes, servers=servers, replicas=replicas
     )
-    scheduler = _Scheduler(rng)
-    for _ in range(_CALM_STEPS):
-        before, world = world, scheduler.choose(world, replication.successors(world, decide))
+    scheduler, writes_from = _Scheduler(rng), rng.randrange(60)  # Early writes would reach every replica.
+    for step in range(_CALM_STEPS):
+        before, options = world, list(replication.successors(world, decide))
+        allowed = [each for each in options if step >= writes_from or each[1].written == world.written]
+        world = scheduler.choose(world, allowed or options)
         if world is before:
             return Walk(scheduler.steps, replication.missing_at_rest(world, decide))
         if problem := replication.wrong(before, scheduler.steps[-1], world):
