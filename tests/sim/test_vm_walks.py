@@ -10,8 +10,8 @@ FIRST_SEED = {
     "ignores-recovery": 65,
     "adds-a-replica-during-a-grant": 2668,
     "forgets-its-writes-on-restart": 14236,
-    "does-not-note-that-it-may-be-replaced": 5458,
-    "takes-over-with-an-old-owner": 15784,
+    "does-not-note-that-it-may-be-replaced": 2806,
+    "takes-over-with-an-old-owner": 17970,
 }
 """The first seeds that find the rarely detected mutants. If the simulation changes, the search continues from there."""
 
