@@ -35,10 +35,13 @@ def test_an_empty_cluster_gets_a_vm_and_a_verified_backup(tmp_path):
     (image := tmp_path / "echo.raw").write_bytes(ECHO.ljust(1 << 20, b"\0"))
     (drive := tmp_path / "drive").mkdir()
     machine = roles(
-        "store", "identity", "host", "backup", pool={"replicas": 1, "drive": [str(drive)]}, console={"iam": True}
+        "store", "identity", "host", "backup", pool={"replicas": 1, "drive": [f"hdd:{drive}"]}, console={"iam": True}
     )
     with browser_cloud(tmp_path, machine) as cloud, cloud.page(ADMIN) as page:
         pictured(page, "overview")
+        for path in ("vms", "networks", "") if SCREENSHOTS else ():
+            page.goto(f"{cloud.url}/{path}")
+            pictured(page, f"empty-{path}")
         click(page.get_by_role("link", name="Add an image"))
         page.wait_for_url("**/images")
         pictured(page, "no-images")

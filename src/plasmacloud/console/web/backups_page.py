@@ -28,7 +28,7 @@ def backups_page(scene: PageContext) -> Page:
         if source in now.coverage.excluded:
             return "excluded"
         if not last_verified_ns(source, created[name], now.backups):
-            return "no backup yet"
+            return "overdue" if jobs and source in uncovered else "no backup yet"
         return "overdue" if source in uncovered else "recent"
 
     def row(name: str) -> list[Child]:

@@ -70,7 +70,7 @@ def images_page(scene: PageContext) -> Page:
 
 
 def _kind(name: str, pool: PoolRecord) -> str:
-    if name in BUILT_IN:
+    if name in _BUILT_IN:
         return "built in"
     if name in pool.isos:
         return "ISO"

@@ -62,16 +62,15 @@ def _serial(name: str) -> Markup:
 
 
 def _screen(name: str) -> Markup:
-    hint = "Paste here to type"
-    paste = el("input", placeholder=hint, aria_label=hint, title="The guest must use the US layout.", data_does="paste")
-    return _viewer(
-        "screen", "Screen", name, paste, el("button", "Send Ctrl+Alt+Del", type="button", data_does="reboot")
-    )
+    hint = "Paste here to type (US layout)"
+    paste = el("input", placeholder=hint, aria_label=hint, data_does="paste")
+    reboot = el("button", "Send Ctrl+Alt+Del", type="button", data_does="reboot")
+    return _viewer("screen", "Screen", name, reboot, below=paste)
 
 
-def _viewer(kind: str, title: str, vm: str, *buttons: Child) -> Markup:
+def _viewer(kind: str, title: str, vm: str, *buttons: Child, below: Child = None) -> Markup:
     enlarge = el("button", "Full window", type="button", data_does="enlarge", aria_pressed="false")
     head = el("div", el("h2", title), el("span", role="status", class_="soft"), buttons, enlarge, class_="toolbar")
     keys = el("p", "Click to type. Ctrl+] releases the keyboard.", class_="soft keys")
     display = el("div", class_=kind, role="group", aria_label=f"{title} of {vm}", data_vm=vm, data_state="waiting")
-    return el("section", head, display, keys, class_="viewer")
+    return el("section", head, display, keys, below, class_="viewer")

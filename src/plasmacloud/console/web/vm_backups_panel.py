@@ -4,7 +4,7 @@ from plasmacloud.base.markup import Markup, el
 from plasmacloud.console.web.forms.catalog import LOCKED, actions, button, has_deletion_protection
 from plasmacloud.console.web.page_context import PageContext
 
-NO_DESTINATION = "The cluster has no backup destination. An administrator adds one on the Backups page, and then a job."
+NO_DESTINATION = "The cluster has no backup destination. An administrator must add one first, and then a job."
 
 
 def backup_actions(scene: PageContext, vm: str) -> Markup:

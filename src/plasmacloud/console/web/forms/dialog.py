@@ -17,7 +17,7 @@ def render_dialog(form: Form, scene: PageContext, given: Values) -> Markup:
             allowed = _choices(each, scene, values)
             values[PROJECT] = next((it for it in (scene.project, DEFAULT_PROJECT, *allowed) if it in allowed), "")
     for each in form.fields:
-        if each.suggest is not None and each.name not in given:
+        if each.suggest is not None and (each.name not in given or each.kind is Kind.DOCUMENT):
             values[each.name] = each.suggest(scene, values)
     entry = Entry(form, scene, values, before)
     groups: dict[str, list[Child]] = {"": []}
