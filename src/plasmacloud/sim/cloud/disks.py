@@ -24,6 +24,7 @@ class DiskCloud(ServerCloud):
         self._hosts = [kernel.add_machine(name) for name in ("h1", "h2")]
         for number in range(1, count + 1):
             self._add_server(kernel.add_machine(f"s{number}"))
+            self.servers[-1].machine.drive.straggler_share = rng.choice((0.0, 0.01, 0.05))
         names = ("db", "web") if rng.random() < 0.25 else ("db",)
         self.vms = [ScriptedVm(self, self._client, name, self._hosts) for name in names]
         for vm in self.vms:

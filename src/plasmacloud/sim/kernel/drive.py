@@ -23,7 +23,7 @@ EPOCH_NS = 1_800_000_000 * NS_PER_S
 _HOLE = bytes(PAGE_BYTES)
 _WRITEBACK_NS = 35 * NS_PER_S
 _TORN_SHARE = 0.05
-_SYNC_S = 0.002
+_SYNC_S, _STRAGGLER_S = 0.002, 0.15
 
 
 class Contents:
@@ -172,6 +172,8 @@ class Drive:
         """Whether files can be cloned. The clone takes as much space as a copy."""
         self.latency_s = 0.0
         """The longest that a slow drive adds to each operation."""
+        self.straggler_share = 0.0
+        """The share of the operations that take far longer than usual."""
         self.stall: Callable[[str, Inode], float] | None = None
         """Returns for how many seconds a ``read``, ``write`` or ``sync`` hangs."""
         self._in_use: dict[Inode, Contents] = {}
@@ -188,6 +190,8 @@ class Drive:
         """Block for as long as an operation takes."""
         longest_s = self.latency_s + (_SYNC_S if operation == "sync" else 0.0)
         stall_s = self.stall(operation, inode) if self.stall else 0.0
+        if self.straggler_share and self.rng.random() < self.straggler_share:
+            longest_s += _STRAGGLER_S
         if longest_s or stall_s > 0:
             current_thread().block(longest_s * self.rng.random() + max(0.0, stall_s))
         else:

@@ -14,11 +14,13 @@ class KnownFailure(NamedTuple):
     cause: str  # a state of `Cloud.note`, or empty if the rule alone identifies the defect
 
 
+_APPROVED_DAMAGE = ("damage-detected", "damage-repaired", "redundancy-returns")  # "Copies differ" stops a resync.
+
 KNOWN_FAILURES: dict[str, KnownFailure] = {
     # A volume that is made from an image computes its checksums later, from the drive.
-    "new-volume-approves-damage": KnownFailure(("damage-detected", "damage-repaired"), "damage-without-checksum"),
+    "new-volume-approves-damage": KnownFailure(_APPROVED_DAMAGE, "damage-without-checksum"),
     # After a crash, a damaged block passes for an interrupted write, and is copied over the intact one.
-    "crash-approves-damage": KnownFailure(("damage-detected", "damage-repaired"), "damage-and-crash"),
+    "crash-approves-damage": KnownFailure(_APPROVED_DAMAGE, "damage-and-crash"),
     # An outdated replica's intact block is refused if its chunk was written, and the bad block then stops the resync.
     "intact-copy-refused": KnownFailure(("redundancy-returns",), "damage-on-last-replica"),
     # Watches resume at a revision that a reverted store has not reached, so mirrors and elections miss its changes.
