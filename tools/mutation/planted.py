@@ -1,6 +1,6 @@
 """Plant each bug of tests/mutation/planted.toml in a copy of the sources, and expect the simulator to find it.
 
-The search is that of `plasma sim cloud --profile disks --seeds 1..`, on one core. A failure counts only if it is not a
+The search is that of `plasma sim cloud --seeds 1..`, on one core. A failure counts only if it is not a
 known one, and if the same seed passes without the bug.
 
 Exit status: 0 if every bug is found, 1 otherwise.
@@ -31,7 +31,7 @@ def planted(bug: Mapping[str, str]) -> Iterator[Run]:
     """Yield a function that runs a plan on sources with this bug."""
     with tempfile.TemporaryDirectory() as copy:
         package = shutil.copytree(ROOT / "src" / "plasmacloud", Path(copy, "plasmacloud"))
-        file = package / "vmc" / "storage" / "builtin" / bug["file"]
+        file = package / "vmc" / bug["file"]
         if (source := file.read_text()).count(bug["correct"]) != 1:
             raise SystemExit(f"{bug['file']} must contain {bug['correct']!r} exactly once; update planted.toml")
         file.write_text(source.replace(bug["correct"], bug["wrong"]))
@@ -44,7 +44,7 @@ def search(name: str, run_correct: Run, first_seed: int, limit_s: float) -> bool
     seeds, runs, cpu_s = itertools.count(first_seed), 0, 0.0
     with planted(BUGS[name]) as run:
         while cpu_s < limit_s:
-            outcome = run(plan := plan_of_seed("disks", next(seeds)))
+            outcome = run(plan := plan_of_seed(BUGS[name].get("profile", "disks"), next(seeds)))
             runs, cpu_s = runs + 1, cpu_s + outcome.cpu_s
             if outcome.rule and not outcome.known:
                 if not (control := run_correct(plan)).rule:
