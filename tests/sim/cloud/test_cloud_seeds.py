@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from plasmacloud.sim.cloud.search.known_failures import KNOWN_FAILURES
-from plasmacloud.sim.cloud.search.plan import PROFILES, plan_of_seed, read_plan
+from plasmacloud.sim.cloud.search.plan import PROFILES, Plan, Step, plan_of_seed, read_plan
 from plasmacloud.sim.cloud.search.workers import workers
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1800)]
@@ -31,6 +31,20 @@ def report(outcome):
 def test_a_seed_has_no_new_failure(run, profile, seed):
     outcome = run(plan_of_seed(profile, seed))
     assert outcome.known or not outcome.rule, f"plasma sim cloud --profile {profile} --seed {seed}\n{report(outcome)}"
+
+
+@pytest.mark.parametrize(
+    ("profile", "effects"),
+    [
+        ("hosts", {"migrate": "migration-completes", "lose-safe-host": "safe-host-lost"}),
+        ("sites", {"inspect-standby": "standby-read", "switch-over": "switchover", "promote": "promotion"}),
+    ],
+)
+def test_commands_succeed_in_a_healthy_cloud(run, profile, effects):
+    """Any command may be refused, so the seeds would also pass if all of them were."""
+    outcome = run(Plan(profile, 1, tuple(Step(kind, 12.0) for kind in effects)))
+    assert not outcome.rule, report(outcome)
+    assert set(effects.values()) <= outcome.states.keys(), report(outcome)
 
 
 def test_a_seed_replays_exactly_in_another_process(run):

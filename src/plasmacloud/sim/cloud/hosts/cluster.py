@@ -10,6 +10,7 @@ from typing import ClassVar
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import Facts
+from plasmacloud.base.waiting import wait_for_event
 from plasmacloud.client import Client
 from plasmacloud.sim.cloud import storage_steps
 from plasmacloud.sim.cloud.cloud import Action
@@ -28,6 +29,10 @@ _COMMAND_S = 10.0
 _DETECTION_S = 20.0
 """The time after which the cluster must know of a fault, so that its verdict has to account for it."""
 _FAILOVER_S = 90.0
+_SWITCHOVER_FAULTS = (
+    *("power-cut-host", "isolate-host", "partition", "kill-process", "freeze-process", "freeze-machine"),
+    *("kill-server", "stop-store", "cancel-migration"),
+)
 _LOGGED_STATES = {
     "the store is unavailable; guests keep running on grants": "guests-run-on-grants",
     "guests that did not pause in time were frozen": "guest-frozen",
@@ -48,7 +53,9 @@ class HostCloud(ServerCloud):
         self.qemus = qemus or Guests(self.note)
         self._backups: list[Backup] = []
         self._frozen: list[Process] = []
+        self._is_aimed = False
         self.has_old_records = False
+        """Whether the store has been restored or put back."""
 
     async def start(self) -> None:
         rng = self.kernel.rng
@@ -197,6 +204,22 @@ class HostCloud(ServerCloud):
             self.in_background(reboot())
         return host.name
 
+    async def _disturb_switchover(self, rng: random.Random) -> str:
+        """Migrate a VM, and inject a fault in the milliseconds in which it changes its host."""
+        switching, kind = asyncio.Event(), rng.choice(_SWITCHOVER_FAULTS)
+        self.qemus.on_switchover = lambda: self._loop.call_soon_threadsafe(switching.set)
+        await self.steps["migrate"][1](self, rng)
+        await wait_for_event(switching, 6.0)
+        await asyncio.sleep(rng.random() * rng.choice((0.0005, 4 * self.store_delay_s, 15 * self.store_delay_s)))
+        self._is_aimed = True
+        choice = await self.steps[kind][1](self, rng)
+        self._is_aimed = False
+        return f"{kind} {choice}"
+
+    async def _aim(self, rng: random.Random) -> None:
+        if not self._is_aimed:
+            await super()._aim(rng)
+
     # Faults of the store
 
     async def _stop_store(self, rng: random.Random) -> str:
@@ -292,6 +315,7 @@ class HostCloud(ServerCloud):
         "kill-process": (2, _kill_process),
         "freeze-process": (1, _freeze_process),
         "freeze-machine": (1, _freeze_machine),
+        "disturb-switchover": (3, _disturb_switchover),
         "reboot": (1, _reboot),
         "stop-store": (2, _stop_store),
         "slow-store": (1, _slow_store),
@@ -308,7 +332,7 @@ class HostCloud(ServerCloud):
         "agent-pauses-guests": ("freeze-process", "migrate"),
         "stale-guest-killed": ("isolate-host", "freeze-machine", "confirm-dead"),
         "migration-fails": ("migrate", "kill-process", "cancel-migration"),
-        "migration-fails-at-switchover": ("migrate", "partition", "isolate-host"),
+        "migration-fails-at-switchover": ("disturb-switchover",),
         "drain-times-out": ("reboot", "drain", "stop-store"),
         "safe-host-lost-while-degraded": ("power-cut", "kill-server", "drain", "lose-safe-host"),
         "store-restored": ("restore-store", "power-cut-host", "migrate"),

@@ -58,6 +58,8 @@ class Guests:
         """Chooses the oracle of a guest that boots."""
         self.in_transit: dict[int, tuple[QemuGuest, int]] = {}
         """By the serial of a migration's source: the guest that it has sent, and its resumptions until then."""
+        self.on_switchover: Callable[[], object] = lambda: None
+        """Is called when the source of a migration has sent its last state."""
         self.may_overlap_until_s = 0.0
         """Until then, a fault has voided the leases, so that only the fence of the disk protects a VM."""
 

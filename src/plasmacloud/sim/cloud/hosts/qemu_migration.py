@@ -58,6 +58,7 @@ class Migration:
                     await qemu.release_disk()
                 qemu.guests.in_transit[qemu.serial] = qemu.guest, qemu.resumptions
                 writer.write(b"%d\n" % qemu.serial)
+                qemu.guests.on_switchover()
                 await reader.readexactly(1)
         except (OSError, EOFError, asyncio.CancelledError) as error:
             qemu.guests.note("migration-fails-at-switchover" if before else "migration-fails")
@@ -67,13 +68,15 @@ class Migration:
             elif before:
                 qemu.status = before
         else:
+            qemu.guests.note("migration-completes")
             qemu.status = "postmigrate"
             self._announce("completed")
 
     async def _copy_memory(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         for number in range(1, self._qemu.rng.randint(2, 5)):
             memory = {"transferred": number * _PASS_BYTES, "remaining": _PASS_BYTES >> number, "total": _PASS_BYTES}
-            self._info["ram"] = memory | {"dirty-sync-count": number}
+            pages = {"normal": number * _PASS_BYTES // 4096, "duplicate": 0, "page-size": 4096}
+            self._info["ram"] = memory | pages | {"dirty-sync-count": number, "mbps": 1000.0}
             writer.write(_PASS)
             await reader.readexactly(1)
             await asyncio.sleep(self._qemu.rng.uniform(0.0, 1.0))
