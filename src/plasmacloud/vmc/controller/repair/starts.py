@@ -5,6 +5,7 @@
 controller, so their searches are short.
 """
 
+import functools
 import itertools
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
@@ -109,7 +110,7 @@ class CapacityMaker:
                     for name, guest in future.guests.items()
                     if name not in excluded and guest.reserved.memory_mib <= demand.memory_mib
                 }
-                options = Rearrangement(future, smaller, future.may_migrate)
+                options = Rearrangement(future, smaller, functools.partial(_may_migrate, future))
                 moves = complete(options.admit(demand, _WORK, earlier.get(demand.vm, ())))
                 future = future.after(moves)
                 if host := place([demand], future.hosts.values())[demand.vm].host:
@@ -117,6 +118,11 @@ class CapacityMaker:
                     future.assign(demand, host)
                 else:
                     hopeless.append(shape)
+
+
+def _may_migrate(layout: Layout, guest: Guest, source: str, target: str) -> bool:
+    """Keep running guests off a host on probation, which may have lost the previous one that arrived."""
+    return not layout.hosts[target].on_probation and layout.may_migrate(guest, source, target)
 
 
 def _may_fit(demand: Demand, hosts: Collection[HostCapacity]) -> bool:
