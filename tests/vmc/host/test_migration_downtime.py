@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from plasmacloud.vmc.host.agent import migration_source
-from plasmacloud.vmc.host.qemu.multifd import offered_channels
-from plasmacloud.vmc.model.records import NOT_CONVERGING, HostRecord
+from plasmacloud.vmc.host.qemu.multifd import multifd_options
+from plasmacloud.vmc.model.records import NOT_CONVERGING
 from support.virtual_time import in_virtual_time
 
 
@@ -38,7 +38,7 @@ class ScriptedQemu:
     async def execute(self, command, arguments=None):
         if command == "migrate-set-parameters":
             self.limits[self.number] = arguments["downtime-limit"]
-        elif command != "query-status":
+        elif not command.startswith("query"):
             self.commands.append(command)
         return {"status": "running"}
 
@@ -67,16 +67,6 @@ async def test_passes_raise_the_downtime_and_futile_ones_end_the_migration(passe
         assert last == {"status": "completed"}
 
 
-@pytest.mark.parametrize(
-    ("qemu", "multifd", "cpus", "channels"),
-    [
-        ("10.0.2", True, 128, 8),
-        ("10.0.2", True, 4, 2),
-        ("10.0.2", False, 4, 0),
-        ("7.2.22", True, 4, 0),
-        ("", True, 4, 0),
-    ],
-)
-def test_multifd_needs_a_guest_on_qemu_10_and_an_agent_that_knows_it(qemu, multifd, cpus, channels):
-    host = {"name": "h", "incarnation": "1", "boot_id": "", "accelerator": "kvm", "qemu": "10.0.2", "memory_mib": 1}
-    assert offered_channels(HostRecord(**host, cpus=cpus, multifd=multifd), qemu) == channels
+def test_only_large_guests_on_qemu_10_use_multifd():
+    assert multifd_options((10, 0, 2), 2048)
+    assert multifd_options((10, 0, 2), 512) == multifd_options((7, 2, 22), 2048) == ()

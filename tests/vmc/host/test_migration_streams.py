@@ -20,16 +20,12 @@ from plasmacloud.vmc.host.agent.migration_source import _begin, _cancel, _follow
 from plasmacloud.vmc.host.agent.migration_target import listen
 from plasmacloud.vmc.host.agent.tls import MIGRATION_PRIORITY
 from plasmacloud.vmc.host.qemu.monitor import connect
-from plasmacloud.vmc.host.qemu.multifd import offered_channels, set_channels
-from plasmacloud.vmc.model.records import HostRecord
+from plasmacloud.vmc.host.qemu.multifd import multifd_options, set_channels
 from plasmacloud.vmc.tls_credentials import TlsCredentials, add_credentials
 from support.wait import wait_until_async
 
 pytestmark = pytest.mark.release("scenarios")
 
-HOST = HostRecord(
-    name="h", incarnation="1", boot_id="", accelerator="tcg", qemu="", cpus=16, memory_mib=1, multifd=True
-)
 MEMORY_MIB = 2560
 FAULTS = ["cancel"] * 50 + ["hang", "die", "refuse"] * 5
 
@@ -48,7 +44,7 @@ def memory_checker(memory_mib: int) -> bytes:
         "66 81 c3 00 10 00 00"  #         add ebx, 4096
         "66 f7 c3 ff ff 0f 00 75 e3"  #   test ebx, 0xfffff; jnz page
         "b0 2e ee"  #                     print a dot
-        "66 be 00 00 10 00 66 4e 75 fc"  # a delay loop
+        "66 be 00 00 08 00 66 4e 75 fc"  # a delay loop
         f"66 81 fb {end} 72 cd"  #        cmp ebx, end; jb page
         "66 41 eb c3"  #                  inc ecx; jmp sweep
     )
@@ -63,7 +59,7 @@ def machine(name: str, *more: str):
     Path(f"{name}.out").touch()
     argv = [str(qemu.system), *qemu.arguments, "-nodefaults", "-display", "none", "-machine", "pc-q35-7.2", *more]
     argv += ["-m", str(MEMORY_MIB), "-drive", f"file={name}.raw,format=raw,if=virtio", "-serial", f"file:{name}.out"]
-    argv += ["-qmp", f"unix:{name},server=on,wait=off"]
+    argv += ["-qmp", f"unix:{name},server=on,wait=off", *multifd_options(qemu.version, MEMORY_MIB)]
     process = ManagedProcess(name, argv, log_path=Path(f"{name}.log"), env=qemu.full_environment())
     process.start()
     try:
@@ -85,7 +81,7 @@ async def verifies(name: str, mib: int) -> None:
 def test_a_busy_guest_survives_aborted_migrations_and_then_arrives_intact(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     version, rng = qemu_or_skip().version, random.Random(1)
-    channels = offered_channels(HOST, str(version[0]))
+    channels = 4 if multifd_options(version, MEMORY_MIB) else 0
     pki.init_authority(tmp_path)
     pki.issue(tmp_path, "host", ["127.0.0.1"])
     files = TlsFiles(authority=tmp_path / "ca.crt", certificate=tmp_path / "host.crt", key=tmp_path / "host.key")
@@ -102,7 +98,10 @@ def test_a_busy_guest_survives_aborted_migrations_and_then_arrives_intact(tmp_pa
         await source.execute("migrate-set-parameters", {"max-bandwidth": 1 << (28 if fault else 40)})
         pause = not fault and must_pause("tcg", version)
         await _begin(source, address, await tls(source, credentials.as_client), pause=pause)
-        await asyncio.sleep(10 ** rng.uniform(-3, 0))  # Many of these moments fall into the handshakes.
+        if rng.random() < 0.6:  # The other moments mostly fall into the handshakes.
+            while (await source.migration_status(within_s=0.05))["status"] == "setup":
+                pass
+        await asyncio.sleep(10 ** rng.uniform(-3, 0))
         if fault == "die":
             target.kill()
         elif fault == "hang":
@@ -110,6 +109,7 @@ def test_a_busy_guest_survives_aborted_migrations_and_then_arrives_intact(tmp_pa
             await asyncio.sleep(0.3)
         if fault in ("cancel", "hang"):
             await _cancel(source)
+            target.kill()  # Its host does that, and nothing else ends a TLS handshake.
         async with asyncio.timeout(60 if fault else 600):
             return [status async for status in _follow(source)][-1]
 

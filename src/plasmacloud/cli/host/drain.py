@@ -96,8 +96,10 @@ def _print_plan(settings: CloudSettings, name: str, *, keep_disks: bool) -> int:
         vms = [{"name": vm, "to": choice.host or None, "why": choice.why} for vm, choice in choices.items()]
         rate = forecast.rate
         estimate = {"seconds": forecast.seconds, "bytes_per_second": round(rate.total), "measured": bool(rate.samples)}
-        outcome = {"restarts": forecast.restarts, "may_restart": forecast.busy, "estimate": estimate}
-        emit({"name": name, "empty": not staying, "vms": vms, **outcome}, settings.output)
+        outcome = {"may_restart": forecast.busy, "estimate": estimate} if forecast.seconds else {}
+        emit(
+            {"name": name, "empty": not staying, "vms": vms, "restarts": forecast.restarts, **outcome}, settings.output
+        )
     elif not choices:
         click.echo(f"{name} has no VMs")
     else:

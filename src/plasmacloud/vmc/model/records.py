@@ -179,7 +179,6 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     cpu_vendor: str = ""
     vm_overhead_mib: int = 0  # what each VM takes from ``memory_mib`` in addition to its own memory
     setup: HostSetup | None = None
-    multifd: bool = False  # whether its agent follows `MigrationTarget.channels`
     stopping: bool = False  # this incarnation has been told to stop, and may have stopped; see `controller.host_stops`
     started_ns: int = 0
     # Only API clients read these constants.
@@ -519,6 +518,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     plugged: Plugged | None = None
     guest: GuestStatus = GuestStatus()
     qemu: str = ""  # the version of its process, which an upgrade of the package does not change; empty if unknown
+    multifd: bool = False  # whether its process can migrate over several connections
     stall: str = ""  # `DISK_STALL` or `QEMU_STALL` if the guest makes no progress although nothing has paused it
 
 

@@ -27,6 +27,7 @@ from plasmacloud.vmc.model.migration_settings import MAX_BANDWIDTH, read_bandwid
 from plasmacloud.vmc.model.records import DEPARTURES, Departure, MigrationTarget, Owner, Phase, encode_record
 
 _PROGRESS_S: Final = 1.0
+_SETUP_S: Final = 2.0
 _AGAIN_S: Final = 0.1
 _THROTTLING: Final = {"cpu-throttle-initial": 30, "cpu-throttle-increment": 20, "cpu-throttle-tailslow": True}
 """Auto-converge, in percent of CPU time. Each step takes two passes over memory, so QEMU's steps of 10 are slow."""
@@ -175,6 +176,11 @@ class OutgoingMigrations:
 
 async def _cancel(monitor: GuestMonitor) -> None:
     """Cancel the migration. ``migrate_cancel`` alone would wait for multifd channels whose peer does not read."""
+    # During the setup, the channels synchronize, and those that are still connecting would stay open.
+    with contextlib.suppress(TimeoutError, MonitorError):
+        async with asyncio.timeout(_SETUP_S):
+            while (await monitor.execute("query-migrate")).get("status") == "setup":
+                await monitor.migration_status(within_s=_AGAIN_S)
     await monitor.break_migration()
     await monitor.execute("migrate_cancel")
 

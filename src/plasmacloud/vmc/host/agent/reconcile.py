@@ -94,6 +94,7 @@ class Observations(msgspec.Struct, frozen=True, kw_only=True):
     disk_has_moved: bool = False  # the guest may be connected to a former primary
     is_departing: bool = False  # this agent has begun a live migration, which the records may not show yet
     hardware: int = OLDEST
+    multifd: bool = False
     plugged: Plugged | None = None
     hot_plug_is_due: bool = False
     status: GuestStatus = GuestStatus()
@@ -350,7 +351,7 @@ def _report(owner: Owner, guest: GuestView, local: Observations) -> Report:
     if guest.state is GuestState.ENDED:
         status, clean = how_it_ended(guest, local.last_log_line)
         return replace(report, status=status, clean=clean)
-    return replace(report, hardware=local.hardware, plugged=local.plugged, guest=local.status)
+    return replace(report, hardware=local.hardware, multifd=local.multifd, plugged=local.plugged, guest=local.status)
 
 
 def how_it_ended(guest: GuestView, log_line: str) -> tuple[str, bool]:

@@ -122,7 +122,6 @@ class Registration:
             hardware=hardware,
             features=host_features(),
             setup=read_setup(host),
-            multifd=True,
             stopping=self._is_stopping(),
             started_ns=self._started_ns,
         )

@@ -27,6 +27,7 @@ from plasmacloud.vmc.host.qemu.device_options import (
     drives,
     root_devices,
 )
+from plasmacloud.vmc.host.qemu.multifd import multifd_options
 from plasmacloud.vmc.host.qemu.nic_options import nic_options
 from plasmacloud.vmc.host.qemu.nic_slots import slot_options
 from plasmacloud.vmc.host.qemu.platform_options import platform_options, processor_option
@@ -56,6 +57,7 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
     path: Path
     arguments: tuple[str, ...] = ()
     accelerator: str = "tcg"
+    version: tuple[int, ...] = ()
 
 
 def qemu_command(
@@ -113,6 +115,7 @@ def qemu_command(
         *("-mon", "chardev=rescue,mode=control"),
         *("-chardev", f"socket,id=agent,path={run}.ctl,server=on,wait=off"),
         *("-mon", "chardev=agent,mode=control"),
+        *multifd_options(program.version, spec.memory_mib),
         *(("-incoming", "defer") if arrives else ()),
     )
 

@@ -7,6 +7,7 @@ from typing import Final
 
 from plasmacloud.vmc.host.protocol import GuestView
 from plasmacloud.vmc.host.qemu.command_line import hardware_of_command
+from plasmacloud.vmc.host.qemu.multifd import SYNC_PER_PASS
 from plasmacloud.vmc.model.hardware import NEWEST, OLDEST, VERSIONS
 from plasmacloud.vmc.qemu_programs import Qemu
 
@@ -39,15 +40,24 @@ def running_hardware(guest: GuestView) -> int:
     It is read from QEMU's command line, because the guest may have been started by an earlier agent.
     """
     try:
-        return _read_hardware(guest.pid, guest.started_ns)
+        return _read_command(guest.pid, guest.started_ns)[0]
     except OSError:
         return OLDEST
 
 
+def has_multifd(guest: GuestView) -> bool:
+    """Return whether a guest was started with `multifd_options`."""
+    try:
+        return _read_command(guest.pid, guest.started_ns)[1]
+    except OSError:
+        return False
+
+
 @functools.lru_cache(maxsize=1024)
-def _read_hardware(pid: int, _started_ns: int) -> int:
-    """Read a process's hardware version. The start time is part of the cache key because PIDs are reused."""
+def _read_command(pid: int, _started_ns: int) -> tuple[int, bool]:
+    """Read a process's hardware version and use of multifd. The start time is in the cache key, as PIDs are reused."""
     command = Path(f"/proc/{pid}/cmdline").read_bytes()
     if not command:  # The process is just starting or has ended, so this answer must not be cached.
         raise ProcessLookupError(pid)
-    return hardware_of_command(command.decode(errors="replace").split("\0"))
+    argv = command.decode(errors="replace").split("\0")
+    return hardware_of_command(argv), SYNC_PER_PASS in argv
