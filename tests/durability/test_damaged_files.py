@@ -72,7 +72,7 @@ def test_a_damaged_copy_of_object_metadata_counts_as_missing(tmp_path):
         assert table.page(b"a", b"z")[0] == [(b"a", 1, b"intact")]
 
 
-@pytest.mark.parametrize(("pattern", "problem"), [("chunks/*/*", "is corrupt"), ("*.backup", "checksum mismatch")])
+@pytest.mark.parametrize(("pattern", "problem"), [("chunks/*/0", "is corrupt"), ("*.backup", "checksum mismatch")])
 def test_a_backup_is_not_restored_from_a_well_formed_file_of_another_backup(tmp_path, pattern, problem):
     disk = Disk(tmp_path, 1024)
     first = disk.back_up()

@@ -31,6 +31,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "stored-backup-secrets": 6,
     "JobSettings.vms": 6,
     "VmSpec.balance": 6,
+    "paged-backups": 6,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

@@ -1,7 +1,9 @@
 """Helpers for asyncio tasks."""
 
 import asyncio
-from collections.abc import Coroutine
+import collections
+import contextlib
+from collections.abc import AsyncIterator, Coroutine, Iterable
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -32,6 +34,37 @@ async def finish_all(*work: Coroutine[Any, Any, T]) -> list[T]:
     tasks = [asyncio.create_task(each) for each in work]
     await asyncio.gather(*tasks, return_exceptions=True)
     return [task.result() for task in tasks]
+
+
+@contextlib.asynccontextmanager
+async def overlapped(
+    work: Iterable[Coroutine[Any, Any, T]] | AsyncIterator[Coroutine[Any, Any, T]], at_once: int
+) -> AsyncIterator[AsyncIterator[T]]:
+    """Yield the results of lazily created coroutines in order, while the next ones run. Leaving cancels those."""
+    source = work if isinstance(work, AsyncIterator) else iter(work)
+    running = collections.deque[asyncio.Task[T]]()
+
+    async def results() -> AsyncIterator[T]:
+        while each := await anext(source, None) if isinstance(source, AsyncIterator) else next(source, None):
+            running.append(asyncio.create_task(each))
+            if len(running) >= at_once:
+                yield await running.popleft()
+        while running:
+            yield await running.popleft()
+
+    try:
+        yield results()
+    finally:
+        await cancel_all(*running)
+
+
+async def run_overlapped(
+    work: Iterable[Coroutine[Any, Any, object]] | AsyncIterator[Coroutine[Any, Any, object]], at_once: int
+) -> None:
+    """Run coroutines as `overlapped` does, and drop their results."""
+    async with overlapped(work, at_once) as results:
+        async for _ in results:
+            pass
 
 
 async def cancel_all(*tasks: asyncio.Future[Any]) -> None:

@@ -7,14 +7,51 @@ from typing import Any
 
 from plasmacloud.base.errors import StorageError
 from plasmacloud.operations.backup.chunks.manifest import Manifest
+from plasmacloud.operations.backup.chunks.reader import ChunkDamaged
 from plasmacloud.operations.backup.chunks.writer import ChunkWriter
 from plasmacloud.operations.backup.creation import take_backup
 from plasmacloud.operations.backup.destinations import FolderDestination
 from plasmacloud.operations.backup.reading import open_chunks
 from plasmacloud.operations.backup.records import Backup
-from plasmacloud.operations.backup.services.vms import save_volume
+from plasmacloud.operations.backup.services.vms import save_volumes
+from plasmacloud.vmc.storage.shared.images.connection import RemoteVolumes
+from plasmacloud.vmc.storage.shared.images.protocol import Answer
 
 KEY, BLOCK = bytes(32), 64 << 10
+
+
+class Opened(RemoteVolumes):
+    """A source's volumes on a server that gives up whatever it is told to."""
+
+    quiesced = True
+
+    def __init__(self, source):
+        super().__init__(None, Answer(sizes=source.sizes, tracked=source.incremental, checkpoint="checkpoint"))
+        self.source, self.released, self.narrowed = source, {}, set()
+
+    async def _list(self, request):
+        return await self.source.extents(request.volume, changed=request.changed)
+
+    async def narrow(self, volume, start=0, *, changed=False):
+        self.released[volume] = start
+        self.narrowed.update([volume] * changed)
+
+    async def read(self, volume, offset, length):
+        assert offset >= self.released[volume], "the server no longer preserves this range"
+        if volume in self.narrowed:
+            assert sum(it[1] for it in await self.extents(volume, changed=True, within=(offset, length))) == length
+        return await self.source.read(volume, offset, length)
+
+
+async def save_disk(source, writer, head, *, paged=True):
+    """Store a source's volumes, and repeat that after new damage as `VmSource` does."""
+    writer.is_paged = paged
+    while True:
+        known = len(writer.damaged)
+        try:
+            return await save_volumes(Opened(source), writer, head)
+        except ChunkDamaged:
+            assert len(writer.damaged) > known
 
 
 class Disk:
@@ -43,10 +80,9 @@ class Disk:
         return bytes(self.data[offset : offset + length])
 
     async def save_chunks(self, client: Any, writer: ChunkWriter) -> Manifest:
-        base = None if writer.base is None or writer.base.is_fragmented else writer.base
-        file = await save_volume(self, "", writer, base)  # type: ignore[arg-type]
+        files = await save_disk(self, writer, head := Manifest(source=self.below))
         self.changed.clear()
-        return await writer.finish(Manifest(source=self.below), {"": file})
+        return await writer.finish(head, files)
 
     async def try_use(self, client: Any, reader: Any) -> None:
         pass

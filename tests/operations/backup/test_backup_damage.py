@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
+from simulated_disk import save_disk
 
 from plasmacloud.base.errors import StorageError
 from plasmacloud.operations.backup.chunks.blobs import FolderBlobs
@@ -28,7 +29,7 @@ from plasmacloud.operations.backup.restore import by_preference
 from plasmacloud.operations.backup.retention import Retention
 from plasmacloud.operations.backup.schedule import due_in_s
 from plasmacloud.operations.backup.services import images
-from plasmacloud.operations.backup.services.vms import check_complete, save_volume
+from plasmacloud.operations.backup.services.vms import check_complete
 from plasmacloud.vmc.model import inventory
 from plasmacloud.vmc.model.records import Copies, VmSpec, Volume
 from plasmacloud.vmc.model.site_roles import JOURNAL
@@ -71,7 +72,7 @@ class Vm:
 
     async def save_chunks(self, client, writer):
         self.since = int(writer.base.checkpoint) if writer.base else 0
-        files = {name: await save_volume(self, name, writer, writer.base) for name in self.volumes}
+        files = await save_disk(self, writer, Manifest(source=self.below))
         if self.failing:
             raise StorageError("the server died")
         head = Manifest(source=self.below, checkpoint=str(len(self.writes)), settings=self.random.randbytes(8))

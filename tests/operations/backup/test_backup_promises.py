@@ -12,9 +12,10 @@ from unittest import mock
 
 import pytest
 from msgspec.structs import replace
-from simulated_disk import KEY
+from simulated_disk import KEY, Opened
 
 from plasmacloud.base.errors import PlasmaError, StorageError
+from plasmacloud.control.cluster_level import set_hold
 from plasmacloud.operations.backup.catalog.vm_backups import Located, VmBackups
 from plasmacloud.operations.backup.creation import take_backup
 from plasmacloud.operations.backup.destinations import FolderDestination
@@ -60,17 +61,12 @@ class Vm:
 
     def open_disk(self, *_, since):
         self.sizes, self.incremental = {"": len(self.data)}, {""} if since else set()
-        self.checkpoint, self.released = "checkpoint", 0
-        return contextlib.nullcontext(self)
-
-    async def narrow(self, _volume, offset, **_):
-        self.released = offset
+        return contextlib.nullcontext(Opened(self))
 
     async def extents(self, _volume, *, changed):
         return self.changes if changed else [(0, len(self.data))]
 
     async def read(self, _volume, offset, length):
-        assert offset >= self.released, "the server no longer preserves this range"
         return self.data[offset : offset + length]
 
     async def back_up(self, spec=SPEC, **options):
@@ -131,6 +127,15 @@ async def test_the_backup_of_a_replaced_disk_does_not_build_on_the_earlier_one(v
 
 
 @asynchronous
+async def test_a_backup_has_pages_only_once_the_release_level_has_risen(vm):
+    await set_hold(vm.client, True)
+    held = await vm.back_up()
+    await set_hold(vm.client, False)
+    later = await vm.back_up()
+    assert (held.layout, later.layout, later.read_bytes, later.quiesced) == ("chunks-1", "chunks-3", 0, True)
+
+
+@asynchronous
 async def test_a_disk_that_is_smaller_than_its_record_is_not_backed_up(vm):
     vm.recorded_bytes = 100
     with pytest.raises(PlasmaError, match="only 12 of 100"):
@@ -139,12 +144,12 @@ async def test_a_disk_that_is_smaller_than_its_record_is_not_backed_up(vm):
 
 @asynchronous
 async def test_a_range_is_released_on_the_server_only_after_it_was_read(vm, monkeypatch):
-    monkeypatch.setattr(vms, "CHUNK_BYTES", 4)
+    monkeypatch.setattr("plasmacloud.operations.backup.chunks.pages.SMALLEST_REGION_BYTES", 4)
     assert await vm.restored(await vm.back_up()) == vm.data
 
 
 @pytest.mark.parametrize("key", [None, KEY])
-@pytest.mark.parametrize("pattern", ["chunks/*/*", "*.backup"])
+@pytest.mark.parametrize("pattern", ["chunks/*/0", "chunks/*/1", "*.backup"])
 @asynchronous
 async def test_an_intact_file_of_another_backup_is_not_restored_in_place_of_the_right_one(vm, tmp_path, pattern, key):
     await vm.back_up(key=key)

@@ -23,7 +23,7 @@ def blobs(tmp_path):
         await references.begin(folder, OLD)
         for number in "01":
             await folder.write(f"chunks/{OLD}/{number}", b"data")
-        await references.record(folder, NEW, SimpleNamespace(chunks=[SimpleNamespace(name=f"{OLD}/0")]))
+        await references.write_list(folder, NEW, [f"{OLD}/0"])
 
     folder = FolderBlobs(tmp_path)
     asyncio.run(fill())

@@ -49,7 +49,7 @@ def test_without_change_tracking_only_changed_chunks_are_stored(tmp_path: Path) 
 
 
 def test_pruning_frees_space_and_leaves_every_kept_backup_whole(tmp_path: Path, monkeypatch) -> None:
-    for module in ("chunks.manifest", "chunks.writer", "services.vms"):
+    for module in ("chunks.manifest", "chunks.writer", "chunks.pages", "chunks.volume_writer"):
         monkeypatch.setattr(f"plasmacloud.operations.backup.{module}.CHUNK_BYTES", 4 * BLOCK)
     disk, kept = Disk(tmp_path, 12 * BLOCK), []
     for number in range(10):

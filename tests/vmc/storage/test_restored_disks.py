@@ -71,7 +71,7 @@ def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
             pool.cli.ok(*in_place)
             await until_replicated("web-????????", b"system")
 
-            max(place.glob("vms/web/chunks/*/*")).unlink()
+            max(place.glob("vms/web/chunks/*/2")).unlink()
             copy = ("backup", "restore-vm", place, "web", "--as", "copy")
             assert "is missing" in pool.cli.fails(*copy)
             result = pool.cli(*copy, "--allow-damaged")

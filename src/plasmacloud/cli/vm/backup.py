@@ -102,6 +102,8 @@ def _contents(backup: dict[str, Any]) -> str:
     parts = [", ".join(backup.get("disks") or ["not recorded"])]
     if excluded := backup.get("excluded_disks"):
         parts.append(f"without {', '.join(excluded)}")
+    if backup.get("quiesced"):
+        parts.append("quiesced")
     if backup.get("of_earlier_vm"):
         parts.append("of an earlier VM with this name")
     return "; ".join(parts)

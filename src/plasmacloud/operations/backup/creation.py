@@ -22,8 +22,11 @@ from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.backup.chunks import references
 from plasmacloud.operations.backup.chunks.blobs import DeleteRefused
-from plasmacloud.operations.backup.chunks.damage import read_damage
-from plasmacloud.operations.backup.chunks.manifest import Manifest, encode_manifest
+from plasmacloud.operations.backup.chunks.chunk_set import ChunkSet
+from plasmacloud.operations.backup.chunks.damage import read_damage, record_damage
+from plasmacloud.operations.backup.chunks.manifest import CHUNK_BYTES, Manifest, encode_manifest
+from plasmacloud.operations.backup.chunks.progress import UNFINISHED_LAYOUT, read_progress
+from plasmacloud.operations.backup.chunks.reader import CHUNKS_AT_ONCE
 from plasmacloud.operations.backup.chunks.writer import ChunkWriter
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.encryption import seal
@@ -66,7 +69,7 @@ async def take_backup(
     project_ns = await project_created_ns(client, project_of(subject.below)) if subject.kind == "vm" else None
     async with place.taking(client, subject.kind, taken_ns) as (name, draft):
         if isinstance(subject, ChunkedSource):
-            facts = await _save_chunks(client, place, subject, name, draft, key, progress, reserve_bytes, series)
+            facts, spare = await _save_chunks(client, place, subject, name, draft, key, progress, reserve_bytes, series)
         else:
             facts = await _save_file(client, subject, draft, key)
             await _check_reserve(place, reserve_bytes)
@@ -85,7 +88,10 @@ async def take_backup(
         await place.finish(backup, draft)
         if backup.layout:
             async with place.blobs() as blobs:
-                await references.end(blobs, name)
+                committed = {each.name for each in (backup, *await place.backups()) if each.layout}
+                await references.remove_unfinished(blobs, committed)
+                with contextlib.suppress(DeleteRefused):
+                    await references.delete_chunks(blobs, spare)
         if trial:
             backup = await verify_backup(place, subject, backup, key, client)
         if backup.layout:
@@ -141,19 +147,21 @@ async def _save_chunks(
     progress: Callable[[int], None],
     reserve_bytes: int,
     series: str,
-) -> dict[str, Any]:
-    """Store the chunks and write the manifest to ``draft``."""
+) -> tuple[dict[str, Any], ChunkSet]:
+    """Store the chunks and write the manifest to ``draft``. Also return the new chunks that it does not use."""
     earlier = await place.backups()
-    committed = {each.name for each in earlier}
+    committed = {each.name for each in earlier if each.layout}
     # Building on a backup that lacks a disk would store all of that disk again.
     earlier = [each for each in earlier if not each.excluded or each.series == series] or earlier
     base = await _base(place, earlier[0], key, subject.below) if earlier else None
     async with place.blobs() as blobs:
-        await references.remove_unfinished(blobs, committed)
+        resumed = await read_progress(blobs, subject.below, key, after=earlier[0].name if earlier else "")
+        await references.remove_unfinished(blobs, committed, resumed.attempts[-1:] if resumed else ())
         await references.begin(blobs, name)
-        writer, facts = ChunkWriter(blobs, name, key, base, damaged=await read_damage(blobs), progress=progress), None
+        writer = ChunkWriter(blobs, name, key, resumed or base, damaged=await read_damage(blobs), progress=progress)
         try:
             manifest = await subject.save_chunks(client, writer)
+            await record_damage(blobs, damaged=writer.damaged.keys())
             await references.record(blobs, name, manifest)
             stored = await asyncio.to_thread(lambda: _copy(io.BytesIO(encode_manifest(manifest)), draft, key))
             await _check_reserve(place, reserve_bytes)
@@ -166,16 +174,21 @@ async def _save_chunks(
                 "skipped": manifest.skipped,
                 "volumes": manifest.volumes,
                 "excluded": manifest.excluded,
+                "quiesced": manifest.quiesced,
                 "incomplete": manifest.incomplete,
                 "read_bytes": writer.read_bytes,
                 "read_all_ns": earlier[0].read_all_ns if base is not None and earlier[0].trial else 0,
             }
-        finally:
-            # If the chunks cannot be removed now, the next backup removes them.
-            if facts is None and await writer.abort():
+        except BaseException:
+            if await writer.abort():  # If the chunks cannot be removed now, the next backup removes them.
                 with contextlib.suppress(PlasmaError):
-                    await references.remove_unfinished(blobs, committed)
-        return facts
+                    free_bytes, state = await blobs.free_bytes(), writer.previous
+                    has_space = free_bytes is None or free_bytes > reserve_bytes + CHUNK_BYTES * CHUNKS_AT_ONCE
+                    resumable = state.attempts[-1:] if has_space and state.layout == UNFINISHED_LAYOUT else ()
+                    await references.remove_unfinished(blobs, committed, resumable)
+                    await record_damage(blobs, damaged=writer.damaged.keys())
+            raise
+        return facts, writer.written - manifest.used
 
 
 async def _protect(place: BackupDestination, backup: Backup) -> Backup:

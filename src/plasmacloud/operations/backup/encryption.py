@@ -9,8 +9,11 @@ Files of any size are processed in constant memory, and any altered, missing, re
 
 Each file has its own key, derived from the key file and the salt with HKDF-SHA-256. A chunk's nonce is its index in 11
 bytes, followed by a byte that is 1 for the last chunk. The last chunk may be shorter.
+
+The first half of the salt is random. The second is an HMAC of the first and of a label, which names the content.
 """
 
+import hmac
 import os
 import secrets
 from pathlib import Path
@@ -31,6 +34,8 @@ _SALT_BYTES: Final = 32
 _KEY_BYTES: Final = 32
 _TAG_BYTES: Final = 16
 CHUNK_BYTES: Final = 64 * 1024
+HEAD_BYTES: Final = len(_MAGIC) + 1 + _SALT_BYTES
+_SEALED_BYTES: Final = CHUNK_BYTES + _TAG_BYTES
 
 
 class SealBroken(StorageError):
@@ -67,9 +72,9 @@ def read_key(path: Path) -> bytes:
     return key
 
 
-def seal(plain: BinaryIO, sealed: BinaryIO, key: bytes) -> None:
+def seal(plain: BinaryIO, sealed: BinaryIO, key: bytes, label: bytes = b"") -> None:
     """Encrypt ``plain`` into ``sealed``."""
-    salt = secrets.token_bytes(_SALT_BYTES)
+    salt = _salt(secrets.token_bytes(_SALT_BYTES // 2), key, label)
     sealed.write(_MAGIC + bytes([_VERSION]) + salt)
     cipher = _cipher(key, salt)
     chunk, number = plain.read(CHUNK_BYTES), 0
@@ -83,16 +88,15 @@ def seal(plain: BinaryIO, sealed: BinaryIO, key: bytes) -> None:
 
 def unseal(sealed: BinaryIO, plain: BinaryIO, key: bytes) -> None:
     """Decrypt ``sealed`` into ``plain``. On `SealBroken`, the output so far is authentic but incomplete."""
-    head = sealed.read(len(_MAGIC) + 1 + _SALT_BYTES)
-    if not is_sealed(head) or len(head) < len(_MAGIC) + 1 + _SALT_BYTES:
+    head = sealed.read(HEAD_BYTES)
+    if not is_sealed(head) or len(head) < HEAD_BYTES:
         raise SealBroken("this file was not encrypted by plasma backup")
     if head[len(_MAGIC)] != _VERSION:
         raise SealBroken("this file was encrypted by a newer release of plasmacloud")
     cipher = _cipher(key, head[-_SALT_BYTES:])
-    whole = CHUNK_BYTES + _TAG_BYTES
-    chunk, number = sealed.read(whole), 0
+    chunk, number = sealed.read(_SEALED_BYTES), 0
     while True:
-        following = sealed.read(whole) if len(chunk) == whole else b""
+        following = sealed.read(_SEALED_BYTES) if len(chunk) == _SEALED_BYTES else b""
         try:
             plain.write(cipher.decrypt(_nonce(number, last=not following), chunk, None))
         except InvalidTag:
@@ -105,9 +109,38 @@ def unseal(sealed: BinaryIO, plain: BinaryIO, key: bytes) -> None:
         chunk, number = following, number + 1
 
 
+def sealed_span(start: int, end: int) -> tuple[int, int]:
+    """Return the offset and the length of the part of an encrypted file that holds these plain bytes."""
+    first, stop = start // CHUNK_BYTES, -(-end // CHUNK_BYTES)
+    return HEAD_BYTES + first * _SEALED_BYTES, (stop - first) * _SEALED_BYTES
+
+
+def unseal_span(head: bytes, span: bytes, key: bytes, start: int, end: int, total: int) -> bytes:
+    """Decrypt the `sealed_span` of a file that begins with ``head`` and has ``total`` plain bytes."""
+    cipher, last = _cipher(key, head[-_SALT_BYTES:]), (total - 1) // CHUNK_BYTES
+    try:
+        plain = b"".join(
+            cipher.decrypt(_nonce(number, last=number == last), span[at : at + _SEALED_BYTES], None)
+            for number, at in enumerate(range(0, len(span), _SEALED_BYTES), start // CHUNK_BYTES)
+        )
+    except InvalidTag:
+        raise SealBroken("the file was altered") from None
+    return plain[start % CHUNK_BYTES :][: end - start]
+
+
+def has_label(head: bytes, key: bytes, label: bytes) -> bool:
+    """Return whether the data that decrypts after ``head`` was sealed with this label."""
+    salt = head[HEAD_BYTES - _SALT_BYTES : HEAD_BYTES]
+    return hmac.compare_digest(salt, _salt(salt[: _SALT_BYTES // 2], key, label))
+
+
 def is_sealed(head: bytes) -> bool:
     """Return whether ``head`` is the start of an encrypted file."""
     return head.startswith(_MAGIC)
+
+
+def _salt(random: bytes, key: bytes, label: bytes) -> bytes:
+    return random + hmac.digest(key, b"plasma backup label" + random + label, "sha256")[: _SALT_BYTES // 2]
 
 
 def _cipher(key: bytes, salt: bytes) -> AESGCM:

@@ -1,7 +1,8 @@
 """Verifies stored backups and records the results: a new backup by a test restore, and old ones by rereading them."""
 
+import functools
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, MutableSet, Sequence, Set
 from typing import Final
 
 from msgspec.structs import replace
@@ -9,7 +10,9 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.client import Client
 from plasmacloud.operations.backup.chunks import references
+from plasmacloud.operations.backup.chunks.chunk_set import ChunkSet
 from plasmacloud.operations.backup.chunks.damage import read_damage, record_damage
+from plasmacloud.operations.backup.chunks.manifest import PAGED_LAYOUT
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.encryption import OtherKey
@@ -45,10 +48,12 @@ async def verify_backup(
             assert isinstance(subject, ChunkedSource)
             recent = 0 <= time.time_ns() - backup.read_all_ns < _READ_ALL_EVERY_NS
             async with open_chunks(place, backup, key, subject.below) as reader:
-                shared = {each.name for each in reader.manifest.chunks if not each.name.startswith(f"{backup.name}/")}
-                backup = await _check_chunks(place, backup, reader, shared if recent else set())
+                used, now_ns = reader.manifest.used, time.time_ns()
+                shared = used - used.stored_by({backup.name, *reader.manifest.attempts}) if recent else ChunkSet()
+                is_due = functools.partial(has_turn, backup.read_all_ns, now_ns)
+                backup = await _check_chunks(place, backup, reader, shared, is_due)
                 if not reader.damaged:
-                    read_all_ns = backup.read_all_ns if recent else time.time_ns()
+                    read_all_ns = backup.read_all_ns if recent and backup.layout != PAGED_LAYOUT else now_ns
                     if client is not None:
                         await subject.try_use(client, reader)
         else:
@@ -65,6 +70,12 @@ async def verify_backup(
     return verified
 
 
+def has_turn(since_ns: int, now_ns: int, region: int) -> bool:
+    """Return whether a region's time of the week lies in a period. The golden ratio spreads those times evenly."""
+    turn_ns = int((region + 1) * 0.6180339887 * _READ_ALL_EVERY_NS)
+    return (turn_ns - since_ns) % _READ_ALL_EVERY_NS < now_ns - since_ns
+
+
 def due_for_scrub(backups: Sequence[Backup], now_ns: int) -> list[Backup]:
     """Return the backups to reread: all that have passed a test restore, once any was last read a month ago."""
     passed = [each for each in backups if each.proven or each.partial]
@@ -72,7 +83,7 @@ def due_for_scrub(backups: Sequence[Backup], now_ns: int) -> list[Backup]:
 
 
 async def scrub_backup(
-    place: BackupDestination, source: str, backup: Backup, key: bytes | None, intact: set[str]
+    place: BackupDestination, source: str, backup: Backup, key: bytes | None, intact: MutableSet[str]
 ) -> Backup:
     """Reread a backup that has had a test restore, and record any damage.
 
@@ -104,7 +115,7 @@ async def check_source(
     stands, because only booting can refute it. The key must open the newest backup of the store, while any other may
     yield `OTHER_KEY`.
     """
-    backups, intact = [], set[str]()
+    backups, intact = [], ChunkSet()
     try:
         backups = await place.backups()
         await place.backups(strict=True)
@@ -137,8 +148,8 @@ async def _check_without_key(place: BackupDestination, backup: Backup) -> str:
     try:
         await verify_checksum(place, backup)
         async with place.blobs() as blobs:
-            missing = await references.read_list(blobs, backup.name) or set()
-            for folder in {chunk.partition("/")[0] for chunk in missing}:
+            missing = await references.read_list(blobs, backup.name) or ChunkSet()
+            for folder in missing.backups:
                 missing -= {f"{folder}/{number}" for number in await blobs.names(f"chunks/{folder}")}
     except (PlasmaError, OSError) as error:
         return f"{'cannot be restored' if isinstance(error, BackupDamaged) else 'not checked'}: {error}"
@@ -146,9 +157,15 @@ async def _check_without_key(place: BackupDestination, backup: Backup) -> str:
     return f"cannot be restored: {problem}" if problem else OTHER_KEY
 
 
-async def _check_chunks(place: BackupDestination, backup: Backup, reader: ChunkReader, trusted: set[str]) -> Backup:
+async def _check_chunks(
+    place: BackupDestination,
+    backup: Backup,
+    reader: ChunkReader,
+    trusted: Set[str],
+    is_due: Callable[[int], bool] = lambda _: False,
+) -> Backup:
     async with place.blobs() as blobs:
-        await reader.verify(trusted - await read_damage(blobs))
+        await reader.verify(trusted - await read_damage(blobs), is_due)
         await record_damage(blobs, damaged=reader.damaged.keys(), cleared=reader.intact)
         if await references.read_list(blobs, backup.name) is None and await blobs.read(f"{backup.name}.json"):
             await references.record(blobs, backup.name, reader.manifest)

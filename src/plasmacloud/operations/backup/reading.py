@@ -16,7 +16,8 @@ import msgspec
 
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.operations.backup.chunks.damage import record_damage
-from plasmacloud.operations.backup.chunks.manifest import LAYOUT, VERSIONS_LAYOUT, decode_manifest
+from plasmacloud.operations.backup.chunks.manifest import LAYOUT, PAGED_LAYOUT, VERSIONS_LAYOUT, decode_manifest
+from plasmacloud.operations.backup.chunks.progress import UNFINISHED_LAYOUT
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.encryption import OtherKey, SealBroken, unseal
@@ -49,12 +50,14 @@ async def open_chunks(
     check_key(backup, key)
     if not backup.layout:
         raise StorageError(f"{backup.name} has the format of release 0.2.0", hint="restore it as a new VM instead")
-    if backup.layout not in (LAYOUT, VERSIONS_LAYOUT):
+    if backup.layout not in (LAYOUT, VERSIONS_LAYOUT, PAGED_LAYOUT):
         raise StorageError(f"{backup.name} was written by a newer release of plasmacloud")
     await _read_file(place, backup, key, plain := io.BytesIO())
     manifest = await asyncio.to_thread(decode_manifest, plain.getvalue())
     if manifest.source != source:
         raise StorageError(f"{backup.name} is a backup of {manifest.source}, not of {source}")
+    if manifest.layout == UNFINISHED_LAYOUT:
+        raise StorageError(f"{backup.name} is the state of an unfinished backup")
     async with place.blobs() as blobs:
         reader = ChunkReader(blobs, manifest, key)
         try:

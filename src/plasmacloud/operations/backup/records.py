@@ -74,7 +74,10 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     skipped: int = 0
     """The number of objects that were left out because they are encrypted with a client's key."""
     read_all_ns: int = 0
-    """When the chunks that it shares with earlier backups were last read back. 0 means never, or that one is bad."""
+    """When the chunks that it shares with earlier backups were last read back. 0 means never, or that one is bad.
+
+    The regions of a volume are read in turn, and all turns up to this time have been taken.
+    """
     cluster: str = ""
     """The ID of the cluster that took the backup. Releases up to 0.3.0 left this empty."""
     run_ns: int = 0
@@ -89,6 +92,8 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     """The volumes of a VM that it holds. A backup of a release up to 0.4.0 gets them when it is next read back."""
     excluded: tuple[str, ...] = ()
     """The disks that its job leaves out."""
+    quiesced: bool | None = None
+    """Whether a VM's file systems were frozen. Releases up to 0.5.0 did not record this."""
     warning: str = ""
     """A problem that does not keep the backup from being restored."""
     incomplete: str = ""

@@ -16,6 +16,7 @@ from plasmacloud.common.tasks.recorder import TaskRecorder, recording
 from plasmacloud.operations.backup import scope
 from plasmacloud.operations.backup.catalog.index import note_listing
 from plasmacloud.operations.backup.catalog.registry import read_destinations
+from plasmacloud.operations.backup.chunks.chunk_set import ChunkSet
 from plasmacloud.operations.backup.creation import take_recorded_backup
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.encryption import SealBroken
@@ -229,7 +230,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         return not taken or taken[0].trial is None or bool(taken[0].trial.problem or taken[0].damaged_chunks)
 
     async def _scrub(self, client: Client, source: str, run: _Run) -> None:
-        top, intact = await self._open(client, run), set[str]()
+        top, intact = await self._open(client, run), ChunkSet()
         readable = []
         for backup in await self._list(top, source, run):
             with contextlib.suppress(SealBroken):  # The key has been changed since.

@@ -26,9 +26,9 @@ async def record_damage(blobs: Blobs, *, damaged: Set[str] = frozenset(), cleare
     if new := set(damaged).difference(*findings.values()):
         await blobs.write(f"damage/{secrets.token_hex(8)}", msgspec.json.encode(sorted(new)))
     for name, chunks in findings.items():
-        if chunks & cleared:
-            await blobs.write(name, msgspec.json.encode(sorted(chunks - cleared)))
-            if chunks <= cleared:
+        if (left := {each for each in chunks if each not in cleared}) != chunks:
+            await blobs.write(name, msgspec.json.encode(sorted(left)))
+            if not left:
                 with contextlib.suppress(PlasmaError):  # An empty finding is harmless.
                     await blobs.delete(name)
 
@@ -40,7 +40,7 @@ async def with_damage(blobs: Blobs, backups: Iterable[Backup]) -> list[Backup]:
         count = 0
         if damaged and backup.layout:
             used = await references.read_list(blobs, backup.name)
-            count = len(damaged if used is None else damaged & used)
+            count = len(damaged if used is None else used & damaged)
         result.append(msgspec.structs.replace(backup, damaged_chunks=count))
     return result
 

@@ -1,11 +1,14 @@
 """The map from a file's bytes to the chunks that hold them, and its update by an incremental backup. No I/O."""
 
+import itertools
 from collections.abc import Iterable, Iterator, Sequence
+from typing import TypeVar
 
 Range = tuple[int, int]
 """An offset and a length."""
 Extent = tuple[int, int, int, int]
 """An offset in a file, a length, the index of a chunk, and the position in that chunk. Unmapped bytes are zero."""
+T = TypeVar("T", Range, Extent)
 
 
 def overlay(base: Sequence[Extent], changed: Iterable[Range], written: Iterable[Extent]) -> list[Extent]:
@@ -36,11 +39,31 @@ def split(ranges: Iterable[Range], size: int) -> Iterator[Range]:
             at = until
 
 
+def grouped(pieces: Iterable[T], most_bytes: int) -> Iterator[list[T]]:
+    """Group ranges or extents, of which none is longer than ``most_bytes``, into lists of at most that length."""
+    group, total = list[T](), 0
+    for piece in pieces:
+        if group and total + piece[1] > most_bytes:
+            yield group
+            group, total = [], 0
+        group.append(piece)
+        total += piece[1]
+    if group:
+        yield group
+
+
+def batches(ranges: Iterable[Range], size: int, *, aligned: bool) -> Iterator[list[Range]]:
+    """Divide sorted ranges into lists of at most ``size`` bytes. An ``aligned`` one crosses no multiple of that."""
+    if not aligned:
+        return grouped(split(ranges, size), size)
+    return (list(each) for _, each in itertools.groupby(split(ranges, size), lambda it: it[0] // size))
+
+
 def non_zero(data: bytes, block: int) -> Iterator[Range]:
     """Yield the ranges of ``data`` that remain when blocks of zeros are left out."""
     zeros, start = bytes(block), None
     for at in range(0, len(data), block):
-        if not zeros.startswith(data[at : at + block]):
+        if not zeros.startswith(memoryview(data)[at : at + block]):
             start = at if start is None else start
         elif start is not None:
             yield start, at - start

@@ -1,6 +1,7 @@
 """The manifest of an incremental backup.
 
-Every manifest describes its files completely, so backups share chunks but do not depend on each other.
+Every manifest describes its files completely, so backups share chunks but do not depend on each other. The extents
+of a volume are in one page for each region. A page is stored as a chunk, so backups share the unchanged ones.
 """
 
 from collections.abc import Mapping, Sequence, Set
@@ -10,14 +11,16 @@ import msgspec
 import zstandard
 
 from plasmacloud.base.errors import StorageError
+from plasmacloud.operations.backup.chunks.chunk_set import ChunkSet, Masks
 from plasmacloud.operations.backup.chunks.extents import Extent
 
 LAYOUT: Final = "chunks-1"
 """The value of `Backup.layout` for a backup whose data file is a manifest."""
 VERSIONS_LAYOUT: Final = "chunks-2"
 """The same for a bucket with all its versions, which release 0.3.0 must refuse instead of misreading it."""
+PAGED_LAYOUT: Final = "chunks-3"
+"""The same for a VM whose volumes have pages, since release 0.6.0."""
 CHUNK_BYTES: Final = 4 << 20
-_MOST_EXTENTS: Final = 2_000_000
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True):
@@ -26,6 +29,41 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True):
     name: Annotated[str, msgspec.Meta(pattern=r"^[\w-]+/\d+$")]
     sha256: bytes
     size_bytes: Annotated[int, msgspec.Meta(le=CHUNK_BYTES)]
+    frames: bytes = b""
+
+
+class Page(msgspec.Struct, frozen=True, array_like=True):
+    """Sorted extents, and the chunks to which they refer."""
+
+    extents: list[Extent]
+    chunks: list[Chunk]
+
+    def by_chunk(self) -> dict[int, list[Extent]]:
+        groups: dict[int, list[Extent]] = {}
+        for extent in self.extents:
+            groups.setdefault(extent[2], []).append(extent)
+        return groups
+
+
+class Region(msgspec.Struct, frozen=True, array_like=True):
+    """The chunk that holds a region's `Page`, and the total length of that page's extents."""
+
+    page: Chunk
+    data_bytes: int
+
+
+class Paging(msgspec.Struct, frozen=True):
+    """The regions of a volume that hold data, by ascending number.
+
+    ``used`` names all their chunks and pages. A chunk belongs to one region, unless it is older than the pages:
+    ``shared`` then counts its further regions. An unfinished backup is valid only below ``saved_bytes``.
+    """
+
+    region_bytes: int
+    regions: dict[int, Region] = {}
+    used: Masks = {}
+    shared: dict[str, int] = {}
+    saved_bytes: int | None = None
 
 
 class StoredFile(msgspec.Struct, frozen=True, array_like=True):
@@ -40,6 +78,15 @@ class StoredFile(msgspec.Struct, frozen=True, array_like=True):
     headers: dict[str, str] = {}
     record: bytes = b""
     parts: list[tuple[int, int]] = []
+    paging: Paging | None = None
+
+    @property
+    def data_bytes(self) -> int:
+        return (
+            sum(it.data_bytes for it in self.paging.regions.values())
+            if self.paging
+            else sum(it[1] for it in self.extents)
+        )
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,6 +96,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     ``identity`` is `Backup.identity`. ``checkpoint`` is the point from which the source tracks further changes.
     ``settings`` is JSON whose meaning depends on the source. ``unreadable`` has the reason for each file that the
     source should have had, but could not deliver. ``excluded`` names the files that were left out on purpose.
+    ``attempts`` names this backup and the unfinished ones that it continued, which had added ``stored_bytes``.
     """
 
     source: str
@@ -61,14 +109,23 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     unreadable: dict[str, str] = {}
     files: dict[str, StoredFile] = {}
     chunks: list[Chunk] = []
+    quiesced: bool | None = None
+    attempts: tuple[str, ...] = ()
+    stored_bytes: int = 0
+
+    @property
+    def used(self) -> ChunkSet:
+        """The names of all its chunks."""
+        used = ChunkSet(chunk.name for chunk in self.chunks)
+        for paging in filter(None, (file.paging for file in self.files.values())):
+            used = used | ChunkSet.decode(paging.used)
+        return used
 
     @property
     def is_fragmented(self) -> bool:
-        """Whether most data in its chunks is obsolete, or it has too many extents, so a full backup is due."""
-        live = sum(extent[1] for file in self.files.values() for extent in file.extents)
-        extra_extents = sum(len(file.extents) - 1 for file in self.files.values())
-        held = sum(chunk.size_bytes for chunk in self.chunks)
-        return held > 2 * live + 4 * CHUNK_BYTES or extra_extents > _MOST_EXTENTS
+        """Whether most data in the chunks of a bucket is obsolete, so a full backup is due."""
+        live = sum(file.data_bytes for file in self.files.values())
+        return sum(chunk.size_bytes for chunk in self.chunks) > 2 * live + 4 * CHUNK_BYTES
 
     @property
     def volumes(self) -> tuple[str, ...]:
@@ -100,7 +157,7 @@ def renumber(files: Mapping[str, StoredFile], chunks: Sequence[Chunk]) -> tuple[
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    return zstandard.compress(msgspec.msgpack.encode(manifest))
+    return zstandard.ZstdCompressor(write_checksum=True).compress(msgspec.msgpack.encode(manifest))
 
 
 def decode_manifest(data: bytes) -> Manifest:

@@ -15,6 +15,7 @@ from plasmacloud.common.s3_protocol.client import S3Client
 from plasmacloud.common.s3_protocol.documents import document, fields
 from plasmacloud.operations.backup.chunks import references
 from plasmacloud.operations.backup.chunks.blobs import BucketBlobs
+from plasmacloud.operations.backup.chunks.chunk_set import ChunkSet, Masks
 
 _STATE: Final = "locks.json"
 
@@ -23,7 +24,7 @@ class _Extended(msgspec.Struct):
     """The chunks that are known to be locked at least ``until`` this time."""
 
     until: datetime
-    chunks: set[str] = set()
+    masks: Masks = {}
 
 
 async def extend_locks(s3: S3Client, root: S3Path, backup: str) -> None:
@@ -39,14 +40,15 @@ async def extend_locks(s3: S3Client, root: S3Path, backup: str) -> None:
             <= state.until
         ):
             state = stored
-    shared = {each for each in await references.read_list(blobs, backup) or () if not each.startswith(f"{backup}/")}
-    for chunk in sorted(shared - state.chunks):
+    used = await references.read_list(blobs, backup) or ChunkSet()
+    shared = used - used.stored_by({backup})
+    for chunk in (due := shared - ChunkSet.decode(state.masks)):
         current = await _read_lock(s3, path := root.below(f"chunks/{chunk}"))
         if current is None or current[1] < state.until:
             retention = fields(Mode=current[0] if current else mode, RetainUntilDate=f"{state.until:%FT%TZ}")
             await s3.ask("PUT", path, document("Retention", retention), retention="")
-    if shared - state.chunks:
-        await blobs.write(_STATE, msgspec.json.encode(_Extended(state.until, shared)))
+    if due:
+        await blobs.write(_STATE, msgspec.json.encode(_Extended(state.until, shared.encode())))
 
 
 async def _read_lock(s3: S3Client, path: S3Path) -> tuple[str, datetime] | None:

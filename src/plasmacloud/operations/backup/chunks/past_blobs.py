@@ -11,7 +11,8 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.s3_protocol.accounts import S3Path
 from plasmacloud.common.s3_protocol.client import S3Client
 from plasmacloud.common.s3_protocol.documents import parse
-from plasmacloud.operations.backup.chunks.blobs import BucketBlobs
+from plasmacloud.operations.backup.chunks.blobs import BucketBlobs, range_header
+from plasmacloud.operations.backup.chunks.extents import Range
 
 READ_ONLY = "a destination with ?at=TIME can only be read"
 
@@ -24,9 +25,9 @@ class PastBlobs(BucketBlobs):
         self._at = at
         self._listings: dict[str, tuple[dict[str, str], list[str]]] = {}
 
-    async def read(self, name: str) -> bytes | None:
-        version = await self._version(name)
-        return await self._s3.ask("GET", self._root.below(name), versionId=version) if version else None
+    async def read(self, name: str, span: Range | None = None) -> bytes | None:
+        version, path = await self._version(name), self._root.below(name)
+        return await self._s3.ask("GET", path, b"", range_header(span), versionId=version) if version else None
 
     async def download(self, name: str, file: Path) -> None:
         if version := await self._version(name):

@@ -86,7 +86,7 @@ class VolumeUpload:
         manifest = self.reader.manifest
         return SnapshotData(
             sizes={volume: self.sizes[saved] for volume, saved in volumes.items()},
-            data_bytes=sum(extent[1] for saved in volumes.values() for extent in manifest.files[saved].extents),
+            data_bytes=sum(manifest.files[saved].data_bytes for saved in volumes.values()),
             writes=self._writes(volumes),
             name_prefix="restore",
             description=f"temporary, from a backup of {manifest.source}",

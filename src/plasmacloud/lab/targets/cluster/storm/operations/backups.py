@@ -101,7 +101,10 @@ async def repair_backup(storm: Storm, step: Step) -> None:
     await storm.faults_end()
     storm.backups = [each for each in storm.backups if each.vm != step.vm]
     folder = place / "vms" / step.vm
-    names = msgspec.json.decode(zstandard.decompress((folder / "refs" / backup.name).read_bytes()), type=list[str])
+    names = msgspec.json.decode(zstandard.decompress((folder / "refs" / backup.name).read_bytes()))
+    if isinstance(names, dict):  # These are bitmaps, by the name of their first chunk.
+        groups = [(*first.split("/"), f"{int(bits, 16):b}"[::-1]) for first, bits in names.items()]
+        names = [f"{of}/{at}" for of, first, bits in groups for at, bit in enumerate(bits, int(first)) if bit == "1"]
     chunk = max((folder / "chunks" / name for name in names), key=lambda each: each.stat().st_size)
     chunk.write_bytes(bytes(chunk.stat().st_size))
     storm.journal.write(f"    overwrote {chunk.relative_to(place)}")
