@@ -6,9 +6,13 @@ import pytest
 from msgspec.structs import replace
 from pool_rig import guest, replicated
 
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.operations.backup.creation import take_backup
 from plasmacloud.operations.backup.destinations import FolderDestination
+from plasmacloud.operations.backup.reading import open_chunks
+from plasmacloud.operations.backup.services import differences, disk_restore
 from plasmacloud.operations.backup.services.vms import VmSource
+from plasmacloud.operations.backup.services.volume_upload import VolumeUpload
 from plasmacloud.vmc.model.records import OWNERS, VMS, Owner, Phase, encode_record
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.snapshots.operations import read_spec
@@ -82,5 +86,82 @@ def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
             await pool.client.put(OWNERS + "copy", encode_record(owner))
             await until_replicated("copy-????????", b"system")
             assert "restore-" not in pool.cli.ok("image", "list")
+
+    asyncio.run(main())
+
+
+def test_a_restore_in_place_sends_only_the_differences_and_continues_an_interrupted_upload(
+    store, tmp_path, monkeypatch
+):
+    place, block, mib = FolderDestination(tmp_path / "nas"), 64 << 10, 1 << 20
+    content = b"".join(bytes([1 + number]) * mib for number in range(72))
+    generations = iter(range(2, 100))
+
+    async def overwrite(pool, *writes):
+        """Start the VM, write to its root disk, and stop it."""
+        await vms.start(pool.client, "web")
+        await pool.owner("web", generation := next(generations), "h1", Phase.RUNNING)
+        async with guest(pool, generation=generation) as (root, _):
+            for offset, data in writes:
+                for at in range(0, len(data), mib):
+                    await root.fill((offset + at) // 512, data[at : at + mib])
+        await vms.stop(pool.client, "web")
+        await pool.owner("web", next(generations), "", Phase.STOPPED)
+
+    async def restore(pool, backup, fails_at=None):
+        """Restore in place, check both replicas, and return the progress that was reported."""
+
+        def progress(sent_bytes):
+            reported.append(sent_bytes)
+            if sent_bytes == fails_at:
+                raise PlasmaError("interrupted")
+
+        reported = []
+        async with open_chunks(place, backup, None, "vms/web") as reader:
+            upload = VolumeUpload(pool.client, reader, None, progress)
+            await disk_restore.restore_in_place(upload, "web", print, start=False)
+        for directory in (tmp_path, tmp_path / "second"):
+            (replica,) = directory.glob("pool/disks/web-????????.raw")
+            is_equal = replica.read_bytes() == content.ljust(74 * mib, b"\0")
+            assert is_equal, replica
+        return reported
+
+    async def main():
+        async with replicated(store, tmp_path, 74 * mib) as (pool, _):
+            await overwrite(pool, (0, content))
+            backup = await take_backup(
+                pool.client, place, VmSource("web", None), machine="", key=None, trial=False, keep=1
+            )
+            changes = (3 * block, b"x" * 512), (70 * mib, bytes(block)), (73 * mib, b"y" * 512)
+            await overwrite(pool, *changes)
+            assert await restore(pool, backup) == [block, 2 * block]
+
+            async def find_and_write(*arguments):
+                found = await differences.find_differences(*arguments)
+                print(
+                    "KNOWN",
+                    [
+                        bytes.fromhex(found.checkpoint) in p.read_bytes()[:8192]
+                        for _ in [await asyncio.sleep(2)]
+                        for p in tmp_path.rglob("*.changes")
+                    ],
+                )
+                await overwrite(pool, *changes)
+                return found
+
+            with monkeypatch.context() as patch:
+                patch.setattr(disk_restore, "find_differences", find_and_write)
+                with pytest.raises(PlasmaError, match="may have changed"):
+                    await restore(pool, backup)
+            with monkeypatch.context() as patch:
+                patch.setattr(differences, "checkpoint_of", lambda *_: "")
+                assert await restore(pool, backup) == [block, 2 * block]
+
+            await overwrite(pool, (0, bytes(len(content))))
+            with pytest.raises(PlasmaError, match="interrupted"):
+                await restore(pool, backup, fails_at=68 * mib)
+            await wait_until_async(lambda: [*tmp_path.glob("pool/snapshots/*.new/upload")])
+            assert len(await restore(pool, backup)) == 2
+            await wait_until_async(lambda: not [*tmp_path.glob("pool/snapshots/*")])
 
     asyncio.run(main())

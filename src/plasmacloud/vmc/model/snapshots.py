@@ -15,6 +15,8 @@ from plasmacloud.vmc.model.records import VmSpec
 SNAPSHOTS: Final = "/plasmacloud/vmc/snapshots/v1/"
 """The prefix of the keys ``UUID/ID``, where the UUID is the VM's."""
 SNAPSHOT_ID: Final = re.compile(r"[0-9a-f]{16}")
+MASK_PREFIX: Final = "_mask."
+"""In a patch, this prefix and a volume's name make the name of the bitmap of the chunks that it replaces."""
 _IMAGE: Final = re.compile(rf"snapshot:({SNAPSHOT_ID.pattern})(?::([a-z0-9][a-z0-9_.-]*))?")
 
 
@@ -42,6 +44,11 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def key(self) -> str:
         return f"{SNAPSHOTS}{self.uuid}/{self.id}"
+
+    @property
+    def is_patch(self) -> bool:
+        """Whether it has only the differences to the disk at its checkpoint, and so serves only one rollback."""
+        return any(volume.startswith(MASK_PREFIX) for volume in self.sizes)
 
     @property
     def is_upload(self) -> bool:

@@ -57,7 +57,7 @@ class ChunkSet(MutableSet[str]):
         theirs = ChunkSet(other)._groups
         return self._of((group, bits & ~theirs.get(group, 0)) for group, bits in self._groups.items())
 
-    def __or__(self, other: Iterable[Any]) -> "ChunkSet":  # type: ignore[override]
+    def __or__(self, other: Iterable[Any]) -> "ChunkSet":
         ours = self._groups
         return self._of(
             [*ours.items(), *((at, bits | ours.get(at, 0)) for at, bits in ChunkSet(other)._groups.items())]

@@ -203,7 +203,7 @@ class ChunkReader:
         return data
 
     async def _cached(self, chunk: Chunk) -> bytes:
-        data = self._cache[chunk.name] = self._cache.pop(chunk.name, None) or await self._chunk(chunk)
+        data = self._cache[chunk.name] = self._cache.pop(chunk.name, b"") or await self._chunk(chunk)
         if len(self._cache) > _CACHED:
             del self._cache[next(iter(self._cache))]
         return data

@@ -5,6 +5,7 @@ from typing import Final
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.tasks.recorder import recording
+from plasmacloud.operations.backup.services.differences import find_differences
 from plasmacloud.operations.backup.services.vms import SavedVm
 from plasmacloud.operations.backup.services.volume_upload import VolumeUpload
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, disks_of
@@ -38,7 +39,8 @@ async def restore_in_place(
     async with recording(client, "restore", vm, uuid=spec.uuid) as task:
         upload.report_to(task)
         task.result, say = f"restored {f'the disk {disk}' if disk else 'its disks'} in place", task.tee(say)
-        async with upload.as_snapshot_of(spec, {volume: volume for volume in volumes}) as snapshot:
+        differences = await find_differences(client, upload.tls, spec, upload.reader, volumes)
+        async with upload.as_snapshot_of(spec, {volume: volume for volume in volumes}, differences) as snapshot:
             requested = await request_rollback(client, vm, snapshot.name, upload.tls, start=start)
         for kept in sorted(disks_of(spec).keys() - upload.sizes.keys()):
             say(f"the disk {kept} is not in the backup, and keeps its data")

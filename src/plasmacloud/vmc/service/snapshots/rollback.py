@@ -28,10 +28,10 @@ from plasmacloud.vmc.model.records import (
     VmSpec,
     decode_record,
 )
-from plasmacloud.vmc.model.snapshots import Snapshot, next_rollback, rollback_number
+from plasmacloud.vmc.model.snapshots import MASK_PREFIX, Snapshot, next_rollback, rollback_number
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms
-from plasmacloud.vmc.service.disk_reader import find_copies, on_primary
+from plasmacloud.vmc.service.disk_reader import find_copies, on_primary, refuse_during_rollback
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.record_changes import watching
 from plasmacloud.vmc.service.snapshots.operations import find_snapshot, read_spec
@@ -83,7 +83,8 @@ async def _request_once_stopped(client: "Client", spec: VmSpec, snapshot: Snapsh
     async with watching(client, VMS + vm, OWNERS + vm) as changed:
         while time.monotonic() < deadline:
             now, revision = await read_spec(client, vm)
-            if now.uuid != spec.uuid or now.running:
+            was_used = (now.starts, now.last_rollback) != (spec.starts, spec.last_rollback)
+            if now.uuid != spec.uuid or now.running or (snapshot.is_patch and (was_used or spec.running)):
                 raise vms.Busy(f"{vm} was started or replaced meanwhile, and has not been rolled back")
             refuse_if_protected(now)
             if await _is_stopped(client, vm):
@@ -140,7 +141,7 @@ def check_volumes(spec: VmSpec, snapshot: Snapshot, copies: Copies) -> None:
     sizes = {ROOT: copies.size_bytes, **copies.volumes}
     deleted = {volume.name for volume in spec.volumes if volume.deleted}
     for volume, size_bytes in snapshot.sizes.items():
-        if volume.startswith(CD_PREFIX) or volume in (TPM_VOLUME, *VARIABLES_VOLUMES.values()):
+        if volume.startswith((CD_PREFIX, MASK_PREFIX)) or volume in (TPM_VOLUME, *VARIABLES_VOLUMES.values()):
             continue
         if volume in deleted or sizes.get(volume, 0) < size_bytes:
             raise vms.VmError(
@@ -159,6 +160,8 @@ async def _check(client: "Client", spec: VmSpec, snapshot: Snapshot, tls: "TlsFi
             if place.server in copies.synced:
                 await ask(place, CheckRollback(id=snapshot.id, size_bytes=needed))
 
+    if snapshot.is_patch:
+        await refuse_during_rollback(client, spec)
     await on_primary(client, spec, tls, attempt)
 
 

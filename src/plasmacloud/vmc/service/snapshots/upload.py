@@ -4,10 +4,11 @@ The data arrives as a snapshot. The pool creates disks from it, or rolls them ba
 snapshot: that work survives crashes and failovers, and the pool deletes the snapshot when nothing needs it any more.
 """
 
+import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -19,20 +20,27 @@ from plasmacloud.vmc.model.snapshots import Snapshot, imported_snapshot_id, snap
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service.vms import read_allocator
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
-from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint
-from plasmacloud.vmc.storage.shared.images.protocol import ImportSnapshot, WriteExtents
+from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint, ask
+from plasmacloud.vmc.storage.shared.images.protocol import FindUpload, ImageRefused, ImportSnapshot, WriteExtents
+from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES
+
+_FIND_S: Final = 10.0
 
 Write = tuple[WriteExtents, bytes]
 
 
 class SnapshotData(NamedTuple):
-    """The content of a snapshot. The server refuses it at once if it has no space for ``data_bytes``."""
+    """The content of a snapshot. The server refuses it at once if it has no space for ``data_bytes``.
+
+    With a ``token`` that identifies them, ``writes`` is a function that yields the writes after a number of bytes.
+    """
 
     sizes: dict[str, int]
     data_bytes: int
-    writes: AsyncIterator[Write]
+    writes: AsyncIterator[Write] | Callable[[int], AsyncIterator[Write]]
     name_prefix: str
     description: str
+    token: str = ""
 
 
 @contextlib.asynccontextmanager
@@ -41,6 +49,8 @@ async def upload_for_new_vm(
 ) -> AsyncIterator[tuple[VmSpec, Txn]]:
     """Yield ``spec`` with the uploaded volumes, and a transaction that the block must commit with the new VM."""
     primary = await _future_primary(client, _created_from(spec, imported_snapshot_id(""), content.sizes), servers)
+    started = await asyncio.gather(*(_find_upload(each, content) for each in servers))
+    primary = next((server for server, upload in zip(servers, started, strict=True) if upload), primary)
     async with upload_snapshot(primary, spec, content) as snapshot:
         record = put(snapshot.key, msgspec.json.encode(replace(snapshot, deleted=True)))
         yield _created_from(spec, snapshot.id, content.sizes), Txn().then(record)
@@ -49,16 +59,13 @@ async def upload_for_new_vm(
 @contextlib.asynccontextmanager
 async def upload_snapshot(target: ImageEndpoint, spec: VmSpec, content: SnapshotData) -> AsyncIterator[Snapshot]:
     """Yield the record of an uploaded snapshot. The server deletes its files unless the block stores it."""
-    request = ImportSnapshot(id=imported_snapshot_id(target.server), sizes=content.sizes, data_bytes=content.data_bytes)
+    snapshot_id = await _find_upload(target, content) or imported_snapshot_id(target.server)
+    request = ImportSnapshot(id=snapshot_id, sizes=content.sizes, data_bytes=content.data_bytes, token=content.token)
     async with Connection(target) as connection:
-
-        async def send(message: msgspec.Struct, data: bytes = b"") -> None:
-            await connection.send(msgspec.json.encode(message) + b"\n" + data)
-
-        await send(request)
-        async for write, data in content.writes:
-            await send(write, data)
-        await send(WriteExtents())
+        accepted = await connection.ask(request)
+        async for write, data in content.writes(accepted.done_bytes) if callable(content.writes) else content.writes:
+            await connection.send(msgspec.json.encode(write) + b"\n" + data)
+        await connection.ask(WriteExtents())
         yield Snapshot(
             id=request.id,
             name=f"{content.name_prefix}-{request.id[-8:]}",
@@ -72,6 +79,14 @@ async def upload_snapshot(target: ImageEndpoint, spec: VmSpec, content: Snapshot
             holders=(target.server,),
             created_ns=time.time_ns(),
         )
+
+
+async def _find_upload(server: ImageEndpoint, content: SnapshotData) -> str:
+    """Return the ID under which a server has the beginning of this content, or an empty string."""
+    if content.token and content.data_bytes > SYNC_BYTES:
+        with contextlib.suppress(ImageRefused, TimeoutError):
+            return (await asyncio.wait_for(ask(server, FindUpload(token=content.token)), _FIND_S)).upload
+    return ""
 
 
 async def _future_primary(client: Client, spec: VmSpec, servers: Sequence[ImageEndpoint]) -> ImageEndpoint:

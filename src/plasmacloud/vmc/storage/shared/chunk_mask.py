@@ -7,6 +7,7 @@ from typing import Final
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, REGION_CHUNKS, Range, chunks_of
 
 _ONES: Final = re.compile("1+")
+_PACKED_BYTES: Final = REGION_CHUNKS // 8
 
 
 class ChunkMask:
@@ -15,6 +16,19 @@ class ChunkMask:
     def __init__(self, ranges: Iterable[Range] = ()) -> None:
         self.bits: dict[int, int] = {}
         self.update(ranges)
+
+    @classmethod
+    def decode(cls, bitmap: bytes) -> "ChunkMask":
+        mask = cls()
+        for region, at in enumerate(range(0, len(bitmap), _PACKED_BYTES)):
+            if bits := int.from_bytes(bitmap[at : at + _PACKED_BYTES], "little"):
+                mask.bits[region] = bits
+        return mask
+
+    def encode(self) -> bytes:
+        """Return a bitmap, which is never empty."""
+        regions = range(max(self.bits, default=0) + 1)
+        return b"".join(self.bits.get(region, 0).to_bytes(_PACKED_BYTES, "little") for region in regions)
 
     def update(self, ranges: Iterable[Range]) -> None:
         for each in ranges:

@@ -7,12 +7,16 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup, Writer
 from plasmacloud.vmc.storage.builtin.engine.link import ANSWER_S
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.integrity.stored_file import StoredFile
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
-from plasmacloud.vmc.storage.shared.chunks import REGION_CHUNKS, Range, runs, sparse_parts
+from plasmacloud.vmc.storage.shared.chunk_mask import ChunkMask
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_CHUNKS, RUN_CHUNKS, Range, runs, sparse_parts
+from plasmacloud.vmc.storage.shared.images.protocol import DISK_CHANGED
+from plasmacloud.vmc.storage.shared.images.volume_io import split_extents
 
 _WINDOW: Final = 8
 
@@ -22,13 +26,13 @@ def restore_volume(
     writer: Writer,
     volume: Volume,
     source: Path,
-    checkpoint: int,
+    changes: int | ChunkMask,
     progress: Callable[[int], None],
     stored: StoredFiles | None = None,
 ) -> None:
     """Make a volume equal to ``source``, padded with zeros. ``progress`` gets a percentage. Raises ``OSError``.
 
-    If the volume knows the snapshot's ``checkpoint``, only the chunks written since are copied.
+    ``changes`` limits the copy: it is a patch's mask, or the snapshot's checkpoint, which the volume may know.
     """
     window, errors = threading.Semaphore(_WINDOW), []
 
@@ -44,7 +48,7 @@ def restore_volume(
             raise OSError(errors[0], os.strerror(errors[0]))
 
     with _open(source, stored) as file:
-        for percent, (offset, length) in _ranges(volume, file, checkpoint):
+        for percent, (offset, length) in _ranges(volume, file, changes):
             for part in sparse_parts(offset, file.read(offset, length)):
                 take_turn()
                 group.write(writer, volume, *part, done)
@@ -54,22 +58,38 @@ def restore_volume(
     group.flush_and_wait(volume)
 
 
-def verify_source(writer: Writer, volume: Volume, source: Path, checkpoint: int, stored: StoredFiles | None) -> None:
+def verify_source(
+    writer: Writer, volume: Volume, source: Path, changes: int | ChunkMask, stored: StoredFiles | None
+) -> None:
     """Read and repair what `restore_volume` will copy, so that damage is found before anything is overwritten."""
     with _open(source, stored) as file:
-        for _, (offset, length) in _ranges(volume, file, checkpoint):
+        for _, (offset, length) in _ranges(volume, file, changes):
             if writer.closed:
                 raise ConnectionAbortedError("the rollback was interrupted")
             file.read(offset, length)
+
+
+def read_mask(volume: Volume, source: Path, checkpoint: int, stored: StoredFiles | None) -> ChunkMask:
+    """Return the mask of a patch. Raises `PlasmaError` unless this replica had the data to which it applies."""
+    if checkpoint and checkpoint not in volume.checkpoints():
+        raise PlasmaError(f"{DISK_CHANGED}; repeat the restore")
+    with _open(source, stored) as file:
+        return ChunkMask.decode(file.read(0, file.size_bytes))
 
 
 def _open(source: Path, stored: StoredFiles | None) -> AbstractContextManager[StoredFile]:
     return (stored or StoredFiles(source.parent)).open(source)
 
 
-def _ranges(volume: Volume, file: StoredFile, checkpoint: int) -> Iterator[tuple[int, Range]]:
+def _ranges(volume: Volume, file: StoredFile, changes: int | ChunkMask) -> Iterator[tuple[int, Range]]:
     """Yield the ranges in which the volume may differ from the snapshot, each with the percentage done before it."""
-    since = checkpoint if checkpoint in volume.checkpoints() else 0
+    if isinstance(changes, ChunkMask):
+        done_bytes, total_bytes = 0, changes.size_bytes
+        for run in split_extents(changes.within(0, volume.size_bytes), RUN_CHUNKS * CHUNK_BYTES):
+            yield 100 * done_bytes // total_bytes, run
+            done_bytes += run[1]
+        return
+    since = changes if changes in volume.checkpoints() else 0
     damaged: dict[int, list[int]] = {}
     for chunk in volume.damage.unrepaired.copy():
         damaged.setdefault(chunk // REGION_CHUNKS, []).append(chunk)

@@ -13,10 +13,11 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
 from plasmacloud.vmc.model.site_roles import JOURNAL
+from plasmacloud.vmc.model.snapshots import MASK_PREFIX
 from plasmacloud.vmc.storage.builtin.decisions.state import ReplicaState, VolumeStep
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.disk.replica import Replica
-from plasmacloud.vmc.storage.builtin.disk.rollback import restore_volume, verify_source
+from plasmacloud.vmc.storage.builtin.disk.rollback import read_mask, restore_volume, verify_source
 from plasmacloud.vmc.storage.builtin.engine.moment import parse_checkpoint
 from plasmacloud.vmc.storage.builtin.sites.journal import Journal
 from plasmacloud.vmc.storage.shared.disks.volume_changes import Grow, MakeVolume, RemoveVolume, Restore
@@ -122,10 +123,12 @@ class VolumeTasks:
             volume = group.volumes.get(name)
             # A volume cannot shrink, so a smaller one has replaced the one in the snapshot.
             if volume is not None and (await in_thread(source.stat)).st_size <= volume.size_bytes:
-                await in_thread(verify_source, run, volume, source, since, stored)
-                targets[volume] = source
-        for volume, source in targets.items():
-            await in_thread(restore_volume, group, run, volume, source, since, progress, stored)
+                mask = sources.get(MASK_PREFIX + name)
+                changes = since if mask is None else await in_thread(read_mask, volume, mask, since, stored)
+                await in_thread(verify_source, run, volume, source, changes, stored)
+                targets[volume] = source, changes
+        for volume, (source, changes) in targets.items():
+            await in_thread(restore_volume, group, run, volume, source, changes, progress, stored)
         self._restored = rollback
         log.info("rolled a disk back to a snapshot", disk=self._files.name, rollback=rollback)
 

@@ -6,6 +6,7 @@
     DIR/snapshots/ID/root.raw           the root volume
     DIR/snapshots/ID/volume-NAME.raw    each other volume
     DIR/snapshots/ID/*.sums             the checksums of each volume
+    DIR/snapshots/ID.new/upload         the `UploadState` of a draft that a client may continue
 
 A snapshot is written to the directory ``ID.new``, which is renamed when all of it is on stable storage.
 A volume on a further drive is a symbolic link; see `drives.links`.
@@ -20,8 +21,11 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
+from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.vmc.model.snapshots import SNAPSHOT_ID, Snapshot
 from plasmacloud.vmc.storage.builtin.files.checksum_file import SNAPSHOT_IDENTITY, SUFFIX, ChecksumFile
 from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet, VolumeRequest
@@ -31,8 +35,17 @@ from plasmacloud.vmc.storage.shared.images.formats import ImageError
 _ARRIVE_S: Final = 20.0
 """The time within which this server starts to fetch the snapshot of a clone."""
 _POLL_S: Final = 0.2
+_UPLOAD_KEPT_S: Final = 24 * 3600.0
 
 _VOLUME: Final = re.compile(r"[a-z0-9_.-]*")
+
+
+class UploadState(msgspec.Struct, frozen=True):
+    """The writes of the `ImportSnapshot` with this token and these sizes are durable up to ``done_bytes``."""
+
+    token: str
+    sizes: dict[str, int]
+    done_bytes: int
 
 
 def volume_of_file(path: Path) -> str:
@@ -132,6 +145,7 @@ class SnapshotFiles:
                     checksums.copy_to(ChecksumFile(path.with_suffix(SUFFIX), SNAPSHOT_IDENTITY))
                     checksums.path.unlink()
                 sync_directory(target.parent)
+        (draft / "upload").unlink(missing_ok=True)
         sync_directory(draft)
         self._delete(final)
         draft.rename(final)
@@ -142,13 +156,36 @@ class SnapshotFiles:
         """Delete a draft, or as much of it as a failing drive allows."""
         self._delete(self._directory_of(snapshot_id, draft=True))
 
+    def record_upload(self, snapshot_id: str, state: UploadState) -> None:
+        write_durably(self._directory_of(snapshot_id, draft=True) / "upload", msgspec.json.encode(state))
+
+    def uploads(self) -> dict[str, UploadState]:
+        """Return the drafts that are worth keeping: they are recent and whole, and their drives are not filling up."""
+        uploads = {}
+        for marker in self.directory.glob("*.new/upload"):
+            with contextlib.suppress(OSError, ConfigError, msgspec.MsgspecError):
+                name, state = marker.parent.stem, msgspec.json.decode(marker.read_bytes(), type=UploadState)
+                sizes = {self.path(name, volume, draft=True): size for volume, size in state.sizes.items()}
+                if abs(time.time() - marker.stat().st_mtime) < _UPLOAD_KEPT_S and all(
+                    self._size_of(path) == size and measure(path).level() < Fullness.BACKFILLFULL
+                    for path, size in sizes.items()
+                ):
+                    uploads[name] = state
+        return uploads
+
     def drafts(self) -> list[str]:
-        """Return the IDs of the snapshots that have a draft."""
-        return [draft.stem for draft in self.directory.glob("*.new") if SNAPSHOT_ID.fullmatch(draft.stem)]
+        """Return the IDs of the snapshots that have a draft, except the `uploads`."""
+        names = {draft.stem for draft in self.directory.glob("*.new") if SNAPSHOT_ID.fullmatch(draft.stem)}
+        return sorted(names.difference(self.uploads() if names else ()))
 
     def discard_drafts(self) -> None:
-        for draft in self.directory.glob("*.new"):
-            self._delete(draft)
+        for snapshot_id in self.drafts():
+            self.discard(snapshot_id)
+
+    def abandon(self, snapshot_id: str) -> None:
+        """Delete a draft, unless it is an upload that may be continued."""
+        if snapshot_id not in self.uploads():
+            self.discard(snapshot_id)
 
     def remove(self, snapshot_id: str) -> None:
         """Delete a snapshot. It becomes a draft first, so that a crash leaves no partial snapshot."""

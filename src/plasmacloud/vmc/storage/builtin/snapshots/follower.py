@@ -91,18 +91,22 @@ class SnapshotFollower:
             self._releases += 1
             self._wake.set()
 
+    def is_in_use(self, snapshot_id: str) -> bool:
+        return snapshot_id in self._users or snapshot_id in self._sweeping
+
     @contextlib.asynccontextmanager
-    async def writing(self, snapshot_id: str, disk: str) -> AsyncIterator[None]:
+    async def writing(self, snapshot_id: str, disk: str, *, resumes: bool = False) -> AsyncIterator[None]:
         """Create a draft for the block to fill, and publish it unless the block fails. Raises `OSError`."""
         with self.in_use(snapshot_id):
             if sweep := self._sweeping.get(snapshot_id):
                 await asyncio.wait([sweep])
             try:
-                await asyncio.to_thread(self._files.begin, snapshot_id, disk)
+                if not resumes:
+                    await asyncio.to_thread(self._files.begin, snapshot_id, disk)
                 yield
                 await asyncio.to_thread(self._files.publish, snapshot_id)
             finally:
-                await asyncio.to_thread(self._files.discard, snapshot_id)
+                await asyncio.to_thread(self._files.abandon, snapshot_id)
 
     async def run(self) -> None:
         """Follow until cancelled. The records of VMs are watched only while there is a snapshot."""

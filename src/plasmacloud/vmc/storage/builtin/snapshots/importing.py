@@ -1,12 +1,17 @@
-"""Receives the files of a snapshot from a client, which is how a backup's data enters a pool."""
+"""Receives the files of a snapshot from a client, which is how a backup's data enters a pool.
+
+Receiving, writing and syncing overlap. An upload with a token records how much of it is durable, and its draft outlives
+the connection and the server's process for a while, so that the client can continue it.
+"""
 
 import asyncio
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
+from plasmacloud.vmc.storage.builtin.files.links import data_path
+from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, UploadState
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.shared.images.importing import UPLOAD_IDLE_S, Parts, receive_writes
 from plasmacloud.vmc.storage.shared.images.protocol import Answer, ImageRefused, ImportSnapshot, WriteExtents
@@ -14,36 +19,88 @@ from plasmacloud.vmc.storage.shared.images.session import Session
 from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES, check_space, sync_path
 
 
+async def find_upload(follower: SnapshotFollower, files: SnapshotFiles, token: str) -> str:
+    """Return the ID of the longest interrupted upload with this token, or an empty string."""
+    uploads = await asyncio.to_thread(files.uploads)
+    matching = (name for name, state in uploads.items() if state.token == token and not follower.is_in_use(name))
+    return max(matching, key=lambda name: uploads[name].done_bytes, default="")
+
+
 async def receive_snapshot(
     follower: SnapshotFollower, files: SnapshotFiles, request: ImportSnapshot, session: Session
 ) -> None:
     """Store the files, and protect them until the client disconnects. Raises `PlasmaError` and `OSError`."""
-    if files.path(request.id, ROOT).parent.exists() or files.is_arriving(request.id):
+
+    def record(done_bytes: int) -> None:
+        if request.token:
+            files.record_upload(request.id, UploadState(request.token, request.sizes, done_bytes))
+
+    uploads = await asyncio.to_thread(files.uploads)
+    state = uploads.pop(request.id, None)
+    done_bytes = state.done_bytes if state and (state.token, state.sizes) == (request.token, request.sizes) else 0
+    is_taken = follower.is_in_use(request.id) or (files.is_arriving(request.id) and not done_bytes)
+    if is_taken or files.path(request.id, ROOT).parent.exists():
         raise ImageRefused(f"there is already a snapshot with the ID {request.id}")
-    if not files.drives.all:  # Otherwise the volumes may go to different drives, and only each write is checked.
-        check_space(files.directory.parent, request.data_bytes)
     with follower.in_use(request.id):
+        if not files.drives.all:  # Otherwise the volumes may go to different drives, and only each write is checked.
+            await _make_space(follower, files, request.data_bytes - done_bytes, list(uploads))
         # The files name no disk, so the follower deletes them if the client never writes their record.
-        async with follower.writing(request.id, ""):
-            paths = await asyncio.to_thread(files.allocate, request.id, "", request.sizes)
-            await _receive_volumes(paths, request.sizes, session)
+        async with follower.writing(request.id, "", resumes=bool(done_bytes)):
+            if done_bytes:
+                paths = {volume: data_path(files.path(request.id, volume, draft=True)) for volume in request.sizes}
+            else:
+                paths = await asyncio.to_thread(files.allocate, request.id, "", request.sizes)
+            try:
+                await _receive_volumes(paths, request.sizes, session, done_bytes, record)
+            except ImageRefused:  # It does not fit.
+                await asyncio.to_thread(files.discard, request.id)
+                raise
         await session.respond(Answer())
         await session.receive(WriteExtents, UPLOAD_IDLE_S)
 
 
-async def _receive_volumes(paths: Mapping[str, Path], sizes: Mapping[str, int], session: Session) -> None:
+async def _make_space(follower: SnapshotFollower, files: SnapshotFiles, size_bytes: int, uploads: list[str]) -> None:
+    """Raise `ImageRefused` unless the data fits. Interrupted ``uploads`` give way to it."""
+    try:
+        check_space(files.directory.parent, size_bytes)
+    except ImageRefused:
+        for name in (each for each in uploads if not follower.is_in_use(each)):
+            with follower.in_use(name):
+                await asyncio.to_thread(files.discard, name)
+        check_space(files.directory.parent, size_bytes)
+
+
+async def _receive_volumes(
+    paths: Mapping[str, Path],
+    sizes: Mapping[str, int],
+    session: Session,
+    done_bytes: int = 0,
+    record: Callable[[int], None] = lambda _: None,
+) -> None:
+    def sync(written_bytes: int) -> None:
+        for path in paths.values():
+            sync_path(path)
+        if written_bytes:
+            record(written_bytes)
+
     for volume, path in paths.items():
         await asyncio.to_thread(path.touch)
         await asyncio.to_thread(os.truncate, path, sizes[volume])
-    unsynced = 0
-    async for volume, parts, size_bytes in receive_writes(session, sizes):
-        check_space(paths[volume].parent, size_bytes)
-        await asyncio.to_thread(_write, paths[volume], parts)
-        if (unsynced := unsynced + size_bytes) >= SYNC_BYTES:
-            await asyncio.to_thread(sync_path, paths[volume])
-            unsynced = 0
-    for path in paths.values():
-        await asyncio.to_thread(sync_path, path)
+    writing = syncing = asyncio.create_task(asyncio.sleep(0))
+    synced_bytes = done_bytes
+    try:
+        async for volume, parts, size_bytes in receive_writes(session, sizes, done_bytes):
+            await writing
+            if done_bytes - synced_bytes >= SYNC_BYTES:
+                await syncing
+                syncing = asyncio.create_task(asyncio.to_thread(sync, synced_bytes := done_bytes))
+            check_space(paths[volume].parent, size_bytes)
+            writing = asyncio.create_task(asyncio.to_thread(_write, paths[volume], parts))
+            done_bytes += size_bytes
+    finally:
+        await asyncio.gather(writing, syncing, return_exceptions=True)
+    await asyncio.gather(writing, syncing)
+    await asyncio.to_thread(sync, 0)
 
 
 def _write(path: Path, parts: Parts) -> None:

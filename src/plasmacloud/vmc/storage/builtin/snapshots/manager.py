@@ -31,13 +31,15 @@ from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.images.peers import Peers
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
-from plasmacloud.vmc.storage.builtin.snapshots.importing import receive_snapshot
+from plasmacloud.vmc.storage.builtin.snapshots.importing import find_upload, receive_snapshot
 from plasmacloud.vmc.storage.builtin.snapshots.space import rollback_bytes, whole_chunks
 from plasmacloud.vmc.storage.shared.images.protocol import (
+    DISK_CHANGED,
     NOT_HERE,
     Answer,
     CheckRollback,
     Extent,
+    FindUpload,
     ImageRefused,
     ImportSnapshot,
     ReadDisk,
@@ -100,6 +102,8 @@ class SnapshotManager:
                     await self._take(request, session)
             case ImportSnapshot():
                 await receive_snapshot(self.follower, self._files, request, session)
+            case FindUpload():
+                await session.respond(Answer(upload=await find_upload(self.follower, self._files, request.token)))
             case ReadSnapshot():
                 with self.follower.in_use(request.id):
                     paths = self._paths(await self._find(request.id))
@@ -179,8 +183,11 @@ class SnapshotManager:
             await live.find_changes()
             for volume in saved.sizes.keys() & live.sizes.keys():
                 changed = await live.extents(volume, changed=True) if volume in live.incremental else None
+                if snapshot.is_patch and changed != []:
+                    raise ImageRefused(DISK_CHANGED, hint="nothing was overwritten; repeat the restore")
                 data = await asyncio.to_thread(whole_chunks, await saved.extents(volume), saved.sizes[volume])
-                allocated = [] if reflinks else await live.extents(volume)
+                changed = None if snapshot.is_patch else changed
+                allocated = [] if reflinks or snapshot.is_patch else await live.extents(volume)
                 needed += rollback_bytes(data, allocated, changed, reflinks=reflinks)
                 to_copy[volume] = data if changed is None else changed
         await _verify(FileSource(self._paths(snapshot), self._verifier), to_copy, deadline)

@@ -30,6 +30,7 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     NOT_HERE,
     Answer,
     CheckRollback,
+    FindUpload,
     ImageRefused,
     ImportSnapshot,
     ReadDisk,
@@ -58,6 +59,8 @@ class SnapshotRequests:
 
     async def handle(self, request: SnapshotRequest, session: Session) -> None:
         """Answer a request, except for its last response. Raises `PlasmaError` and the errors of `Session`."""
+        if isinstance(request, FindUpload):
+            return
         if isinstance(request, ReadDisk):
             await self._read_disk(request, session)
             return

@@ -67,9 +67,11 @@ async def receive_file(
     return await asyncio.to_thread(_validate, qemu, draft, must_boot=request.must_boot), digest.hexdigest()
 
 
-async def receive_writes(session: Session, sizes: Mapping[str, int]) -> AsyncIterator[tuple[str, Parts, int]]:
+async def receive_writes(
+    session: Session, sizes: Mapping[str, int], done_bytes: int = 0
+) -> AsyncIterator[tuple[str, Parts, int]]:
     """Accept an `ImportSnapshot`, and yield the volume, parts and size of each write before acknowledging it."""
-    await session.respond(Answer())
+    await session.respond(Answer(done_bytes=done_bytes))
     while (write := await session.receive(WriteExtents, UPLOAD_IDLE_S)).extents:
         total, size_bytes = sum(length for _, length in write.extents), sizes.get(write.volume, 0)
         if total > READ_BYTES or not all(0 <= at < at + length <= size_bytes for at, length in write.extents):

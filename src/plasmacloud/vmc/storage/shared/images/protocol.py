@@ -139,6 +139,14 @@ class ImportSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="import-snap
     id: str
     sizes: dict[str, int]
     data_bytes: int
+    token: str = ""
+    """Identifies the series of writes. The first response has the ``done_bytes`` of them that the server has."""
+
+
+class FindUpload(msgspec.Struct, frozen=True, kw_only=True, tag="find-upload"):
+    """Ask for the ID under which an interrupted `ImportSnapshot` can be continued. Release 0.5.0 disconnects."""
+
+    token: str
 
 
 class WriteExtents(msgspec.Struct, frozen=True, kw_only=True, tag="write"):
@@ -203,10 +211,11 @@ class Narrow(msgspec.Struct, frozen=True, kw_only=True, tag="narrow"):
     changed: bool = False
 
 
+DISK_CHANGED: Final = "the disk may have changed since it was compared with the backup"
 # Clients of other releases compare these two texts, so they must not change.
 GAVE_WAY: Final = "the disk was needed for a move or a failover meanwhile"
 NOT_HERE: Final = "no server can copy its disk now: the VM has never run, or its second copy is being made"
-SnapshotRequest = ReadSnapshot | ReadDisk | TakeSnapshot | ImportSnapshot | CheckRollback
+SnapshotRequest = ReadSnapshot | ReadDisk | TakeSnapshot | ImportSnapshot | FindUpload | CheckRollback
 SiteRequest = SendRounds | ReceiveRounds
 Request = ImportImage | DeleteImage | ListImages | ReadImage | SaveImage | InspectImage | SnapshotRequest | SiteRequest
 
@@ -235,6 +244,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     batches: bool = False  # it also accepts `ListExtents.within` and `ReadRange.further`
     damaged: tuple[str, ...] = ()  # the open volumes that are known to have lost data
     omitted: tuple[int, ...] = ()  # see `ReadRange`
+    upload: str = ""  # see `FindUpload`
     done_bytes: int = 0
     total_bytes: int = 0
     sizes: dict[str, int] = {}  # of the open volumes
