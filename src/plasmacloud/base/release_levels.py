@@ -33,6 +33,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "VmSpec.balance": 6,
     "paged-backups": 6,
     "snapshot-patches": 6,
+    "overlapping-backup-runs": 6,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

@@ -75,7 +75,7 @@ def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
             pool.cli.ok(*in_place)
             await until_replicated("web-????????", b"system")
 
-            max(place.glob("vms/web/chunks/*/2")).unlink()
+            sorted(place.glob("vms/web/chunks/*/*"))[-2].unlink()  # The last one is the page of this data.
             copy = ("backup", "restore-vm", place, "web", "--as", "copy")
             assert "is missing" in pool.cli.fails(*copy)
             result = pool.cli(*copy, "--allow-damaged")
@@ -138,14 +138,6 @@ def test_a_restore_in_place_sends_only_the_differences_and_continues_an_interrup
 
             async def find_and_write(*arguments):
                 found = await differences.find_differences(*arguments)
-                print(
-                    "KNOWN",
-                    [
-                        bytes.fromhex(found.checkpoint) in p.read_bytes()[:8192]
-                        for _ in [await asyncio.sleep(2)]
-                        for p in tmp_path.rglob("*.changes")
-                    ],
-                )
                 await overwrite(pool, *changes)
                 return found
 

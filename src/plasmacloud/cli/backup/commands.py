@@ -108,6 +108,7 @@ def _read_table(
         metrics_token_file=str(given["metrics_token_file"] or ""),
         has_election=bool(given["election"]),
         **{name: given[name] for name in ("widen", "boot", "boot_expect", "boot_timeout_s")},
+        **({"parallel": given["parallel"]} if given.get("parallel") else {}),
     )
     files = functools.cache(lambda: _own_machine(settings, given["machine_config"]))
     return Machine(given["machine"], settings.tls, given["election"], files, notice), selected, destination
@@ -203,6 +204,9 @@ def backup() -> None:
     A backup counts only after a test restore has verified it. Anyone who can read a backup can read all its data, so
     use --key-file if the destination is shared.
     """
+    from plasmacloud.base.memory.allocator import keep_large_buffers
+
+    keep_large_buffers()
 
 
 @backup.command(
@@ -257,6 +261,11 @@ def run(settings: Settings, place: str, *, no_trial: bool, **given: Any) -> None
 @option("--to", "place", required=True, metavar="PLACE", help="A directory or s3://BUCKET/PREFIX.")
 @_taking_options
 @duration_option("--every", "every_s", default="6h", help="Interval.")
+@option(
+    "--parallel",
+    type=click.IntRange(min=1),
+    help="The most VMs that all machines back up to one destination at once.  [default: 4]",
+)
 @option(
     "--destination", "destinations", multiple=True, metavar="NAME=PLACE", help="A further destination for backup jobs."
 )

@@ -1,5 +1,7 @@
 """One run of a job or command over its sources, and its report to the store, from which status and doctor read."""
 
+import asyncio
+import collections
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -9,6 +11,7 @@ import msgspec
 
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import finish_all
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client
@@ -29,6 +32,7 @@ from plasmacloud.operations.backup.inventory import (
     read_incarnations,
 )
 from plasmacloud.operations.backup.jobs.model import REPORTER
+from plasmacloud.operations.backup.jobs.sharing import DEFAULT_PARALLEL, Invitation, SharedRun
 from plasmacloud.operations.backup.ownership import claim_home
 from plasmacloud.operations.backup.pruning import RETENTION, read_retention
 from plasmacloud.operations.backup.reading import confirm_key
@@ -43,8 +47,11 @@ from plasmacloud.operations.backup.reports import (
 )
 from plasmacloud.operations.backup.retention import Retention, space_to_reserve
 from plasmacloud.operations.backup.sources import Source, StoreSource
+from plasmacloud.vmc.service.vms import read_inventory
 
 _CLOCK_S: Final = 60.0
+_VMS_AT_ONCE: Final = 2
+_BUSY_PAUSE_S: Final = 2.0
 _UNLISTED_S: Final = 2.0
 """A run is listed as a task only after this time, because most runs find that nothing is due."""
 
@@ -86,7 +93,9 @@ class _Run:
         self.task = task
         self.listings: dict[str, list[Backup]] = {}
         self.began_ns = time.time_ns()
-        self.position = ""
+        self.shared: SharedRun | None = None
+        self.sources = self.finished = 0
+        self.read_bytes: dict[str, int] = {}
         self.cluster = ""
         self.indexed_place = ""
         self.store_only = False
@@ -96,8 +105,9 @@ class _Run:
         self.problems: list[PlasmaError] = []
         self._ignores_busy = ignores_busy
 
-    def show_progress(self, read_bytes: int) -> None:
-        self.task.progress(f"{self.position}: {format_size(read_bytes)} read")
+    def show_progress(self) -> None:
+        number, read = min(self.finished + 1, self.sources), format_size(sum(self.read_bytes.values()))
+        self.task.progress(f"source {number} of {self.sources}: {read} read")
 
     @contextlib.contextmanager
     def isolating(self, source: str) -> Iterator[None]:
@@ -144,6 +154,9 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     automatic: bool = False
     widen: bool = False
     job: JobRun | None = None
+    shared: Invitation | None = None
+    """Set if machines back up the VMs together, at most ``parallel`` at once. It may be another machine's run."""
+    parallel: int = DEFAULT_PARALLEL
     requested_ns: int = 0
     """A source is also due if its last backup is older than this."""
     notice: Callable[[str], object] = lambda _text: None
@@ -154,11 +167,15 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         """The `Backup.series` of its backups."""
         return self.job.series if self.job else BY_SCHEDULE if self.every_s else BY_COMMAND
 
+    @property
+    def _is_invited(self) -> bool:
+        return self.shared is not None and self.shared.machine != self.machine
+
     async def take_due(self, client: Client, tell: Announce) -> list[PlasmaError]:
         """Take all due backups, continuing after failures. Return the errors, and report them to the store."""
-        name = self.job.name if self.job else self.machine
+        name = self.job.name if self.job and not self._is_invited else self.machine
         async with recording(client, "backup", name, "backup", delay_s=_UNLISTED_S) as task:
-            run = _Run(task, ignores_busy=self.series == BY_SCHEDULE)
+            run = _Run(task, ignores_busy=self.series == BY_SCHEDULE or self._is_invited)
             await self._take_all(client, run, tell)
             for problem in run.problems:
                 task.fail(str(problem))
@@ -169,12 +186,14 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         folder = str(self.place())
         try:
             subjects = await self._select(client, run)
-            for number, subject in enumerate(subjects, 1):
-                run.position = f"source {number} of {len(subjects)} ({subject.kind})"
-                run.show_progress(0)
-                home = await self._open(client, run)  # for each source, because a mount can vanish at any time
-                with run.isolating(subject.below):
-                    await self._visit(client, home, subject, run, tell)
+            run.sources = len(subjects)
+            if self.shared is None:
+                await self._work_through(client, subjects, run, tell)
+            else:
+                run.began_ns = self.shared.began_ns or run.began_ns
+                invitation = msgspec.structs.replace(self.shared, place=folder, began_ns=run.began_ns)
+                async with SharedRun(client, invitation, self.machine, self.parallel) as run.shared:
+                    await self._share(client, subjects, run, tell)
         except PlasmaError as error:
             run.problems.insert(0, error)
         await self._report(client, folder, run)
@@ -183,6 +202,45 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
                 with run.isolating(source):
                     await self._scrub(client, source, run)
                 await self._report(client, folder, run)
+
+    async def _share(self, client: Client, subjects: list[Source], run: _Run, tell: Announce) -> None:
+        """Back up the store, and then the VMs beside the other sources. An invited machine takes only its VMs."""
+        assert run.shared is not None
+        others = [] if self._is_invited else [each for each in subjects if each.kind != "vm"]
+        await self._work_through(client, others[:1], run, tell)
+        if self._is_invited:  # The store's backups decide how much space to leave.
+            await self._list(await self._open(client, run), "", run)
+        if vms := [each for each in subjects if each.kind == "vm"]:
+            vms = run.shared.order(vms, await read_inventory(client))
+        run.sources = len(others) + len(vms)
+        await finish_all(
+            self._work_through(client, others[1:], run, tell), self._work_through(client, vms, run, tell, _VMS_AT_ONCE)
+        )
+
+    async def _work_through(
+        self, client: Client, subjects: list[Source], run: _Run, tell: Announce, at_once: int = 1
+    ) -> None:
+        """Visit sources. A job comes back to a busy one until its next run is due, because that backup may fail."""
+        queue = collections.deque((each, 0.0) for each in subjects)
+        deadline_s = time.monotonic() + (self.every_s if self.job and not self._is_invited else 0.0)
+
+        async def work() -> None:
+            while queue:
+                subject, ready_s = queue.popleft()
+                run.show_progress()
+                await asyncio.sleep(ready_s - time.monotonic())
+                home = await self._open(client, run)  # for each source, because a mount can vanish at any time
+                with run.isolating(subject.below):
+                    try:
+                        await self._visit(client, home, subject, run, tell)
+                    except Busy:
+                        if time.monotonic() >= deadline_s:
+                            raise
+                        queue.append((subject, time.monotonic() + _BUSY_PAUSE_S))
+                        continue
+                run.finished += 1
+
+        await finish_all(*(work() for _ in range(at_once)))
 
     async def _select(self, client: Client, run: _Run) -> list[Source]:
         home, subjects = await self._open(client, run), list[Source]([StoreSource()])
@@ -208,11 +266,18 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         return run.listings[source]
 
     async def _visit(self, client: Client, top: BackupDestination, subject: Source, run: _Run, tell: Announce) -> None:
-        own = [each for each in await self._list(top, subject.below, run) if each.series in ("", self.series)]
-        if not self._is_due(own):
-            newest = own[0]
-        else:
-            tell(top.below(subject.below), subject, newest := await self._take(client, top, subject, run))
+        async def current_backup() -> Backup | None:
+            own = [each for each in await self._list(top, subject.below, run) if each.series in ("", self.series)]
+            return None if self._is_due(own) else own[0]
+
+        async with contextlib.AsyncExitStack() as stack:
+            if (current := await current_backup()) is None and run.shared is not None and subject.kind == "vm":
+                await stack.enter_async_context(run.shared.turn(subject.below))
+                top = await self._open(client, run)
+                current = await current_backup()
+            newest = current or await self._take(client, top, subject, run)
+        if current is None:
+            tell(top.below(subject.below), subject, newest)
             run.taken.add(subject.below)
             run.task.log(f"{subject.below or 'store'}: took {newest.name}")
             await self._list(top, subject.below, run)
@@ -243,7 +308,8 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
 
     async def _take(self, client: Client, top: BackupDestination, subject: Source, run: _Run) -> Backup:
         def progress(read_bytes: int) -> None:
-            run.show_progress(read_bytes)
+            run.read_bytes[subject.below] = read_bytes
+            run.show_progress()
             self.progress(subject, read_bytes)
 
         rules = Retention(**self.keep) if self.job else await self._retention(top)
@@ -285,6 +351,9 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
 
         reporter = REPORTER + self.job.name if self.job else self.machine
         try:
+            if self._is_invited:  # The machine that began the run reports it.
+                await refresh_reports(client, folder, run.listings, run.errors, list_again)
+                return
             before = await read_report(client, reporter)
             if before is None or before.folder != folder:
                 before = Report(machine=reporter, folder=folder)

@@ -103,6 +103,7 @@ class TableSettings(msgspec.Struct, frozen=True, kw_only=True):
     boot_timeout_s: float = 300.0
     metrics_token_file: str = ""
     has_election: bool = False
+    parallel: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class BackupJob(msgspec.Struct, frozen=True, kw_only=True):

@@ -171,7 +171,9 @@ async def snapshot_or_now(
 ) -> AsyncIterator[Snapshot]:
     """Yield the snapshot ``name``. Without a name, take one for the duration of the block."""
     if name:
-        yield await find_snapshot(client, spec, name)
+        if (named := await find_snapshot(client, spec, name)).is_patch:
+            raise Busy(f"the snapshot {name} holds only the blocks that a restore in place replaces")
+        yield named
         return
     async with client.lease(LEASE_S) as lease:
         snapshot = await _take(client, spec, temporary_name(lease.id), purpose, tls, progress)

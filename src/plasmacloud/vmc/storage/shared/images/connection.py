@@ -52,6 +52,7 @@ class Connection:
 
     def __init__(self, endpoint: ImageEndpoint) -> None:
         self._address, self._context = endpoint.address, endpoint.context
+        self._refusal: ImageRefused | None = None
 
     async def __aenter__(self) -> Self:
         host, port = parse_address(self._address)
@@ -95,7 +96,8 @@ class Connection:
             raise ImageOutcomeUnknown(answer.problem, hint=answer.hint or None)
         if answer.problem:
             refusal = ServerWithoutStore if answer.store_unavailable else ImageRefused
-            raise refusal(answer.problem, hint=answer.hint or None)
+            self._refusal = refusal(answer.problem, hint=answer.hint or None)
+            raise self._refusal
         return answer
 
     async def read(self, length: int) -> bytes:
@@ -115,6 +117,8 @@ class Connection:
             async with asyncio.timeout(timeout_s):
                 yield
         except (OSError, EOFError, ValueError, RuntimeError) as error:  # uvloop raises the last on a closed transport.
+            if self._refusal is not None:  # The server has disconnected after refusing another task's request.
+                raise self._refusal from error
             reason = "no answer" if isinstance(error, TimeoutError) else getattr(error, "strerror", None) or str(error)
             hint = "check the connection to it"
             raise ConnectionLost(f"the pool's server at {self._address}: {reason}", hint=hint) from error
