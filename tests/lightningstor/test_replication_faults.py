@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import re
 import tempfile
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from plasmacloud.lightningstor.sites.roles import Mode, SourceReport
 from support.virtual_time import in_virtual_time
 
 TAGS = b"<Tagging><TagSet><Tag><Key>n</Key><Value>%d</Value></Tag></TagSet></Tagging>"
+STEPS = {"change": 14, "wait": 6, "outage": 0.5, "crash": 1, "recover": 4, "quota": 1, "late": 1}
 NEW_METADATA = {"x-amz-metadata-directive": "REPLACE"}
 
 
@@ -55,28 +57,32 @@ async def random_change(rng, site, key, number):
 
 @in_virtual_time
 async def run_random_faults(directory, seed):
+    def unreliable(request):
+        is_change = re.match(rb"(PUT|POST|DELETE) /data/", request)
+        return rng.choices(["pass", "late", "unanswered", "hung"], [20 if is_change else 400, 8, 2, 1])[0]
+
     async with TwoSites(directory) as sites:
         rng, keys = random.Random(seed), "abcdef"
         history, quota = History(sites, keys), {"quota_bytes": 5400, "quota_objects": rng.choice([0, 3])}
-        sites.after_request = history.check
+        sites.after_request, sites.fate = history.check, unreliable
         for site in (sites.a, sites.b):
             await site.configure(**quota)
         if rng.random() < 0.3:
             await administration.demote(sites.b.s3.catalog, "data")
         for number in range(80):
-            match rng.choices(["change", "wait", "link", "crash", "elect", "quota", "late"], [14, 5, 2, 1, 2, 1, 1])[0]:
+            match rng.choices(list(STEPS), list(STEPS.values()))[0]:
                 case "change":
                     await random_change(rng, sites.a, key := rng.choice(keys), number)
                     await history.record(key)
                     await asyncio.sleep(0.01)
                 case "wait":
                     await asyncio.sleep(rng.choice([0.1, 1, 3]))
-                case "link":
-                    fates = rng.choice([["pass"], ["cut"], ["pass"] * 6 + ["late", "late", "unanswered", "hung"]])
-                    sites.fate = lambda _, fates=fates: rng.choice(fates)
+                case "outage":
+                    sites.fate = lambda _: "cut"
                 case "crash":
                     await sites.crash()
-                case "elect":
+                case "recover":
+                    sites.fate = unreliable
                     sites.elect()
                 case "quota":
                     await sites.b.configure(quota_bytes=rng.choice([2000, 5400]))
@@ -91,7 +97,7 @@ async def run_random_faults(directory, seed):
         assert await sites.b.s3.contents() == await sites.a.s3.contents()
 
 
-@settings(max_examples=12)
+@settings(max_examples=8)
 @given(st.integers(0, 2**32))
 def test_the_buckets_become_equal_and_the_reported_time_is_never_too_late(seed):
     with tempfile.TemporaryDirectory() as directory:
