@@ -44,6 +44,12 @@ def test_sql_is_limited_in_bytes(flare, query, problem):
     assert problem in flare.get("sql", query=query, match="none", status=400).lower()
 
 
+def test_a_line_with_a_million_fields_is_refused_before_they_are_parsed(flare):
+    with memory_cap(200 << 20, flare.servers["n1"].pid):
+        status, body, _ = http(f"{flare.url()}/write", b"m a=1" + b",ab=12" * 1_000_000, {})
+    assert (status, b"tags and fields" in body) == (400, True)
+
+
 def test_a_long_url_is_parsed_only_for_an_admitted_caller_and_within_a_limit(flare):
     url = f"{flare.url()}/api/v1/query?" + "a=%41&" * 170_000
     assert http(url, None, {"Origin": "https://other.example"})[0] == 403

@@ -52,7 +52,7 @@ async def remote_write(request: MetricsRequest) -> web.Response:
 
 async def write_lines(request: MetricsRequest) -> web.Response:
     """Ingest InfluxDB 1 or 2 line protocol. The header selects the tenant; database and bucket names are ignored."""
-    text = (await request.body()).decode("utf-8-sig", "surrogateescape").replace("\r\n", "\n")
+    text = (await _body_for_objects(request)).decode("utf-8-sig", "surrogateescape").replace("\r\n", "\n")
     batch = await _collect(
         read_lines(text, request.text("precision", "ns"), request.now_ms, rejections := Rejections())
     )
@@ -70,7 +70,7 @@ async def write_otlp(request: MetricsRequest) -> web.Response:
     from plasmacloud.flaredb.formats.otlp import OtlpExport  # Most stores never need the memory of its libraries.
 
     as_json = request.http.content_type == "application/json"
-    export = await asyncio.to_thread(OtlpExport, await request.body(), as_json=as_json)
+    export = await asyncio.to_thread(OtlpExport, await _body_for_objects(request), as_json=as_json)
     batch = await _collect(export.samples())
     written, refusal, _, merged = await _write(request, batch)
     kind = "application/json" if as_json else "application/x-protobuf"
@@ -88,6 +88,12 @@ async def delete_series(request: MetricsRequest) -> web.Response:
     deletion = Deletion(meant.selectors, meant.start, meant.end)
     await delete_samples(request.backend.client, request.backend.router, request.tenant, deletion)
     return web.Response(status=204)
+
+
+async def _body_for_objects(request: MetricsRequest) -> bytes:
+    """Read a body, and charge for the objects that it will be decoded into."""
+    request.hold(8 * len(body := await request.body()))
+    return body
 
 
 async def _write(request: MetricsRequest, batch: SampleBatch | PackedBatch) -> WriteOutcome:

@@ -33,6 +33,7 @@ _ESCAPED: Final = re.compile(r"\\([,= \\])")
 _NUMBER: Final = re.compile(r"-?[0-9]++[iu]|[-+]?(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:[eE][-+]?[0-9]++)?")
 _DDL: Final = re.compile("CREATE (?:DATABASE|RETENTION POLICY) ")
 _YEAR_1973_MS, _YEAR_2001_MS = 10**11, 10**12
+_MAX_PAIRS: Final = 100_000
 _BOOLEANS: Final = {"t": 1.0, "true": 1.0, "f": 0.0, "false": 0.0}
 
 
@@ -63,6 +64,8 @@ def _samples(
     line: re.Match[str], precision: str, now_ms: int, rejections: Rejections
 ) -> Iterator[tuple[bytes, int, float]]:
     """Validate a whole line, and then build its keys one at a time, because each of them repeats the tags."""
+    if line[0].count("=") > _MAX_PAIRS:
+        raise BadData(f"the line has more than {_MAX_PAIRS} tags and fields")
     tags, samples = make_key({_plain(name): _plain(value) for name, value in _TAG.findall(line[2])}), []
     name = make_key({NAME: f"{_plain(line[1])}_"})
     check_key_size(name + tags, rollup=True)  # The writer applies the exact limit.
