@@ -52,6 +52,7 @@ class BucketLink:
         self._backfill = Backfill(self._client, bucket.name, self._destination, self._workers.is_active)
         self._peer: PeerState | None = None
         self._ask_at_s = self._report_at_s = 0.0
+        self._reported: SourceReport | None = None
         self._problem: str | None = None
         self._checking: asyncio.Task[None] | None = None
         self._sending: asyncio.Task[None] | None = None
@@ -88,8 +89,8 @@ class BucketLink:
         if abort_uploads:
             with contextlib.suppress(PlasmaError, TimeoutError):  # The destination then has to expire them.
                 await asyncio.wait_for(self._uploader.abort_all(), _ABORT_TIMEOUT_S)
-                if self._report_at_s:
-                    last = SourceReport(Mode.FORWARD, "", 0, 0, stopped=True)
+                if self._reported is not None:
+                    last = replace(self._reported, stopped=True)
                     await asyncio.wait_for(self._destination.report(last), _ABORT_TIMEOUT_S)
         await self._destination.s3.close()
 
@@ -157,6 +158,7 @@ class BucketLink:
         report = SourceReport(mode, promotion, 0 if self._backfill.scanning else complete_ms, backlog.refused)
         try:
             await self._destination.report(report)
+            self._reported = report
         except S3Failed as error:  # The next check notices an outage.
             if error.code in DENIED and not self._report_at_s:
                 log.warning("the destination refuses replication reports", bucket=self._bucket.name, error=str(error))
