@@ -11,6 +11,7 @@ from plasmacloud.client import Client, RequestRefused
 from plasmacloud.common.authorization import records
 from plasmacloud.common.authorization.verifier import open_verifier
 from support.store import ChainFire, Etcd, Store
+from support.wait import DEADLINE_S, wait_until_async
 
 PASSWORD = "correct horse"
 
@@ -38,6 +39,27 @@ def test_a_verifier_needs_only_the_public_records(store: Store, tmp_path: Path) 
                 assert verifier.directory.administrators() == ["ann"]
             with pytest.raises(RequestRefused, match="permission denied"):
                 await client.get(records.PRIVATE, prefix=True)
+
+    asyncio.run(as_service())
+
+
+def test_a_mirror_needs_no_permission_for_the_keys_between_its_prefixes(store: Store, tmp_path: Path) -> None:
+    operator = User(tmp_path / "operator", store)
+    operator.does("chainfire", "role", "add", "service")
+    for name in ("root", "service"):
+        operator.does("chainfire", "user", "add", name, "--new-password-file", "-", input=PASSWORD)
+        operator.does("chainfire", "user", "grant", name, name)
+    for prefix in ("/a/", "/c/"):
+        operator.does("chainfire", "role", "grant", "service", "readwrite", prefix, "--prefix")
+    operator.does("chainfire", "auth", "enable")
+
+    async def as_service() -> None:
+        client = Client(store.endpoints, user=("service", PASSWORD), timeout=DEADLINE_S)
+        async with client, client.mirror(["/a/", "/c/"]) as mirror:
+            await client.put("/c/key")
+            await wait_until_async(lambda: "/c/key" in mirror.view)
+            await client.delete("/c/key")
+            await wait_until_async(lambda: not mirror.view)
 
     asyncio.run(as_service())
 

@@ -3,7 +3,7 @@
 import os
 
 from components import catalog, vms
-from components.common import lines, same
+from components.common import address, lines, same
 from components.objects import DOCUMENTS
 from user_machine import wait_for
 
@@ -29,30 +29,40 @@ PREFIXES = {
 }
 
 
-def add_users(cloud):
-    password = cloud.file("password", "amber kettle walks north")
+def act_as(cloud, user):
+    pki = cloud.data / "pki"
+    os.environ.update(PLASMA_CACERT=f"{pki}/ca.crt", PLASMA_CERT=f"{pki}/{user}.crt", PLASMA_KEY=f"{pki}/{user}.key")
+
+
+def start_store(cloud):
+    pki, cloud.endpoint = cloud.data / "pki", address()
+    cloud.run("pki", "init", pki)
+    for name in ("n1", "root", *PREFIXES):
+        cloud.run("pki", "issue", name, "--dir", pki, "--host", "127.0.0.1")
+    places = "--data-dir", cloud.data / "store", "--listen-client", cloud.endpoint, "--listen-peer", address()
+    store = cloud.serve("n1", *places, "--tls", pki, "--client-auth", "--election-timeout", "3s")
+    act_as(cloud, "root")
+    wait_for("the store serves", lambda: [cloud.run("chainfire", "role", "list")], store)
     for name, prefixes in PREFIXES.items():
         cloud.run("chainfire", "role", "add", name)
         for prefix in prefixes:
             cloud.run("chainfire", "role", "grant", name, "readwrite", prefix, "--prefix")
-        cloud.run("chainfire", "user", "add", name, "--new-password-file", password)
+        cloud.run("chainfire", "user", "add", name, "--no-password")
         cloud.run("chainfire", "user", "grant", name, name)
-    cloud.run("chainfire", "auth", "enable", "--new-password-file", password)
-    os.environ["PLASMA_PASSWORD_FILE"] = str(password)
+    cloud.run("chainfire", "auth", "enable", "--new-password-file", cloud.file("password", "amber kettle walks north"))
 
 
 def check(cloud):
-    cloud.store()
-    add_users(cloud)
+    start_store(cloud)
 
-    os.environ["PLASMA_USER"] = "vms"
+    act_as(cloud, "vms")
     vms.start_vms(cloud, [cloud.data / "pool"], cloud.data / "h1")
     vms.launch(cloud, "ticker", "db")
     vms.boot(cloud, "db", 1)
     cloud.run("vm", "snapshot", "create", "db", "first")
     cloud.run("vm", "stop", "db", "--force")
 
-    os.environ["PLASMA_USER"] = "objects"
+    act_as(cloud, "objects")
     s3 = catalog.start(cloud, cloud.data / "disk")
     catalog.add_user(cloud)
     wait_for("a bucket is created", lambda: s3.do("PUT", "/photos"))
