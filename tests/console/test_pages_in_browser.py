@@ -76,7 +76,7 @@ def dying() -> Story:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("make", [calm, dying])
+@pytest.mark.parametrize("make", [pytest.param(calm, marks=pytest.mark.release("scenarios")), dying])
 def test_every_page_fits_the_window_and_has_enough_contrast_and_one_heading(
     tab, tmp_path: Path, make: type[Story]
 ) -> None:

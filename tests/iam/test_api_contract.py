@@ -208,6 +208,7 @@ def test_the_openapi_document_has_what_client_generators_need(site: Site, app: s
         assert list(document["paths"]["/v1/events"]["get"]["responses"]["200"]["content"]) == ["text/event-stream"]
 
 
+@pytest.mark.release("third-party")
 def test_generated_clients_work(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "config.json").write_text('{"post_hooks": []}')
     for app, document in site.documents.items():
