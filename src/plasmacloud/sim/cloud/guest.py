@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import math
 import random
 import struct
 from dataclasses import dataclass, field
@@ -55,6 +56,7 @@ class Guest:
         self._handles = itertools.count(1)
         self._unflushed: list[Write] = []
         self._burst = 0
+        self._recovery_reads = rng.choice((0, 5, 5))
         self._loop: asyncio.AbstractEventLoop | None = None
         self._attached, self._due = asyncio.Event(), asyncio.Event()
         self._change_habits()
@@ -129,12 +131,19 @@ class Guest:
             if is_ready:
                 is_installing = not self.oracle.writes and rng.random() < 0.7  # Lost data shows only in a full disk.
                 messages = [self._begin(_WRITE, *area) for area in AREAS[1:] if is_installing]
-                messages += [self._begin(_READ, *area) for area in self.unread]
+                messages += [self._begin(_READ, *area) for area in self.unread or self._interrupted_writes()]
                 messages += [self._begin(_FLUSH, 0, 0)] if self.is_quiet and any(messages) else []
                 messages += [self._choose() for _ in range(0 if self.is_quiet else rng.choice((1, 1, 1, 3)))]
                 writer.write(b"".join(messages))
             self._burst = max(0, self._burst - 1)
             await wait_for_event(self._due, rng.expovariate(1 / (0.001 if self._burst else self._think_s)))
+
+    def _interrupted_writes(self) -> list[tuple[int, int]]:
+        """Return what earlier guests were writing when they ended. It may be old or new, but must not change."""
+        if self.is_quiet or not self._recovery_reads:
+            return []
+        self._recovery_reads -= not self._burst
+        return [it.extent for it in self.oracle.recent if it.guest is not self and it.acknowledged_s == math.inf]
 
     def _change_habits(self) -> None:
         rng = self._rng

@@ -5,6 +5,7 @@ own guest once it was acknowledged. What a guest has read is firm for that guest
 """
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
@@ -60,6 +61,7 @@ class DiskOracle:
         """The blocks of which a replica has had a bit flipped. Guests only read them, so the others stay current."""
         self.latest: Write | None = None
         """The last write that was acknowledged."""
+        self.recent: deque[Write] = deque(maxlen=16)
         self.on_flush: Callable[[list[tuple[int, int]]], None] = lambda _extents: None
         created = Write(None, -math.inf, -math.inf, -math.inf)
         self._history = {
@@ -77,6 +79,7 @@ class DiskOracle:
         if generation < self.generation:
             return None
         write = Write(guest, self.world.now_s, extent=(offset, len(data)))
+        self.recent.append(write)
         for sector, part in _split(offset, data):
             self._history[sector].append((write, part))
         return write
