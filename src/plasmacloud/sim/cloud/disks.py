@@ -10,7 +10,7 @@ from plasmacloud.sim.cloud.cloud import Action
 from plasmacloud.sim.cloud.guest import Guest
 from plasmacloud.sim.cloud.scripted_vm import ScriptedVm
 from plasmacloud.sim.cloud.server_cloud import ServerCloud
-from plasmacloud.sim.cloud.storage_steps import check_flushed_writes, choose_server, duration_s
+from plasmacloud.sim.cloud.storage_steps import check_flushed_writes, choose_server, duration_s, stall
 
 
 class DiskCloud(ServerCloud):
@@ -35,6 +35,16 @@ class DiskCloud(ServerCloud):
 
     def guests(self) -> list[Guest]:
         return [vm.guest for vm in self.vms]
+
+    async def _aim(self, rng: random.Random) -> None:
+        """Also let some faults arrive in the middle of a system call."""
+        await super()._aim(rng)
+        if (timing := self.kernel.rng).random() < 0.4:
+            stall(
+                self, choose_server(self, timing), timing.choice(("write", "write", "sync")), timing.uniform(0.05, 0.8)
+            )
+            await self._burst(timing)
+            await asyncio.sleep(0.02)
 
     async def _fail_over(self, rng: random.Random) -> str:
         await self._aim(rng)
@@ -81,7 +91,7 @@ class DiskCloud(ServerCloud):
 
     steps: ClassVar[Mapping[str, tuple[float, Action]]] = {
         **ServerCloud.steps,
-        "fail-over": (3, _fail_over),
+        "fail-over": (5, _fail_over),
         "isolate": (2, _isolate),
         "roll-back": (1, _roll_back),
         "grow": (0.5, _grow),

@@ -41,15 +41,23 @@ async def slow_drive(cloud: Cloud, rng: random.Random) -> str:
 
 async def hang_drive(cloud: Cloud, rng: random.Random) -> str:
     """Let a whole drive hang, or only one kind of operation on the volumes, as throttled writeback does."""
-    server, lasts_s, world = choose_server(cloud, rng), duration_s(rng), cloud.kernel.world
-    affected, until_s = rng.choice(("all", "all", "read", "write", "write", "sync")), world.now_s + lasts_s
+    server, lasts_s = choose_server(cloud, rng), duration_s(rng)
+    affected = rng.choice(("all", "all", "read", "write", "write", "sync"))
+    stall(cloud, server, affected, lasts_s)
+    return f"{affected} operations of {server.name} for {lasts_s} s"
+
+
+def stall(cloud: Cloud, server: StorageServer, affected: str, lasts_s: float) -> None:
+    world, drive = cloud.kernel.world, server.machine.drive
+    until_s, earlier = world.now_s + lasts_s, drive.stall
     volumes = [server.volume(disk) for disk, _, _ in replicas(cloud)]
 
     def stall_s(operation: str, inode: Inode) -> float:
-        return until_s - world.now_s if affected == "all" or (operation == affected and inode in volumes) else 0.0
+        if world.now_s < until_s and (affected == "all" or (operation == affected and inode in volumes)):
+            return until_s - world.now_s
+        return earlier(operation, inode) if earlier else 0.0
 
-    server.machine.drive.stall = stall_s
-    return f"{affected} operations of {server.name} for {lasts_s} s"
+    drive.stall = stall_s
 
 
 async def fill_drive(cloud: Cloud, rng: random.Random) -> str:
