@@ -53,6 +53,14 @@ async def test_only_a_new_user_or_file_repeats_the_first_boot(patch, repeats, ke
 
 
 @in_virtual_time
+async def test_a_comment_must_name_exactly_one_key():
+    await change(cloud := VirtualCloud(), ssh_keys=(ANN, OWN.replace("own", "ann")))
+    for comment in ("ann", "nobody"):
+        with pytest.raises(PlasmaError, match="this comment"):
+            await change(cloud, remove_ssh_keys=(comment,))
+
+
+@in_virtual_time
 async def test_during_an_upgrade_a_new_key_needs_a_first_boot_and_a_removal_is_refused():
     await change(cloud := VirtualCloud(), ssh_keys=(ANN,))
     cloud.write(LEVEL_KEY, PREVIOUS_LEVEL)

@@ -79,6 +79,8 @@ class LoginEdit(NamedTuple):
         stored, fingerprints = _keys_of(seed).values(), []
         for text in self.remove_keys:
             if named := [key.fingerprint for key in stored if text and key.comment == text]:
+                if len(named) > 1:
+                    raise ConfigError(f"{len(named)} SSH keys have this comment", hint="name one by its fingerprint")
                 fingerprints += named
             elif _FINGERPRINT.fullmatch(text):
                 fingerprints.append(text)
