@@ -4,7 +4,7 @@ import asyncio
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from plasmacloud.base.release_levels import LEVEL
 from plasmacloud.client import Client, put
@@ -13,13 +13,12 @@ from plasmacloud.sim.cloud.store import MemoryStore
 from plasmacloud.sim.cloud.store_client import Route, StoreClient
 from plasmacloud.sim.kernel import Kernel, current_process
 from plasmacloud.sim.violation import Violation
-from plasmacloud.vmc.model.records import decode_record
+from plasmacloud.vmc.model.records import Record, decode_record
 
 if TYPE_CHECKING:
     from plasmacloud.sim.cloud.oracle import DiskOracle
     from plasmacloud.sim.cloud.storage import StorageServer
 
-T = TypeVar("T")
 
 Action = Callable[[Any, random.Random], Awaitable[str | None]]
 """Takes one step in a cloud, with random numbers of its own. It may return a description of what it chose."""
@@ -65,7 +64,7 @@ class Cloud(ABC):
         )
         return StoreClient(self.store, route)
 
-    def records(self, prefix: str, kind: type[T]) -> dict[str, T]:
+    def records(self, prefix: str, kind: type[Record]) -> dict[str, Record]:
         """Return the store's records by the rest of their keys, whatever faults are in effect."""
         stored = self.store.records(prefix)
         return {key.removeprefix(prefix): decode_record(value, kind) for key, value in stored.items()}

@@ -70,7 +70,7 @@ class DiskCloud(ServerCloud):
         await self._aim(rng)
         vm, lasts_s = rng.choice(self.vms), duration_s(rng)
         await vm.restart(stopped=True)
-        self._loop.call_later(lasts_s, lambda: vm.is_stopped and self.in_background(vm.restart()))
+        self._loop.call_later(lasts_s, lambda: self.in_background(vm.restart()) if vm.is_stopped else None)
         return f"{vm.spec.name} for {lasts_s} s"
 
     async def _roll_back(self, rng: random.Random) -> str:

@@ -82,7 +82,8 @@ class ServerCloud(Cloud):
         if rng.random() < 0.4:
             for _ in range(rng.randint(1, 4)):
                 self._logged.clear()
-                if not await wait_for_event(self._logged, 4.0):
+                await wait_for_event(self._logged, 4.0)
+                if not self._logged.is_set():
                     break
         if rng.random() < 0.7:
             await self._burst(rng)

@@ -31,6 +31,8 @@ _ORDINARY_ERRORS = (PlasmaError, ClientError, OSError, asyncio.CancelledError, S
 class Machine:
     """A machine with one address and one drive. Its monotonic clock begins at each boot."""
 
+    name: str
+
     def __init__(self, kernel: "Kernel", name: str, address: str) -> None:
         self.kernel, self.name, self.address = kernel, name, address
         self.drive = Drive(kernel.world, kernel.rng)
