@@ -78,6 +78,7 @@ def test_a_write_is_logged_and_checksummed_and_a_view_can_undo_it(window, tmp_pa
     for offset, length, data in window.changes():
         before = bytes(window.expected)
         with contextlib.closing(window.group.capture([""], "", 0)) as old:
+            old.record()
             window.write(offset, length, data)
             assert window.holds(window.expected)
             checkpoint = parse_checkpoint(old.checkpoint)
