@@ -144,7 +144,11 @@ REQUESTS = {
         lambda cloud: operations.remove(cloud, ALL),
         has_role(None),
         setup=(pair, link(PRIMARY), observe(STANDBY)),
-        before={"a promoted standby": observe(SUCCESSOR), "a standby": link(STANDBY)},
+        before={
+            "a promoted standby": observe(SUCCESSOR),
+            "a standby": link(STANDBY),
+            "a cold start": write(ALIVE + "h1", {"incarnation": "new"}),
+        },
         until_commit={"a fence": link(PRIMARY, role=Role.FENCED)},
     ),
     "finish a promotion": Guarded(

@@ -125,6 +125,7 @@ async def read_report(client: Client, reader: InventoryReader, starting: Collect
         vms={uuid: vm for uuid, vm in reported.items() if vm.name},
         former={uuid: vm for uuid, vm in reported.items() if not vm.name},
         progress=progress,
+        follows_names=True,
         bandwidth=state.settings.bandwidth,
         urls=(await read_servers(client)).api,
         rules=state.settings.rules if state.settings.shares_settings else (),
@@ -175,6 +176,8 @@ async def remove(client: Client, selection: SiteSelection) -> list[str]:
     for spec, link in removed:
         if (item := view.status(spec, link)).is_urgent:
             raise SiteError(f"{item.name} cannot be removed now: {item.problem}")
+        if (live := live_hosts(view.inventory)) and link.waits_among(live):
+            raise SiteError(f"the other site may have taken over {spec.name}", hint="if not, run `plasma site resume`")
     await change_settings(client, without_rules)
     for spec, link in removed:
         await standbys.set_link(client, spec, site_roles.after(link, Event.REMOVED), _REQUESTED)

@@ -164,6 +164,7 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
     urls: tuple[str, ...] = ()
     former: dict[str, ReportedVm] = {}  # without names: the VMs with a role of `FORMER`, which release 0.5.0 lacks
     rules: tuple[str, ...] = ()
+    follows_names: bool = False  # in release 0.5.0, a standby keeps its first name
 
     def vm(self, uuid: str) -> ReportedVm | None:
         return self.vms.get(uuid) or self.former.get(uuid)

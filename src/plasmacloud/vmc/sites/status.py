@@ -149,7 +149,8 @@ def vm_status(inventory: Inventory, state: SiteState, spec: VmSpec, link: SiteLi
         lacks=_lacks(spec, (observed if is_source else observed.peer).progress.provisions, side.provisions),
     )
     problem = urgent or _copy_problem(item, link, other, progress, state.settings)
-    if not problem and theirs is not None and theirs.name not in ("", spec.name) and link.role is not Role.PROMOTING:
+    shares_name = observed.peer.follows_names if is_source else link.role is Role.STANDBY
+    if not problem and shares_name and theirs is not None and theirs.name not in ("", spec.name):
         problem = f"it is {theirs.name} at the other site, and the standby waits for its new name to be free"
     return replace(item, problem=problem)
 
