@@ -64,6 +64,12 @@ def installer_iso() -> bytes:
     return written.getvalue()
 
 
+def installed_disk() -> bytes:
+    """Return the disk that an installation leaves."""
+    table = bytes(450) + struct.pack("<III", 0xEF, 2048, _PARTITION_SECTORS).ljust(60, b"\0") + b"\x55\xaa"
+    return (table.ljust(2048 * SECTOR_BYTES, b"\0") + _system_partition()).ljust(DISK_BYTES, b"\0")
+
+
 def _system_partition() -> bytes:
     """Return a FAT12 file system with the file EFI/BOOT/BOOTX64.EFI, and one sector per cluster and directory."""
     parameters = struct.pack("<HBHBHHBHHHII", SECTOR_BYTES, 1, 1, 1, 16, _PARTITION_SECTORS, 0xF8, 1, 1, 1, 0, 0)

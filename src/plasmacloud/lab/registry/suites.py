@@ -23,7 +23,7 @@ from plasmacloud.lab.targets.patroni.scenarios import PatroniEtcdSuite, PatroniS
 from plasmacloud.lab.targets.prismnet.migration import NetworkMigration
 from plasmacloud.lab.targets.prismnet.scenarios import NETWORK_SUITES
 from plasmacloud.lab.targets.sites.scenario import SiteLoss
-from plasmacloud.lab.targets.sites.vm_suites import SiteRehearsal, VmSiteLoss
+from plasmacloud.lab.targets.sites.vm_suites import SiteRehearsal, VmSiteLoss, VmSiteRoundTrip
 from plasmacloud.lab.targets.vmc.disk_scenarios import (
     VmSharedDirectory,
     VmStoragelessMigration,
@@ -99,6 +99,7 @@ _ALL: tuple[Suite, ...] = (
     RbdClusterStorm(),
     SiteLoss(),
     VmSiteLoss(),
+    VmSiteRoundTrip(),
     IamFailover(),
     IamAskingService(),
     Val13(),

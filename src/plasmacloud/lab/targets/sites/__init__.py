@@ -9,4 +9,7 @@
   power. At most 5 s of transactions are lost, the VM runs within 10 s of `plasma site promote`, and its file system and
   database are intact. The first site returns while the second is off, and keeps its VM off and its unsent writes. After
   its demotion, a switchover back loses nothing, and both sites are equal.
+- `vm-site-round-trip`: Of 20 replicated VMs on two networks, one with UEFI and a TPM, some are renamed, deleted or
+  recreated. Their site loses power. The second, which has one network, takes over and unpairs. After a new pairing and
+  a failback, the specifications are unchanged, and the disks have every write.
 """

@@ -25,6 +25,7 @@ from plasmacloud.sandbox.network.machines import Machines
 _VM: Final = "db"
 _TRANSACTIONS: Final = 40
 _SETTINGS: Final = LONG_TIMERS | {"PLASMA_POOL_SERVE_OVERCOMMIT": "10000"}  # The VM has a thin volume of 1 TiB.
+_SETTINGS.update(PLASMA_HOST_RUN_CPUS="8", PLASMA_HOST_RUN_MEMORY="8GiB")  # Any computer must place 20 idle VMs.
 
 
 class VmSitesRig(OperatorRig):

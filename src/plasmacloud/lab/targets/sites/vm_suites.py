@@ -1,5 +1,6 @@
-"""The suite ``vm-site-loss``, and the suite that judges `plasma site rehearse`."""
+"""The suites that lose a site with VMs, and the suite that judges `plasma site rehearse`."""
 
+import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar, NoReturn
 
@@ -32,7 +33,17 @@ class VmSiteLoss(OperatorSuite):
     )
     when_asked = True
     thresholds: ClassVar[dict[str, float]] = {"unreplicated_max_ms": 5_000, "rto_max_ms": 10_000}
-    checks = ("data", "intact", "rpo", "rto", "held", "fenced", "sites-equal", "site-lost", "delay")
+    checks: ClassVar[tuple[str, ...]] = (
+        "data",
+        "intact",
+        "rpo",
+        "rto",
+        "held",
+        "fenced",
+        "sites-equal",
+        "site-lost",
+        "delay",
+    )
 
     def missing(self) -> str | None:
         return machines_problem() or syncs_problem() or find_qemu()[1]
@@ -60,6 +71,23 @@ class VmSiteLoss(OperatorSuite):
 
         assert isinstance(rig, VmSitesRig)
         await drive_vm_site_loss(rig)
+
+
+class VmSiteRoundTrip(VmSiteLoss):
+    name = "vm-site-round-trip"
+    must_hold = "20 VMs are renamed, deleted and recreated, lose their site, and return with their settings and data"
+    thresholds: ClassVar[dict[str, float]] = {}
+    checks = ("data", "taken-over", "fenced", "specifications", "sites-equal", "site-lost")
+
+    def missing(self) -> str | None:
+        return super().missing() or (None if shutil.which("swtpm") else "it needs swtpm and OVMF")
+
+    async def drive(self, rig: AnyRig) -> None:
+        from plasmacloud.lab.targets.sites.round_trip import drive_round_trip
+        from plasmacloud.lab.targets.sites.vm_steps import VmSitesRig
+
+        assert isinstance(rig, VmSitesRig)
+        await drive_round_trip(rig)
 
 
 class SiteRehearsal(OperatorSuite):
