@@ -12,7 +12,7 @@ from drive_rig import Server
 from plasmacloud.vmc.model.snapshots import new_snapshot_id
 from plasmacloud.vmc.service.snapshots import copies
 from plasmacloud.vmc.storage.builtin.files.image_versions import read_versions
-from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
+from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, UploadState
 from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.snapshots.follower import fetch_volume
@@ -114,3 +114,27 @@ def test_an_exported_volume_survives(crashes, monkeypatch, source, kind):
         asyncio.run(copies.export_volume(FileSource({"": source}), "", crashes.root / "export", kind, lambda *_: None))
         crashes.acknowledge(DATA)
     crashes.verify(lambda: read(crashes.root / "export"))
+
+
+def test_a_recorded_upload_survives_a_power_cut_and_a_restart_with_its_data(crashes, monkeypatch):
+    files, name, sizes = SnapshotFiles(crashes.root), "1" * 16, {"": 2 * len(DATA)}
+    writes = [SimpleNamespace(volume="", extents=[(offset, len(DATA))]) for offset in (0, len(DATA))]
+    session = AsyncMock(**{"receive.side_effect": [*writes, EOFError()], "receive_bytes.return_value": DATA})
+    monkeypatch.setattr("plasmacloud.vmc.storage.builtin.snapshots.importing.SYNC_BYTES", 1)
+    monkeypatch.setattr(asyncio, "to_thread", AsyncMock(side_effect=lambda work, *arguments: work(*arguments)))
+
+    def record(done_bytes):
+        files.record_upload(name, UploadState("token", sizes, done_bytes))
+
+    def restart():
+        files.discard_drafts()
+        return [
+            files.path(it, "", draft=True).read_bytes()[: state.done_bytes] for it, state in files.uploads().items()
+        ]
+
+    files.begin(name, "")
+    with crashes.recording([]):
+        with pytest.raises(EOFError):
+            asyncio.run(_receive_volumes(files.allocate(name, "", sizes), sizes, session, 0, record))
+        crashes.acknowledge([DATA])
+    crashes.verify(restart)

@@ -15,7 +15,11 @@ from plasmacloud.operations.backup.services.vms import VmSource
 from plasmacloud.operations.backup.services.volume_upload import VolumeUpload
 from plasmacloud.vmc.model.records import OWNERS, VMS, Owner, Phase, encode_record
 from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.snapshots.operations import read_spec
+from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
+from plasmacloud.vmc.storage.shared.images.connection import ask
+from plasmacloud.vmc.storage.shared.images.protocol import FindUpload
 from support.wait import wait_until, wait_until_async
 
 pytestmark = pytest.mark.usefixtures("long_leases")
@@ -108,6 +112,11 @@ def test_a_restore_in_place_sends_only_the_differences_and_continues_an_interrup
         await vms.stop(pool.client, "web")
         await pool.owner("web", next(generations), "", Phase.STOPPED)
 
+    async def is_resumable(pool):
+        requests = [FindUpload(token=it.token) for it in SnapshotFiles(tmp_path / "pool").uploads().values()]
+        servers = (await image_servers(pool.client, "default", None))["default"]
+        return any([(await ask(server, request)).upload for request in requests for server in servers])
+
     async def restore(pool, backup, fails_at=None):
         """Restore in place, check both replicas, and return the progress that was reported."""
 
@@ -152,7 +161,7 @@ def test_a_restore_in_place_sends_only_the_differences_and_continues_an_interrup
             await overwrite(pool, (0, bytes(len(content))))
             with pytest.raises(PlasmaError, match="interrupted"):
                 await restore(pool, backup, fails_at=68 * mib)
-            await wait_until_async(lambda: [*tmp_path.glob("pool/snapshots/*.new/upload")])
+            await wait_until_async(lambda: is_resumable(pool))
             assert len(await restore(pool, backup)) == 2
             await wait_until_async(lambda: not [*tmp_path.glob("pool/snapshots/*")])
 
