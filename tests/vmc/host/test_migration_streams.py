@@ -19,7 +19,7 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.vmc.host.agent.migration_source import _begin, _cancel, _follow, must_pause
 from plasmacloud.vmc.host.agent.migration_target import listen
 from plasmacloud.vmc.host.agent.tls import MIGRATION_PRIORITY
-from plasmacloud.vmc.host.qemu.monitor import connect
+from plasmacloud.vmc.host.qemu.monitor import MonitorError, connect
 from plasmacloud.vmc.host.qemu.multifd import multifd_options, set_channels
 from plasmacloud.vmc.tls_credentials import TlsCredentials, add_credentials
 from support.wait import wait_until_async
@@ -108,7 +108,8 @@ def test_a_busy_guest_survives_aborted_migrations_and_then_arrives_intact(tmp_pa
             os.kill(target.pid, signal.SIGSTOP)
             await asyncio.sleep(0.3)
         if fault in ("cancel", "hang"):
-            await _cancel(source)
+            with contextlib.suppress(MonitorError):
+                await _cancel(source)
             target.kill()  # Its host does that, and nothing else ends a TLS handshake.
         async with asyncio.timeout(60 if fault else 600):
             return [status async for status in _follow(source)][-1]

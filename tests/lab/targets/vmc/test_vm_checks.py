@@ -1,7 +1,9 @@
 """The verdicts on synthetic evidence of a lost host: a correct failover passes, and each kind of defect fails."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
+import msgspec
 import pytest
 from vm_handmade import BACK_MS, FAULT_MS, WALL, Story, check
 
@@ -9,10 +11,11 @@ from plasmacloud.guests.ticker import Tick
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.registry.suites import headlines
 from plasmacloud.lab.targets.vmc.failovers import PARTS, printed_ticks, split
+from plasmacloud.lab.targets.vmc.migration_scenarios import VmLiveMigration, check_gap
 from plasmacloud.lab.targets.vmc.observations import GuestProcess
 from plasmacloud.lab.targets.vmc.scenarios import VmHostFreeze
 from plasmacloud.lab.targets.vmc.steps import draw
-from plasmacloud.lab.targets.vmc.store_records import MoveSeen
+from plasmacloud.lab.targets.vmc.store_records import PREFIX, Change, MoveSeen
 from plasmacloud.verify.checks import Verdict
 
 MS = 1_000_000
@@ -213,3 +216,23 @@ def test_only_some_trials_also_hit_the_store_leader(tmp_path: Path) -> None:
         assert len(draw(plan(3, seed))) == 1
         assert len(draw(plan(10, seed))) == 4
     assert len({draw(plan(10, seed)) for seed in range(20)}) > 1
+
+
+@pytest.mark.parametrize(
+    ("accelerator", "qemu", "copy_ms", "verdict"),
+    [
+        ("tcg", "7.2.22", 600, Verdict.PASS),
+        ("tcg", "7.2.22", 100, Verdict.FAIL),
+        ("kvm", "7.2.22", 600, Verdict.FAIL),
+        ("tcg", "10.0.2", 600, Verdict.FAIL),
+    ],
+)
+def test_a_pause_for_the_copy_is_excused_only_if_qemu_needs_it(accelerator, qemu, copy_ms, verdict):
+    stored = {"hosts/h1": {"accelerator": accelerator, "qemu": qemu}, "departures/vm1": {"elapsed_ms": copy_ms}}
+    evidence = Mock(
+        changes=[Change(MS, 1, PREFIX + key, msgspec.Raw(msgspec.json.encode(it))) for key, it in stored.items()],
+        situations=[Mock(trial=1, at_ns=0, vms={"vm1": Mock()})],
+        ticks={"vm1": [Mock(return_ns=at_ms * MS) for at_ms in (50, 850)]},
+    )
+    case = Mock(trials=[Mock(number=1, closed_ns=900 * MS)], plan=Mock(threshold=VmLiveMigration.thresholds.get))
+    assert check_gap(case, evidence).verdict is verdict
