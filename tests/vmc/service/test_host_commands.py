@@ -152,7 +152,7 @@ def test_what_if_checks_the_loss_of_each_host(plane: RunningPlane, plasma: Plasm
 
     plasma("vm", "launch", "ticker", "b", "--memory", "600MiB")
     plasma("vm", "launch", "ticker", "c", "--memory", "300MiB")
-    plasma("vm", "launch", "ticker", "d", "--memory", "200MiB")
+    plasma("vm", "launch", "ticker", "d", "--memory", "200MiB", "--prefer-hosts", "h3")
     one = plasma("host", "what-if", "h3")
     assert (one.exit_code, one.stdout.splitlines()[-1]) == (ExitCode.OK, "h3 is safe to lose: yes")
     no = plasma("host", "what-if", "h1", "-o", "json")
