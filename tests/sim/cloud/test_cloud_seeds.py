@@ -53,14 +53,12 @@ def test_a_seed_replays_exactly_in_another_process(run):
             assert replace(run(plan), cpu_s=0) == replace(other(plan), cpu_s=0)
 
 
-@pytest.mark.parametrize("name", KNOWN_FAILURES)
-def test_a_known_failure_still_occurs(run, name):
-    plan = read_plan(CASES / "known" / f"{name}.json")
-    outcomes = (run(replace(plan, seed=plan.seed + shift)) for shift in range(SCHEDULES))
-    assert any(outcome.known == name for outcome in outcomes), "if it is fixed, remove its entry and move its case"
-
-
-@pytest.mark.parametrize("path", sorted(CASES.glob("fixed/*.json")), ids=lambda path: path.stem)
-def test_a_fixed_failure_does_not_return(run, path):
-    outcome = run(read_plan(path))
-    assert not outcome.rule, report(outcome)
+@pytest.mark.parametrize("name", sorted({*KNOWN_FAILURES, *(path.stem for path in CASES.glob("*/*.json"))}))
+def test_a_case_fails_while_it_is_known_and_passes_once_it_is_fixed(run, name):
+    if name in KNOWN_FAILURES:
+        plan = read_plan(CASES / "known" / f"{name}.json")
+        outcomes = (run(replace(plan, seed=plan.seed + shift)) for shift in range(SCHEDULES))
+        assert any(outcome.known == name for outcome in outcomes), "if it is fixed, remove its entry and move its case"
+    else:
+        outcome = run(read_plan(CASES / "fixed" / f"{name}.json"))
+        assert not outcome.rule, report(outcome)
