@@ -214,12 +214,19 @@ def test_a_promotion_fences_the_running_primary_until_it_is_demoted(sites):
     a.wait_until_equal()
 
 
-def test_a_source_that_is_added_again_continues_its_history(sites):
+def test_a_source_that_is_added_again_continues_its_history_with_a_disk_that_has_become_smaller(sites):
     a, b = sites
+    a.ok("vm", "disk", "add", "db", "4MiB", "--name", "spare")
+    b.wait("the standby has the disk", lambda: b.spec()["devices"].get("disks"))
     assert "selected by its tag" in a.run("site", "remove", "db", "--yes").output
     a.ok("site", "remove", "--tag", "prod", "--yes")
+    a.ok("vm", "stop", "db", "--force")
+    a.ok("vm", "disk", "detach", "db", "spare")
+    a.ok("vm", "disk", "delete", "db", "spare")
+    a.ok("vm", "start", "db")
+    a.wait("the name is free", lambda: not a.run("vm", "disk", "add", "db", "2MiB", "--name", "spare").exit_code)
     a.ok("site", "add", "db")
-    b.wait("the standby has learnt of it", lambda: b.spec()["site"]["promotions"] == a.spec()["site"]["promotions"])
+    b.wait("the standby has the new disk", lambda: b.copies()["volumes"].get("spare") == 2 << 20)
     b.wait_until_equal()
 
 
