@@ -61,6 +61,14 @@ async def test_a_comment_must_name_exactly_one_key():
 
 
 @in_virtual_time
+async def test_an_unchanged_password_is_set_again_only_on_request():
+    await change(cloud := VirtualCloud(), guest_password=HASH)
+    for reapply in (False, True):
+        await change(cloud, guest_password=HASH, reapply_guest_password=reapply)
+        assert bool(cloud.spec.login and cloud.spec.login.password_serial) == reapply
+
+
+@in_virtual_time
 async def test_during_an_upgrade_a_new_key_needs_a_first_boot_and_a_removal_is_refused():
     await change(cloud := VirtualCloud(), ssh_keys=(ANN,))
     cloud.write(LEVEL_KEY, PREVIOUS_LEVEL)

@@ -70,7 +70,7 @@ class Site:
 
     def replicate(self, disk, *options):
         (image := self.cloud.directory / "image").write_bytes(disk)
-        self.ok("image", "import", image, "--as", "guest")
+        self.ok("image", "import", image, "--as", "guest", "--no-cloud-init")
         self.ok("vm", "create", *(options or ("guest", "db")), "--stop-timeout", "1s")
         self.ok("site", "add", "db")
         self.wait_for(other_role="standby", problem="")

@@ -85,7 +85,7 @@ def password() -> None:
 @project_command("vm")
 def set_password(settings: CloudSettings, vm: str, file: str, **waiting: Any) -> None:
     """Set the default user's password. Only a hash is stored."""
-    _change(settings, vm, guest_password=read_guest_password(file), **waiting)
+    _change(settings, vm, guest_password=read_guest_password(file), reapply_guest_password=True, **waiting)
 
 
 @password.command("remove", epilog=examples("plasma vm password remove web1"))

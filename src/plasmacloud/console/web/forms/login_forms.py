@@ -38,6 +38,7 @@ LOGIN_FORMS: Final = (
         button="Set password",
         title="Set the guest password of {vm}",
         fields=(_VM, Field("password", "Password", Kind.PASSWORD, body="guest_password", required=True)),
+        body=lambda body, _entry: body | {"reapply_guest_password": True},
         done="Saved the password of {vm}",
     ),
     _patch(

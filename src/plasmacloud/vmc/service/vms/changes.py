@@ -57,20 +57,23 @@ class VmPatch(_OptionalSettings, frozen=True, kw_only=True, forbid_unknown_field
     ``tags`` replaces all tags, whereas ``add_tags`` and ``remove_tags`` keep the others. ``cloud_init`` keeps the
     stored SSH keys unless it has keys of its own, and ``ssh_keys`` replaces only the keys. Replaced keys stay
     in the guest. ``remove_ssh_keys``, which takes keys, fingerprints or comments, also removes them there.
-    ``user_data`` replaces only that file.
+    An unchanged ``guest_password`` is set again only with ``reapply_guest_password``. ``user_data`` replaces that file.
     """
 
     add_tags: tuple[str, ...] = ()
     remove_tags: tuple[str, ...] = ()
     add_ssh_keys: tuple[str, ...] | None = None
     remove_ssh_keys: tuple[str, ...] | None = None
+    reapply_guest_password: bool | None = None
     remove_guest_password: bool | None = None
     user_data: str | None = None
 
     @property
     def login_edit(self) -> LoginEdit:
         keys = self.add_ssh_keys or (), self.remove_ssh_keys or ()
-        return LoginEdit(*keys, bool(self.guest_password), bool(self.remove_guest_password))
+        return LoginEdit(
+            *keys, bool(self.guest_password and self.reapply_guest_password), bool(self.remove_guest_password)
+        )
 
     def configuration_for(self, spec: VmSpec) -> Configuration:
         """Return the configuration in which the added and removed tags are applied to those of ``spec``."""
