@@ -154,5 +154,5 @@ def _split(offset: int, data: bytes) -> Iterator[tuple[int, bytes]]:
 
 def _describe(data: bytes) -> str:
     if data != data[:32] * 16:
-        return "damaged data"
+        return "the boot sector" if IMAGE.startswith(data) else "damaged data"
     return repr(data[:32].decode(errors="replace").strip()) if any(data) else "zeros"

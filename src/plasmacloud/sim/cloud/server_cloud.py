@@ -147,7 +147,7 @@ class ServerCloud(Cloud):
             guest.read_all()
 
     async def _flip_bit(self, rng: random.Random) -> str:
-        return self._rot.flip(rng)
+        return ", ".join(dict.fromkeys(self._rot.flip(rng) for _ in range(rng.choice((1, 3, 6)))))
 
     async def _scrub(self, _rng: random.Random | None = None) -> None:
         with contextlib.suppress(PlasmaError):
