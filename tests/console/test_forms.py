@@ -28,7 +28,7 @@ from plasmacloud.operations.api.app import make_app as make_api
 SCENE = seen_by(two_projects(), "root")
 IN_SHOP = msgspec.structs.replace(SCENE, project="shop")
 BY_NAME = {"project": "shop", "mtu": "1400", "id": "migrate/web@shop", "sha256": "0" * 64, "subnet": "10.9.0.0/24"}
-BY_KIND = {Kind.NUMBER: "2", Kind.BYTES: "3GiB", Kind.MEBIBYTES: "3GiB", Kind.SECONDS: "12h", Kind.CHECKBOX: YES}
+BY_KIND = {Kind.NUMBER: "2", Kind.BYTES: "3GiB", Kind.MEBIBYTES: "3GiB", Kind.SECONDS: "1h", Kind.CHECKBOX: YES}
 EACH_FORM = pytest.mark.parametrize("form", FORMS.values(), ids=list(FORMS))
 
 
