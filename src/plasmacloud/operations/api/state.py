@@ -77,9 +77,14 @@ def changes_between(before: View, now: View) -> tuple[list[StateRecord], list[st
     changed = [
         StateRecord(key, kv.value, kv.create_revision, kv.mod_revision)
         for key, kv in now.items()
-        if before.get(key) != kv and key.isprintable()
+        if before.get(key) != kv and _is_text(key)
     ]
-    return changed, [key for key in before if key not in now and key.isprintable()]
+    return changed, [key for key in before if key not in now and _is_text(key)]
+
+
+def _is_text(key: str) -> bool:
+    """Return whether a key is valid UTF-8, which JSON needs."""
+    return key.encode(errors="ignore").decode() == key
 
 
 def with_changes(view: View, state: ClusterState) -> View:
