@@ -1,7 +1,7 @@
 """`plasma backup catalog` and `plasma backup destination`: what has backups, and where the cluster keeps them."""
 
 from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
 import click
 
@@ -13,6 +13,8 @@ from plasmacloud.cli.common.output import emit, format_time, print_listing, prin
 from plasmacloud.cli.common.password_input import ask_password, read_password
 from plasmacloud.common.authorization.api_paths import at
 
+T = TypeVar("T")
+
 
 @click.command(epilog=examples("plasma backup catalog"))
 @cloud_command
@@ -21,14 +23,16 @@ def catalog(settings: CloudSettings) -> None:
 
     `plasma vm backup list` shows the backups of one VM.
     """
+    from plasmacloud.operations.backup.catalog.administration import CatalogSource
+
     print_listing(
-        _call(settings, "GET", "backup-catalog"),
+        _call(settings, "GET", list[CatalogSource], "backup-catalog"),
         settings.output,
         {
-            "SOURCE": lambda each: safe(each["source"]) + (" (deleted)" if each["deleted"] else ""),
-            "BACKUPS": lambda each: each["backups"],
-            "NEWEST": lambda each: format_time(each["newest_ns"] / 1e9),
-            "DESTINATIONS": lambda each: safe(", ".join(each["destinations"])),
+            "SOURCE": lambda each: safe(each.source) + (" (deleted)" if each.deleted else ""),
+            "BACKUPS": lambda each: each.backups,
+            "NEWEST": lambda each: format_time(each.newest_ns / 1e9),
+            "DESTINATIONS": lambda each: safe(", ".join(each.destinations)),
         },
     )
 
@@ -65,25 +69,27 @@ def create(
 @cloud_command
 def list_destinations(settings: CloudSettings) -> None:
     """List the destinations, and the machines that can use them."""
-    destinations = _call(settings, "GET", "backup-destinations")
+    from plasmacloud.operations.backup.catalog.administration import DestinationStatus
+
+    destinations = _call(settings, "GET", list[DestinationStatus], "backup-destinations")
     if settings.output != "table":
         emit(destinations, settings.output)
         return
     rows = [
         [
-            safe(each["name"]) + (" (superseded)" if each["superseded"] else ""),
-            safe(each["id"]),
-            safe(each["place"]),
-            "yes" if each["encrypted"] else "no",
-            safe(", ".join(name for name, problem in each["machines"].items() if not problem)) or "none",
+            safe(each.name) + (" (superseded)" if each.superseded else ""),
+            safe(each.id),
+            safe(each.place),
+            "yes" if each.encrypted else "no",
+            safe(", ".join(name for name, problem in each.machines.items() if not problem)) or "none",
         ]
         for each in destinations
     ]
     table(["NAME", "ID", "PLACE", "ENCRYPTED", "MACHINES"], rows)
     for each in destinations:
-        for machine, problem in each["machines"].items():
+        for machine, problem in each.machines.items():
             if problem:
-                click.echo(safe(f"{machine} cannot use {each['name']}: {problem}"))
+                click.echo(safe(f"{machine} cannot use {each.name}: {problem}"))
 
 
 @destination.command(epilog=examples("plasma backup destination rescan offsite"))
@@ -91,8 +97,10 @@ def list_destinations(settings: CloudSettings) -> None:
 @cloud_command
 def rescan(settings: CloudSettings, name: str) -> None:
     """Rebuild the catalogue of the destination with this NAME or ID from its files. The cluster does this daily."""
-    result = _call(settings, "POST", "backup-destinations", name, "rescan")
-    print_result(result, settings.output, f"backups found at {name}: {result['backups']}")
+    from plasmacloud.operations.api.backup_catalog_routes import ScanResult
+
+    result = _call(settings, "POST", ScanResult, "backup-destinations", name, "rescan")
+    print_result(result, settings.output, f"backups found at {name}: {result.backups}")
 
 
 @destination.command(epilog=examples("plasma backup destination delete offsite"))
@@ -103,11 +111,11 @@ def delete(settings: CloudSettings, name: str, yes: bool) -> None:
     """Forget the destination with this NAME or ID. First remove it from every server.toml, or it will return."""
     if not yes:
         confirm(f"The cluster will no longer take or list backups at {name}, and forgets a stored key. Continue?")
-    _call(settings, "DELETE", "backup-destinations", name)
+    _call(settings, "DELETE", object, "backup-destinations", name)
     print_result({"name": name}, settings.output, f"deleted the destination {name}; its files stay")
 
 
-def _call(settings: CloudSettings, method: str, *path: str) -> Any:
+def _call(settings: CloudSettings, method: str, kind: type[T], *path: str) -> T:
     from plasmacloud.cli.common.cloud.transport import COPY_S
 
-    return settings.call(method, at(*path), object, within_s=COPY_S, on_server=True)
+    return settings.call(method, at(*path), kind, within_s=COPY_S, on_server=True)

@@ -1,7 +1,5 @@
 """`plasma backup status`, `exclude` and `include`: what is backed up, and what has opted out."""
 
-from typing import Any
-
 import click
 
 from plasmacloud.base.errors import ExitCode
@@ -18,31 +16,30 @@ def status(settings: CloudSettings) -> int:
 
     Exit code 1 means that one of them is not excluded, and that its newest backup is missing, too old or damaged.
     """
+    from plasmacloud.operations.api.backup_coverage_routes import BackupCoverage
 
-    coverage = settings.call("GET", "/v1/backup-coverage", dict[str, Any])
-    for remark in coverage["warnings"] + (coverage["running"] if settings.output == "table" else []):
+    coverage = settings.call("GET", "/v1/backup-coverage", BackupCoverage)
+    for remark in coverage.warnings + (coverage.running if settings.output == "table" else []):
         errors.say(remark)
-    found = coverage["sources"]
+    found = coverage.sources
     if settings.output != "table":
         emit(found, settings.output)
     else:
-        moments = [format_time(ns / 1e9) if (ns := row["verified_ns"]) else "never" for row in found]
-        rows = [[row["source"], moment, row["state"]] for row, moment in zip(found, moments, strict=True)]
+        moments = [format_time(ns / 1e9) if (ns := row.verified_ns) else "never" for row in found]
+        rows = [[row.source, moment, row.state] for row, moment in zip(found, moments, strict=True)]
         table(["SOURCE", "VERIFIED BACKUP", "STATE"], rows)
         for row in found:
-            for name, problem in row["damaged"].items():
-                click.echo(f"{row['source']}: {name} cannot be restored completely: {problem}")
-            if row["state"] == "failing":
-                click.echo(f"{row['source']}: the last attempt failed: {row['error']}")
-            if row["excluded_disks"]:
-                click.echo(f"{row['source']}: disks that a job leaves out: {', '.join(row['excluded_disks'])}")
-            if row["warning"]:
-                click.echo(f"{row['source']}: {row['warning']}")
-            if row["skipped"]:
-                click.echo(
-                    f"{row['source']}: object versions left out because they need a client's key: {row['skipped']}"
-                )
-    return ExitCode.OK if all(row["state"] in ("ok", "excluded") for row in found) else ExitCode.FAILED
+            for name, problem in row.damaged.items():
+                click.echo(f"{row.source}: {name} cannot be restored completely: {problem}")
+            if row.state == "failing":
+                click.echo(f"{row.source}: the last attempt failed: {row.error}")
+            if row.excluded_disks:
+                click.echo(f"{row.source}: disks that a job leaves out: {', '.join(row.excluded_disks)}")
+            if row.warning:
+                click.echo(f"{row.source}: {row.warning}")
+            if row.skipped:
+                click.echo(f"{row.source}: object versions left out because they need a client's key: {row.skipped}")
+    return ExitCode.OK if all(row.state in ("ok", "excluded") for row in found) else ExitCode.FAILED
 
 
 @click.command(epilog=examples("plasma backup exclude vms/scratch buckets/cache"))

@@ -27,11 +27,9 @@ def job() -> None:
 @cloud_command
 def list_jobs(settings: CloudSettings) -> None:
     """List the jobs with the results of their last runs."""
-    import msgspec
-
     from plasmacloud.operations.backup.jobs.model import BackupJob
 
-    jobs = _call(settings, "GET")
+    jobs = settings.call("GET", "/v1/backup-jobs", list[BackupJob])
     if settings.output != "table":
         emit(jobs, settings.output)
         return
@@ -44,7 +42,7 @@ def list_jobs(settings: CloudSettings) -> None:
             safe(each.settings.destination) or "default",
             safe(each.describe(time.time_ns())),
         ]
-        for each in msgspec.convert(jobs, list[BackupJob])
+        for each in jobs
     ]
     table(["JOB", "SCHEDULE", "PROJECTS", "TAGS", "DESTINATION", "STATE"], rows)
     for each in (each for each in jobs if each["settings"].get("vms")):

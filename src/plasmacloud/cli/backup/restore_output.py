@@ -1,7 +1,7 @@
-"""What the commands that restore a VM print. A plan is a `RestorePlan` as JSON."""
+"""What the commands that restore a VM print."""
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import click
 
@@ -9,27 +9,30 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.confirmation import confirm
 from plasmacloud.cli.common.output import emit, safe
 
+if TYPE_CHECKING:
+    from plasmacloud.operations.backup.services.restore_plan import RestorePlan
 
-def show_plan(plan: Mapping[str, Any], output: str, *, dry_run: bool) -> None:
+
+def show_plan(plan: "RestorePlan", output: str, *, dry_run: bool) -> None:
     """Print a plan. It goes to stdout only if it is the command's result."""
     if dry_run and output != "table":
         emit(plan, output)
         return
-    for line in plan["summary"]:
+    for line in plan.summary:
         click.echo(safe(line), err=not dry_run)
 
 
-def confirm_overwrite(plan: Mapping[str, Any]) -> None:
-    confirm(safe(f"Everything written to the replaced disks since {plan['backup']} will be lost. Continue?"))
+def confirm_overwrite(plan: "RestorePlan") -> None:
+    confirm(safe(f"Everything written to the replaced disks since {plan.backup} will be lost. Continue?"))
 
 
-def show_result(plan: Mapping[str, Any], temporary_images: Sequence[str], *, started: bool) -> None:
-    target, backup = safe(plan["target"]), safe(plan["backup"])
-    if plan["mode"] == "new-disk":
-        click.echo(f"added the disk {safe(plan['creates'][0])} to {target} from {backup}")
+def show_result(plan: "RestorePlan", temporary_images: Sequence[str], *, started: bool) -> None:
+    target, backup = safe(plan.target), safe(plan.backup)
+    if plan.mode == "new-disk":
+        click.echo(f"added the disk {safe(plan.creates[0])} to {target} from {backup}")
         errors.say(f"it is ready when `plasma vm disk list {target}` shows it as attached")
         return
-    if plan["mode"] == "in-place":
+    if plan.mode == "in-place":
         click.echo(f"restored the disks of {target} from {backup}")
     else:
         click.echo(

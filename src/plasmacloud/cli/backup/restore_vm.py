@@ -104,7 +104,6 @@ def _restore(
     dry_run: bool = False,
     **files: Path | None,
 ) -> int:
-    import msgspec
 
     from plasmacloud.operations.backup.catalog.registry import Destination
     from plasmacloud.operations.backup.catalog.vm_backups import find_backups_at
@@ -120,13 +119,13 @@ def _restore(
             await _check_project(client, restore.chosen.backup, vm)
         return restore, await restore.plan()
 
-    restore, planned = settings.run(prepare)
-    show_plan(plan := msgspec.to_builtins(planned), settings.output, dry_run=dry_run)
+    restore, plan = settings.run(prepare)
+    show_plan(plan, settings.output, dry_run=dry_run)
     if dry_run:
         return ExitCode.OK
     if request.in_place and not yes:
         confirm_overwrite(plan)
-    progress = functools.partial(throttled(print_progress), planned.target)
+    progress = functools.partial(throttled(print_progress), plan.target)
     images = settings.run(lambda client: restore.run(client, settings.tls, errors.say, progress))
     show_result(plan, images, started=request.start)
     return lost.exit_code

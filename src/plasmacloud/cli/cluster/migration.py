@@ -1,8 +1,7 @@
 """`plasma cluster migration`: the settings of live migration."""
 
-from typing import Any
-
 import click
+from msgspec.structs import replace
 
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
@@ -59,11 +58,13 @@ def change(
 
 def _request(settings: CloudSettings, **change: object) -> None:
     """Make the change, if there is any, and print the settings."""
-    policy = settings.call("PATCH" if change else "GET", "/v1/cluster/migration", dict[str, Any], change or None)
-    bandwidth = policy["bandwidth_bytes_per_s"]
+    from plasmacloud.operations.api.cluster_routes import MigrationPolicy
+
+    policy = settings.call("PATCH" if change else "GET", "/v1/cluster/migration", MigrationPolicy, change or None)
+    bandwidth = policy.bandwidth_bytes_per_s
     if settings.output == "table":
         click.echo(f"bandwidth  {f'{format_size(bandwidth)}/s for each migration' if bandwidth else 'unlimited'}")
-        click.echo(f"host stop  {policy['on_host_stop']}")
-        click.echo(f"repair     {policy['auto_repair']}")
+        click.echo(f"host stop  {policy.on_host_stop}")
+        click.echo(f"repair     {policy.auto_repair}")
     else:
-        emit(policy | {"bandwidth_bytes_per_s": bandwidth or None}, settings.output)
+        emit(replace(policy, bandwidth_bytes_per_s=bandwidth or None), settings.output)

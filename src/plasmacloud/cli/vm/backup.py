@@ -1,7 +1,7 @@
 """`plasma vm backup`: list, take and restore the backups of one VM, at the cluster's destinations."""
 
 import time
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -13,6 +13,11 @@ from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import Columns, emit, format_time, print_listing, print_result, safe
 from plasmacloud.cli.vm.options import vm_argument
+
+if TYPE_CHECKING:
+    from plasmacloud.operations.api.backup_routes import VmBackup
+
+T = TypeVar("T")
 
 
 @click.group(cls=LazyGroup, epilog=examples("plasma vm backup create web1", "plasma vm backup list web1"))
@@ -29,15 +34,17 @@ def backup() -> None:
 @project_command("vm")
 def list_backups(settings: CloudSettings, vm: str) -> None:
     """List a VM's backups at all destinations and under its former names, newest first. It may be deleted."""
-    columns: Columns[Any] = {
-        "BACKUP": lambda it: safe(it["name"]),
-        "TAKEN": lambda it: format_time(it["taken_ns"] / 1e9),
-        "SIZE": lambda it: format_size(it["size_bytes"]),
+    from plasmacloud.operations.api.backup_routes import VmBackup
+
+    columns: Columns[VmBackup] = {
+        "BACKUP": lambda it: safe(it.name),
+        "TAKEN": lambda it: format_time(it.taken_ns / 1e9),
+        "SIZE": lambda it: format_size(it.size_bytes),
         "TEST RESTORE": _verification,
-        "DESTINATION": lambda it: safe(it.get("destination", "default")),
+        "DESTINATION": lambda it: safe(it.destination),
         "DISKS": lambda it: safe(_contents(it)),
     }
-    print_listing(_call(settings, "GET", vm), settings.output, columns)
+    print_listing(_call(settings, "GET", list[VmBackup], vm), settings.output, columns)
 
 
 @backup.command(epilog=examples("plasma vm backup create web1"))
@@ -48,12 +55,14 @@ def create(settings: CloudSettings, vm: str) -> int:
 
     The exit code is 7 if the backup cannot be restored. Ctrl-C ends the command but not the backup.
     """
+    from plasmacloud.operations.api.backup_routes import VmBackup
+
     began_s = time.monotonic()
-    made = _call(settings, "POST", vm)
+    made = _call(settings, "POST", VmBackup, vm)
     took = format_duration(time.monotonic() - began_s)
-    text = f"{vm}: {safe(made['name'])}, {format_size(made['size_bytes'])}, {_verification(made)}, after {took}"
+    text = f"{vm}: {safe(made.name)}, {format_size(made.size_bytes)}, {_verification(made)}, after {took}"
     print_result(made, settings.output, text)
-    return ExitCode.OK if made["verified"] else ExitCode.STORAGE
+    return ExitCode.OK if made.verified else ExitCode.STORAGE
 
 
 @backup.command(
@@ -78,47 +87,53 @@ def create(settings: CloudSettings, vm: str) -> int:
 @project_command("vm")
 def restore(settings: CloudSettings, vm: str, name: str, new_name: str, dry_run: bool, yes: bool, **given: Any) -> None:
     """Restore BACKUP, or the newest verified backup, as a new VM in the same project. Only --in-place overwrites."""
+    from plasmacloud.operations.api.backup_routes import RestoredVm
+    from plasmacloud.operations.backup.services.restore_plan import RestorePlan
+
     body = {field: value for field, value in {"name": new_name, **given}.items() if value}
     if dry_run or given["in_place"]:
         query = {"target": new_name} | {key: body[key] for key in body.keys() & {"in_place", "disk", "destination"}}
-        plan = _call(settings, "GET", vm, name, "plan", query=query)
+        plan = _call(settings, "GET", RestorePlan, vm, name, "plan", query=query)
         show_plan(plan, settings.output, dry_run=dry_run)
         if dry_run:
             return
         if not yes:
             confirm_overwrite(plan)
-        name, body["destination"] = plan["backup"], plan["destination"]  # A newer one may appear meanwhile.
-    made = _call(settings, "POST", vm, name, "restore", body=body)
+        name, body["destination"] = plan.backup, plan.destination  # A newer one may appear meanwhile.
+    made = _call(settings, "POST", RestoredVm, vm, name, "restore", body=body)
     if settings.output != "table":
         emit(made, settings.output)
         return
-    plan = made["plan"]
-    for remark in [] if given["in_place"] else [*plan["summary"], *made["remarks"]]:
+    assert made.plan is not None
+    plan = made.plan
+    for remark in [] if given["in_place"] else [*plan.summary, *made.remarks]:
         errors.say(remark)
-    show_result(plan, made["temporary_images"], started=given["start"])
+    show_result(plan, made.temporary_images, started=given["start"])
 
 
-def _contents(backup: dict[str, Any]) -> str:
-    parts = [", ".join(backup.get("disks") or ["not recorded"])]
-    if excluded := backup.get("excluded_disks"):
+def _contents(backup: "VmBackup") -> str:
+    parts = [", ".join(backup.disks or ["not recorded"])]
+    if excluded := backup.excluded_disks:
         parts.append(f"without {', '.join(excluded)}")
-    if backup.get("quiesced"):
+    if backup.quiesced:
         parts.append("quiesced")
-    if backup.get("of_earlier_vm"):
+    if backup.of_earlier_vm:
         parts.append("of an earlier VM with this name")
     return "; ".join(parts)
 
 
-def _call(settings: CloudSettings, method: str, vm: str, *below: str, body: object = None, query: object = None) -> Any:
+def _call(
+    settings: CloudSettings, method: str, kind: type[T], vm: str, *below: str, body: object = None, query: object = None
+) -> T:
     from plasmacloud.cli.common.cloud.transport import COPY_S
     from plasmacloud.common.authorization.api_paths import at
 
     path = at("vms", vm, "backups", *below)
-    return settings.call(method, path, object, body, query=query, within_s=COPY_S, on_server=True)
+    return settings.call(method, path, kind, body, query=query, within_s=COPY_S, on_server=True)
 
 
-def _verification(backup: dict[str, Any]) -> str:
-    if backup["verified"]:
+def _verification(backup: "VmBackup") -> str:
+    if backup.verified:
         return "verified"
-    state = "failed" if backup.get("available", True) else "unavailable"
-    return safe(f"{state}: {backup['problem']}") if backup["problem"] else "not verified"
+    state = "failed" if backup.available else "unavailable"
+    return safe(f"{state}: {backup.problem}") if backup.problem else "not verified"
