@@ -45,8 +45,9 @@ def list_jobs(settings: CloudSettings) -> None:
         for each in jobs
     ]
     table(["JOB", "SCHEDULE", "PROJECTS", "TAGS", "DESTINATION", "STATE"], rows)
-    for each in (each for each in jobs if each["settings"].get("vms")):
-        click.echo(safe(f"{each['name']} selects only: {', '.join(each['settings']['vms'])}"))
+    for each in jobs:
+        if each.settings.vms:
+            click.echo(safe(f"{each.name} selects only: {', '.join(each.settings.vms)}"))
 
 
 @job.command("set", epilog=examples("plasma backup job set shop --at 02:30 --in-project shop --exclude-disk scratch"))
