@@ -56,11 +56,12 @@ class DiskCloud(ServerCloud):
 
     async def _isolate(self, rng: random.Random) -> str:
         """Cut off a server together with the guests, which fail over, as on a machine that has both roles."""
-        machine, lasts_s = choose_server(self, rng).machine, 3 + duration_s(rng)
+        machine, lasts_s = choose_server(self, rng).machine, 5 + duration_s(rng)
         for other in (self.store_machine, *(server.machine for server in self.servers)):
             self.kernel.network.cut(machine, other)
             self._loop.call_later(lasts_s, self.kernel.network.heal, machine, other)
-        await self._burst(rng)
+        for guest in self.guests():
+            guest.scatter()
         await asyncio.sleep(rng.uniform(0, 3))
         for vm in self.vms:
             await vm.restart()

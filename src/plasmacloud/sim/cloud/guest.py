@@ -90,6 +90,11 @@ class Guest:
             self._change_habits()
         self._signal(self._due)
 
+    def scatter(self) -> None:
+        """Fill the queue with requests all over the disk, including the parts that were at rest."""
+        self.hurry(2 * _QUEUE_DEPTH)
+        self._areas = list(AREAS)
+
     def read_all(self) -> None:
         """Read the whole disk. A range stays in ``unread`` until that has succeeded."""
         self.unread = list(AREAS)
