@@ -105,7 +105,8 @@ def withdraw(settings: CloudSettings, selection: object, *, yes: bool) -> None:
     """Undo a promotion before the other site learns of it.
 
     The VMs are powered off and fenced here, and keep running there. Once the sites reach each other again,
-    `plasma site demote` makes them standbys.
+    `plasma site demote` makes them standbys. If the link has failed in one direction only, the other site may already
+    have fenced them; promote them there by name.
     """
     names = _names(_change(settings, "withdraw", selection, dry_run=True))
     if not yes:

@@ -32,8 +32,8 @@ class Advice(Enum):
     )
     UNACKNOWLEDGED = "it was promoted, and the other site has not acknowledged that; it may still be running there"
     DELETED_THERE = (
-        "the other site has taken it over and deleted it since; delete it here too, or keep it with "
-        "`plasma site resume {name}`"
+        "the other site has promoted its copy and deleted it since, so only this site has its data; keep it with "
+        "`plasma site resume {name}`, unless the VM itself was meant to be deleted"
     )
     WAITING = "it waits for the other site, which may have taken over; if not, run `plasma site resume {name}`"
 
