@@ -37,7 +37,7 @@ class BackupJobRoutes(Controller):
     @put("/{job:str}", status_code=200, summary="Create or change a backup job", responses=_REFUSALS, opt=_CHANGE)
     async def put_job(self, job: str, data: JobSettings, client: Client) -> SavedJob:
         """Replace all settings of the job, without starting it. Its next run prunes by the new retention."""
-        warnings = await store.find_warnings(client, data)
+        warnings = await store.find_warnings(client, await store.with_current_vms(client, job, data))
         saved = await store.put_job(client, job, data)
         return SavedJob(**asdict(saved), next_ns=data.calendar.next_ns(time.time_ns()), warnings=warnings)
 

@@ -110,6 +110,3 @@ async def check_vms(data: dict[str, WantedVm], client: Client, scope: Scope) -> 
     warnings: list[str] = []
     await apply.check(client, steps, warnings.append)
     return warnings
-
-
-"""Plain handlers, because Litestar lets only those share a path with a controller that was registered before them."""

@@ -100,7 +100,16 @@ def destinations_in(view: Mapping[str, KeyValue]) -> list[Destination]:
 async def read_destinations(client: Client) -> list[Destination]:
     """Return the cluster's destinations with their secrets, the most recently declared first."""
     view = {each.key.decode(): each for each in await client.get(PLACES, prefix=True)}
-    return [await _with_secrets(client, each) for each in destinations_in(view)]
+    stored = [await _with_secrets(client, each) for each in destinations_in(view)]
+    return [_with_secrets_of_place(each, stored) for each in stored]
+
+
+def _with_secrets_of_place(destination: Destination, stored: Sequence[Destination]) -> Destination:
+    """Give a declaration without a key file the stored key of its place, whose backups must stay encrypted."""
+    added = next((each for each in stored if each.secrets and each.place == destination.place), None)
+    if added is None or destination.key_file:
+        return destination
+    return msgspec.structs.replace(destination, key_check=added.key_check, secrets=added.secrets)
 
 
 async def _with_secrets(client: Client, destination: Destination) -> Destination:
@@ -123,16 +132,21 @@ class Destinations:
     """The destinations as one server sees them: its ``own`` settings go before the cluster's."""
 
     def __init__(self, own: Sequence[Destination] = ()) -> None:
-        self.own = tuple(own)
+        self.own = self._declared = tuple(own)
         self._overdue: dict[str, asyncio.Task[Any]] = {}
 
     async def by_name(self, client: Client) -> dict[str, Destination]:
         """Return the destinations of new backups."""
-        return {each.name: each for each in reversed([*self.own, *await read_destinations(client)])}
+        return {each.name: each for each in reversed(await self._read(client))}
 
     async def by_place(self, client: Client) -> dict[str, Destination]:
         """Return all destinations, including those whose name has been given to another place."""
-        return {each.place: each for each in reversed([*self.own, *await read_destinations(client)])}
+        return {each.place: each for each in reversed(await self._read(client))}
+
+    async def _read(self, client: Client) -> list[Destination]:
+        stored = await read_destinations(client)
+        self.own = tuple(_with_secrets_of_place(each, stored) for each in self._declared)
+        return [*self.own, *stored]
 
     async def key_for_writing(self, client: Client, destination: Destination) -> bytes | None:
         """Return the key. A destination that another machine has declared must exist, or it may be a missing mount."""

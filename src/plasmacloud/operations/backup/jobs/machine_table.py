@@ -90,7 +90,7 @@ class MachineTable:
         """Return the table to run and its destination, with the cluster's job if that writes to the same place."""
         job, default = self._job, self.usable.get("")
         if job is None or job.table is None or default is None or default.place != job.table.place:
-            return self._settings, self._to, None
+            return self._settings, next((it for it in self.destinations.own if it.id == self._to.id), self._to), None
         return self._settings if default in self.destinations.own else job.table, default, job
 
     async def refresh(self, client: Client) -> None:
@@ -142,7 +142,7 @@ class MachineTable:
 
     async def _declare(self, client: Client, last_digest: str) -> str:
         """Store the table if it has changed or the cluster lacks it, and return its digest."""
-        own = [replace(each, key_check=key_check(each.read_key())) for each in self.destinations.own]
+        own = [replace(it, key_check=key_check(it.read_key()), secrets=msgspec.UNSET) for it in self.destinations.own]
         digest = hashlib.sha256(msgspec.json.encode([own, self._settings])).hexdigest()[:16]
         for destination in own:
             stored = (await client.get(key := PLACES + destination.id)).first

@@ -45,9 +45,7 @@ async def put_job(client: Client, name: str, settings: JobSettings) -> BackupJob
     if not re.fullmatch(r"[a-z0-9][a-z0-9-]{0,62}", name):
         raise ConfigError(f"{name!r} is not a valid job name", hint="use up to 63 lower-case letters, digits and '-'")
     settings.check()
-    vms = (await read_inventory(client)).vms if settings.vms else {}
-    uuids = tuple(spec.uuid for vm in settings.vms or () if vm in vms and (spec := vms[vm].spec))
-    settings = replace(settings, vms=settings.vms or msgspec.UNSET, vm_uuids=uuids or msgspec.UNSET)
+    settings = await with_current_vms(client, name, settings)
     await require_settings(client, None, settings := settings.normalized())
     offers = await client.get(DESTINATIONS, prefix=True)
     names = {offer for each in offers for offer in msgspec.json.decode(each.value, type=list[str])}
@@ -63,6 +61,19 @@ async def put_job(client: Client, name: str, settings: JobSettings) -> BackupJob
         )
     new = BackupJob(name=name, id=secrets.token_hex(8), settings=settings, created_ns=time.time_ns())
     return await update_job(client, name, lambda job: job.edited(settings, time.time_ns()), new)
+
+
+async def with_current_vms(client: Client, job: str, settings: JobSettings) -> JobSettings:
+    """Record one UUID for each name. A VM that the job has selected under one of these names gets its current name."""
+    if not settings.vms:
+        return replace(settings, vms=msgspec.UNSET, vm_uuids=msgspec.UNSET)
+    uuids = {name: vm.spec.uuid for name, vm in (await read_inventory(client)).vms.items() if vm.spec}
+    names = {uuid: name for name, uuid in uuids.items()}
+    old = next((each.settings for each in await list_jobs(client) if each.name == job), None)
+    recorded = dict(zip(old.vms or (), old.vm_uuids or (), strict=False)) if old else {}
+    current = [names.get(recorded.get(name, ""), name) for name in settings.vms]
+    vms = tuple(dict.fromkeys([*current, *(name for name in settings.vms if name in uuids)]))
+    return replace(settings, vms=vms, vm_uuids=tuple(uuids.get(name, "") for name in vms))
 
 
 async def find_warnings(client: Client, settings: JobSettings) -> list[str]:
