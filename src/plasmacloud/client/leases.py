@@ -58,6 +58,7 @@ class Lease:
         assert ttl_s > 0
         self.id = 0
         self.ttl_s = ttl_s  # the requested TTL, later replaced by the granted one
+        self.store_id = 0  # the cluster ID of the last renewal; a lease can survive in a restored store
         self.lost = asyncio.Event()
         self.lost_because = ""
         self._client = client
@@ -153,6 +154,7 @@ class Lease:
             log.debug("lease renewal failed", lease=f"{self.id:x}", problem=str(error))
             self._failed.set()
         else:
+            self.store_id = alive.header.cluster_id
             if not self.lost.is_set():
                 self._valid_until_s = max(self._valid_until_s, sent_s + alive.ttl_s)
         finally:

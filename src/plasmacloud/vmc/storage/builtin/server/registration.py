@@ -105,7 +105,7 @@ class Registration:
         while not lease.lost.is_set():
             server = msgspec.structs.replace(self._describe(), images=self._pool.images)
             pool = msgspec.structs.replace(self._pool, free_bytes=server.free_bytes)
-            outdated = (server, pool) != published or not self.leads
+            outdated = (server, pool) != published or not self.leads or lease.store_id not in (0, self.store_id)
             if outdated and await self._write(f"{SERVERS}{self._name}/{self._server}", server, lease):
                 if self._first_held_at is None and server.host:
                     await self._client.delete(STORAGE_STOPS + server.host)
