@@ -65,7 +65,7 @@ async def _prepare(cloud: LocalCloud, directory: Path, guests: int) -> None:
     image.write_bytes((_BOOT_SECTOR.ljust(510, b"\0") + b"\x55\xaa").ljust(1 << 20, b"\0"))
     declarations.write_text("".join(f'[vm.g{number}]\nimage = "idle"\nmemory = "16MiB"\n' for number in range(guests)))
     await cloud.start()
-    await cloud.plasma("image", "import", image, "--as", "idle")
+    await cloud.plasma("image", "import", image, "--as", "idle", "--no-cloud-init")
     for name in _SURVIVORS:
         await cloud.plasma("host", "drain", name, "--keep-disks")
     await cloud.plasma("vm", "apply", declarations)

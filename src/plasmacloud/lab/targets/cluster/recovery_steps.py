@@ -71,7 +71,7 @@ async def _populate(rig: ClusterRig) -> None:
     (samples := rig.data / "samples.txt").write_text(
         "".join(f"lab count={number} {time.time_ns() - number * 10**9}\n" for number in range(_SAMPLES))
     )
-    await rig.plasma("h1", "image", "import", image, "--as", "golden")
+    await rig.plasma("h1", "image", "import", image, "--as", "golden", "--no-cloud-init")
     await rig.plasma("h1", "iam", "init", "ann", "--again", "--new-password-file", password)
     await rig.plasma("h1", "network", "create", "lan", "--subnet", "10.9.0.0/24", "--backend", "socket")
     await rig.plasma("h1", "vm", "launch", "ticker", "unused", "--network", "lan", "--stopped")

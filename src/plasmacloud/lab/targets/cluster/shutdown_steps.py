@@ -12,7 +12,7 @@ async def drive_shutdown(rig: ClusterRig) -> None:
     rig.track_writes("store", "pool")
     await rig.start_cluster()
     (image := rig.data / "slow.raw").write_bytes(slow_guest.IMAGE)
-    await rig.plasma("h1", "image", "import", image, "--as", "slow")
+    await rig.plasma("h1", "image", "import", image, "--as", "slow", "--no-cloud-init")
     await rig.plasma("h1", "vm", "launch", "ticker", "db")
     await rig.plasma("h1", "vm", "launch", "slow", "web", "--after", "db")
     await rig.plasma("h1", "vm", "launch", "ticker", "idle", "--stopped")

@@ -75,7 +75,7 @@ class FillingRig(DeploymentRig):
     async def _configure(self, deployment: Deployment, api: Api) -> None:
         (image := deployment.directory / "filler.raw").write_bytes(_FILLER_IMAGE.ljust(1 << 20, b"\0"))
         await deployment.set_up("cluster", "failover", "set", "--lease", "20s")
-        await deployment.set_up("image", "import", image, "--as", _FILLER)
+        await deployment.set_up("image", "import", image, "--as", _FILLER, "--no-cloud-init")
 
     async def _run(self, storm: Storm, load: ServiceLoad) -> None:
         self._begin("creating the VMs")
