@@ -48,6 +48,11 @@ def test_no_chunk_is_deleted_while_the_list_of_another_backup_is_corrupt(blobs):
     assert chunks_after_cleanup(blobs, [NEW]) == ["0", "1"]
 
 
+def test_no_chunk_is_deleted_while_the_list_of_a_committed_backup_is_missing(blobs):
+    asyncio.run(blobs.delete(f"refs/{NEW}"))
+    assert chunks_after_cleanup(blobs, [NEW]) == ["0", "1"]
+
+
 def test_an_interrupted_pruning_is_not_resumed_for_a_backup_that_still_exists(blobs):
     asyncio.run(blobs.write(f"{NEW}.json", b"{}"))
     for name in (OLD, NEW):

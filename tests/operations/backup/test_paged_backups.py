@@ -148,9 +148,12 @@ def test_the_chunks_of_an_interrupted_attempt_are_verified_with_the_backup(scale
     assert disk.back_up().failed
 
 
-def test_pruning_discards_an_abandoned_attempt(scaled, tmp_path):
+def test_pruning_discards_only_an_old_attempt(scaled, tmp_path, monkeypatch):
     (disk := Tracked(tmp_path, 4)).interrupt(REGION)
     disk.interrupt(3 * REGION)
+    asyncio.run(prune_source(None, disk.place, {}))
+    assert len(disk.stored()) == 9
+    monkeypatch.setattr("plasmacloud.operations.backup.pruning._RESUMABLE_S", -3600)
     asyncio.run(prune_source(None, disk.place, {}))
     assert not disk.stored()
 

@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base.tasks import run_overlapped
 from plasmacloud.common.s3_protocol.accounts import S3Path
 from plasmacloud.common.s3_protocol.client import S3Client
 from plasmacloud.common.s3_protocol.documents import document, fields
@@ -18,6 +19,7 @@ from plasmacloud.operations.backup.chunks.blobs import BucketBlobs
 from plasmacloud.operations.backup.chunks.chunk_set import ChunkSet, Masks
 
 _STATE: Final = "locks.json"
+_AT_ONCE: Final = 16
 
 
 class _Extended(msgspec.Struct):
@@ -42,12 +44,15 @@ async def extend_locks(s3: S3Client, root: S3Path, backup: str) -> None:
             state = stored
     used = await references.read_list(blobs, backup) or ChunkSet()
     shared = used - used.stored_by({backup})
-    for chunk in (due := shared - ChunkSet.decode(state.masks)):
+
+    async def extend(chunk: str) -> None:
         current = await _read_lock(s3, path := root.below(f"chunks/{chunk}"))
         if current is None or current[1] < state.until:
             retention = fields(Mode=current[0] if current else mode, RetainUntilDate=f"{state.until:%FT%TZ}")
             await s3.ask("PUT", path, document("Retention", retention), retention="")
-    if due:
+
+    if due := shared - ChunkSet.decode(state.masks):
+        await run_overlapped(map(extend, due), _AT_ONCE)
         await blobs.write(_STATE, msgspec.json.encode(_Extended(state.until, shared.encode())))
 
 

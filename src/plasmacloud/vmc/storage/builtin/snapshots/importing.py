@@ -9,6 +9,7 @@ import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, UploadState
@@ -43,7 +44,7 @@ async def receive_snapshot(
         raise ImageRefused(f"there is already a snapshot with the ID {request.id}")
     with follower.in_use(request.id):
         if not files.drives.all:  # Otherwise the volumes may go to different drives, and only each write is checked.
-            await _make_space(follower, files, request.data_bytes - done_bytes, list(uploads))
+            await _make_space(follower, files, request.data_bytes - done_bytes, uploads)
         # The files name no disk, so the follower deletes them if the client never writes their record.
         async with follower.writing(request.id, "", resumes=bool(done_bytes)):
             if done_bytes:
@@ -59,11 +60,16 @@ async def receive_snapshot(
         await session.receive(WriteExtents, UPLOAD_IDLE_S)
 
 
-async def _make_space(follower: SnapshotFollower, files: SnapshotFiles, size_bytes: int, uploads: list[str]) -> None:
-    """Raise `ImageRefused` unless the data fits. Interrupted ``uploads`` give way to it."""
+async def _make_space(
+    follower: SnapshotFollower, files: SnapshotFiles, size_bytes: int, uploads: Mapping[str, UploadState]
+) -> None:
+    """Raise `ImageRefused` unless the data fits. Interrupted ``uploads`` give way if that is enough."""
     try:
         check_space(files.directory.parent, size_bytes)
     except ImageRefused:
+        idle_bytes = sum(state.done_bytes for name, state in uploads.items() if not follower.is_in_use(name))
+        if size_bytes > idle_bytes + measure(files.directory.parent).until(Fullness.BACKFILLFULL):
+            raise
         for name in (each for each in uploads if not follower.is_in_use(each)):
             with follower.in_use(name):
                 await asyncio.to_thread(files.discard, name)
