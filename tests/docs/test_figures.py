@@ -5,7 +5,9 @@ import subprocess
 import msgspec
 import pytest
 from msgspec.structs import replace
+from tools.manual.benchmark_tables import LAYOUTS, to_markdown
 from tools.manual.figures import (
+    BENCHMARKS,
     RESULTS,
     benchmark_commands,
     published_part,
@@ -96,7 +98,7 @@ def test_a_benchmark_replaces_only_its_own_table_and_only_if_it_succeeds(tmp_pat
     with pytest.raises(subprocess.CalledProcessError):
         write_benchmark("bad", page)
     assert page.read_text().startswith(f"<!-- figures/good -->\n`echo 42`, release {__version__}, on ")
-    assert page.read_text().endswith(f":\n\n```text\n42\n```\n\n<!-- end -->\n{failing}")
+    assert page.read_text().endswith(f":\n\n- 42\n\n<!-- end -->\n{failing}")
     assert benchmark_commands(page) == {"good": "echo 42", "bad": "false"}
 
 
@@ -110,3 +112,31 @@ def test_a_published_table_keeps_results_and_warnings_but_no_progress_or_paths()
         "page      plasma-lab/1/report.html\n"
     )
     assert published_part(output) == "load average 3.1\netcd: 3 nodes; idle\n  leader-kill  FAIL  20"
+
+
+def test_every_benchmark_is_published_as_a_table():
+    assert set(benchmark_commands()) == set(LAYOUTS)
+    for section in BENCHMARKS.read_text().split("<!-- figures/")[1:]:
+        assert "|---|" in section.partition("<!-- end -->")[0]
+        assert "```" not in section
+
+
+def test_columns_become_cells_and_other_lines_become_notes():
+    output = (
+        "load average 3.1\n"
+        "                    median     most        n   target     met\n"
+        "  CPU of 50 hosts      0.3      0.4 %      1   <= 10 %    yes\n"
+        "leases lost            0.0      1.0        3\n"
+    )
+    assert to_markdown("vm", output) == (
+        "- load average 3.1\n\n"
+        "|measurement |median |maximum |unit |trials |target |met|\n"
+        "|---|---|---|---|---|---|---|\n"
+        "|CPU of 50 hosts |0.3 |0.4 |% |1 |<= 10 % |yes|\n"
+        "|leases lost |0.0 |1.0 ||3 |||"
+    )
+
+
+def test_a_row_of_the_lab_names_the_target_above_it():
+    output = " ─────\n etcd\n  leader-kill  PASS   20  7,594   0   1236  1791*   1791\n"
+    assert to_markdown("leader-kill", output).endswith("|---|\n|etcd |PASS |20 |7,594 |0 |1236 |1791* |1791|")

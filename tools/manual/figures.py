@@ -1,7 +1,7 @@
 """Write the manual's measured figures. `./dev release-check figures` runs this for each name.
 
 The name `results` writes the results page from the release check's lab steps. Any other name runs the command of that
-table on the benchmarks page, and replaces the table by its output.
+table on the benchmarks page, and replaces the table by its output, converted to Markdown.
 """
 
 import argparse
@@ -29,6 +29,7 @@ from plasmacloud.lab.report.behavior import (
 from plasmacloud.lab.targets.iam.table import render_states
 
 from .assembly import DOCS, ROOT
+from .benchmark_tables import to_markdown
 
 RESULTS = DOCS / "reference" / "results.md"
 BENCHMARKS = DOCS / "contributors" / "benchmarks.md"
@@ -111,7 +112,7 @@ def write_benchmark(name: str, page: Path = BENCHMARKS) -> None:
     output = subprocess.check_output(shlex.split(command), cwd=ROOT, text=True, timeout=_BENCHMARK_S)
     measured = (
         f"<!-- figures/{name} -->\n`{command}`, release {__version__}, on {os.cpu_count()} CPUs ({cpu_model()}):\n\n"
-        f"```text\n{published_part(output)}\n```\n\n"
+        f"{to_markdown(name, published_part(output))}\n\n"
     )
     page.write_text(_TABLE.sub(lambda table: measured if table["name"] == name else table[0], page.read_text()))
 
