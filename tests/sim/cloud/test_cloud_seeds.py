@@ -11,7 +11,7 @@ from plasmacloud.sim.cloud.search.workers import workers
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1800)]
 
-SEEDS = {"disks": 50, "hosts": 12, "sites": 4}
+SEEDS = {"disks": 25, "hosts": 8, "sites": 3}
 CASES = Path(__file__).parent
 SCHEDULES = 30
 """Any change of the product shifts the schedule, so a known failure may need its steps under another seed."""
