@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from virtual_sites import TwoSites
 
+from plasmacloud.common.authorization.project_limits import LIMITS, ProjectLimits
 from plasmacloud.lightningstor.records import now_ms
 from plasmacloud.lightningstor.sites import administration
 from plasmacloud.lightningstor.sites.roles import Mode, SourceReport
@@ -155,6 +156,36 @@ async def test_rotated_dumps_catch_up_within_equal_quotas(tmp_path, role, days, 
         assert await sites.b.state() == await sites.a.state()
         assert min(counts) >= fewest
         assert sites.data_bytes <= 4100 * (1 if role == "standby" else 3)
+
+
+@in_virtual_time
+async def test_a_replica_warns_while_a_renamed_object_has_neither_name(tmp_path):
+    async def observe():
+        seen.add((*await sites.b.state(), "may be missing" in (await sites.b.receipt()).describe()))
+
+    async with TwoSites(tmp_path) as sites:
+        await sites.a.s3.ok("PUT /data/a", bytes(900))
+        await asyncio.sleep(15)
+        seen, sites.after_request = set(), observe
+        for old, new, quota in (("a", "b", 2000), ("b", "c", 1000)):
+            assert not any(state[-1] for state in seen)
+            await sites.b.configure(quota_bytes=quota)
+            await sites.a.s3.ok(f"PUT /data/{new}", bytes(900))
+            await sites.a.s3.ok(f"DELETE /data/{old}")
+            assert await sites.catch_up()
+        await asyncio.sleep(15)
+        assert {(True,), ("c", False)} <= seen
+        assert (False,) not in seen
+
+
+@in_virtual_time
+async def test_a_replica_is_overwritten_within_a_project_quota_that_holds_one_copy(tmp_path):
+    async with TwoSites(tmp_path) as sites:
+        await sites.b.configure(project="shop")
+        await sites.b.client.put(LIMITS + "shop", msgspec.json.encode(ProjectLimits(bucket_bytes=4000)))
+        for size in (3999, 4000, 1000, 4001):
+            await sites.a.s3.ok("PUT /data/key", bytes(size))
+            assert await sites.catch_up(within_s=30) == (size <= 4000)
 
 
 @in_virtual_time

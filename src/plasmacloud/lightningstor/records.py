@@ -111,6 +111,10 @@ def transfer_key(bucket: str, key: str = "") -> bytes:
     return PREFIX + f"transfers/{bucket}/{key}".encode()
 
 
+def early_deletion_key(bucket: str) -> bytes:
+    return receipt_key(bucket) + b"/early"
+
+
 def receipt_key(bucket: str) -> bytes:
     """Return the store key of the last report from the site that replicates to a bucket."""
     return PREFIX + f"received/{bucket}".encode()

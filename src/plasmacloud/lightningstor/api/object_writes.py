@@ -26,9 +26,9 @@ from plasmacloud.lightningstor.encryption import Encryptor
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
 from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.metadata.object_change import ObjectChange, move_to_trash
-from plasmacloud.lightningstor.records import STORAGE_CLASS, Blob, Trash, Version
+from plasmacloud.lightningstor.records import STORAGE_CLASS, Blob, Trash, Version, head_key
 from plasmacloud.lightningstor.rules.values import iso_time, malformed, read_xml
-from plasmacloud.lightningstor.sites.precedence import portable_headers
+from plasmacloud.lightningstor.sites.precedence import REQUEST_HEADER, portable_headers
 from plasmacloud.rpc.bulk import Bytes
 
 T = TypeVar("T")
@@ -52,7 +52,9 @@ async def store_blob(
         if encryptor is not None:
             blob = replace(blob, tag_bytes=encryptor.tag_bytes)
         if request.caller is None or not request.caller.for_backup:
-            await request.backend.project_quotas.charge(request.bucket.project, blob.plain_size)
+            overwrites = REQUEST_HEADER in request.headers and not request.bucket.versioning
+            replaced = head_key(request.bucket.name, request.key) if overwrites else None
+            await request.backend.project_quotas.charge(request.bucket.project, blob.plain_size, replaced)
         return await _commit(request, lambda change: decide(change, blob), encrypted=bool(data_key))
 
     writer = request.backend.blobs.begin()

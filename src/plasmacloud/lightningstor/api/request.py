@@ -28,6 +28,7 @@ from plasmacloud.lightningstor.records import AccessKey, Bucket, Version
 from plasmacloud.lightningstor.rules import notifications
 from plasmacloud.lightningstor.sessions import Session
 from plasmacloud.lightningstor.sites.precedence import ReplicatedWrite
+from plasmacloud.lightningstor.sites.status import record_early_deletion
 
 T = TypeVar("T")
 _MOST_KEY_BYTES: Final = 1024
@@ -153,6 +154,8 @@ class S3Request:
 
         async def as_replica(change: ObjectChange, write: ReplicatedWrite) -> T:
             await admit_replica(change, write)
+            if write.early_ms and change.head is not None:
+                await record_early_deletion(self.catalog.client, change.bucket.name, write.early_ms)
             return await decide(change)
 
         def unless_abandoned(change: ObjectChange) -> Awaitable[T]:

@@ -122,6 +122,7 @@ class Catalog:
         rest = [delete(of(name), prefix=True) for of in (records.usage_key, records.outbox_key, records.fencing_key)]
         unchanged = [mod_revision(key) == stored.mod_revision, *empty]
         ops = [delete(key), delete(records.receipt_key(name)), *rest, *forget_destination(name)]
+        ops.append(delete(records.early_deletion_key(name)))
         if not await write_settings(self.client, unchanged, ops, self._safeguards):
             raise not_empty
         self._committers.pop(name, None)

@@ -16,6 +16,7 @@ from plasmacloud.common.authorization.project_limits import LIMITS, ProjectLimit
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.metadata.catalog import Catalog
+from plasmacloud.lightningstor.records import decode_version
 
 MAX_BUCKETS: Final = 1000
 _REFRESH_S: Final = 5.0
@@ -35,12 +36,17 @@ class ProjectQuotas:
         self._main, self._catalog = main, catalog
         self._accounts: dict[str, _Account] = {}
 
-    async def charge(self, project: str, size_bytes: int) -> None:
-        """Count an upload against its project's quota, or raise `S3Error`."""
+    async def charge(self, project: str, size_bytes: int, replaced: bytes | None = None) -> None:
+        """Count an upload against its project's quota, or raise `S3Error`.
+
+        The upload may use the space of the object whose head record has the key ``replaced``.
+        """
         if project == DEFAULT_PROJECT or not size_bytes:
             return
         account = await self._account(project)
-        if account.limit_bytes is not None and account.used_bytes + size_bytes > account.limit_bytes:
+        head = (await self._catalog.client.get(replaced)).first if replaced and account.limit_bytes else None
+        growth_bytes = size_bytes - (decode_version(head.value).size if head else 0)
+        if account.limit_bytes is not None and account.used_bytes + growth_bytes > account.limit_bytes:
             problem = f"the buckets of the project {project} have a quota of {account.limit_bytes} bytes"
             raise S3Error("QuotaExceeded", f"{problem} and already hold {account.used_bytes}")
         account.used_bytes += size_bytes

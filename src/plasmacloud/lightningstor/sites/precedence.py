@@ -44,6 +44,7 @@ class ReplicatedWrite(msgspec.Struct, frozen=True):
     """The origin of a replicated change. A ``backfill`` is an existing object, not a change that a client made.
 
     ``token`` is the sender's `FencingToken`. ``deletions_wait`` says that space will be freed after this change.
+    ``early_ms`` is the time at which a deletion was sent ahead of earlier uploads.
     """
 
     mode: Mode
@@ -54,6 +55,7 @@ class ReplicatedWrite(msgspec.Struct, frozen=True):
     overwrite: bool = False
     token: str = ""
     deletions_wait: bool = False
+    early_ms: int = 0
 
 
 def mark_of(version: Version) -> ReplicaMark:

@@ -73,7 +73,7 @@ class ReplicationQueue:
         self._deletions = SortedList()  # pairs of last revision and key
         self._delayed = SortedList()  # pairs of retry time and key
         self._spans: list[_Span] = []
-        self._merged_revision = self._released_revision = 0
+        self._merged_revision = self._due_revision = self._released_revision = 0
         self._starved: QueuedKey | None = None  # the oldest upload, if it was refused for space
         self._early_count, self._early_at_s = 1, 0.0
 
@@ -153,6 +153,10 @@ class ReplicationQueue:
         self.retry(entry, now_s + min(returns_s, LONGEST_RETRY_S))
         self._starved = entry
 
+    def is_early(self, entry: QueuedKey) -> bool:
+        """Return whether an entry is a deletion that only `make_space` has released."""
+        return entry.lane is Lane.DELETION and entry.last_revision > self._due_revision
+
     def _starved_key(self) -> str | None:
         if self._starved is None or (entry := self._entries.get(self._starved.key)) is None:
             return None
@@ -176,6 +180,7 @@ class ReplicationQueue:
                 self._merged_revision = max(self._merged_revision, heapq.heappop(self._spans).last_revision)
             if first_upload is not None and first_upload <= self._merged_revision:
                 return
+            self._due_revision = self._merged_revision
             self._released_revision = max(self._released_revision, self._merged_revision)
             if not self._spans:
                 self._early_count = 1

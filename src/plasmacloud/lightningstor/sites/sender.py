@@ -54,6 +54,7 @@ class Route(NamedTuple):
     peer: PeerState | None
     token: str = ""
     deletions_wait: bool = False
+    is_early: bool = False
 
 
 class ObjectSender:
@@ -83,6 +84,7 @@ class ObjectSender:
             overwrite=pending.cause is Cause.OVERWRITE,
             token=route.token,
             deletions_wait=route.deletions_wait,
+            early_ms=now_ms() if route.is_early else 0,
         )
         try:
             if await self._is_needed(route, key, version, write, pending):

@@ -35,18 +35,24 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Receipt(msgspec.Struct, frozen=True):
-    """The last `SourceReport` to the bucket that was created at ``created_ms``, and the ``user`` who sent it."""
+    """The last `SourceReport` to the bucket that was created at ``created_ms``, and the ``user`` who sent it.
+
+    ``deleted_early`` says that data from before ``complete_ms`` may have been deleted before its new copy arrived.
+    """
 
     created_ms: int
     complete_ms: int
     refused: int
     user: str = ""
+    deleted_early: bool = False
 
     def describe(self) -> str:
         if not self.complete_ms:
             return "its source has not finished sending the existing objects"
         moment = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(self.complete_ms // 1000))
         refused = f", except for refused objects: {self.refused}" if self.refused else ""
+        if self.deleted_early:
+            refused += "; later deletions were applied early for space, so renamed or repacked data may be missing"
         return f"it has its source's changes up to {moment} ({format_duration(_age_s(self.complete_ms))} ago){refused}"
 
 
@@ -122,7 +128,16 @@ async def read_receipt(client: Client, bucket: Bucket) -> Receipt | None:
     if record is None:
         return None
     receipt = msgspec.json.decode(record.value, type=Receipt)
+    if early := (await client.get(records.early_deletion_key(bucket.name))).first:
+        receipt = msgspec.structs.replace(receipt, deleted_early=int(early.value) >= receipt.complete_ms)
     return receipt if receipt.created_ms == bucket.created_ms else None
+
+
+async def record_early_deletion(client: Client, bucket: str, sent_ms: int) -> None:
+    """Qualify a bucket's receipts until its source has caught up with ``sent_ms``. Call this before the deletion."""
+    key, value = records.early_deletion_key(bucket), min(sent_ms, now_ms() + int(_LATE_S * 1000))
+    if (last := (await client.get(key)).first) is None or int(last.value) < value:
+        await client.put(key, str(value))
 
 
 async def read_status(client: Client, bucket: Bucket) -> BucketStatus:
