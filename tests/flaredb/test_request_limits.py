@@ -6,6 +6,7 @@ import pytest
 from flare_cluster import FlareCluster, http
 
 from plasmacloud.flaredb.errors import BadData
+from plasmacloud.flaredb.formats.protobuf import nested
 from plasmacloud.flaredb.rules.rule_file import read_rules
 from plasmacloud.flaredb.rules.templates import Template
 from support.memory_cap import memory_cap
@@ -48,6 +49,26 @@ def test_a_line_with_a_million_fields_is_refused_before_they_are_parsed(flare):
     with memory_cap(200 << 20, flare.servers["n1"].pid):
         status, body, _ = http(f"{flare.url()}/write", b"m a=1" + b",ab=12" * 1_000_000, {})
     assert (status, b"tags and fields" in body) == (400, True)
+
+
+def otlp_histograms(points):
+    return nested(1, nested(2, nested(2, nested(1, b"h") + nested(10, b"\x10\x02" + points))))
+
+
+def test_an_otlp_body_is_refused_before_it_expands(flare):
+    def post(body, kind="x-protobuf"):
+        return http(f"{flare.url()}/v1/metrics", body, {"Content-Type": f"application/{kind}"})[:2]
+
+    buckets = nested(1, nested(8, nested(2, b"\x01" * 8_000_000)))  # This alone is just within the limit.
+    attribute = nested(1, nested(1, b"a") + nested(2, nested(1, b"x" * 4000)))
+    assert post(otlp_histograms(nested(1, attribute) * 100))[0] == 200
+    with memory_cap(200 << 20, flare.servers["n1"].pid):
+        answers = [
+            post(otlp_histograms(buckets + nested(1, b"") * 4_000_000)),
+            post(otlp_histograms(buckets * 2)),
+            post(b'{"resourceMetrics":[{}' + b",{}" * 4_000_000 + b"]}", "json"),
+        ]
+    assert [(status, b"too many items" in body) for status, body in answers] == [(400, True)] * 3
 
 
 def test_a_long_url_is_parsed_only_for_an_admitted_caller_and_within_a_limit(flare):

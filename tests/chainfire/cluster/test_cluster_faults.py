@@ -21,6 +21,7 @@ from plasmacloud.rpc.peer.frames import FrameParser, FrameType
 from plasmacloud.rpc.peer.wire import DIALER_GREETING, Hello, RefusalCode, decode_refusal, encode_hello
 from plasmacloud.rpc.proto import rpc_pb2
 from support.cli import run_process
+from support.memory_cap import memory_cap
 from support.store import SERVE, ChainFire, Node
 from support.wait import DEADLINE_S, wait_until
 
@@ -245,6 +246,26 @@ def test_a_message_over_the_transport_limit_is_refused_and_the_connection_stays_
             put(rpc_pb2.PutRequest(key=b"big", value=b"x" * (8 << 20)), timeout=DEADLINE_S)
         assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         assert put(rpc_pb2.PutRequest(key=b"small", value=b"x"), timeout=DEADLINE_S).header.revision > 1
+
+
+@pytest.mark.parametrize(
+    ("count", "compression", "code"),
+    [
+        (700_000, grpc.Compression.NoCompression, grpc.StatusCode.INVALID_ARGUMENT),
+        (64 << 20, grpc.Compression.NoCompression, grpc.StatusCode.RESOURCE_EXHAUSTED),
+        (64 << 20, grpc.Compression.Gzip, grpc.StatusCode.RESOURCE_EXHAUSTED),
+    ],
+)
+def test_a_huge_transaction_is_refused_under_a_memory_cap(
+    calm_cluster: ChainFire, count: int, compression: grpc.Compression, code: grpc.StatusCode
+) -> None:
+    node, operation = calm_cluster.nodes[0], rpc_pb2.TxnRequest(success=[{}]).SerializeToString()
+    with grpc.insecure_channel(node.client) as channel, memory_cap(100 << 20, node.process.pid):
+        txn = channel.unary_unary("/etcdserverpb.KV/Txn")
+        with pytest.raises(grpc.RpcError) as refused:
+            txn(operation * count, timeout=DEADLINE_S, compression=compression)
+        assert refused.value.code() is code
+        assert txn(b"", timeout=DEADLINE_S)
 
 
 def test_malformed_messages_are_refused(calm_cluster: ChainFire) -> None:

@@ -156,6 +156,12 @@ async def test_a_user_of_two_projects_sees_both_in_every_list_unless_one_is_sele
 
 
 @with_cloud
+async def test_a_project_user_cannot_have_countless_vms_decoded(cloud):
+    answer = await cloud.send("ann", "POST", "/v1/vm-checks", {str(number): {} for number in range(200_000)})
+    assert (answer.status_code, "too many objects" in answer.text) == (400, True)
+
+
+@with_cloud
 async def test_the_state_stream_has_only_the_users_projects(cloud):
     for project in ("shop", "zebra"):
         await cloud.ok("root", "PUT", f"/v1/vms/web@{project}", STOPPED)

@@ -67,10 +67,13 @@ async def write_lines(request: MetricsRequest) -> web.Response:
 
 async def write_otlp(request: MetricsRequest) -> web.Response:
     """Ingest OTLP over HTTP, as protobuf or JSON."""
-    from plasmacloud.flaredb.formats.otlp import OtlpExport  # Most stores never need the memory of its libraries.
+    from plasmacloud.flaredb.formats import otlp  # Most stores never need the memory of its libraries.
 
     as_json = request.http.content_type == "application/json"
-    export = await asyncio.to_thread(OtlpExport, await _body_for_objects(request), as_json=as_json)
+    body = await _body_for_objects(request)
+    size = await asyncio.to_thread(otlp.decoded_bytes, body, as_json=as_json)
+    request.hold(max(0, size - request.held_bytes))
+    export = await asyncio.to_thread(otlp.OtlpExport, body, as_json=as_json)
     batch = await _collect(export.samples())
     written, refusal, _, merged = await _write(request, batch)
     kind = "application/json" if as_json else "application/x-protobuf"

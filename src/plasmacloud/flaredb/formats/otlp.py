@@ -1,7 +1,7 @@
 """Conversion of OpenTelemetry metrics to Prometheus series: underscores, a unit suffix, ``_total`` for counters."""
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from itertools import accumulate
 from typing import Any, Final
 
@@ -12,6 +12,7 @@ from opentelemetry.proto.metrics.v1 import metrics_pb2
 
 from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.formats.histograms import accept_histogram, encode_histogram
+from plasmacloud.flaredb.formats.protobuf import read_fields
 from plasmacloud.flaredb.histogram import SCHEMAS, Histogram
 from plasmacloud.flaredb.labels import NAME, check_key_size, make_key
 from plasmacloud.flaredb.storage.samples import STALE
@@ -43,7 +44,40 @@ _UNITS: Final = {
     "%": "percent",
 }
 _PER: Final = {"s": "second", "m": "minute", "h": "hour", "d": "day", "w": "week", "mo": "month", "y": "year"}
+_MAX_DECODED_BYTES: Final = 256 << 20
+_MAX_DEPTH: Final = 100
+_MAX_ITEMS: Final = 1 << 16
+_WORST_EXPANSION: Final = 100
+"""An empty data point takes two bytes in a protobuf body, and up to 200 in memory."""
 Sample = tuple[bytes, int, float | bytes]
+
+
+def decoded_bytes(body: bytes, *, as_json: bool) -> int:
+    """Estimate the memory that `OtlpExport` needs, without spending it. Raises `BadData` if that is too much."""
+    if as_json:
+        size = 256 * body.count(b"{") + 96 * body.count(b"[") + 64 * body.count(b",")
+    elif (size := _WORST_EXPANSION * len(body)) > _MAX_DECODED_BYTES // 8:
+        size = _message_bytes(memoryview(body), service.ExportMetricsServiceRequest.DESCRIPTOR, 0)
+    if size > _MAX_DECODED_BYTES:
+        raise BadData("the request has too many items: split it into smaller requests")
+    return size
+
+
+def _message_bytes(data: Any, descriptor: Any, depth: int) -> int:
+    if depth > _MAX_DEPTH:
+        raise BadData("the body is not valid OTLP: it is nested too deeply")
+    size, fields = 2 * _WORST_EXPANSION if descriptor.name.endswith("DataPoint") else 72, descriptor.fields_by_number
+    for tag, value in read_fields(data):
+        field = fields.get(tag >> 3) if tag & 7 == 2 else None
+        if field is None:
+            size += 32
+        elif field.message_type is not None:
+            size += _message_bytes(value, field.message_type, depth + 1)
+        else:  # A packed integer may take one byte here, and eight in an array that grows by doubling.
+            size += len(value) * (32 if field.type == field.TYPE_UINT64 else 1)
+        if size > _MAX_DECODED_BYTES:
+            break
+    return size
 
 
 class OtlpExport:
@@ -108,7 +142,7 @@ class OtlpExport:
             )
             try:
                 check_key_size(make_key({**labels, NAME: name}), rollup=True)  # Every bucket would repeat the labels.
-                values = [("", {}, _native(point))] if kind == "exponential_histogram" else [*_values(kind, point)]
+                values = [("", {}, _native(point))] if kind == "exponential_histogram" else _values(kind, point)
             except BadData as error:
                 self.refused, self._why = self.refused + 1, f"{name[:200]}: {error}"
                 continue
@@ -124,7 +158,7 @@ def _native(point: Any) -> float | bytes:
     """Convert an exponential histogram. Its bucket indexes are one lower than those of Prometheus."""
     sides = point.positive, point.negative
     if not SCHEMAS[0] <= point.scale <= 52 or any(
-        abs(each.offset) + len(each.bucket_counts) >= 2**30 for each in sides
+        abs(each.offset) + len(each.bucket_counts) >= 2**30 or len(each.bucket_counts) > _MAX_ITEMS for each in sides
     ):
         raise BadData(f"an exponential histogram has a scale below {SCHEMAS[0]}, or its buckets are out of range")
     positive, negative = (
@@ -166,7 +200,9 @@ def _name(metric: Any, kind: str) -> str:
     return "_".join(words + [re.sub(r"\W", "_", each) for each in endings if each and each not in words])
 
 
-def _labels(attributes: Iterable[Any]) -> dict[str, str]:
+def _labels(attributes: Sequence[Any]) -> dict[str, str]:
+    if len(attributes) > _MAX_ITEMS:
+        raise BadData(f"a resource or data point has more than {_MAX_ITEMS} attributes")
     labels: dict[str, str] = {}
     for each in sorted(attributes, key=lambda each: each.key):
         value, name = (
@@ -174,6 +210,8 @@ def _labels(attributes: Iterable[Any]) -> dict[str, str]:
             re.sub(r"\W", "_", each.key),
         )
         if isinstance(value, message.Message):
+            if value.ByteSize() > 1 << 20:
+                raise BadData(f"the attribute {name[:200]} is too long")
             value = json_format.MessageToJson(value, indent=None)
         text = str(value).lower() if isinstance(value, bool) else str(value)
         labels[name] = f"{labels[name]};{text}" if name in labels else text

@@ -3,7 +3,9 @@
 Each answers as soon as the change is stored. ``GET /v1/vms/NAME?wait=30s`` then waits for its effect.
 """
 
-from litestar import patch, post
+from typing import Any
+
+from litestar import Request, patch, post
 from litestar.types import Scope
 
 from plasmacloud.client import Client
@@ -17,6 +19,7 @@ from plasmacloud.vmc.service.requests import vm_requests
 from plasmacloud.vmc.service.requests.vm_requests import DiskPatch, NewDisk, NewVm, VmChange, VmPatch
 
 MAX_CHECKED_VMS = 5000
+_MAX_CHECKED_OBJECTS = 40 * MAX_CHECKED_VMS
 _REFUSALS = refusals(NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
 
 
@@ -84,11 +87,19 @@ async def cancel_migration(name: str, client: Client) -> VmChange:
     return VmChange(name=name, uuid=(await vms.stay(client, name)).uuid)
 
 
+async def _limit_objects(request: Request[Any, Any, Any]) -> None:
+    """Refuse a body before it is decoded, because an empty object then takes a hundred times its size."""
+    body = await request.body()
+    if body.count(b"{") + body.count(b"[") > _MAX_CHECKED_OBJECTS:
+        raise Problem(INVALID, "the request has too many objects and lists", hint="split the file")
+
+
 @post(
     "/v1/vm-checks",
     status_code=200,
     summary="Check a set of VMs",
     request_max_body_size=16 << 20,
+    before_request=_limit_objects,
     responses=_REFUSALS,
     tags=["vms"],
     opt=lists("vm.put"),
