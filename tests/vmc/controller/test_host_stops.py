@@ -102,6 +102,19 @@ def test_a_guest_that_its_host_has_powered_down_starts_elsewhere():
     assert history(cluster, "a") == [("host drained", "h2", "boot")]
 
 
+def test_guests_return_two_at_a_time_and_a_queued_return_does_not_expire():
+    cluster = cluster_with("a", "b", "c")
+    stop(cluster, "h1")
+    cluster.settle()
+    cluster.boot("h1")
+    cluster.decide()
+    cluster.now_s += RETURN_WITHIN_S
+    cluster.decide()
+    assert list(cluster.where().values()) == ["migrating h2", "migrating h2", "running h2"]
+    cluster.settle()
+    assert set(cluster.where().values()) == {"running h1"}
+
+
 def test_a_users_migration_cancels_the_return():
     cluster = cluster_with("a")
     stop(cluster, "h1")

@@ -16,6 +16,7 @@ from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.migration_settings import AUTO_REPAIR_KEY, AutoRepair
 from plasmacloud.vmc.model.records import Departure, Owner, Phase, Report, RunState
 from plasmacloud.vmc.service.protection import vms_without_failover
+from plasmacloud.vmc.service.what_if import outlook
 
 TOP = 100
 
@@ -168,6 +169,29 @@ def test_migrations_are_limited_for_each_source_and_target(targets, drained):
     assert (len(ends) // 2, max(map(ends.count, ends))) == (MIGRATIONS_PER_HOST * targets, MIGRATIONS_PER_HOST)
     cluster.settle()
     assert min(cluster.where().values()) == "running h4"
+
+
+@pytest.mark.parametrize(("targets", "expected"), [("h3 h3 h4 h4", 4), ("h3 h3 h3 h3", 2)])
+def test_repairs_are_limited_for_each_host_and_not_for_the_cluster(targets, expected):
+    cluster = running([50, 50], [50, 50], [], [])
+    for number, target in enumerate(targets.split()):
+        cluster.order(f"v{number}", prefer_hosts=(target,))
+    cluster.decide()
+    cluster.now_s += STABLE_S
+    cluster.decide()
+    assert len(migrating(cluster)) == expected
+    cluster.settle()
+    assert [cluster.owner(name).host for name in cluster.where()] == targets.split()
+
+
+@pytest.mark.parametrize(("mode", "count"), [(AutoRepair.RULES, 2), (AutoRepair.OFF, 4)])
+def test_the_verdict_promises_no_capacity_that_a_higher_priority_would_get(mode, count):
+    cluster = running([(600, TOP), 100, 100, 100, 100], [100] * 6, [100] * 6, mode=mode)
+    promised = {vm.name: vm.to for vm in outlook(read(cluster), ["h1"], None).hosts[0].vms if vm.to}
+    cluster.lose("h1")
+    cluster.settle(1)
+    assert len(promised) == count
+    assert promised == {name: cluster.moves(name)[0].to_host for name in booted(cluster) - {"v0"}}
 
 
 def test_a_migration_lasts_for_as_long_as_it_advances():

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from plasmacloud.vmc.host.agent import migration_source
-from plasmacloud.vmc.host.qemu.multifd import multifd_options
-from plasmacloud.vmc.model.records import NOT_CONVERGING
+from plasmacloud.vmc.host.qemu.multifd import channel_count, multifd_options
+from plasmacloud.vmc.model.records import NOT_CONVERGING, Owner, Phase
 from support.virtual_time import in_virtual_time
 
 
@@ -65,6 +65,12 @@ async def test_passes_raise_the_downtime_and_futile_ones_end_the_migration(passe
         assert last["error-desc"].startswith(NOT_CONVERGING)
     else:
         assert last == {"status": "completed"}
+
+
+@pytest.mark.parametrize(("unthrottled", "channels"), [(0, 4), (2, 4), (3, 0)])
+def test_an_optional_move_uses_a_single_stream(unthrottled, channels):
+    owner = Owner(uuid="u", generation=1, phase=Phase.MIGRATING, next_generation=3, unthrottled_generation=unthrottled)
+    assert channel_count(16, owner) == channels
 
 
 def test_only_large_guests_on_qemu_10_use_multifd():

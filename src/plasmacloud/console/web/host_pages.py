@@ -13,7 +13,7 @@ from plasmacloud.console.web.task_pages import tasks_panel
 from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.operations.health.overview import HostLine
 from plasmacloud.operations.health.verdict import Figure, Level
-from plasmacloud.vmc.controller.drain import plan_failover
+from plasmacloud.vmc.controller.repair.starts import predict_failover
 
 _SHOWN = 20
 _EFFECTS = {
@@ -149,7 +149,7 @@ def _actions(scene: PageContext, line: HostLine) -> Markup:
 
 
 def _what_if(scene: PageContext, name: str) -> Markup:
-    choices = plan_failover(scene.snapshot.inventory, name)
+    choices = predict_failover(scene.snapshot.inventory, [name])
     if not choices:
         return Markup()
     rows: list[list[Child]] = [

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from plasmacloud.control.zone_records import ZONES, encode_zone
 from plasmacloud.sim.vms.cluster import Cluster
 from plasmacloud.vmc.controller.capacity import host_capacities
+from plasmacloud.vmc.controller.migration import MIGRATIONS_PER_HOST
 from plasmacloud.vmc.controller.placement import fullness
 from plasmacloud.vmc.controller.repair.planner import Scope, find_move
 from plasmacloud.vmc.controller.repair.scheduler import RETRY_S
@@ -17,7 +18,7 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
 from plasmacloud.vmc.model.lifecycle import Cause
 from plasmacloud.vmc.model.migration_settings import AUTO_REPAIR_KEY, HOST_STOP_KEY, AutoRepair, HostStop
-from plasmacloud.vmc.model.records import Departure, Phase
+from plasmacloud.vmc.model.records import Departure, Owner, Phase
 from plasmacloud.vmc.service.protection import vms_without_failover
 
 _FAULTS: Final = 12
@@ -134,23 +135,32 @@ class LayoutWalk:
         owners = {name: vm.owner for name, vm in inventory.vms.items() if vm.owner}
         migrating = {name: owner for name, owner in owners.items() if owner.phase is Phase.MIGRATING}
         cluster.work()
+        repairs: list[str] = []
         for name, owner in migrating.items():
             if (move := cluster.moves(name)[-1]).cause not in _REPAIRS:
                 continue
             self.steps.append(f"{name} migrates to {move.to_host}: {move.why}")
-            is_repair = move.why != FREES_CAPACITY
-            if is_repair and len(migrating) > 1:
-                return f"a repair has begun beside another migration: {', '.join(migrating)}"
-            is_quiet = not any(each.phase is Phase.STOPPING for each in owners.values())
-            result = _ended(inventory, name, move.to_host)
-            for later in cluster.controller.repairs.pending[1:] if is_repair else ():
-                result = _ended(result, *later)
-            if is_repair and is_quiet and not score(result) < score(_ended(inventory, name, owner.host)):
-                return f"the move of {name} does not improve the layout"
+            repairs += [name] if move.why != FREES_CAPACITY else []
             if self._rng.random() < failure_rate:
                 failure = Departure(uuid=owner.uuid, generation=move.generation, host=owner.host, problem="broken off")
                 cluster.put(records.DEPARTURES + name, failure)
-        return ""
+        return self._judge(inventory, migrating, repairs) if repairs else ""
+
+    def _judge(self, inventory: Inventory, migrating: dict[str, Owner], repairs: list[str]) -> str:
+        """Return what is wrong with the repairs that run together, or an empty string."""
+        names = ", ".join(migrating)
+        if len(migrating) > len(repairs):
+            return f"a repair has begun beside another kind of migration: {names}"
+        ends = Counter(end for owner in migrating.values() for end in enumerate((owner.host, owner.next_host)))
+        if max(ends.values()) > MIGRATIONS_PER_HOST or any(it.free_mib < 0 for it in host_capacities(inventory)):
+            return f"moving {names} overloads a host"
+        before = after = inventory
+        for name, owner in migrating.items():
+            before, after = _ended(before, name, owner.host), _ended(after, name, owner.next_host)
+        for later in self._cluster.controller.repairs.pending[1:]:
+            after = _ended(after, *later)
+        is_quiet = not any(vm.owner and vm.owner.phase is Phase.STOPPING for vm in inventory.vms.values())
+        return f"moving {names} does not improve the layout" if is_quiet and not score(after) < score(before) else ""
 
 
 def _ended(inventory: Inventory, name: str, host: str) -> Inventory:

@@ -15,7 +15,7 @@ from plasmacloud.vmc.model import host_health, records
 from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.host_health import HISTORIES, HostHistory
 from plasmacloud.vmc.model.host_selectors import selects, tags_in
-from plasmacloud.vmc.model.migration_settings import SETTINGS_KEY, decode_bandwidth
+from plasmacloud.vmc.model.migration_settings import SETTINGS_KEY, AutoRepair, auto_repair_in, decode_bandwidth
 from plasmacloud.vmc.model.records import (
     ConfirmedDeath,
     Copies,
@@ -180,6 +180,8 @@ class Inventory(msgspec.Struct, frozen=True, kw_only=True):
     """This maps each disk to the hosts of its live, in-sync replicas. The host of the primary comes first."""
     replicas: ReplicaStatus = ReplicaStatus({}, {})
     migration_bandwidth: int = 0
+    repairs_itself: bool = False
+    """Whether automatic repair is on."""
 
     def is_among(self, host: str, selectors: Collection[str]) -> bool:
         """Return whether a VM's list of required or preferred hosts includes this host."""
@@ -252,6 +254,7 @@ class InventoryReader:
             vms={name: Vm(name=name, **fields) for name, fields in sorted(found[Vm].items())},
             zones=decode_zones(zone_records),
             migration_bandwidth=decode_bandwidth(view.get(SETTINGS_KEY)),
+            repairs_itself=auto_repair_in(view) is not AutoRepair.OFF,
             disk_hosts=_disk_hosts(disks, servers),
             replicas=ReplicaStatus({it.name: it for it in servers}, {it.disk: it for it in disks if not it.deleted}),
         )

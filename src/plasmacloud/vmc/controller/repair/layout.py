@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from plasmacloud.control.conditions import Effect
 from plasmacloud.vmc.controller.capacity import demand_of_running, demands, host_capacities, reservation
-from plasmacloud.vmc.controller.drain import should_run_on
+from plasmacloud.vmc.controller.drain import is_moving, should_run_on
 from plasmacloud.vmc.controller.migration import can_migrate, incompatibility, reaches_disk
 from plasmacloud.vmc.controller.placement import (
     Demand,
@@ -151,6 +151,17 @@ class Layout:
         """Return `unprotected` for the other hosts' VMs, while both ends of a migration reserve its capacity."""
         others = {host: vms for host, vms in self.assigned.items() if host not in (guest.host, target)}
         return _unprotected(self.hosts | {target: self.hosts_after(guest, target)[1]}, others)
+
+
+def after_arrival(vm: Vm) -> Vm:
+    """Return a VM as it will be after its live migration, if it is in one."""
+    owner = vm.owner
+    if owner is None or vm.report is None or owner.phase is Phase.STOPPING or not is_moving(vm):
+        return vm
+    if owner.phase is Phase.MIGRATING:
+        owner = replace(owner, host=owner.next_host, incarnation=owner.next_incarnation, next_host="")
+    report = replace(vm.report, generation=owner.generation)
+    return replace(vm, owner=replace(owner, phase=Phase.RUNNING), report=report)
 
 
 def _unprotected(hosts: Mapping[str, HostCapacity], assigned: Mapping[str, Sequence[Demand]]) -> Steps[dict[str, int]]:

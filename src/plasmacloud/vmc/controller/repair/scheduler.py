@@ -1,6 +1,9 @@
 """Decides when the controller carries out the planner's moves. No I/O.
 
-The moves are live migrations, one at a time, so a failure before the handover leaves the guest running where it was.
+The moves are live migrations, so a failure before the handover leaves the guest running where it was. Each is planned
+for the layout after those in progress, and begins beside them if its hosts have a free slot. A sequence for failover
+capacity, whose moves depend on each other, runs alone, and so does the first move after a failure.
+
 The search advances in short slices, and only in rounds that have nothing else to do. It is not repeated until its
 inputs change.
 """
@@ -9,12 +12,15 @@ import math
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from plasmacloud.control.reconciler import View
 from plasmacloud.vmc.controller.drain import is_moving
+from plasmacloud.vmc.controller.migration import MigrationSlots
 from plasmacloud.vmc.controller.observed_times import FirstSeen, Moment
 from plasmacloud.vmc.controller.ownership import OwnerEditor
-from plasmacloud.vmc.controller.placement import Choice
-from plasmacloud.vmc.controller.repair.layout import Layout, Moves, Steps
+from plasmacloud.vmc.controller.placement import Choice, fits
+from plasmacloud.vmc.controller.repair.layout import Layout, Moves, Steps, after_arrival
 from plasmacloud.vmc.controller.repair.planner import Goal, PlannedMove, Scope, search
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause
@@ -57,7 +63,6 @@ _GOALS: Final = {
 class _Attempt(NamedTuple):
     """A move that has begun, with the VM's generation before it, and the target's name and incarnation."""
 
-    vm: str
     generation: int
     target: tuple[str, str]
 
@@ -72,7 +77,7 @@ class RepairScheduler:
         self._goals = frozenset[Goal]()
         self._returns = False
         self._others_moved_s = -math.inf
-        self._attempt: _Attempt | None = None
+        self._attempts: dict[str, _Attempt] = {}  # by VM
         self._avoided_until_s: dict[tuple[str, str], float] = {}
         self.pending: Moves = ()  # the sequence in progress, from its latest move on
         self._failures = 0
@@ -100,8 +105,7 @@ class RepairScheduler:
         if disturbed or _is_draining(inventory):
             self._stable.look((), now)
             return [_TICK_S]
-        own = self._attempt.vm if self._attempt else ""
-        if any(_is_migrating(vm) for vm in inventory.vms.values() if vm.name != own):
+        if any(_is_migrating(vm) for vm in inventory.vms.values() if vm.name not in self._attempts):
             self._others_moved_s = now.s
         stable_s = STABLE_S if len(hosts) == len(inventory.hosts) else ABSENCE_S
         due_s = max(self._stable.look([hosts], now)[hosts].s + stable_s, self._others_moved_s + _GAP_S)
@@ -121,14 +125,20 @@ class RepairScheduler:
         goals = self._goals | {Goal.RETURN} if back_s else self._goals
         if not goals:
             return [], []
-        if any(_is_migrating(vm) or _is_starting(vm, settled) for vm in inventory.vms.values()):
+        copying = {name for name in self._attempts if name in inventory.vms and _is_copying(inventory.vms[name])}
+        if any(
+            _is_migrating(vm) or _is_starting(vm, settled) for vm in inventory.vms.values() if vm.name not in copying
+        ):
             return [], [_TICK_S]
-        self._count_failures(inventory, now)
+        for name in sorted(self._attempts.keys() - copying):
+            self._end_attempt(name, inventory, now)
+        if copying and (self.pending or self._failures):
+            return [], [_TICK_S]
         if now.s < self._paused_until_s:
             return [], [self._paused_until_s - now.s]
         left_s = {name: _rest_s(inventory.vms[name], inventory) - age_s for name, age_s in settled.items()}
         left_s |= {name: max(left_s[name], RETURN_AFTER_S - age_s) for name, age_s in back_s.items()}
-        excluded = frozenset(name for name in inventory.vms if left_s.get(name, math.inf) > 0)
+        excluded = frozenset(name for name in inventory.vms if name in copying or left_s.get(name, math.inf) > 0)
         avoided_s = self._avoided_s(inventory, now)
         scope = Scope(
             goals=goals, excluded=excluded, avoided=frozenset(avoided_s), unattended=True, pending=self.pending
@@ -137,12 +147,14 @@ class RepairScheduler:
         if move is not None:
             self.pending = ((move.vm, move.target), *move.then) if move.then else ()
             generation = inventory.vms[move.vm].highest_generation
-            self._attempt = _Attempt(move.vm, generation, (move.target, _incarnation(inventory, move.target)))
+            self._attempts[move.vm] = _Attempt(generation, (move.target, _incarnation(inventory, move.target)))
             cause = Cause.HOST_RETURNED if homes.get(move.vm) == move.target else Cause.REPAIRED
             choice = Choice(vm=move.vm, host=move.target, why=move.why)
             return [editor.migrate(inventory.vms[move.vm], choice, cause, throttle=move.throttle)], []
         if self._search is not None:
             return [], [_SLICE_GAP_S]
+        if copying:
+            return [], [_TICK_S]
         ended = [name for name, age_s in back_s.items() if name in staying or age_s >= RETURN_WITHIN_S]
         delays = (*left_s.values(), *avoided_s.values(), *(RETURN_WITHIN_S - age_s for age_s in back_s.values()))
         return [editor.forget_return(inventory.vms[name]) for name in ended], [each for each in delays if each > 0]
@@ -155,11 +167,9 @@ class RepairScheduler:
             if incarnation == _incarnation(inventory, host)
         }
 
-    def _count_failures(self, inventory: Inventory, now: Moment) -> None:
-        if self._attempt is None:
-            return
-        attempt, self._attempt = self._attempt, None
-        owner = inventory.vms[attempt.vm].owner if attempt.vm in inventory.vms else None
+    def _end_attempt(self, name: str, inventory: Inventory, now: Moment) -> None:
+        attempt = self._attempts.pop(name)
+        owner = inventory.vms[name].owner if name in inventory.vms else None
         if owner and owner.generation > attempt.generation and owner.cause in _CRASHES:
             self._avoided_until_s[attempt.target] = now.s + AVOID_S
         self._failures = self._failures + 1 if owner and owner.repair_attempts else 0
@@ -189,10 +199,27 @@ def _plan(inventory: Inventory, scope: Scope) -> Steps[tuple[PlannedMove | None,
     """
     layout = Layout(inventory)
     yield len(inventory.vms)
+    if any(map(_is_copying, inventory.vms.values())):
+        return (yield from _overlapping_move(layout, scope)), []
     move = yield from search(layout, scope)
     away = (it for it in layout.guests.values() if it.demand.home in layout.hosts and it.name not in scope.excluded)
     staying = (it for it in away if layout.penalty(it, it.demand.home) > layout.penalty(it, it.host))
     return move, [it.name for it in staying if not layout.hosts[it.demand.home].closed]
+
+
+def _overlapping_move(layout: Layout, scope: Scope) -> Steps[PlannedMove | None]:
+    """Return the move that follows the migrations in progress, if it need not wait for their end."""
+    inventory = layout.inventory
+    future = Layout(replace(inventory, vms={name: after_arrival(vm) for name, vm in inventory.vms.items()}))
+    yield len(inventory.vms)
+    move = yield from search(future, scope)
+    if move is None or move.then or not MigrationSlots(inventory).take(move.source, move.target):
+        return None
+    if (guest := layout.guests.get(move.vm)) is None or not fits(guest.reserved, layout.hosts[move.target]):
+        return None
+    # Each migration reserves capacity at both ends, which must not cost another VM its protection.
+    exposed = yield from layout.unprotected_during(guest, move.target)
+    return move if not exposed or exposed.keys() <= (yield from future.unprotected()).keys() else None
 
 
 def planner_inputs(inventory: Inventory) -> object:
@@ -238,6 +265,10 @@ def _rest_s(vm: Vm, inventory: Inventory) -> float:
 def _is_draining(inventory: Inventory) -> bool:
     closed = {name for name, host in inventory.hosts.items() if host.closed and host.lease is not None}
     return bool(closed) and any(vm.owner is not None and vm.owner.host in closed for vm in inventory.vms.values())
+
+
+def _is_copying(vm: Vm) -> bool:
+    return vm.owner is not None and vm.owner.phase is Phase.MIGRATING
 
 
 def _is_migrating(vm: Vm) -> bool:

@@ -7,14 +7,15 @@ controller, so their searches are short.
 
 import functools
 import itertools
+import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
-from plasmacloud.vmc.controller.capacity import host_capacities, reservation
-from plasmacloud.vmc.controller.drain import is_moving
+from plasmacloud.vmc.controller.capacity import demands, host_capacities, reservation
+from plasmacloud.vmc.controller.drain import plan_joint_failover
 from plasmacloud.vmc.controller.migration import MigrationSlots, can_migrate
 from plasmacloud.vmc.controller.placement import (
     Choice,
@@ -29,13 +30,13 @@ from plasmacloud.vmc.controller.placement import (
     with_demand,
     zones_of_group,
 )
-from plasmacloud.vmc.controller.repair.layout import Guest, Layout, Moves, complete
+from plasmacloud.vmc.controller.repair.layout import Guest, Layout, Moves, after_arrival, complete
 from plasmacloud.vmc.controller.repair.scheduler import planner_inputs
 from plasmacloud.vmc.controller.repair.sequences import Rearrangement
-from plasmacloud.vmc.model.inventory import Inventory, Vm
-from plasmacloud.vmc.model.records import Phase
+from plasmacloud.vmc.model.inventory import Inventory
 
 FREES_CAPACITY: Final = "the move frees capacity for a VM that is waiting"
+_OUTRANKED: Final = "the free capacity would go to a VM with a higher priority"
 _WORK: Final = 10_000
 _SEARCHES: Final = 4
 """How many searches a round makes. Further VMs get their turn when the first ones have started."""
@@ -91,7 +92,7 @@ class CapacityMaker:
     ) -> None:
         earlier, self.plans, self._choices = self.plans, {}, {}
         names, now = {each.vm for each in asked}, {host.host: host for host in free}
-        vms = {name: _arrived(vm) for name, vm in inventory.vms.items() if name not in names}
+        vms = {name: after_arrival(vm) for name, vm in inventory.vms.items() if name not in names}
         future, searches, hopeless = Layout(replace(inventory, vms=vms)), 0, []
         for _, peers in itertools.groupby(asked, key=lambda each: each.priority):
             group = list(peers)
@@ -120,6 +121,25 @@ class CapacityMaker:
                     hopeless.append(shape)
 
 
+def predict_failover(inventory: Inventory, lost: Collection[str]) -> Mapping[str, Choice]:
+    """Return `plan_joint_failover`, corrected for the capacity that `CapacityMaker` would keep for a higher priority.
+
+    A VM that has to wait for migrations gets no host here, because they may fail.
+    """
+    plan = plan_joint_failover(inventory, lost)
+    if not inventory.repairs_itself or all(choice.host for choice in plan.values()):
+        return plan
+    asked = demands(inventory, dict.fromkeys(plan, ""))
+    lowest = min((each.priority for each in asked if plan[each.vm].host), default=math.inf)
+    if all(plan[each.vm].host for each in asked if each.priority > lowest):
+        return plan
+    hosts = {name: replace(host, lease=None) if name in lost else host for name, host in inventory.hosts.items()}
+    after, maker = replace(inventory, hosts=hosts), CapacityMaker()
+    choices = maker.place(after, asked, host_capacities(after, without=plan), ())
+    placed = [name for name, choice in plan.items() if choice.host and maker.plans]
+    return {**plan, **{it: choices[it] if choices[it].host else Choice(vm=it, why=_OUTRANKED) for it in placed}}
+
+
 def _may_migrate(layout: Layout, guest: Guest, source: str, target: str) -> bool:
     """Keep running guests off a host on probation, which may have lost the previous one that arrived."""
     return not layout.hosts[target].on_probation and layout.may_migrate(guest, source, target)
@@ -134,17 +154,6 @@ def _fuller(now: HostCapacity, later: HostCapacity) -> HostCapacity:
     """Return the capacity that is free both now and later."""
     taken_mib = now.memory_mib - min(now.free_mib, later.free_mib)
     return replace(now, memory_taken_mib=taken_mib, cpus_taken=max(now.cpus_taken, later.cpus_taken))
-
-
-def _arrived(vm: Vm) -> Vm:
-    """Return a VM as it will be after its live migration, if it is in one."""
-    owner = vm.owner
-    if owner is None or vm.report is None or owner.phase is Phase.STOPPING or not is_moving(vm):
-        return vm
-    if owner.phase is Phase.MIGRATING:
-        owner = replace(owner, host=owner.next_host, incarnation=owner.next_incarnation, next_host="")
-    report = replace(vm.report, generation=owner.generation)
-    return replace(vm, owner=replace(owner, phase=Phase.RUNNING), report=report)
 
 
 def spare_failover_capacity(

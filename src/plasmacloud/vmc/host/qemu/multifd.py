@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.host.qemu.monitor import GuestMonitor
+    from plasmacloud.vmc.model.records import Owner
 
 SYNC_PER_PASS: Final = "migration.multifd-flush-after-each-section=off"
 _FIRST_VERSION: Final = (10,)
@@ -24,7 +25,10 @@ def multifd_options(version: tuple[int, ...], memory_mib: int) -> tuple[str, ...
     return ("-global", SYNC_PER_PASS) if version >= _FIRST_VERSION and memory_mib >= _LEAST_MEMORY_MIB else ()
 
 
-def channel_count(host_cpus: int) -> int:
+def channel_count(host_cpus: int, owner: "Owner") -> int:
+    """Return the channels for a VM's migration, or 0 for a single stream. An optional move never risks the deadlock."""
+    if owner.unthrottled_generation == owner.next_generation:
+        return 0
     return min(_MAX_CHANNELS, max(2, host_cpus // _CPUS_PER_CHANNEL))
 
 

@@ -13,7 +13,7 @@ from plasmacloud.vmc.model.host_health import HISTORIES
 from plasmacloud.vmc.model.host_selectors import HOST_TAGS
 from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
-from plasmacloud.vmc.model.migration_settings import SETTINGS_KEY
+from plasmacloud.vmc.model.migration_settings import AUTO_REPAIR_KEY, SETTINGS_KEY
 from plasmacloud.vmc.model.records import Move
 from plasmacloud.vmc.service.pool_capacity import POOL_ALLOCATIONS
 from plasmacloud.vmc.service.projects.allocation import Allocator
@@ -35,6 +35,7 @@ PREFIXES: Final = (
     records.ARRIVALS,
     records.DEPARTURES,
     SETTINGS_KEY,
+    AUTO_REPAIR_KEY,
     ZONES,
     HOST_TAGS,
     CONDITIONS,
