@@ -194,6 +194,15 @@ def test_the_verdict_promises_no_capacity_that_a_higher_priority_would_get(mode,
     assert promised == {name: cluster.moves(name)[0].to_host for name in booted(cluster) - {"v0"}}
 
 
+def test_a_drain_does_not_count_on_the_capacity_of_a_vm_that_was_about_to_arrive():
+    cluster = running([(400, TOP)], [500, 500])
+    cluster.order("v1", migrations=1, migrate_to="h1")
+    cluster.decide()
+    cluster.drain("h1")
+    cluster.settle()
+    assert list(cluster.where().values()) == ["running h1", "running h2", "running h2"]
+
+
 def test_a_migration_lasts_for_as_long_as_it_advances():
     cluster = running([500], [])
     cluster.order("v0", migrations=1)

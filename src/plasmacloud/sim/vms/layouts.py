@@ -132,6 +132,8 @@ class LayoutWalk:
         cluster.now_s += after_s
         cluster.decide()
         inventory = self._inventory
+        if overfull := [it.host for it in host_capacities(inventory) if it.memory_taken_mib > it.memory_mib]:
+            return f"the memory of {overfull[0]} is overcommitted"
         owners = {name: vm.owner for name, vm in inventory.vms.items() if vm.owner}
         migrating = {name: owner for name, owner in owners.items() if owner.phase is Phase.MIGRATING}
         cluster.work()
@@ -152,8 +154,8 @@ class LayoutWalk:
         if len(migrating) > len(repairs):
             return f"a repair has begun beside another kind of migration: {names}"
         ends = Counter(end for owner in migrating.values() for end in enumerate((owner.host, owner.next_host)))
-        if max(ends.values()) > MIGRATIONS_PER_HOST or any(it.free_mib < 0 for it in host_capacities(inventory)):
-            return f"moving {names} overloads a host"
+        if max(ends.values()) > MIGRATIONS_PER_HOST:
+            return f"moving {names} exceeds the limit of a host"
         before = after = inventory
         for name, owner in migrating.items():
             before, after = _ended(before, name, owner.host), _ended(after, name, owner.next_host)

@@ -194,13 +194,16 @@ def _place_elsewhere(
 ) -> Mapping[str, Choice]:
     """Place the VMs of these hosts on the others. ``stuck`` maps the VMs that cannot leave to the reason."""
     there = [vm for vm in inventory.vms.values() for host in hosts if should_run_on(vm, host)]
-    going = {vm.name: "" for vm in there if not vm.illegible and vm.name not in stuck}
+    # A drain cancels incoming migrations, so those guests keep their capacity on their sources.
+    sources = {vm.name: vm.owner.host for vm in there if prefer_live and vm.owner and vm.owner.phase is Phase.MIGRATING}
+    going = {vm.name: "" for vm in there if not vm.illegible and vm.name not in stuck and vm.name not in sources}
     if prefer_live:  # A VM that restarts on any drained host will need capacity elsewhere, and has reserved none.
         going |= {vm.name: "" for vm in inventory.vms.values() if _restarts_on_drained_host(vm, inventory)}
     others = [room for room in host_capacities(inventory, without=going) if room.host not in hosts]
     requested = [_prefer_live(each, inventory) if prefer_live else each for each in demands(inventory, going)]
     allowed = [_on_cleared_hosts(each, inventory, migrates=prefer_live) for each in requested]
     choices = dict(place(allowed, others)) if others else {}
+    choices |= {name: Choice(vm=name, host=host, why="it is still running there") for name, host in sources.items()}
     for demand, restricted in zip(requested, allowed, strict=True) if others else ():
         if demand != restricted and not choices[demand.vm].host and place([demand], others)[demand.vm].host:
             choices[demand.vm] = Choice(vm=demand.vm, why=NOT_CLEARED)
