@@ -212,6 +212,11 @@ def test_a_vm_that_waits_for_its_disk_is_not_said_to_lack_capacity():
     assert advice(cluster)[0].endswith("bring it back, or make a complete disk replica reachable")
 
 
+@pytest.mark.parametrize("seed", [43, 44, 65])
+def test_walks_in_which_migrations_once_collided(seed):
+    assert not LayoutWalk(random.Random(seed)).run()
+
+
 def test_the_simulator_finds_a_planner_that_ignores_the_order_of_its_goals(monkeypatch):
     monkeypatch.setattr(planner, "_is_useful", lambda *_: True)
     assert any("does not improve" in LayoutWalk(random.Random(seed)).run() for seed in range(5))

@@ -65,6 +65,12 @@ class _Attempt(NamedTuple):
 
     generation: int
     target: tuple[str, str]
+    requests: int  # `Owner.migrations`, which tells this move from a later one that a user has requested
+
+    def is_copying(self, vm: Vm | None) -> bool:
+        if vm is None or vm.owner is None or not (_is_copying(vm) and vm.owner.repair_attempts):
+            return False
+        return (vm.owner.next_host, vm.owner.migrations) == (self.target[0], self.requests)
 
 
 class RepairScheduler:
@@ -125,7 +131,7 @@ class RepairScheduler:
         goals = self._goals | {Goal.RETURN} if back_s else self._goals
         if not goals:
             return [], []
-        copying = {name for name in self._attempts if name in inventory.vms and _is_copying(inventory.vms[name])}
+        copying = {name for name, attempt in self._attempts.items() if attempt.is_copying(inventory.vms.get(name))}
         if any(
             _is_migrating(vm) or _is_starting(vm, settled) for vm in inventory.vms.values() if vm.name not in copying
         ):
@@ -146,11 +152,12 @@ class RepairScheduler:
         move, staying = self._advance(inventory, scope)
         if move is not None:
             self.pending = ((move.vm, move.target), *move.then) if move.then else ()
-            generation = inventory.vms[move.vm].highest_generation
-            self._attempts[move.vm] = _Attempt(generation, (move.target, _incarnation(inventory, move.target)))
+            vm, target = inventory.vms[move.vm], (move.target, _incarnation(inventory, move.target))
+            assert vm.spec is not None
+            self._attempts[move.vm] = _Attempt(vm.highest_generation, target, vm.spec.migrations)
             cause = Cause.HOST_RETURNED if homes.get(move.vm) == move.target else Cause.REPAIRED
             choice = Choice(vm=move.vm, host=move.target, why=move.why)
-            return [editor.migrate(inventory.vms[move.vm], choice, cause, throttle=move.throttle)], []
+            return [editor.migrate(vm, choice, cause, throttle=move.throttle)], []
         if self._search is not None:
             return [], [_SLICE_GAP_S]
         if copying:
