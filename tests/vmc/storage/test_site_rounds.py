@@ -6,16 +6,18 @@ import random
 import threading
 from unittest import mock
 
+import msgspec
 import pytest
 from msgspec.structs import replace
+from replica_rig import Replicas
 from site_rig import LINK, NAMES, Connection, content, open_disk, open_standby, write
 
 from plasmacloud.vmc.model.records import Copies
-from plasmacloud.vmc.model.site_roles import JOURNAL
-from plasmacloud.vmc.storage.builtin.engine import change_log
+from plasmacloud.vmc.model.site_roles import JOURNAL, JOURNAL_BYTES
+from plasmacloud.vmc.storage.builtin.engine import change_log, queries
 from plasmacloud.vmc.storage.builtin.server import site_sessions
 from plasmacloud.vmc.storage.builtin.sites import parts, sender
-from plasmacloud.vmc.storage.builtin.sites.journal import Journal, capture_between_rounds
+from plasmacloud.vmc.storage.builtin.sites.journal import Header, Journal, capture_between_rounds
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images import rounds
@@ -159,6 +161,25 @@ def test_a_first_copy_that_cannot_fit_writes_nothing(disks, monkeypatch):
     with Connection(*disks) as connection, pytest.raises(OSError, match="too full for the first copy"):
         connection.round()
     assert content(disks[1]) == (bytes(SIZE), bytes(SIZE))
+
+
+@pytest.mark.parametrize("secondary", ["too small", "large enough", "of an earlier release"])
+def test_a_first_copy_must_also_fit_on_the_secondary(tmp_path, monkeypatch, secondary):
+    with Replicas(tmp_path, 2) as replicas:
+        replicas.files[0].create(JOURNAL, JOURNAL_BYTES).file()
+        Journal(replicas.group, mock.Mock(closed=False)).save(Header(term=LINK.term))
+        standby, link, size_bytes = open_standby(replicas.group), replicas.link(1), 1 << 30
+        own = replicas.primary.file().fileno()
+        free_bytes = size_bytes if secondary == "large enough" else size_bytes // 2
+        monkeypatch.setattr(reserve, "space", lambda file: (size_bytes if file == own else free_bytes, 0))
+        if secondary == "of an earlier release":
+            monkeypatch.setattr(queries, "_decoder", msgspec.msgpack.Decoder(queries.Announce))
+        call = rounds.Digests(volume="", digests={}, allocated={"": size_bytes})
+        if secondary == "too small":
+            with pytest.raises(OSError, match=f"too full for the first copy, by .* on {link.peer}"):
+                standby.call(call)
+        else:
+            assert standby.call(call) == rounds.Chunks([])
 
 
 def test_an_incomplete_first_copy_gives_its_space_back_when_the_pool_fills_up(disks, monkeypatch):

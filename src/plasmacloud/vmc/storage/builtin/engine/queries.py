@@ -1,4 +1,4 @@
-"""The questions that a primary asks each replica of a volume, including its own, to scrub and repair it.
+"""The questions that a primary asks each replica of a volume, including its own, to scrub, repair and measure it.
 
 They travel over the replication link as `wire.QUERY`, so a secondary has applied all earlier writes when it answers.
 A secondary that cannot answer replies with nil, because an NBD error would end its replication.
@@ -6,6 +6,7 @@ A secondary that cannot answer replies with nil, because an NBD error would end 
 
 import contextlib
 import errno
+import os
 from typing import Final, TypeVar
 
 import msgspec
@@ -18,6 +19,7 @@ from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_
 from plasmacloud.vmc.storage.builtin.files.checksum_file import UNKNOWN
 from plasmacloud.vmc.storage.builtin.files.damage_log import CONFLICT
 from plasmacloud.vmc.storage.builtin.files.drive_reads import evict, read_blocks
+from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.chunks import (
     CHUNK_BYTES,
     REGION_CHUNKS,
@@ -68,7 +70,20 @@ class RecordDamage(msgspec.Struct, frozen=True, tag=True):
     conflicts: list[bool]
 
 
-Query = ReadChunk | BeginScrub | Inspect | Announce | RecordDamage
+class MeasureSpace(msgspec.Struct, frozen=True, tag=True):
+    """Ask for a `VolumeSpace`. Release 0.5.0 replies with nil."""
+
+
+class VolumeSpace(msgspec.Struct, frozen=True):
+    """The space that a volume takes on one replica, and the state of the file system that holds it."""
+
+    allocated_bytes: int
+    device: int
+    free_bytes: int
+    reserve_bytes: int
+
+
+Query = ReadChunk | BeginScrub | Inspect | Announce | RecordDamage | MeasureSpace
 _decoder: Final = msgspec.msgpack.Decoder(Query)
 
 
@@ -102,7 +117,15 @@ def respond(volume: Volume, payload: bytes, *, is_current: bool, has_flushed: bo
                 volume.primary_bytes = allocated_bytes
             case RecordDamage(chunk, conflicts):
                 _record_damage(volume, chunk, conflicts)
+            case MeasureSpace():
+                return measure_space(volume)
     return None
+
+
+def measure_space(volume: Volume) -> VolumeSpace:
+    file = volume.file()
+    descriptor = file.fileno()
+    return VolumeSpace(reserve.allocated_bytes(descriptor), os.fstat(descriptor).st_dev, *reserve.space(descriptor))
 
 
 def _record_damage(volume: Volume, chunk: int, conflicts: list[bool]) -> None:
