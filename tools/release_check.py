@@ -36,7 +36,10 @@ PARTS = {
     "lab": "every scenario of the lab, with its time limits (needs an idle machine)",
     "figures": "rewrite the manual's results from the lab part, and measure its benchmarks again",
 }
-_PACKAGE_TEST_TOOLS = ("systemd-container", "debootstrap", "e2fsprogs")
+_DEBIAN_PACKAGES = {
+    "package": ("systemd-container", "debootstrap", "e2fsprogs"),
+    "third-party/tests": ("mmdebstrap", "fdisk", "e2fsprogs", "dosfstools"),
+}
 _STEP_S = 3 * 3600.0
 _OUT = "--out={out}"
 Steps = Mapping[str, Sequence[str]]
@@ -76,6 +79,11 @@ def select(steps: Steps, names: Sequence[str]) -> Steps:
     if unknown := [name for name in names if name not in steps and name not in PARTS]:
         raise ValueError(f"there is no part or step {unknown[0]!r}; --list shows them")
     return {step: command for step, command in steps.items() if not names or {step, step.split("/")[0]} & {*names}}
+
+
+def preparation(steps: Steps) -> list[str]:
+    """Return the command that installs what the steps need."""
+    return [".ci/prepare", *(package for step in steps for package in _DEBIAN_PACKAGES.get(step, ()))]
 
 
 def sources_digest(root: Path = ROOT) -> str:
@@ -139,8 +147,7 @@ def main() -> int:
         return 0
     interrupt_on_signals()
     try:
-        prepare = [".ci/prepare", *(_PACKAGE_TEST_TOOLS if "package" in steps else ())]
-        return 0 if run(prepare, _STEP_S) and check(steps, out, digest, resume=given.resume) else 1
+        return 0 if run(preparation(steps), _STEP_S) and check(steps, out, digest, resume=given.resume) else 1
     except KeyboardInterrupt:
         print(f"release-check: interrupted; continue with: ./dev release-check --resume {' '.join(given.names)}")
         return 130

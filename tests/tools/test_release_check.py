@@ -4,7 +4,7 @@ import json
 import subprocess
 
 import pytest
-from tools.release_check import PARTS, all_steps, check, select, sources_digest
+from tools.release_check import PARTS, all_steps, check, preparation, select, sources_digest
 from tools.run_canary import MUST_FAIL, main
 
 from plasmacloud.lab.registry.scenarios import SCENARIOS
@@ -54,3 +54,8 @@ def test_an_uncommitted_change_counts_as_other_sources(tmp_path):
     before = sources_digest(tmp_path)
     (tmp_path / "new.py").touch()
     assert sources_digest(tmp_path) != before
+
+
+def test_the_tools_that_build_the_cloud_image_are_installed_only_for_its_part():
+    assert {"mmdebstrap", "fdisk", "dosfstools"} <= set(preparation(select(all_steps(), ["third-party"])))
+    assert preparation(select(all_steps(), ["lab"])) == [".ci/prepare"]
