@@ -143,6 +143,26 @@ def test_vm_export_reproduces_the_applied_file(plane: RunningPlane, plasma: Plas
     assert "did you mean 'web'?" in plasma("vm", "export", "wep").stderr
 
 
+@pytest.mark.parametrize(("output", "file"), [("table", "vms.toml"), ("yaml", "vms.yaml")])
+def test_vm_export_includes_cloud_init_only_on_request(
+    plane: RunningPlane, plasma: Plasma, tmp_path: Path, output: str, file: str
+) -> None:
+    key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI" + "A" * 43
+    (user_data := tmp_path / "user-data").write_text("#cloud-config\npackages: [nginx]\n")
+    (password := tmp_path / "password").write_text("secret")
+    login = ("--ssh-key", key, "--guest-user=ann", f"--guest-password-file={password}", f"--cloud-init={user_data}")
+    assert plasma("vm", "create", "ticker", "web", "--stopped", "--no-wait", *login).exit_code == ExitCode.OK
+    assert key not in plasma("vm", "export").stdout
+
+    export = ("vm", "export", "-o", output, f"--cloud-init-dir={tmp_path}/seeds")
+    (tmp_path / file).write_text(exported := plasma(*export).stdout)
+    assert key in exported
+    assert (tmp_path / "seeds/web/user-data").read_text() == user_data.read_text()
+    assert (tmp_path / "seeds/web").stat().st_mode & 0o077 == 0
+    assert plasma("vm", "apply", str(tmp_path / file)).stdout == "web: is as described\n"
+    assert "File exists" in plasma(*export).stderr
+
+
 def _on(inventory: Any, name: str) -> str:
     owner = inventory.vms[name].owner
     return str(owner.host) if owner.phase is records.Phase.RUNNING else ""

@@ -126,6 +126,17 @@ def read_seed(path: Path) -> CloudInit:
     return check_size(CloudInit(**there))
 
 
+def write_seed(directory: Path, seed: CloudInit) -> None:
+    """Write the files for `read_seed` into a new directory that only its owner can read. Raises `ConfigError`."""
+    try:
+        directory.mkdir(mode=0o700, parents=True)
+        for name, field in _FILES.items():
+            if (text := getattr(seed, field)) or field == "user_data":
+                (directory / name).write_bytes(text.encode())
+    except OSError as error:
+        raise ConfigError(f"cannot create {directory}: {error.strerror}", hint="choose another directory") from error
+
+
 def _read(path: Path) -> str:
     try:
         with path.open("rb") as file:

@@ -148,6 +148,17 @@ def describe(vm: WantedVm) -> dict[str, Any]:
     return msgspec.json.decode(msgspec.json.encode(table), type=dict[str, Any])
 
 
+def describe_seed(seed: CloudInit, directory: Path) -> dict[str, Any]:
+    """Convert cloud-init data whose files are in ``directory`` to its file form."""
+    values = {
+        "cloud_init": str(directory),
+        "ssh_keys": seed.ssh_keys,
+        "guest_user": seed.user,
+        "guest_password": seed.password_hash,
+    }
+    return {SETTINGS[field].key: value for field, value in values.items() if value}
+
+
 def toml_value(value: object) -> str:
     """Format a value of `describe` for TOML, with tables inline. Their keys need no quotes."""
     if isinstance(value, dict):
