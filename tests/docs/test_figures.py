@@ -12,6 +12,7 @@ from tools.manual.figures import (
     benchmark_commands,
     published_part,
     results_page,
+    without_repetition,
     write_benchmark,
     write_results,
 )
@@ -44,6 +45,13 @@ def test_a_scenario_that_was_run_again_has_its_new_result_and_says_so() -> None:
     assert f"`{again.scenario}` comes from the run of 2030-01-02 on abc." in page
     (row,) = [line for line in page.splitlines() if line.startswith(f"| `{again.scenario}` |")]
     assert "**FAIL**" in row
+
+
+def test_a_repeated_description_is_left_out_but_no_failure_or_figure():
+    passed, failed = "| `pause` | nothing is lost | 3 / 3 | 3 / 33 |\n", "| `pause` | **FAIL**: nothing is lost |\n"
+    assert without_repetition(2 * passed + 2 * failed) == (
+        "| `pause` | nothing is lost | 3 | 3 / 33 |\n| `pause` | as above | 3 | 3 / 33 |\n" + 2 * failed
+    )
 
 
 def saved(folder, reports):

@@ -59,7 +59,7 @@ _NETWORK_FAULTS = """
 In `plasma lab run --target prismnet`, a guest on each of three hosts sends fifty packets a second, so no interruption
 measures below 20 ms. *New rule effective* runs from the fault until a rule, added right after it, has opened its last
 flow. *Interruption* is that of the worst flow that does not depend on the failed component. Times are in milliseconds,
-median / longest.
+median / longest, or one value if they are equal.
 
 """
 _IAM_FAULTS = """
@@ -78,7 +78,21 @@ def results_page(report: RunReport) -> str:
         _NETWORK_FAULTS + render_faults(report),
         _IAM_FAULTS + render_states(states),
     )
-    return "".join(sections)
+    return without_repetition("".join(sections))
+
+
+def without_repetition(page: str) -> str:
+    """Describe each scenario once, give a time once if it is both median and maximum, and shorten the labels."""
+    described: set[str] = set()
+
+    def describe_once(row: re.Match[str]) -> str:
+        is_repeated = row[0] in described
+        described.add(row[0])
+        return f"| {row[1]} | as above |" if is_repeated else row[0]
+
+    page = re.sub(r"(?m)^\| (`[\w-]+`) \| [a-z][^|]+ \|", describe_once, page)
+    page = re.sub(r"(?<=\| )(\d+) / \1(?= \|)", r"\1", page)
+    return re.sub(r", at most (?=[\d.]+ m?s \()", " / ", page).replace("outage (RTO) ", "outage ")
 
 
 def write_results(reports: Iterable[Path], page: Path = RESULTS) -> None:
