@@ -92,6 +92,8 @@ def without_repetition(page: str) -> str:
 
     page = re.sub(r"(?m)^\| (`[\w-]+`) \| [a-z][^|]+ \|", describe_once, page)
     page = re.sub(r"(?<=\| )(\d+) / \1(?= \|)", r"\1", page)
+    page = page.replace("longest time without a tick ", "stall ")
+    page = page.replace("A *tick* is", "A *stall* is the longest time without a *tick*, which is")
     return re.sub(r", at most (?=[\d.]+ m?s \()", " / ", page).replace("outage (RTO) ", "outage ")
 
 
