@@ -9,11 +9,11 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.operations.backup.chunks.extents import overlay
-from plasmacloud.operations.backup.chunks.manifest import CHUNK_BYTES, Chunk, Page, Paging
-from plasmacloud.operations.backup.chunks.pages import choose_repack, make_page
-from plasmacloud.operations.backup.records import Backup, Trial
-from plasmacloud.operations.backup.retention import Retention, find_expired
+from plasmacloud.backup.chunks.extents import overlay
+from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, Chunk, Page, Paging
+from plasmacloud.backup.chunks.pages import choose_repack, make_page
+from plasmacloud.backup.records import Backup, Trial
+from plasmacloud.backup.retention import Retention, find_expired
 
 _BLOCK_BYTES: Final = 64 << 10
 _DAY_NS: Final = 86400 * 10**9

@@ -14,11 +14,11 @@ from typing import Final, NamedTuple, TypeVar
 
 from bench._disk_servers import Pool
 from bench.harness import BenchError
+from plasmacloud.backup.encryption import make_key
+from plasmacloud.backup.plasma_command import PLASMA
+from plasmacloud.backup.waiting import wait_for
 from plasmacloud.base.address import parse_address
 from plasmacloud.client import Client
-from plasmacloud.operations.backup.encryption import make_key
-from plasmacloud.operations.backup.plasma_command import PLASMA
-from plasmacloud.operations.backup.waiting import wait_for
 from plasmacloud.vmc.model.records import COPIES, OWNERS, Copies, Owner, Phase, decode_record, encode_record
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.snapshots.operations import read_spec

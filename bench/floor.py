@@ -30,7 +30,7 @@ from typing import NamedTuple
 
 from bench import kv
 from bench.harness import HOST, BenchError, busy_machine, percentile, process_cpu_s, running
-from plasmacloud.storage.disk import OsDisk
+from plasmacloud.raft_storage.disk import OsDisk
 
 REQUEST = b"q" * 171  # what h2load sends for one put
 ANSWER = b"a" * 94

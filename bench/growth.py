@@ -14,9 +14,9 @@ from typing import Final
 from bench._backup_year import REFERENCE_SHARE, worst_overhead
 from bench._filled_disk import MIB, VM, FilledDisk, filled_disk
 from bench.harness import busy_machine
+from plasmacloud.backup.destinations import FolderDestination
+from plasmacloud.backup.retention import Retention
 from plasmacloud.client import Client
-from plasmacloud.operations.backup.destinations import FolderDestination
-from plasmacloud.operations.backup.retention import Retention
 from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.snapshots.operations import read_spec
 

@@ -15,7 +15,7 @@ from plasmacloud.raft.codec import decode_message, encode_message
 from plasmacloud.raft.membership import ConfState
 from plasmacloud.raft.messages import Message
 from plasmacloud.raft.raft import Config, Raft, StateRole
-from plasmacloud.storage.entry import Entry, HardState
+from plasmacloud.raft_storage.entry import Entry, HardState
 
 DATA_BYTES = 256
 

@@ -23,15 +23,15 @@ import msgspec
 from bench._disk_servers import Pool
 from bench.harness import BenchError, tail
 from bench.resync import peak_mib
+from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, Manifest, StoredFile
+from plasmacloud.backup.chunks.reader import ChunkReader
+from plasmacloud.backup.chunks.writer import ChunkWriter
+from plasmacloud.backup.creation import take_backup
+from plasmacloud.backup.destinations import FolderDestination
+from plasmacloud.backup.plasma_command import PLASMA
+from plasmacloud.backup.services.vms import SavedVm
+from plasmacloud.backup.waiting import wait_for
 from plasmacloud.client import Client, ClientError
-from plasmacloud.operations.backup.chunks.manifest import CHUNK_BYTES, Manifest, StoredFile
-from plasmacloud.operations.backup.chunks.reader import ChunkReader
-from plasmacloud.operations.backup.chunks.writer import ChunkWriter
-from plasmacloud.operations.backup.creation import take_backup
-from plasmacloud.operations.backup.destinations import FolderDestination
-from plasmacloud.operations.backup.plasma_command import PLASMA
-from plasmacloud.operations.backup.services.vms import SavedVm
-from plasmacloud.operations.backup.waiting import wait_for
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import Copies, Owner, Phase, VmSpec, decode_record, encode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS

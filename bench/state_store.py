@@ -21,7 +21,7 @@ from typing import Any, Protocol
 
 import lmdb
 
-from plasmacloud.storage.state import StateStore
+from plasmacloud.raft_storage.state import StateStore
 
 CHECKPOINTS = (1_000, 10_000, 100_000)
 TURN_S = 0.0002

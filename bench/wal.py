@@ -21,11 +21,11 @@ from typing import NamedTuple
 import lmdb
 import uvloop
 
-from plasmacloud.storage.disk import OsDisk
-from plasmacloud.storage.entry import Entry, EntryKind, HardState
-from plasmacloud.storage.entry_codec import make_entry
-from plasmacloud.storage.wal import DEFAULT_SEGMENT_BYTES, Wal
-from plasmacloud.storage.wal_format import Identity
+from plasmacloud.raft_storage.disk import OsDisk
+from plasmacloud.raft_storage.entry import Entry, EntryKind, HardState
+from plasmacloud.raft_storage.entry_codec import make_entry
+from plasmacloud.raft_storage.wal import DEFAULT_SEGMENT_BYTES, Wal
+from plasmacloud.raft_storage.wal_format import Identity
 
 BATCHES = (1, 16, 64, 256)
 DATA = b"d" * 125  # 150 bytes with the record header

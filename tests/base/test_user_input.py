@@ -7,6 +7,7 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
+from plasmacloud.backup.encryption import read_key
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.documents import load_json, load_yaml
 from plasmacloud.base.files.text_file import read_text_file
@@ -15,7 +16,6 @@ from plasmacloud.cli.common.password_input import read_password
 from plasmacloud.cli.common.settings import Settings
 from plasmacloud.cli.main import cli
 from plasmacloud.common.http_api.token_file import read_token
-from plasmacloud.operations.backup.encryption import read_key
 from support.cli import invoke
 
 SECRET = "ab" * 32

@@ -14,11 +14,11 @@ from plasmacloud.chainfire.config import ServerConfig, make_config
 from plasmacloud.chainfire.environment import Environment
 from plasmacloud.chainfire.running_member import ClientListener, RunningMember
 from plasmacloud.chainfire.state.member_commands import CommandKind
+from plasmacloud.raft_storage.disk import DirectoryLock, DiskFile, OsDisk
+from plasmacloud.raft_storage.workers import Work, Worker
 from plasmacloud.rpc.peer.options import PeerState
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.status import StatusCode
-from plasmacloud.storage.disk import DirectoryLock, DiskFile, OsDisk
-from plasmacloud.storage.workers import Work, Worker
 from support.wait import DEADLINE_S
 
 NOW_NS = 1_000_000

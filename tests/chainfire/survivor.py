@@ -10,12 +10,12 @@ from plasmacloud.chainfire.state.commands import encode_batch
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.chainfire.state.members import ClusterIdentity, Publication, found_cluster
 from plasmacloud.chainfire.state.state_machine import StateMachine
+from plasmacloud.raft_storage.entry import Entry, EntryKind, HardState
+from plasmacloud.raft_storage.entry_codec import make_entry
+from plasmacloud.raft_storage.state import StateStore
+from plasmacloud.raft_storage.wal import Wal
+from plasmacloud.raft_storage.wal_format import Identity, LogMark
 from plasmacloud.rpc.proto.rpc_pb2 import PutRequest
-from plasmacloud.storage.entry import Entry, EntryKind, HardState
-from plasmacloud.storage.entry_codec import make_entry
-from plasmacloud.storage.state import StateStore
-from plasmacloud.storage.wal import Wal
-from plasmacloud.storage.wal_format import Identity, LogMark
 
 THREE = "n1=127.0.0.1:11,n2=127.0.0.1:12,n3=127.0.0.1:13"
 SEGMENT_BYTES = 65536

@@ -13,8 +13,8 @@ from plasmacloud.base.errors import ConfigError, ExitCode, StorageError
 from plasmacloud.chainfire.config import ServerConfig, make_config
 from plasmacloud.chainfire.datadir import DataDir, next_incarnation, open_data_dir, read_directory_owner
 from plasmacloud.chainfire.state.members import found_cluster
+from plasmacloud.raft_storage.wal_errors import DirectoryInUse
 from plasmacloud.rpc.peer.wire import MAX_EARLIER
-from plasmacloud.storage.wal_errors import DirectoryInUse
 
 THREE = "n1=127.0.0.1:2380,n2=127.0.0.1:2480,n3=127.0.0.1:2580"
 

@@ -24,15 +24,15 @@ from plasmacloud.chainfire.recovery import (
 from plasmacloud.chainfire.state.members import found_cluster
 from plasmacloud.chainfire.state.state_meta import decode_state_meta, mark_of_state
 from plasmacloud.raft.membership import ConfState
+from plasmacloud.raft_storage.entry import HardState
+from plasmacloud.raft_storage.install import BadInstall, finish_pending, forget_asides
+from plasmacloud.raft_storage.log_copy import create_log
+from plasmacloud.raft_storage.snapshot import DamagedSnapshot, write_snapshot
+from plasmacloud.raft_storage.state import StateStore
+from plasmacloud.raft_storage.wal import Wal
+from plasmacloud.raft_storage.wal_errors import DirectoryInUse, WrongIdentity
+from plasmacloud.raft_storage.wal_format import Identity
 from plasmacloud.rpc.proto.rpc_pb2 import PutRequest, RangeRequest, RangeResponse
-from plasmacloud.storage.entry import HardState
-from plasmacloud.storage.install import BadInstall, finish_pending, forget_asides
-from plasmacloud.storage.log_copy import create_log
-from plasmacloud.storage.snapshot import DamagedSnapshot, write_snapshot
-from plasmacloud.storage.state import StateStore
-from plasmacloud.storage.wal import Wal
-from plasmacloud.storage.wal_errors import DirectoryInUse, WrongIdentity
-from plasmacloud.storage.wal_format import Identity
 from support.crashes import CrashHarness
 
 

@@ -30,13 +30,13 @@ from plasmacloud.chainfire.running_member import ClientListener, MemberSuperviso
 from plasmacloud.chainfire.snapshots.flow import Received
 from plasmacloud.chainfire.state.commands import CommandKind
 from plasmacloud.chainfire.state.members import ClusterIdentity
+from plasmacloud.raft_storage.disk import OsDisk
+from plasmacloud.raft_storage.install import prepare_state
+from plasmacloud.raft_storage.state import StateStore
+from plasmacloud.raft_storage.wal_errors import WriteFailed
+from plasmacloud.raft_storage.wal_pool import SegmentPool
 from plasmacloud.rpc.proto.rpc_pb2 import PutRequest, PutResponse
 from plasmacloud.rpc.status import StatusCode
-from plasmacloud.storage.disk import OsDisk
-from plasmacloud.storage.install import prepare_state
-from plasmacloud.storage.state import StateStore
-from plasmacloud.storage.wal_errors import WriteFailed
-from plasmacloud.storage.wal_pool import SegmentPool
 from support.wait import DEADLINE_S, wait_until_async
 
 

@@ -7,12 +7,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from plasmacloud.backup import mounts
+from plasmacloud.backup.creation import verify_backup
+from plasmacloud.backup.destinations import FolderDestination
+from plasmacloud.backup.folder import Folder
+from plasmacloud.backup.sources import StoreSource
 from plasmacloud.base.errors import ExitCode
-from plasmacloud.operations.backup import mounts
-from plasmacloud.operations.backup.creation import verify_backup
-from plasmacloud.operations.backup.destinations import FolderDestination
-from plasmacloud.operations.backup.folder import Folder
-from plasmacloud.operations.backup.sources import StoreSource
 from support.cli import Cli
 
 

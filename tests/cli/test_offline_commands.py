@@ -11,10 +11,10 @@ from survivor import SEGMENT_BYTES, make_survivor
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.chainfire.recovery import read_owner
 from plasmacloud.chainfire.state.state_meta import mark_of_state
-from plasmacloud.storage.log_copy import create_log
-from plasmacloud.storage.snapshot import write_snapshot
-from plasmacloud.storage.state import StateStore
-from plasmacloud.storage.wal import Wal
+from plasmacloud.raft_storage.log_copy import create_log
+from plasmacloud.raft_storage.snapshot import write_snapshot
+from plasmacloud.raft_storage.state import StateStore
+from plasmacloud.raft_storage.wal import Wal
 from support.cli import Cli
 
 

@@ -3,6 +3,8 @@
 import msgspec
 from stories import Story
 
+from plasmacloud.backup.catalog.registry import PLACES, Destination
+from plasmacloud.backup.records import REPORTS, Report
 from plasmacloud.common.authorization import records as iam
 from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.common.authorization.directory import Directory, read_directory
@@ -18,8 +20,6 @@ from plasmacloud.common.network_model.topology import (
 )
 from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.console.web.visible_context import visible_context
-from plasmacloud.operations.backup.catalog.registry import PLACES, Destination
-from plasmacloud.operations.backup.records import REPORTS, Report
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.vmc.model.snapshots import Snapshot
 

@@ -8,6 +8,8 @@ import pytest
 from project_scenes import DIRECTORY, seen_by, two_projects
 from stories import Story
 
+from plasmacloud.backup.jobs.model import JOBS, BackupJob, JobSettings
+from plasmacloud.backup.records import REPORTS, Report
 from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.console.web.forms.catalog import FORMS
 from plasmacloud.console.web.forms.dialog import render_dialog
@@ -17,8 +19,6 @@ from plasmacloud.console.web.navigation import refusal
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.pages import draw
 from plasmacloud.console.web.visible_context import visible_context
-from plasmacloud.operations.backup.jobs.model import JOBS, BackupJob, JobSettings
-from plasmacloud.operations.backup.records import REPORTS, Report
 from plasmacloud.operations.health.advice import Advice
 from support.permissions import denied
 

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from project_scenes import DIRECTORY, seen_by
 from stories import Story
 
+from plasmacloud.backup import inventory as backup_inventory
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.console.server import site_polling
@@ -17,7 +18,6 @@ from plasmacloud.console.web.layout import document
 from plasmacloud.console.web.pages import draw
 from plasmacloud.console.web.visible_context import visible_context
 from plasmacloud.operations.api import site_routes, site_services
-from plasmacloud.operations.backup import inventory as backup_inventory
 from plasmacloud.vmc.model.records import VMS, Phase
 from plasmacloud.vmc.model.site_roles import AWAITS_PEER
 from plasmacloud.vmc.sites.operations import SiteView, first_link

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 from simulated_disk import Disk
 
-from plasmacloud.operations.backup.chunks.blobs import FolderBlobs
-from plasmacloud.operations.backup.folder import Folder
-from plasmacloud.operations.backup.records import Backup
+from plasmacloud.backup.chunks.blobs import FolderBlobs
+from plasmacloud.backup.folder import Folder
+from plasmacloud.backup.records import Backup
 
 
 @pytest.mark.parametrize("has_predecessor", [False, True])

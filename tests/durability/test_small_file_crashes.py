@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
+from plasmacloud.backup.encryption import make_key
 from plasmacloud.base.files.durable_file import durable_file
 from plasmacloud.base.files.identity import accept_replacement, claim, claim_locally
 from plasmacloud.base.files.machine_roster import write_roster
@@ -25,7 +26,6 @@ from plasmacloud.cluster.supervisor.halt import Halt, write_halt
 from plasmacloud.cluster.supervisor.supervisor import Supervisor
 from plasmacloud.guests.linux import cache
 from plasmacloud.iam.client.credentials import write_credentials
-from plasmacloud.operations.backup.encryption import make_key
 from plasmacloud.operations.maintenance import installation
 from plasmacloud.prismnet import membership
 from plasmacloud.prismnet.credentials import Credentials

@@ -4,12 +4,12 @@ import contextlib
 
 import pytest
 
-from plasmacloud.storage.disk import OsDisk
-from plasmacloud.storage.incoming_snapshot import COMPLETE, IncomingFile
-from plasmacloud.storage.small_files import read_durably, write_file
-from plasmacloud.storage.snapshot import verify, write_snapshot
-from plasmacloud.storage.state import StateStore
-from plasmacloud.storage.wal_format import LogMark
+from plasmacloud.raft_storage.disk import OsDisk
+from plasmacloud.raft_storage.incoming_snapshot import COMPLETE, IncomingFile
+from plasmacloud.raft_storage.small_files import read_durably, write_file
+from plasmacloud.raft_storage.snapshot import verify, write_snapshot
+from plasmacloud.raft_storage.state import StateStore
+from plasmacloud.raft_storage.wal_format import LogMark
 
 
 def opened(directory):

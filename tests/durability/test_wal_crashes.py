@@ -6,10 +6,10 @@ import pytest
 from log_model import IDENTITY, Contents, contents, entries
 
 from plasmacloud.chainfire.wal_directory import check_link, place_log
-from plasmacloud.storage import disk
-from plasmacloud.storage.entry import HardState
-from plasmacloud.storage.wal import Wal
-from plasmacloud.storage.wal_format import LogMark
+from plasmacloud.raft_storage import disk
+from plasmacloud.raft_storage.entry import HardState
+from plasmacloud.raft_storage.wal import Wal
+from plasmacloud.raft_storage.wal_format import LogMark
 
 HISTORY = [
     (HardState(1, 1, 0), entries(1, 2, 1, padding=600)),

@@ -19,8 +19,8 @@ from plasmacloud.flaredb.sites.roles import SiteRecord, Term
 from plasmacloud.flaredb.sites.sample_sets import digest, match
 from plasmacloud.flaredb.sites.state import ForwardState, Refusal
 from plasmacloud.flaredb.storage.samples import STALE, make_batch, union
-from plasmacloud.storage.entry import EntryKind
-from plasmacloud.storage.entry_codec import make_entry
+from plasmacloud.raft_storage.entry import EntryKind
+from plasmacloud.raft_storage.entry_codec import make_entry
 
 HOUR_MS = 3_600_000
 KEYS = [make_key({"__name__": "load", "n": str(n * 7)}) for n in range(6)]

@@ -1,8 +1,8 @@
 """Replaying the write-ahead log restores the term, the vote and the entries of a Raft group."""
 
 from plasmacloud.flaredb.groups.group_log import GroupLog, GroupWrite, first_state
-from plasmacloud.storage.entry import EntryKind, HardState
-from plasmacloud.storage.entry_codec import make_entry
+from plasmacloud.raft_storage.entry import EntryKind, HardState
+from plasmacloud.raft_storage.entry_codec import make_entry
 
 
 def entries(term, *indexes):

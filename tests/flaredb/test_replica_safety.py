@@ -38,8 +38,8 @@ from plasmacloud.flaredb.storage.commands import (
 from plasmacloud.flaredb.storage.samples import make_batch, pack_run
 from plasmacloud.raft.codec import encode_message
 from plasmacloud.raft.messages import Message, MessageType
-from plasmacloud.storage.entry import EntryKind, HardState
-from plasmacloud.storage.entry_codec import make_entry
+from plasmacloud.raft_storage.entry import EntryKind, HardState
+from plasmacloud.raft_storage.entry_codec import make_entry
 from support.memory_store import MemoryClient, asynchronous
 from support.wait import DEADLINE_S, wait_until_async
 

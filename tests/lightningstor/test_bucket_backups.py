@@ -13,15 +13,15 @@ import pytest
 from msgspec.structs import replace
 from s3_cluster import MIB, ROOT, S3Cluster, keys, read
 
+from plasmacloud.backup.chunks.manifest import Manifest, StoredFile
+from plasmacloud.backup.creation import take_backup
+from plasmacloud.backup.destinations import FolderDestination, open_destination
+from plasmacloud.backup.services.buckets import BucketSource
 from plasmacloud.client import Client
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
 from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.metadata.catalog import Catalog
-from plasmacloud.operations.backup.chunks.manifest import Manifest, StoredFile
-from plasmacloud.operations.backup.creation import take_backup
-from plasmacloud.operations.backup.destinations import FolderDestination, open_destination
-from plasmacloud.operations.backup.services.buckets import BucketSource
 from support.wait import wait_until
 
 

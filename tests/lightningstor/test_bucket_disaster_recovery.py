@@ -11,17 +11,17 @@ import pytest
 from msgspec.structs import replace
 from s3_cluster import ROOT, S3Cluster, keys, read
 
+from plasmacloud.backup.creation import take_backup
+from plasmacloud.backup.destinations import FolderDestination
+from plasmacloud.backup.lost_disks import declare_disks_lost, read_lost
+from plasmacloud.backup.records import Backup
+from plasmacloud.backup.restore import PointInTime
+from plasmacloud.backup.selection import Selection
 from plasmacloud.client import Client
 from plasmacloud.common.s3_protocol.accounts import S3Account
 from plasmacloud.control.silence import silence
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.metadata.catalog import Catalog
-from plasmacloud.operations.backup.creation import take_backup
-from plasmacloud.operations.backup.destinations import FolderDestination
-from plasmacloud.operations.backup.lost_disks import declare_disks_lost, read_lost
-from plasmacloud.operations.backup.records import Backup
-from plasmacloud.operations.backup.restore import PointInTime
-from plasmacloud.operations.backup.selection import Selection
 from support.wait import wait_until
 
 

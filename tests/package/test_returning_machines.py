@@ -6,13 +6,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from plasmacloud.backup.mounts import claim_folder
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.files.identity import WrongDirectoryError
 from plasmacloud.cli.cluster.leave import _forget_roles
 from plasmacloud.cli.host import undrain
 from plasmacloud.client import Client
 from plasmacloud.control.directory_identity import claim_in_store
-from plasmacloud.operations.backup.mounts import claim_folder
 from plasmacloud.vmc.model.storage_records import DIRECTORIES
 from support.store import ChainFire
 

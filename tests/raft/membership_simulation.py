@@ -16,7 +16,7 @@ from raft_simulation import Faults, Simulation
 from plasmacloud.raft.errors import NotLeader, ProposalRefused
 from plasmacloud.raft.membership import BadChange, Change, ChangeKind, ConfState, change, leave_joint
 from plasmacloud.raft.raft import Raft, StateRole
-from plasmacloud.storage.entry import Entry, EntryKind
+from plasmacloud.raft_storage.entry import Entry, EntryKind
 
 KINDS = {"v": ChangeKind.ADD_VOTER, "l": ChangeKind.ADD_LEARNER, "r": ChangeKind.REMOVE}
 LEAVE = b"leave"

@@ -7,7 +7,7 @@ from raft_cluster import ListLog
 
 from plasmacloud.raft.membership import ConfState
 from plasmacloud.raft.raft import Config, Raft, Ready, StateRole
-from plasmacloud.storage.entry import Entry, HardState
+from plasmacloud.raft_storage.entry import Entry, HardState
 
 
 class Machine:

@@ -22,7 +22,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.raft.membership import ConfState
 from plasmacloud.raft.messages import Message, MessageType
 from plasmacloud.raft.raft import Raft, StateRole
-from plasmacloud.storage.entry import Entry, EntryKind
+from plasmacloud.raft_storage.entry import Entry, EntryKind
 
 
 class Case(NamedTuple):

@@ -20,7 +20,7 @@ from plasmacloud.raft.membership import ConfState
 from plasmacloud.raft.messages import Message, MessageType
 from plasmacloud.raft.quorum import VoteResult, joint_vote
 from plasmacloud.raft.raft import Raft, Ready, StateRole
-from plasmacloud.storage.entry import Entry, EntryKind
+from plasmacloud.raft_storage.entry import Entry, EntryKind
 
 PROMISES = {
     MessageType.APPEND,

@@ -5,8 +5,8 @@ from raft_cluster import conf, log_of, single_node, step_and_take
 
 from plasmacloud.raft.messages import Message, MessageType
 from plasmacloud.raft.state import StateRole
-from plasmacloud.storage.entry import EntryKind, HardState
-from plasmacloud.storage.entry_codec import make_entry
+from plasmacloud.raft_storage.entry import EntryKind, HardState
+from plasmacloud.raft_storage.entry_codec import make_entry
 
 M = MessageType
 

@@ -9,7 +9,7 @@ from plasmacloud.raft.membership import ConfState
 from plasmacloud.raft.messages import Message, MessageType
 from plasmacloud.raft.progress import Inflights, Progress, ProgressState
 from plasmacloud.raft.raft import Config
-from plasmacloud.storage.entry import MAX_ENTRY_DATA_BYTES, RECORD_HEADER_BYTES
+from plasmacloud.raft_storage.entry import MAX_ENTRY_DATA_BYTES, RECORD_HEADER_BYTES
 
 M = MessageType
 

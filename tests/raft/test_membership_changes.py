@@ -7,8 +7,8 @@ from plasmacloud.raft.errors import NotLeader, ProposalRefusal, ProposalRefused,
 from plasmacloud.raft.membership import ConfState
 from plasmacloud.raft.messages import Message, MessageType
 from plasmacloud.raft.raft import Ready, StateRole
-from plasmacloud.storage.entry import Entry, EntryKind, HardState
-from plasmacloud.storage.entry_codec import make_entry
+from plasmacloud.raft_storage.entry import Entry, EntryKind, HardState
+from plasmacloud.raft_storage.entry_codec import make_entry
 
 M = MessageType
 

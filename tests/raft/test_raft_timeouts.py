@@ -8,7 +8,7 @@ from raft_cluster import THREE, ListLog, change_membership, conf, group
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.raft.messages import MessageType
 from plasmacloud.raft.raft import Config, Raft, StateRole
-from plasmacloud.storage.entry import HardState
+from plasmacloud.raft_storage.entry import HardState
 
 M = MessageType
 

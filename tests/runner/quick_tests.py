@@ -1,7 +1,7 @@
 """Which tests `./dev test --quick` runs, so that a change gets an answer within two minutes.
 
 It runs all tests of the test modules that have changed since the last common commit with the main branch, or that are
-named after a module that has: ``tests/storage/test_wal_faults.py`` is named after ``storage/wal.py``.
+named after a module that has: ``tests/raft_storage/test_wal_faults.py`` is named after ``raft_storage/wal.py``.
 
 Of the other modules it takes the cheap ones, according to ``module_costs.json``, and of these the tests that start no
 process and are not marked ``slow``. There is no list of the tests that start processes: they are skipped at the moment

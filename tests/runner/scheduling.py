@@ -29,8 +29,8 @@ _COMPUTING = (
     "tests/chainfire/membership/test_discovery.py",
     "tests/chainfire/membership/test_membership_policy.py",
     "tests/chainfire/replica/test_proposals.py",
-    "tests/storage/test_install.py",
-    "tests/storage/test_wal_faults.py",
+    "tests/raft_storage/test_install.py",
+    "tests/raft_storage/test_wal_faults.py",
 )
 WHOLE_CLOUDS = "whole clouds"
 _WHOLE_CLOUD_MODULES = (

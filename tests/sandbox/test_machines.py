@@ -16,9 +16,9 @@ from echo_client import wait_for_echo
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, ProcessError, free_ports
+from plasmacloud.base.process_info import pid_namespace, processes_of, thread_states
 from plasmacloud.sandbox.network import both
 from plasmacloud.sandbox.network.machines import Machines, machines_problem
-from plasmacloud.sandbox.network.processes import pid_namespace, processes_of, thread_states
 from support.wait import DEADLINE_S, wait_until, wait_until_async
 
 ECHO_PORT = 7

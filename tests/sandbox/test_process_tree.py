@@ -4,7 +4,7 @@ import os
 import signal
 import subprocess
 
-from plasmacloud.sandbox.process_tree import Orphans, relations
+from plasmacloud.base.process_tree import Orphans, relations
 from support.wait import DEADLINE_S
 
 

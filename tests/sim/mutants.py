@@ -30,14 +30,14 @@ from plasmacloud.raft.quorum import VoteResult, quorum_size
 from plasmacloud.raft.raft import Raft, Ready
 from plasmacloud.raft.state import StateRole
 from plasmacloud.raft.tracker import Tracker
+from plasmacloud.raft_storage.disk import DiskFile
+from plasmacloud.raft_storage.entry import Entry, HardState
+from plasmacloud.raft_storage.install import LOG, prepare_state
+from plasmacloud.raft_storage.wal import Wal
+from plasmacloud.raft_storage.wal_errors import CorruptLog
+from plasmacloud.raft_storage.wal_format import LogMark
 from plasmacloud.rpc.peer.wire import PeerClaim, PeerRefusal, RefusalCode
 from plasmacloud.rpc.proto.rpc_pb2 import PutRequest
-from plasmacloud.storage.disk import DiskFile
-from plasmacloud.storage.entry import Entry, HardState
-from plasmacloud.storage.install import LOG, prepare_state
-from plasmacloud.storage.wal import Wal
-from plasmacloud.storage.wal_errors import CorruptLog
-from plasmacloud.storage.wal_format import LogMark
 
 # Votes and terms
 

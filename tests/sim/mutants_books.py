@@ -11,7 +11,7 @@ from plasmacloud.raft.messages import Message
 from plasmacloud.raft.quorum import VoteResult, majority_vote
 from plasmacloud.raft.raft import Raft, Ready
 from plasmacloud.raft.tracker import Tracker
-from plasmacloud.storage.wal import Wal
+from plasmacloud.raft_storage.wal import Wal
 
 # What is durable
 

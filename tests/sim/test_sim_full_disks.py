@@ -6,9 +6,9 @@ from rule_breakers import breaks, is_found
 from plasmacloud.chainfire.replica.disk_space import DiskSpace
 from plasmacloud.chainfire.replica.quota import Quota
 from plasmacloud.chainfire.replica.replica import Replica
+from plasmacloud.raft_storage.wal import Wal
 from plasmacloud.sim.options import FaultKind, Options
 from plasmacloud.sim.simulation import Simulation
-from plasmacloud.storage.wal import Wal
 
 RESUME = "writes resume when there is space"
 MAX_SEEDS = 6

@@ -7,12 +7,12 @@ import pytest
 from noted_seeds import find_with_seeds
 
 from plasmacloud.chainfire.running_member import RunningMember
+from plasmacloud.raft_storage import install
+from plasmacloud.raft_storage.wal import Wal
+from plasmacloud.raft_storage.wal_format import LogMark
+from plasmacloud.raft_storage.wal_writer import AppendRequest
 from plasmacloud.sim.options import SMALL, FaultKind, Options, WorkloadOptions
 from plasmacloud.sim.simulation import Simulation
-from plasmacloud.storage import install
-from plasmacloud.storage.wal import Wal
-from plasmacloud.storage.wal_format import LogMark
-from plasmacloud.storage.wal_writer import AppendRequest
 
 SEEDS = range(1, 7)
 CONTROL_S = 6.0

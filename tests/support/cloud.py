@@ -17,10 +17,10 @@ import pytest
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import free_ports, launch
+from plasmacloud.base.system_tools import environment
 from plasmacloud.sandbox.cloud.local_cloud import LocalCloud
 from plasmacloud.sandbox.cloud.plan import LONG_TIMERS, CloudPlan, MachinePlan, roles
 from plasmacloud.sandbox.network.machines import Machines, machines_problem
-from plasmacloud.sandbox.tools import environment
 from plasmacloud.vmc.qemu_programs import find_qemu
 from support.cli import Cli
 from support.wait import DEADLINE_S, wait_until

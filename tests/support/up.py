@@ -10,7 +10,7 @@ import pytest
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import _port_range, free_ports, launch
-from plasmacloud.operations.local_cluster.plan import check_port
+from plasmacloud.local_cluster.plan import check_port
 from plasmacloud.sandbox.cloud.plan import LONG_TIMERS
 from support.cli import PLASMA, Cli
 from support.wait import DEADLINE_S, wait_until

@@ -19,7 +19,7 @@ from pathlib import Path
 from tools.long_command import ROOT, interrupt_on_signals, run
 from tools.mutation.sites import KINDS, Site, instrument
 
-_TEST_EQUIPMENT = ("lab/", "sandbox/", "sim/", "verify/")
+_TEST_EQUIPMENT = ("acceptance/", "lab/", "local_cluster/", "sandbox/", "sim/", "verify/")
 _MODULE_S = 3600.0
 Verdicts = dict[Site, str | None]
 """For each site that a test reached: the test that failed without it, or None."""

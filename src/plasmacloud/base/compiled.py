@@ -82,12 +82,12 @@ MODULES: Mapping[str, str] = {
     "plasmacloud.rpc.server.service": "one object for every request",
     "plasmacloud.rpc.server.read_scheduler": "consulted for every socket read",
     "plasmacloud.rpc.server.web_call": "derived from `Stream`, which is compiled",
-    "plasmacloud.storage.entry_codec": "every entry, on every member",
-    "plasmacloud.storage.record_store": "the types of the store",
-    "plasmacloud.storage.wal": "every entry",
-    "plasmacloud.storage.wal_flusher": "every write of the log",
-    "plasmacloud.storage.wal_index": "every entry",
-    "plasmacloud.storage.wal_writer": "every write of the log",
+    "plasmacloud.raft_storage.entry_codec": "every entry, on every member",
+    "plasmacloud.raft_storage.record_store": "the types of the store",
+    "plasmacloud.raft_storage.wal": "every entry",
+    "plasmacloud.raft_storage.wal_flusher": "every write of the log",
+    "plasmacloud.raft_storage.wal_index": "every entry",
+    "plasmacloud.raft_storage.wal_writer": "every write of the log",
     "plasmacloud.vmc.storage.builtin.engine.activity": "every system call on a VM disk",
     "plasmacloud.vmc.storage.builtin.engine.backlog": "every write to a VM disk",
     "plasmacloud.vmc.storage.builtin.engine.channel": "every TLS record of a VM disk",
@@ -106,7 +106,7 @@ request, message or entry. Code that keeps a `SharedFile` open through a local v
 releases a variable after its last use.
 """
 
-PACKAGES = ("base", "chainfire", "client", "raft", "rpc", "storage", "vmc/storage")
+PACKAGES = ("base", "chainfire", "client", "raft", "raft_storage", "rpc", "vmc/storage")
 """Packages that compiled modules import from: types and constants of theirs become part of the machine code."""
 
 _ROOT = Path(__file__).parents[1]

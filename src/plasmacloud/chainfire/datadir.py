@@ -36,11 +36,11 @@ import msgspec
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.files.directories import contents
 from plasmacloud.chainfire.state import cluster_version
+from plasmacloud.raft_storage.disk import DirectoryLock, Disk, OsDisk
+from plasmacloud.raft_storage.install import PENDING_NAME
+from plasmacloud.raft_storage.small_files import keep_reserve, read_file, write_file
+from plasmacloud.raft_storage.wal_errors import UPGRADE, UnsupportedFormat
 from plasmacloud.rpc.peer.wire import MAX_EARLIER
-from plasmacloud.storage.disk import DirectoryLock, Disk, OsDisk
-from plasmacloud.storage.install import PENDING_NAME
-from plasmacloud.storage.small_files import keep_reserve, read_file, write_file
-from plasmacloud.storage.wal_errors import UPGRADE, UnsupportedFormat
 
 _FORMATS = {1: cluster_version.FIRST, 2: cluster_version.FIRST, 3: cluster_version.LEASES}
 """The readable directory formats, mapped to the cluster version whose founders write them.

@@ -15,12 +15,12 @@ import msgspec
 
 from plasmacloud.base.precise_timer import AlarmFactory, LoopAlarm, best_alarm
 from plasmacloud.chainfire.security import Security
+from plasmacloud.raft_storage.disk import Disk, OsDisk
+from plasmacloud.raft_storage.record_store import RecordStores
+from plasmacloud.raft_storage.state import StateStore
+from plasmacloud.raft_storage.workers import ThreadWorkers, Workers
 from plasmacloud.rpc.peer.interface import TransportFactory
 from plasmacloud.rpc.peer.transport import PeerTransport
-from plasmacloud.storage.disk import Disk, OsDisk
-from plasmacloud.storage.record_store import RecordStores
-from plasmacloud.storage.state import StateStore
-from plasmacloud.storage.workers import ThreadWorkers, Workers
 
 RandBits: TypeAlias = Callable[[int], int]
 """A function that returns an integer of n random bits."""

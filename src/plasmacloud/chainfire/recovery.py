@@ -12,8 +12,8 @@ The lost members may have shown clients revisions that the survivor lacks. The n
 them, with its history compacted, so that watchers are told to reread instead of silently missing changes.
 
 Nothing in the directory changes until the replacements are built and durable beside it. One atomic decision then
-replaces log, state and owner together (`storage.install`), and the old files are kept until the next successful start.
-So the command can be interrupted at any point and run again.
+replaces log, state and owner together (`raft_storage.install`), and the old files are kept until the next successful
+start. So the command can be interrupted at any point and run again.
 """
 
 import contextlib
@@ -36,9 +36,9 @@ from plasmacloud.chainfire.state.state_machine import StateMachine
 from plasmacloud.chainfire.state.state_meta import META_NAME, StateMeta, decode_state_meta
 from plasmacloud.raft.membership import ConfState
 from plasmacloud.raft.quorum import VoteResult, joint_vote
-from plasmacloud.storage.disk import Disk, OsDisk
-from plasmacloud.storage.entry import EntryKind, HardState
-from plasmacloud.storage.install import (
+from plasmacloud.raft_storage.disk import Disk, OsDisk
+from plasmacloud.raft_storage.entry import EntryKind, HardState
+from plasmacloud.raft_storage.install import (
     FRESH_SUFFIX,
     LOG,
     OWNER,
@@ -51,12 +51,12 @@ from plasmacloud.storage.install import (
     free_aside,
     replacement,
 )
-from plasmacloud.storage.log_copy import InspectedLog, create_log, inspect_log
-from plasmacloud.storage.small_files import write_file
-from plasmacloud.storage.snapshot import SnapshotInfo, read_info, restore_state
-from plasmacloud.storage.state import StateStore
-from plasmacloud.storage.wal_errors import write_error
-from plasmacloud.storage.wal_format import Identity, LogMark
+from plasmacloud.raft_storage.log_copy import InspectedLog, create_log, inspect_log
+from plasmacloud.raft_storage.small_files import write_file
+from plasmacloud.raft_storage.snapshot import SnapshotInfo, read_info, restore_state
+from plasmacloud.raft_storage.state import StateStore
+from plasmacloud.raft_storage.wal_errors import write_error
+from plasmacloud.raft_storage.wal_format import Identity, LogMark
 
 MAX_REVISION = 1 << 62
 RECOVERY_BUMP = 1_000_000_000

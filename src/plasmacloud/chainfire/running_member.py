@@ -39,16 +39,16 @@ from plasmacloud.chainfire.state.state_machine import StateMachine
 from plasmacloud.chainfire.state.state_meta import mark_of_state
 from plasmacloud.chainfire.wal_directory import check_link, place_log
 from plasmacloud.raft.raft import Raft
+from plasmacloud.raft_storage.disk import OsDisk
+from plasmacloud.raft_storage.entry import HardState
+from plasmacloud.raft_storage.install import begin_install, finish_pending, forget_asides
+from plasmacloud.raft_storage.record_store import RecordStore
+from plasmacloud.raft_storage.snapshot import SnapshotInfo, write_snapshot
+from plasmacloud.raft_storage.wal import Wal
+from plasmacloud.raft_storage.wal_errors import DiskFull
+from plasmacloud.raft_storage.wal_format import Identity, LogMark
+from plasmacloud.raft_storage.wal_pool import SLOW_DISK_S
 from plasmacloud.rpc.status import StatusCode
-from plasmacloud.storage.disk import OsDisk
-from plasmacloud.storage.entry import HardState
-from plasmacloud.storage.install import begin_install, finish_pending, forget_asides
-from plasmacloud.storage.record_store import RecordStore
-from plasmacloud.storage.snapshot import SnapshotInfo, write_snapshot
-from plasmacloud.storage.wal import Wal
-from plasmacloud.storage.wal_errors import DiskFull
-from plasmacloud.storage.wal_format import Identity, LogMark
-from plasmacloud.storage.wal_pool import SLOW_DISK_S
 
 _AGAIN_S = 0.1
 _FOUNDER_QUIET_S = 1.0  # gives peers time to refuse a sole founder that has lost its disk and starts again

@@ -11,7 +11,7 @@ from plasmacloud.chainfire.replica.batching import DEFAULT_LIMIT_S
 from plasmacloud.chainfire.snapshots.transfer import TransferConfig
 from plasmacloud.chainfire.state.cluster_version import NEWEST
 from plasmacloud.raft.state import Config as RaftConfig
-from plasmacloud.storage.wal import DEFAULT_QUICK_S, DEFAULT_SEGMENT_BYTES, DEFAULT_WINDOW_BYTES
+from plasmacloud.raft_storage.wal import DEFAULT_QUICK_S, DEFAULT_SEGMENT_BYTES, DEFAULT_WINDOW_BYTES
 
 
 class Tuning(msgspec.Struct, frozen=True, kw_only=True):

@@ -14,9 +14,9 @@ import tempfile
 from pathlib import Path
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.storage.disk import OsDisk
-from plasmacloud.storage.install import LOG
-from plasmacloud.storage.wal_errors import write_error
+from plasmacloud.raft_storage.disk import OsDisk
+from plasmacloud.raft_storage.install import LOG
+from plasmacloud.raft_storage.wal_errors import write_error
 
 _NEXT = f"{LOG}.next"  # the link to a complete copy
 _MOVED = f"{LOG}.moved"  # the former log, or the link to it

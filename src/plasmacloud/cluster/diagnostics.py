@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud import __version__
+from plasmacloud.base.process_info import command_line
+from plasmacloud.base.system_tools import environment
 from plasmacloud.cluster.supervisor.machine_state import FILE, read_state, running_supervisor
 from plasmacloud.cluster.systemd import UNIT
 from plasmacloud.common.authorization.redaction import redact
-from plasmacloud.sandbox.network.processes import command_line
-from plasmacloud.sandbox.tools import environment
 
 _LOG_BYTES: Final = 1 << 20
 _OUTPUT_BYTES: Final = 8 << 20

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.files.free_space import Fullness, measure, mount_point
+from plasmacloud.base.process_info import command_line
 from plasmacloud.cluster.supervisor.machine_state import MachineState
 from plasmacloud.control.conditions import SPACE, Condition, Effect
-from plasmacloud.sandbox.network.processes import command_line
 
 USERS: Final = {
     "pool": "VM disks",

@@ -15,8 +15,8 @@ from plasmacloud.flaredb.storage import checkpoints
 from plasmacloud.flaredb.storage.commands import Selection
 from plasmacloud.flaredb.storage.region_data import RegionView
 from plasmacloud.flaredb.storage.samples import FOREVER
-from plasmacloud.storage.entry import EntryKind
-from plasmacloud.storage.entry_codec import decode_entry
+from plasmacloud.raft_storage.entry import EntryKind
+from plasmacloud.raft_storage.entry_codec import decode_entry
 
 log = get_logger("flaredb")
 

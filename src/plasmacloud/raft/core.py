@@ -14,7 +14,7 @@ from plasmacloud.raft.messages import Message
 from plasmacloud.raft.progress import Progress
 from plasmacloud.raft.state import Config, StateRole
 from plasmacloud.raft.tracker import Tracker
-from plasmacloud.storage.entry import HardState
+from plasmacloud.raft_storage.entry import HardState
 
 
 class InFlight:

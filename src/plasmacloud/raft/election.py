@@ -38,7 +38,7 @@ from plasmacloud.raft.progress import Progress, ProgressState
 from plasmacloud.raft.quorum import VoteResult
 from plasmacloud.raft.replication import Replication
 from plasmacloud.raft.state import Config, StateRole
-from plasmacloud.storage.entry import EntryKind, HardState
+from plasmacloud.raft_storage.entry import EntryKind, HardState
 
 
 class Deferred(NamedTuple):

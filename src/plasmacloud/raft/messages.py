@@ -27,7 +27,7 @@ from enum import IntEnum
 
 import msgspec
 
-from plasmacloud.storage.entry import Entry
+from plasmacloud.raft_storage.entry import Entry
 
 
 class MessageType(IntEnum):

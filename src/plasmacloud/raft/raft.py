@@ -28,7 +28,7 @@ from plasmacloud.raft.membership import ConfState
 from plasmacloud.raft.messages import FROM_LEADER, TERMLESS, Message, MessageType
 from plasmacloud.raft.progress import ProgressState
 from plasmacloud.raft.state import Config, ProgressStatus, Ready, SnapshotMark, StateRole, Status
-from plasmacloud.storage.entry import HardState
+from plasmacloud.raft_storage.entry import HardState
 
 __all__ = ["Config", "Raft", "Ready", "StableLog", "StateRole"]
 

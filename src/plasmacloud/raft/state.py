@@ -7,7 +7,7 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.raft.membership import ConfState
 from plasmacloud.raft.messages import Message
-from plasmacloud.storage.entry import Entry, HardState
+from plasmacloud.raft_storage.entry import Entry, HardState
 
 
 class StateRole(Enum):

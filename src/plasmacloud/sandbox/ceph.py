@@ -17,9 +17,9 @@ from typing import Final
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.base.system_tools import environment
 from plasmacloud.sandbox.network.base import LOOPBACK
 from plasmacloud.sandbox.network.machines import Machines
-from plasmacloud.sandbox.tools import environment
 
 POOL: Final = "vms"
 _TIMEOUT_S: Final = 120.0

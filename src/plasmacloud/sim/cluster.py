@@ -31,6 +31,7 @@ from plasmacloud.chainfire.state.member_commands import (
 )
 from plasmacloud.chainfire.state.members import ClusterIdentity, Member, Membership, found_cluster
 from plasmacloud.raft.membership import ConfState
+from plasmacloud.raft_storage.wal_errors import CorruptLog
 from plasmacloud.rpc.status import StatusCode
 from plasmacloud.sim.invariants.execution import check_executed
 from plasmacloud.sim.invariants.leader import LeaderInvariants, watched_members
@@ -45,7 +46,6 @@ from plasmacloud.sim.runtime.trace import Trace
 from plasmacloud.sim.state_tampering import StateTampering
 from plasmacloud.sim.upgrades import TooOld, Upgrades
 from plasmacloud.sim.violation import Violation
-from plasmacloud.storage.wal_errors import CorruptLog
 
 _PEER_PORT = 2380
 _CLIENT_PORT = 2379

@@ -26,9 +26,9 @@ from plasmacloud.chainfire.mvcc.errors import (
 from plasmacloud.chainfire.state.commands import decode
 from plasmacloud.chainfire.state.lease_commands import STALE_EXPIRY
 from plasmacloud.chainfire.state.member_commands import CommandKind
+from plasmacloud.raft_storage.entry import Entry, EntryKind
 from plasmacloud.rpc.proto import kv_pb2, rpc_pb2
 from plasmacloud.rpc.proto.rpc_pb2 import Compare, RangeRequest
-from plasmacloud.storage.entry import Entry, EntryKind
 
 _KEPT_REVISIONS = 400
 _KEPT_ENTRIES = 5000

@@ -18,10 +18,10 @@ from plasmacloud.chainfire.replica.batching import DEFAULT_LIMIT_S
 from plasmacloud.chainfire.snapshots.transfer import TransferConfig
 from plasmacloud.chainfire.tuning import Tuning
 from plasmacloud.raft.state import Config as RaftConfig
+from plasmacloud.raft_storage.wal import DEFAULT_QUICK_S
 from plasmacloud.rpc.peer.options import PeerOptions
 from plasmacloud.sim.runtime.network import NetworkOptions
 from plasmacloud.sim.runtime.process import DiskOptions
-from plasmacloud.storage.wal import DEFAULT_QUICK_S
 
 
 class FaultKind(Enum):

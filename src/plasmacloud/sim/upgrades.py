@@ -14,9 +14,9 @@ from plasmacloud.chainfire.config import ServerConfig
 from plasmacloud.chainfire.state.cluster_version import FIRST, LEASES, NEWEST
 from plasmacloud.chainfire.state.commands import decode
 from plasmacloud.chainfire.state.member_commands import CommandKind, RaiseVersion, decode_member_command
+from plasmacloud.raft_storage.entry import Entry, EntryKind
 from plasmacloud.sim.runtime.clock import NS_PER_S
 from plasmacloud.sim.violation import Violation
-from plasmacloud.storage.entry import Entry, EntryKind
 
 if TYPE_CHECKING:
     from plasmacloud.sim.cluster import Cluster

@@ -26,12 +26,12 @@ from plasmacloud.chainfire.state.member_commands import CommandKind, RaiseVersio
 from plasmacloud.chainfire.state.members import ClusterIdentity, found_cluster
 from plasmacloud.chainfire.state.state_machine import StateMachine
 from plasmacloud.chainfire.state.state_meta import META_NAME, mark_of_state
+from plasmacloud.raft_storage.log_copy import create_log
+from plasmacloud.raft_storage.snapshot import write_snapshot
+from plasmacloud.raft_storage.state import StateStore
+from plasmacloud.raft_storage.wal_errors import UnsupportedFormat
+from plasmacloud.raft_storage.wal_format import Identity
 from plasmacloud.rpc.proto.rpc_pb2 import LeaseGrantRequest
-from plasmacloud.storage.log_copy import create_log
-from plasmacloud.storage.snapshot import write_snapshot
-from plasmacloud.storage.state import StateStore
-from plasmacloud.storage.wal_errors import UnsupportedFormat
-from plasmacloud.storage.wal_format import Identity
 from support.wait import DEADLINE_S, wait_until_async
 
 ONE = found_cluster("n1=127.0.0.1:11", "old")

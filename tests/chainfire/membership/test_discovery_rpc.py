@@ -9,12 +9,12 @@ import pytest
 from plasmacloud.base.process import free_ports
 from plasmacloud.chainfire.bootstrap.discovery_rpc import EXCHANGE, _Forming, form
 from plasmacloud.chainfire.config import make_config
+from plasmacloud.raft_storage.disk import OsDisk
 from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.proto import formation_pb2
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.rpc.status import RpcError, StatusCode
-from plasmacloud.storage.disk import OsDisk
 from support.wait import DEADLINE_S
 
 GARBAGE = b"\xff\xff\xff"

@@ -11,7 +11,7 @@ from stable_leader import STABLE_TIMERS
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import free_ports
 from plasmacloud.client import ClusterView, RequestRefused, SyncClient
-from plasmacloud.storage.snapshot import verify
+from plasmacloud.raft_storage.snapshot import verify
 from support.store import ChainFire, Node
 from support.wait import DEADLINE_S, wait_until
 

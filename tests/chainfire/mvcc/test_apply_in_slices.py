@@ -11,6 +11,8 @@ from plasmacloud.chainfire.state.commands import encode_batch
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.chainfire.state.state_machine import Results, StateMachine
 from plasmacloud.chainfire.state.state_meta import Applied
+from plasmacloud.raft_storage.entry import Entry, EntryKind
+from plasmacloud.raft_storage.entry_codec import make_entry
 from plasmacloud.rpc.proto.rpc_pb2 import (
     CompactionRequest,
     Compare,
@@ -23,8 +25,6 @@ from plasmacloud.rpc.proto.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from plasmacloud.storage.entry import Entry, EntryKind
-from plasmacloud.storage.entry_codec import make_entry
 
 ME = (1, 1)
 EVERYTHING = RangeRequest(key=b"\0", range_end=b"\0")

@@ -14,6 +14,8 @@ from plasmacloud.chainfire.mvcc.records import is_tombstone
 from plasmacloud.chainfire.state.commands import encode_batch
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.chainfire.state.state_machine import Results, StateMachine
+from plasmacloud.raft_storage.entry import EntryKind
+from plasmacloud.raft_storage.entry_codec import make_entry
 from plasmacloud.rpc.proto.rpc_pb2 import (
     CompactionRequest,
     Compare,
@@ -26,8 +28,6 @@ from plasmacloud.rpc.proto.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from plasmacloud.storage.entry import EntryKind
-from plasmacloud.storage.entry_codec import make_entry
 
 keys = st.sampled_from([b"a", b"aa", b"b", b"b\0", b"c", b"\0", b"\xff"])
 ends = st.sampled_from([b"", b"\0", b"b", b"c", b"\xff", b"a"])

@@ -16,6 +16,10 @@ from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.chainfire.state.members import Member, Publication
 from plasmacloud.chainfire.state.state_machine import StateMachine
 from plasmacloud.chainfire.state.state_meta import META_NAME, CorruptState
+from plasmacloud.raft_storage.entry import EntryKind
+from plasmacloud.raft_storage.entry_codec import make_entry
+from plasmacloud.raft_storage.state import StateStore
+from plasmacloud.raft_storage.wal_errors import UnsupportedFormat
 from plasmacloud.rpc.proto.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
@@ -28,10 +32,6 @@ from plasmacloud.rpc.proto.rpc_pb2 import (
     TxnResponse,
 )
 from plasmacloud.sim.runtime.store import EmptyRecordStore
-from plasmacloud.storage.entry import EntryKind
-from plasmacloud.storage.entry_codec import make_entry
-from plasmacloud.storage.state import StateStore
-from plasmacloud.storage.wal_errors import UnsupportedFormat
 
 ME = (1, 1)
 FOUNDER = Member(id=9, name="n9", peers=(Address("10.0.0.9", 2380),))

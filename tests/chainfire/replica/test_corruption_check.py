@@ -7,8 +7,8 @@ import pytest
 from member_health import health
 
 from plasmacloud.client import NotExecuted, SyncClient, Unavailable
+from plasmacloud.raft_storage.state import StateStore
 from plasmacloud.rpc.proto.kv_pb2 import KeyValue
-from plasmacloud.storage.state import StateStore
 from support.cli import invoke
 from support.store import ChainFire, Node
 from support.wait import DEADLINE_S, wait_until

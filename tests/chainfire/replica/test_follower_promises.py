@@ -15,9 +15,9 @@ from plasmacloud.chainfire.replica.waiters import NOT_EXECUTED, TIMED_OUT
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.raft.codec import decode_message, encode_message
 from plasmacloud.raft.messages import Message, MessageType
+from plasmacloud.raft_storage.entry import EntryKind
+from plasmacloud.raft_storage.entry_codec import make_entry
 from plasmacloud.rpc.proto import rpc_pb2
-from plasmacloud.storage.entry import EntryKind
-from plasmacloud.storage.entry_codec import make_entry
 from support.memory_store import asynchronous
 from support.wait import DEADLINE_S, wait_until_async
 

@@ -21,12 +21,12 @@ from plasmacloud.chainfire.state.commands import encode_batch
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.chainfire.state.state_machine import StateMachine
 from plasmacloud.chainfire.tuning import Tuning
+from plasmacloud.raft_storage.wal_errors import DiskFull, WriteFailed
 from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.gateway.local_call import call_locally
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.service import ServiceTable
-from plasmacloud.storage.wal_errors import DiskFull, WriteFailed
 from support.wait import DEADLINE_S, wait_until, wait_until_async
 
 T = TypeVar("T")

@@ -10,12 +10,12 @@ import pytest
 from plasmacloud.chainfire.snapshots.flow import Received, SnapshotFlow
 from plasmacloud.chainfire.snapshots.frames import Offer, decode_frame
 from plasmacloud.chainfire.snapshots.transfer import TransferConfig
-from plasmacloud.storage.disk import OsDisk
-from plasmacloud.storage.record_store import RecordStores, Sealed
-from plasmacloud.storage.snapshot import SnapshotInfo, write_snapshot
-from plasmacloud.storage.state import StateStore
-from plasmacloud.storage.wal_errors import DiskFull
-from plasmacloud.storage.wal_format import Identity, LogMark
+from plasmacloud.raft_storage.disk import OsDisk
+from plasmacloud.raft_storage.record_store import RecordStores, Sealed
+from plasmacloud.raft_storage.snapshot import SnapshotInfo, write_snapshot
+from plasmacloud.raft_storage.state import StateStore
+from plasmacloud.raft_storage.wal_errors import DiskFull
+from plasmacloud.raft_storage.wal_format import Identity, LogMark
 from support.wait import DEADLINE_S, wait_until_async
 
 CONFIG = TransferConfig(repeat_s=0.01)

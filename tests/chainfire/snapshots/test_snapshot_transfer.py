@@ -21,10 +21,10 @@ from plasmacloud.chainfire.snapshots.frames import (
     encode_frame,
 )
 from plasmacloud.chainfire.snapshots.transfer import Receiver, Sender, TokenBucket, TransferConfig, TransferState
-from plasmacloud.storage.incoming_snapshot import IncomingFile
-from plasmacloud.storage.snapshot import DamagedSnapshot, valid_prefix, verify, write_snapshot
-from plasmacloud.storage.state import StateStore
-from plasmacloud.storage.wal_format import LogMark
+from plasmacloud.raft_storage.incoming_snapshot import IncomingFile
+from plasmacloud.raft_storage.snapshot import DamagedSnapshot, valid_prefix, verify, write_snapshot
+from plasmacloud.raft_storage.state import StateStore
+from plasmacloud.raft_storage.wal_format import LogMark
 
 LEADER = 7
 CONFIG = TransferConfig(chunk_bytes=100, window_bytes=500, repeat_s=1.0, silence_s=30.0)

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from plasmacloud.base.errors import ExitCode
+from plasmacloud.raft_storage.snapshot import verify, write_snapshot
+from plasmacloud.raft_storage.state import StateStore
+from plasmacloud.raft_storage.wal_format import LogMark
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.service import ServiceTable, StreamCall
-from plasmacloud.storage.snapshot import verify, write_snapshot
-from plasmacloud.storage.state import StateStore
-from plasmacloud.storage.wal_format import LogMark
 from reference_etcd import each_etcdctl
 from support.cli import Cli
 from support.store import Etcd

@@ -12,10 +12,10 @@ import msgspec
 import pytest
 from laptop_rig import Rig, Shell
 
+from plasmacloud.backup.catalog.registry import PLACES, Destination
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.process import free_ports
 from plasmacloud.guests import ticker
-from plasmacloud.operations.backup.catalog.registry import PLACES, Destination
 from plasmacloud.vmc.qemu_programs import find_qemu
 from support.wait import DEADLINE_S, wait_until
 

@@ -24,8 +24,8 @@ import asyncio, sys
 from pathlib import Path
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.up.commands import TerminalReporter
-from plasmacloud.operations.local_cluster.plan import ClusterPlan, NodePlan
-from plasmacloud.operations.local_cluster.supervisor import Supervisor
+from plasmacloud.local_cluster.plan import ClusterPlan, NodePlan
+from plasmacloud.local_cluster.supervisor import Supervisor
 
 directory, output, *ports = sys.argv[1:9]
 program = sys.argv[9:]

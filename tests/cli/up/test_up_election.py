@@ -12,8 +12,8 @@ import pytest
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import free_ports
 from plasmacloud.cli.up.commands import TerminalReporter
-from plasmacloud.operations.local_cluster.election import PLAN_FILE, ElectionPlan, ElectionServices, load_election_plan
-from plasmacloud.operations.local_cluster.plan import new_plan, save_plan
+from plasmacloud.local_cluster.election import PLAN_FILE, ElectionPlan, ElectionServices, load_election_plan
+from plasmacloud.local_cluster.plan import new_plan, save_plan
 from plasmacloud.postgres import find_usable
 from reachable_directories import open_to_other_users
 from support.up import Up, free_port_base, has_exited

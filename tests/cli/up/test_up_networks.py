@@ -7,9 +7,9 @@ import sys
 
 import pytest
 
+from plasmacloud.base.system_tools import environment
 from plasmacloud.guests.caller import read_calls
 from plasmacloud.sandbox.network import enter
-from plasmacloud.sandbox.tools import environment
 from support.cloud import cloud_timeout, require_namespaces, require_qemu
 from support.up import Up
 from support.wait import wait_until

@@ -9,8 +9,8 @@ import pytest
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.pki import issue, read_certificate
 from plasmacloud.base.process import free_ports
-from plasmacloud.operations.local_cluster.pki import prepare
-from plasmacloud.operations.local_cluster.plan import (
+from plasmacloud.local_cluster.pki import prepare
+from plasmacloud.local_cluster.plan import (
     ClusterPlan,
     NodePlan,
     check_ports,
@@ -19,7 +19,7 @@ from plasmacloud.operations.local_cluster.plan import (
     new_plan,
     save_plan,
 )
-from plasmacloud.operations.local_cluster.vm_plan import load_machines
+from plasmacloud.local_cluster.vm_plan import load_machines
 
 
 def test_the_default_ports_are_those_of_etcd() -> None:

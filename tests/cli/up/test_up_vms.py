@@ -10,7 +10,7 @@ from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.cli.cluster.roles import read_server
 from plasmacloud.cluster.replica_hold import REPLICA_HOLD
 from plasmacloud.guests.ticker import TickLog, find_flaws, read_disk
-from plasmacloud.operations.local_cluster.vm_plan import (
+from plasmacloud.local_cluster.vm_plan import (
     SECOND_STORAGE,
     STORAGE,
     cloud_plan,
@@ -112,8 +112,8 @@ def test_a_role_that_rejects_its_configuration_fails_the_start_with_its_log(tmp_
 def test_missing_namespaces_or_qemu_are_reported_before_the_start(
     plasma, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("plasmacloud.operations.local_cluster.vm_hosts.machines_problem", lambda: "no user namespaces")
-    monkeypatch.setattr("plasmacloud.operations.local_cluster.vm_hosts.find_qemu", lambda: "QEMU")
+    monkeypatch.setattr("plasmacloud.local_cluster.vm_hosts.machines_problem", lambda: "no user namespaces")
+    monkeypatch.setattr("plasmacloud.local_cluster.vm_hosts.find_qemu", lambda: "QEMU")
     refused = plasma("up", "--vms", "--data-dir", str(tmp_path / "data"))
     assert refused.exit_code == ExitCode.CONFIG
     assert "no user namespaces" in refused.output

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from plasmacloud.client import KeyValue, SyncClient, Txn, delete, put
 from plasmacloud.client.transfer.etcd_file import EtcdFile, NotEtcd, is_etcd_file
-from plasmacloud.storage.bbolt import DamagedBbolt
+from plasmacloud.raft_storage.bbolt import DamagedBbolt
 from reference_etcd import etcd_binary
 from support.store import Etcd
 from support.wait import DEADLINE_S

@@ -4,12 +4,12 @@ import asyncio
 import shlex
 
 from plasmacloud.base.process import ManagedProcess
+from plasmacloud.base.system_tools import environment
 from plasmacloud.client import Client
 from plasmacloud.lab.targets.prismnet.deployment import NetworkCloud, settled
 from plasmacloud.lab.targets.prismnet.machines import GUESTS
 from plasmacloud.sandbox.cloud.installation import write_config
 from plasmacloud.sandbox.cloud.server import Server
-from plasmacloud.sandbox.tools import environment
 from support.cli import invoke, run_program
 from support.wait import wait_until
 

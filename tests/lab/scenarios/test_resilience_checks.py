@@ -8,10 +8,10 @@ import msgspec
 import pytest
 from lab_handmade import MS, good_record, plan, writes
 
+from plasmacloud.base.process_info import all_stopped, thread_states
 from plasmacloud.lab.engine.checks import Case, check_fault_landed, check_stale_reads
 from plasmacloud.lab.engine.recorder import Record
 from plasmacloud.lab.scenarios import pause, quorum_loss, restart_storm, rolling_restart
-from plasmacloud.sandbox.network.processes import all_stopped, thread_states
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.events import (
     AnyEvent,

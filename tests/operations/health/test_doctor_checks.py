@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from plasmacloud.backup.records import Report
 from plasmacloud.cli.status.doctor import doctor
 from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.cluster.supervisor.machine_state import RoleReport
-from plasmacloud.operations.backup.records import Report
 from plasmacloud.operations.health.doctor_checks import DAY_S, DoctorInputs, Space, run_checks
 from plasmacloud.vmc.model.records import DiskServer
 

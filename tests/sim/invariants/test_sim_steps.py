@@ -28,6 +28,10 @@ from plasmacloud.chainfire.mvcc.errors import COMPACTED, KEY_NOT_FOUND
 from plasmacloud.chainfire.state.commands import encode_batch
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.raft.membership import ConfState
+from plasmacloud.raft_storage.entry import EntryKind
+from plasmacloud.raft_storage.entry_codec import make_entry
+from plasmacloud.raft_storage.small_files import read_durably
+from plasmacloud.raft_storage.wal_format import LogMark
 from plasmacloud.rpc.peer.admission import PeerAdmission
 from plasmacloud.rpc.peer.link import PeerLink
 from plasmacloud.rpc.proto import rpc_pb2
@@ -40,10 +44,6 @@ from plasmacloud.sim.options import FaultKind, Options
 from plasmacloud.sim.runtime.disk import SimDisk
 from plasmacloud.sim.simulation import Simulation
 from plasmacloud.sim.violation import Violation
-from plasmacloud.storage.entry import EntryKind
-from plasmacloud.storage.entry_codec import make_entry
-from plasmacloud.storage.small_files import read_durably
-from plasmacloud.storage.wal_format import LogMark
 
 MAX_SEEDS = 24
 

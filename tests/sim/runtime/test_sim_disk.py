@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from plasmacloud.raft_storage.disk import Disk
+from plasmacloud.raft_storage.wal_errors import DirectoryInUse
 from plasmacloud.sim.runtime.disk import SECTOR_BYTES, PowerLoss, SimDisk
 from plasmacloud.sim.runtime.process import DiskOptions, Job, JobRunner
-from plasmacloud.storage.disk import Disk
-from plasmacloud.storage.wal_errors import DirectoryInUse
 
 HOME = Path("/data")
 FILE = HOME / "file"

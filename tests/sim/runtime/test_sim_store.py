@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from plasmacloud.raft_storage.pinned_state import seal
+from plasmacloud.raft_storage.record_store import RecordStore
+from plasmacloud.raft_storage.state import StateStore
+from plasmacloud.raft_storage.wal_errors import CorruptState, DiskFull, WrongIdentity
+from plasmacloud.raft_storage.wal_format import Identity
 from plasmacloud.sim.runtime.disk import PowerLoss, SimDisk
 from plasmacloud.sim.runtime.store import SimStores, Tables, damage
-from plasmacloud.storage.pinned_state import seal
-from plasmacloud.storage.record_store import RecordStore
-from plasmacloud.storage.state import StateStore
-from plasmacloud.storage.wal_errors import CorruptState, DiskFull, WrongIdentity
-from plasmacloud.storage.wal_format import Identity
 
 PATH = Path("/data/state")
 ME = Identity(1, 2)

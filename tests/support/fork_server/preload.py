@@ -30,7 +30,6 @@ _LIBRARIES = (
 _LEFT_OUT = (
     "plasmacloud.sim",
     "plasmacloud.lab.examples",
-    "plasmacloud.lab.sandbox",
     "plasmacloud.flaredb",  # Some of its modules import pyarrow, which starts a thread. See `import_modules`.
 )
 _generators = []

@@ -25,6 +25,8 @@ from ec2_requests import (
     tagged,
 )
 
+from plasmacloud.backup.services import vm_restore
+from plasmacloud.backup.services.vms import VmSource
 from plasmacloud.client import Client, Txn
 from plasmacloud.common.audit.entries import ENTRIES
 from plasmacloud.common.authorization import records as iam
@@ -35,8 +37,6 @@ from plasmacloud.common.network_model.references import references_to
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.common.s3_protocol.access_keys import STORE_LINK
-from plasmacloud.operations.backup.services import vm_restore
-from plasmacloud.operations.backup.services.vms import VmSource
 from plasmacloud.vmc.ec2 import call as calls
 from plasmacloud.vmc.ec2 import images, instance_changes, jobs, termination_protection
 from plasmacloud.vmc.ec2.authentication import read_key

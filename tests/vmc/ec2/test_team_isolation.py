@@ -5,6 +5,8 @@ import asyncio
 import pytest
 from botocore.exceptions import ClientError
 
+from plasmacloud.backup.quota import admit_backup
+from plasmacloud.backup.records import BY_SCHEDULE, BY_USER, Backup
 from plasmacloud.common.authorization.records import API_TOKENS, CHANGES, PROJECTS, ApiToken, Change, Project
 from plasmacloud.common.network_model.changes import change, end_trial
 from plasmacloud.common.network_model.incarnations import Incarnations
@@ -26,8 +28,6 @@ from plasmacloud.lightningstor import records as objects
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metadata.project_quotas import ProjectQuotas
-from plasmacloud.operations.backup.quota import admit_backup
-from plasmacloud.operations.backup.records import BY_SCHEDULE, BY_USER, Backup
 from plasmacloud.vmc.ec2 import call as calls
 from plasmacloud.vmc.ec2.records import derived_id
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk

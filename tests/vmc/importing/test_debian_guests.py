@@ -14,8 +14,8 @@ import pytest
 from foreign_vms import UUID, write_ova, write_proxmox
 
 from plasmacloud.base.process import free_ports
+from plasmacloud.base.system_tools import environment
 from plasmacloud.sandbox.network import enter
-from plasmacloud.sandbox.tools import environment
 from support.cli import start_process
 from support.cloud import require_namespaces, require_qemu
 from support.up import Up

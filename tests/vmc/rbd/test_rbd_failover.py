@@ -7,9 +7,9 @@ from ceph_cluster import CephCluster
 from host_rig import ask_monitor
 from rbd_servers import administrator
 
+from plasmacloud.base.process_tree import family, relations, send
 from plasmacloud.guests import ticker
 from plasmacloud.lab.targets.vmc.failovers import printed_ticks
-from plasmacloud.sandbox.process_tree import family, relations, send
 from plasmacloud.vmc.model.records import ALIVE, EXPORTS, REPORTS, Export, Report
 from plasmacloud.vmc.storage.shared.ceph.disk_record import read_record
 from support.store import ChainFire

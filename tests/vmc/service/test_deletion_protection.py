@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 from unreliable_client import spec_of, with_client
 
-from plasmacloud.operations.backup.services import disk_restore
+from plasmacloud.backup.services import disk_restore
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
 from plasmacloud.vmc.model.spec import WantedVm
 from plasmacloud.vmc.service import apply, vm_devices, vms

@@ -8,8 +8,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from plasmacloud.operations.backup.coverage import vms_with_disks
-from plasmacloud.operations.backup.services import vm_restore
+from plasmacloud.backup.coverage import vms_with_disks
+from plasmacloud.backup.services import vm_restore
 from plasmacloud.operations.health.sites import site_conditions
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.vmc.model.devices import Devices, Disk, Nic

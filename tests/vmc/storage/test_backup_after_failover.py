@@ -6,10 +6,10 @@ import random
 import pytest
 from pool_rig import guest, replicated
 
-from plasmacloud.operations.backup.creation import take_backup
-from plasmacloud.operations.backup.destinations import FolderDestination
-from plasmacloud.operations.backup.reading import open_chunks
-from plasmacloud.operations.backup.services.vms import VmSource
+from plasmacloud.backup.creation import take_backup
+from plasmacloud.backup.destinations import FolderDestination
+from plasmacloud.backup.reading import open_chunks
+from plasmacloud.backup.services.vms import VmSource
 
 SIZE, BLOCK = 16 << 20, 64 << 10
 

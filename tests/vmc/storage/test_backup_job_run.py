@@ -7,12 +7,12 @@ import time
 import pytest
 from pool_rig import guest, replicated
 
+from plasmacloud.backup.destinations import FolderDestination
+from plasmacloud.backup.jobs.runner import JobRunner
+from plasmacloud.backup.jobs.store import list_jobs, origin_of_run
+from plasmacloud.backup.schedule import Schedule
+from plasmacloud.backup.sources import StoreSource
 from plasmacloud.base.process import free_ports
-from plasmacloud.operations.backup.destinations import FolderDestination
-from plasmacloud.operations.backup.jobs.runner import JobRunner
-from plasmacloud.operations.backup.jobs.store import list_jobs, origin_of_run
-from plasmacloud.operations.backup.schedule import Schedule
-from plasmacloud.operations.backup.sources import StoreSource
 from plasmacloud.vmc.service.tasks import read_tasks
 from support.cli import Cli, start_process
 from support.wait import wait_until, wait_until_async

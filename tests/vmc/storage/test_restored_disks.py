@@ -6,13 +6,13 @@ import pytest
 from msgspec.structs import replace
 from pool_rig import guest, replicated
 
+from plasmacloud.backup.creation import take_backup
+from plasmacloud.backup.destinations import FolderDestination
+from plasmacloud.backup.reading import open_chunks
+from plasmacloud.backup.services import differences, disk_restore
+from plasmacloud.backup.services.vms import VmSource
+from plasmacloud.backup.services.volume_upload import VolumeUpload
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.operations.backup.creation import take_backup
-from plasmacloud.operations.backup.destinations import FolderDestination
-from plasmacloud.operations.backup.reading import open_chunks
-from plasmacloud.operations.backup.services import differences, disk_restore
-from plasmacloud.operations.backup.services.vms import VmSource
-from plasmacloud.operations.backup.services.volume_upload import VolumeUpload
 from plasmacloud.vmc.model.records import OWNERS, VMS, Owner, Phase, encode_record
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.images import image_servers

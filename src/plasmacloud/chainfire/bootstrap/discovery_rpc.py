@@ -16,14 +16,14 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.chainfire.bootstrap.discovery import Decision, Founders, Machine, Report, Step, common_version, decide
 from plasmacloud.chainfire.config import ServerConfig
 from plasmacloud.chainfire.datadir import PROMISE_NOTE, write_note
+from plasmacloud.raft_storage.disk import Disk
+from plasmacloud.raft_storage.small_files import read_file
 from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.proto import formation_pb2
 from plasmacloud.rpc.server.routes import Call
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.rpc.status import RpcError, StatusCode
-from plasmacloud.storage.disk import Disk
-from plasmacloud.storage.small_files import read_file
 
 EXCHANGE = "/plasmacloud.chainfire.v1.Formation/Exchange"
 _ROUND_S = 0.2

@@ -16,8 +16,8 @@ from plasmacloud.chainfire.config import ServerConfig, Start
 from plasmacloud.chainfire.datadir import JOIN_NOTE, DirectoryOwner, read_directory_owner, write_note
 from plasmacloud.chainfire.environment import Environment
 from plasmacloud.chainfire.state.members import ClusterIdentity, Membership, found_cluster
-from plasmacloud.storage.disk import Disk
-from plasmacloud.storage.small_files import read_file
+from plasmacloud.raft_storage.disk import Disk
+from plasmacloud.raft_storage.small_files import read_file
 
 _ASK_S = 1.0
 

@@ -20,7 +20,7 @@ from plasmacloud.chainfire.state.members import Member, Membership, format_id
 from plasmacloud.client import Client, ClientError, NotExecuted, RequestRefused
 from plasmacloud.client.types import Member as ListedMember
 from plasmacloud.client.types import MemberList
-from plasmacloud.storage.wal_errors import UnsupportedFormat
+from plasmacloud.raft_storage.wal_errors import UnsupportedFormat
 
 _PAUSE_S = 0.5
 _ATTEMPT_S = 5.0

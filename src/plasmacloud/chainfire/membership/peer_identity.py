@@ -51,10 +51,10 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.raft_storage.disk import Disk, OsDisk
+from plasmacloud.raft_storage.small_files import read_durably, write_file
+from plasmacloud.raft_storage.wal_errors import is_full
 from plasmacloud.rpc.peer.wire import MAX_EARLIER, PeerClaim, PeerRefusal, RefusalCode
-from plasmacloud.storage.disk import Disk, OsDisk
-from plasmacloud.storage.small_files import read_durably, write_file
-from plasmacloud.storage.wal_errors import is_full
 
 MAX_REMEMBERED = 4096
 """The limit on recorded members, more than any real cluster sees. Further ones are admitted but not recorded."""

@@ -17,7 +17,7 @@ from plasmacloud.chainfire.replica.session_queue import SessionQueue
 from plasmacloud.chainfire.replica.waiters import Waiter
 from plasmacloud.chainfire.state.state_machine import Results, StateMachine
 from plasmacloud.raft.raft import Raft
-from plasmacloud.storage.entry import Entry, EntryKind
+from plasmacloud.raft_storage.entry import Entry, EntryKind
 
 _BUDGET_S = 0.005  # applying yields to heartbeats after this long
 

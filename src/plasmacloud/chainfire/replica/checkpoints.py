@@ -16,9 +16,9 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.chainfire.replica.replica import Replica
 from plasmacloud.chainfire.state.state_machine import Checkpoint
 from plasmacloud.raft.membership import ConfState
-from plasmacloud.storage.record_store import RecordStore
-from plasmacloud.storage.wal import Wal
-from plasmacloud.storage.wal_errors import DiskFull
+from plasmacloud.raft_storage.record_store import RecordStore
+from plasmacloud.raft_storage.wal import Wal
+from plasmacloud.raft_storage.wal_errors import DiskFull
 
 _POLL_S = 0.1
 _IDLE_POLL_S = 0.5

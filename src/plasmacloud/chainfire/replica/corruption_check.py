@@ -24,9 +24,9 @@ from plasmacloud.chainfire.replica.hash_votes import HashReport, HashVotes, deco
 from plasmacloud.chainfire.state.cluster_version import LEASES
 from plasmacloud.chainfire.state.hash_command import HashId, StateDigest, discard_digest, encode_hash_command
 from plasmacloud.chainfire.state.member_commands import CommandKind
+from plasmacloud.raft_storage.record_store import RecordStore
+from plasmacloud.raft_storage.wal import Wal
 from plasmacloud.rpc.status import StatusCode
-from plasmacloud.storage.record_store import RecordStore
-from plasmacloud.storage.wal import Wal
 
 if TYPE_CHECKING:
     from plasmacloud.chainfire.replica.replica import Replica

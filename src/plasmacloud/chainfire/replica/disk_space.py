@@ -32,9 +32,9 @@ from plasmacloud.chainfire.replica.quota import Quota
 from plasmacloud.chainfire.state.cluster_version import LEASES
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.raft.quorum import VoteResult, joint_vote
+from plasmacloud.raft_storage.entry import Entry, EntryKind
+from plasmacloud.raft_storage.wal import Wal
 from plasmacloud.rpc.proto.rpc_pb2 import PutRequest, TxnRequest
-from plasmacloud.storage.entry import Entry, EntryKind
-from plasmacloud.storage.wal import Wal
 
 if TYPE_CHECKING:
     from plasmacloud.chainfire.replica.replica import Replica

@@ -29,11 +29,11 @@ from plasmacloud.chainfire.replica.waiters import Waiter
 from plasmacloud.chainfire.state.member_commands import CommandKind, PromoteMember, RemoveMember, encode_member_command
 from plasmacloud.chainfire.state.state_machine import StateMachine
 from plasmacloud.raft.raft import Raft
+from plasmacloud.raft_storage.wal_metrics import WalMetrics
 from plasmacloud.rpc.peer.interface import Transport
 from plasmacloud.rpc.peer.release import Release
 from plasmacloud.rpc.proto.rpc_pb2 import CompactionRequest
 from plasmacloud.rpc.status import StatusCode
-from plasmacloud.storage.wal_metrics import WalMetrics
 
 _BEAT_S = 0.1
 

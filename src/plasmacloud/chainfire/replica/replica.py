@@ -58,11 +58,11 @@ from plasmacloud.chainfire.state.state_machine import StateMachine
 from plasmacloud.raft.codec import decode_message, encode_message
 from plasmacloud.raft.messages import Message, MessageType
 from plasmacloud.raft.raft import Raft, Ready
+from plasmacloud.raft_storage.wal import Wal
 from plasmacloud.rpc.peer.admission import PeerValidator
 from plasmacloud.rpc.peer.interface import TransportFactory
 from plasmacloud.rpc.peer.wire import PeerRefusal, RefusalCode
 from plasmacloud.rpc.status import StatusCode
-from plasmacloud.storage.wal import Wal
 
 _LITTLE_BYTES = 4096  # a leader writes up to this much inline, because a thread handoff would cost more
 _LEADERLESS_S = 0.9  # refuse requests after this long without a leader, or three election timeouts if longer

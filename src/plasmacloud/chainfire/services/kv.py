@@ -42,11 +42,11 @@ from plasmacloud.chainfire.snapshots.flow import CLIENT_PREFIX
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.chainfire.state.state_machine import StateMachine
 from plasmacloud.raft.raft import Raft
+from plasmacloud.raft_storage.wal_errors import DiskFull, write_error
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.server.routes import Call, Shedding
 from plasmacloud.rpc.server.service import ServiceTable, StreamCall
 from plasmacloud.rpc.status import NOTHING_CHANGED, RpcError, StatusCode
-from plasmacloud.storage.wal_errors import DiskFull, write_error
 
 API_VERSION = "3.5.13"
 """The etcd release whose API is implemented. Clients choose features by it, and many parse only digits and dots.

@@ -9,8 +9,8 @@ from plasmacloud import __version__
 from plasmacloud.base.metrics import latency_family
 from plasmacloud.chainfire.replica.replica import Replica
 from plasmacloud.chainfire.state.members import format_id
+from plasmacloud.raft_storage.wal_metrics import WalMetrics
 from plasmacloud.rpc.server.server import Counters
-from plasmacloud.storage.wal_metrics import WalMetrics
 
 if TYPE_CHECKING:
     from prometheus_client.core import GaugeMetricFamily

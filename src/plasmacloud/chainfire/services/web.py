@@ -17,6 +17,8 @@ from plasmacloud.chainfire.replica.replica import Replica
 from plasmacloud.chainfire.services.grpc_metrics import GrpcMetrics
 from plasmacloud.chainfire.services.kv import API_VERSION, CLUSTER_VERSION
 from plasmacloud.chainfire.services.metrics import MemberMetrics
+from plasmacloud.raft_storage.record_store import RecordStore
+from plasmacloud.raft_storage.wal import Wal
 from plasmacloud.rpc.gateway.gateway import Gateway
 from plasmacloud.rpc.gateway.local_call import call_locally
 from plasmacloud.rpc.proto import election_pb2, lock_pb2, rpc_pb2
@@ -24,8 +26,6 @@ from plasmacloud.rpc.server.server import Counters, Server
 from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.rpc.status import RpcError, StatusCode
 from plasmacloud.rpc.web import HttpRequest, HttpResponse, WebTable, json_response, text_response
-from plasmacloud.storage.record_store import RecordStore
-from plasmacloud.storage.wal import Wal
 
 _READ_TIMEOUT_S = 5.0
 _RANGE: Final = "/etcdserverpb.KV/Range"

@@ -19,9 +19,9 @@ from plasmacloud.chainfire.state.cluster_state import ClusterState
 from plasmacloud.chainfire.state.cluster_version import NEWEST, state_format
 from plasmacloud.chainfire.state.state_meta import META_NAME, StateMeta, mark_of_state
 from plasmacloud.client.transfer.etcd_file import EtcdFile, EtcdRecord
-from plasmacloud.storage.pinned_state import seal
-from plasmacloud.storage.record_store import DEFAULT_PIN_S, Sealed
-from plasmacloud.storage.snapshot import write_snapshot
+from plasmacloud.raft_storage.pinned_state import seal
+from plasmacloud.raft_storage.record_store import DEFAULT_PIN_S, Sealed
+from plasmacloud.raft_storage.snapshot import write_snapshot
 
 _INDEX: Final = 1
 """The nominal log index of all converted data."""

@@ -25,12 +25,12 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
 from plasmacloud.chainfire.snapshots.frames import Abort, Done, Frame, Offer, decode_frame, encode_frame
 from plasmacloud.chainfire.snapshots.transfer import Receiver, Sender, TransferConfig, TransferState
-from plasmacloud.storage.disk import Disk, DiskFile
-from plasmacloud.storage.incoming_snapshot import COMPLETE, IncomingFile
-from plasmacloud.storage.install import prepare_state
-from plasmacloud.storage.record_store import RecordStores
-from plasmacloud.storage.snapshot import DamagedSnapshot, SnapshotInfo
-from plasmacloud.storage.wal_format import Identity
+from plasmacloud.raft_storage.disk import Disk, DiskFile
+from plasmacloud.raft_storage.incoming_snapshot import COMPLETE, IncomingFile
+from plasmacloud.raft_storage.install import prepare_state
+from plasmacloud.raft_storage.record_store import RecordStores
+from plasmacloud.raft_storage.snapshot import DamagedSnapshot, SnapshotInfo
+from plasmacloud.raft_storage.wal_format import Identity
 
 _OUTGOING = "outgoing.snapshot"
 _RETRY_S = 2.0

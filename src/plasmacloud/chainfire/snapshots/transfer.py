@@ -197,7 +197,7 @@ class Sender:
 
 
 class Incoming(Protocol):
-    """The destination of received chunks; see `storage.incoming_snapshot.IncomingFile`."""
+    """The destination of received chunks; see `raft_storage.incoming_snapshot.IncomingFile`."""
 
     position: int
 

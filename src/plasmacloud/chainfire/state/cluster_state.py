@@ -34,8 +34,8 @@ from plasmacloud.chainfire.state.member_commands import (
 from plasmacloud.chainfire.state.members import ClusterIdentity, Member, Publication, format_id, identifier
 from plasmacloud.raft import membership
 from plasmacloud.raft.membership import BadConfState, Change, ChangeKind, ConfState
+from plasmacloud.raft_storage.wal_errors import UPGRADE, UnsupportedFormat
 from plasmacloud.rpc.status import StatusCode
-from plasmacloud.storage.wal_errors import UPGRADE, UnsupportedFormat
 
 MAX_VOTERS = 15
 MAX_LEARNERS = 16

@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.chainfire.state.member_commands import CommandKind
-from plasmacloud.storage.wal_errors import UPGRADE
+from plasmacloud.raft_storage.wal_errors import UPGRADE
 
 _BATCH = struct.Struct("<QQQI")
 _COMMAND = struct.Struct("<BI")

@@ -52,6 +52,7 @@ from plasmacloud.chainfire.state.state_meta import (
     decode_state_meta,
 )
 from plasmacloud.raft.membership import ConfState
+from plasmacloud.raft_storage.entry import Entry, EntryKind
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.proto.rpc_pb2 import (
     CompactionRequest,
@@ -62,7 +63,6 @@ from plasmacloud.rpc.proto.rpc_pb2 import (
     TxnRequest,
 )
 from plasmacloud.rpc.status import StatusCode
-from plasmacloud.storage.entry import Entry, EntryKind
 
 _PUT = int(CommandKind.PUT)
 _TXN = int(CommandKind.TXN)

@@ -10,8 +10,8 @@ from plasmacloud.chainfire.mvcc.errors import RefusalKind
 from plasmacloud.chainfire.mvcc.lease_table import SavedLease
 from plasmacloud.chainfire.state.cluster_state import ClusterState
 from plasmacloud.chainfire.state.cluster_version import STATE_FORMATS
-from plasmacloud.storage.wal_errors import UPGRADE, UnsupportedFormat
-from plasmacloud.storage.wal_format import LogMark
+from plasmacloud.raft_storage.wal_errors import UPGRADE, UnsupportedFormat
+from plasmacloud.raft_storage.wal_format import LogMark
 
 META_NAME = "chainfire"
 

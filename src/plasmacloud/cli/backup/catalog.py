@@ -23,7 +23,7 @@ def catalog(settings: CloudSettings) -> None:
 
     `plasma vm backup list` shows the backups of one VM.
     """
-    from plasmacloud.operations.backup.catalog.administration import CatalogSource
+    from plasmacloud.backup.catalog.administration import CatalogSource
 
     print_listing(
         _call(settings, "GET", list[CatalogSource], "backup-catalog"),
@@ -69,7 +69,7 @@ def create(
 @cloud_command
 def list_destinations(settings: CloudSettings) -> None:
     """List the destinations, and the machines that can use them."""
-    from plasmacloud.operations.backup.catalog.administration import DestinationStatus
+    from plasmacloud.backup.catalog.administration import DestinationStatus
 
     destinations = _call(settings, "GET", list[DestinationStatus], "backup-destinations")
     if settings.output != "table":

@@ -33,14 +33,14 @@ from plasmacloud.cli.common.output import emit, format_time, table
 from plasmacloud.cli.common.settings import Settings, cluster_command, duration_option
 
 if TYPE_CHECKING:
+    from plasmacloud.backup.catalog.registry import Destination
+    from plasmacloud.backup.destinations import BackupDestination
+    from plasmacloud.backup.jobs.machine_table import Machine
+    from plasmacloud.backup.jobs.model import TableSettings
+    from plasmacloud.backup.records import Backup
+    from plasmacloud.backup.services.machines import MachineSource
+    from plasmacloud.backup.sources import Source
     from plasmacloud.client import Client
-    from plasmacloud.operations.backup.catalog.registry import Destination
-    from plasmacloud.operations.backup.destinations import BackupDestination
-    from plasmacloud.operations.backup.jobs.machine_table import Machine
-    from plasmacloud.operations.backup.jobs.model import TableSettings
-    from plasmacloud.operations.backup.records import Backup
-    from plasmacloud.operations.backup.services.machines import MachineSource
-    from plasmacloud.operations.backup.sources import Source
 
 _RULES = ("daily", "weekly", "monthly")
 _SECRETS = ("key-file", "s3-credentials", "metrics-token-file")
@@ -83,9 +83,9 @@ _taking_options = options(
 def _read_table(
     settings: Settings, place: str, given: dict[str, Any], notice: Callable[[str], object], every_s: float = 0.0
 ) -> "tuple[Machine, TableSettings, Destination]":
-    from plasmacloud.operations.backup.catalog.registry import Destination
-    from plasmacloud.operations.backup.jobs.machine_table import Machine
-    from plasmacloud.operations.backup.jobs.model import TableSettings
+    from plasmacloud.backup.catalog.registry import Destination
+    from plasmacloud.backup.jobs.machine_table import Machine
+    from plasmacloud.backup.jobs.model import TableSettings
 
     named = tuple(f"{kind}/{pattern}" for kind in _KINDS for pattern in given[kind])
     if named and given["store_only"]:
@@ -116,7 +116,7 @@ def _read_table(
 
 async def _inherited_secrets(client: "Client", place: str) -> dict[str, Any]:
     """Return this machine's files of secrets that are declared for ``place``, or its destination if it has none."""
-    from plasmacloud.operations.backup.catalog.registry import Destination, Destinations
+    from plasmacloud.backup.catalog.registry import Destination, Destinations
 
     named = Destination.of("", place)
     declared = (await Destinations().by_place(client)).get(named.place, named)
@@ -160,8 +160,8 @@ def _scheduled_secrets(config: Path | None, place: str) -> dict[str, Path]:
 
 
 def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | None":
+    from plasmacloud.backup.services.machines import MachineSource
     from plasmacloud.cluster.machine_config import read_machine
-    from plasmacloud.operations.backup.services.machines import MachineSource
 
     if (config := _machine_config(settings, config)) is None:
         return None
@@ -277,11 +277,11 @@ def serve(settings: Settings, place: str, *, every_s: float, log_level: str, log
     The destinations and the schedule become the cluster's, and machines without their own follow them. The first
     machine to find a backup due takes it. `plasma doctor` warns when the latest backup is too old.
     """
+    from plasmacloud.backup.catalog.registry import Destination
+    from plasmacloud.backup.jobs.machine_table import MachineTable
+    from plasmacloud.backup.jobs.runner import JobRunner
     from plasmacloud.base.logging import configure_logging, get_logger
     from plasmacloud.base.signals import stop_on_signals
-    from plasmacloud.operations.backup.catalog.registry import Destination
-    from plasmacloud.operations.backup.jobs.machine_table import MachineTable
-    from plasmacloud.operations.backup.jobs.runner import JobRunner
 
     configure_logging(log_level, log_format)
     machine, selected, to = _read_table(settings, place, given, functools.cache(get_logger("backup").warning), every_s)
@@ -310,7 +310,7 @@ def serve(settings: Settings, place: str, *, every_s: float, log_level: str, log
 @place_command
 def list_backups(settings: Settings, place: str, of: str, s3_credentials: Path | None) -> None:
     """List the backups in PLACE, newest first."""
-    from plasmacloud.operations.backup.records import Backup
+    from plasmacloud.backup.records import Backup
 
     if route := route_of(place, "backups"):
         found = CloudSettings(settings).call("GET", route, list[Backup], query={"of": of})
@@ -341,7 +341,7 @@ def list_backups(settings: Settings, place: str, of: str, s3_credentials: Path |
 @click.argument("file", type=FILE)
 def key(file: Path) -> None:
     """Generate a backup encryption key. Keep a copy elsewhere: encrypted backups cannot be restored without it."""
-    from plasmacloud.operations.backup.encryption import make_key
+    from plasmacloud.backup.encryption import make_key
 
     make_key(file)
     click.echo(f"wrote {file}; keep a copy separately from the backups")

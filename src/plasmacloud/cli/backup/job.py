@@ -27,7 +27,7 @@ def job() -> None:
 @cloud_command
 def list_jobs(settings: CloudSettings) -> None:
     """List the jobs with the results of their last runs."""
-    from plasmacloud.operations.backup.jobs.model import BackupJob
+    from plasmacloud.backup.jobs.model import BackupJob
 
     jobs = settings.call("GET", "/v1/backup-jobs", list[BackupJob])
     if settings.output != "table":

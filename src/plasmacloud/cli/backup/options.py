@@ -17,7 +17,7 @@ from plasmacloud.cli.common.settings import Settings, cluster_command, duration_
 from plasmacloud.common.authorization.api_paths import at
 
 if TYPE_CHECKING:
-    from plasmacloud.operations.backup.destinations import BackupDestination
+    from plasmacloud.backup.destinations import BackupDestination
 
 CREDENTIALS = option("--s3-credentials", type=FILE, help="S3 endpoint and keys.  [default: the `aws` CLI's settings]")
 KEY = option("--key-file", type=FILE, help="The key that the backup was encrypted with.")
@@ -53,7 +53,7 @@ def place_command(command: Callable[..., Any]) -> Callable[..., Any]:
 
 def open_place(settings: Settings | None, place: str, s3_credentials: Path | None) -> "BackupDestination":
     """Open a PLACE argument for reading. The cluster of ``settings`` is asked only if the destination is shared."""
-    from plasmacloud.operations.backup.ownership import SharedDestination, open_for_reading
+    from plasmacloud.backup.ownership import SharedDestination, open_for_reading
 
     try:
         return asyncio.run(open_for_reading(place, s3_credentials))

@@ -24,8 +24,8 @@ def prune(settings: Settings, place: str, s3_credentials: Path | None, yes: bool
     Every backup run does this too, unless its credentials cannot delete. Exit code 7 means that a source was not
     pruned.
     """
-    from plasmacloud.operations.backup.destinations import open_destination
-    from plasmacloud.operations.backup.pruning import prune_destination
+    from plasmacloud.backup.destinations import open_destination
+    from plasmacloud.backup.pruning import prune_destination
 
     loss = f"this cluster's expired backups in {place}"
     if route := route_of(place, "prune"):

@@ -28,17 +28,17 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.common.task_recording import recording_if_configured
 
 if TYPE_CHECKING:
+    from plasmacloud.backup.destinations import BackupDestination
+    from plasmacloud.backup.records import Backup
     from plasmacloud.client import Client
-    from plasmacloud.operations.backup.destinations import BackupDestination
-    from plasmacloud.operations.backup.records import Backup
 
 
 def _find_backup(
     where: str, of: str, name: str | None, key_file: Path | None, s3_credentials: Path | None
 ) -> "tuple[BackupDestination, Backup, bytes | None]":
     """Return the location, record and key of the named backup, or of the newest verified one. Raises `PlasmaError`."""
-    from plasmacloud.operations.backup.encryption import read_key
-    from plasmacloud.operations.backup.restore import choose_for_restore
+    from plasmacloud.backup.encryption import read_key
+    from plasmacloud.backup.restore import choose_for_restore
 
     place, chosen = asyncio.run(choose_for_restore(open_place(None, where, s3_credentials), of, name, errors.say))
     return place, chosen, None if key_file is None else read_key(key_file)
@@ -73,8 +73,8 @@ def restore(
     `--join`. Members of the old store cannot connect to the new one. Revisions start far above the old ones, so clients
     that have seen changes newer than the backup read everything again.
     """
+    from plasmacloud.backup import restore as restoring
     from plasmacloud.control.silence import SILENT
-    from plasmacloud.operations.backup import restore as restoring
 
     _, chosen, _ = found = _find_backup(place, "", name, **files)
     done = asyncio.run(
@@ -111,8 +111,8 @@ def restore_bucket(
 
     Exit code 7 means that the listed objects could not be restored.
     """
-    from plasmacloud.operations.backup.encryption import read_key
-    from plasmacloud.operations.backup.services.bucket_restore import BucketRestore
+    from plasmacloud.backup.encryption import read_key
+    from plasmacloud.backup.services.bucket_restore import BucketRestore
 
     request = BucketRestore(**given)
     if route := route_of(place, "restore-bucket"):
@@ -148,10 +148,10 @@ def restore_all(
 
     Exit code 9 means that something was not restored.
     """
+    from plasmacloud.backup.encryption import read_key
+    from plasmacloud.backup.lost_disks import unmark_lost
+    from plasmacloud.backup.recovery import Recovery
     from plasmacloud.control.silence import REMINDER, is_silent
-    from plasmacloud.operations.backup.encryption import read_key
-    from plasmacloud.operations.backup.lost_disks import unmark_lost
-    from plasmacloud.operations.backup.recovery import Recovery
     from plasmacloud.operations.health.verdict import format_elapsed
 
     where, key = open_place(settings, place, s3_credentials), None if key_file is None else read_key(key_file)
@@ -211,8 +211,8 @@ def fetch(
 
     A VM's volume is written in qcow2 format. The command needs no cluster, and uses one only to record its task.
     """
-    from plasmacloud.operations.backup.export import export_item
-    from plasmacloud.operations.backup.reading import fetched, open_chunks
+    from plasmacloud.backup.export import export_item
+    from plasmacloud.backup.reading import fetched, open_chunks
 
     of = of.strip("/")
     _, chosen, _ = found = _find_backup(place, of, name, **files)

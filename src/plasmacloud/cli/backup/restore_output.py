@@ -10,7 +10,7 @@ from plasmacloud.cli.common.confirmation import confirm
 from plasmacloud.cli.common.output import emit, safe
 
 if TYPE_CHECKING:
-    from plasmacloud.operations.backup.services.restore_plan import RestorePlan
+    from plasmacloud.backup.services.restore_plan import RestorePlan
 
 
 def show_plan(plan: "RestorePlan", output: str, *, dry_run: bool) -> None:

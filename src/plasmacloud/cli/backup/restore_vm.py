@@ -16,9 +16,9 @@ from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.settings import Settings, cluster_command
 
 if TYPE_CHECKING:
+    from plasmacloud.backup.records import Backup
+    from plasmacloud.backup.services.restore_plan import RestorePlan, RestoreRequest
     from plasmacloud.client import Client
-    from plasmacloud.operations.backup.records import Backup
-    from plasmacloud.operations.backup.services.restore_plan import RestorePlan, RestoreRequest
 
 
 _ALLOW_DAMAGED = option(
@@ -61,7 +61,7 @@ def restore_vm(
     also keeps its MAC addresses, and its IP address if that is still free. It stays in its project, unless --as names
     another as NAME@PROJECT.
     """
-    from plasmacloud.operations.backup.services.restore_plan import RestoreRequest
+    from plasmacloud.backup.services.restore_plan import RestoreRequest
 
     if in_place and (new_name or pool):
         raise click.UsageError("--in-place cannot be combined with --as or --pool")
@@ -84,8 +84,8 @@ def restore_vm(
 @cluster_command
 def attach_disk(settings: Settings, *, disk: str, target: str, disk_name: str, **given: Any) -> int:
     """Add a copy of one disk of BACKUP, or of the newest verified backup, to a VM, to fetch single files from it."""
+    from plasmacloud.backup.services.restore_plan import RestoreRequest
     from plasmacloud.common.authorization.projects import project_of, relative_name
-    from plasmacloud.operations.backup.services.restore_plan import RestoreRequest
 
     name = relative_name(target, project_of(given["vm"]))
     request = RestoreRequest(name=name, disk=disk or "root", disk_name=disk_name)
@@ -105,10 +105,10 @@ def _restore(
     **files: Path | None,
 ) -> int:
 
-    from plasmacloud.operations.backup.catalog.registry import Destination
-    from plasmacloud.operations.backup.catalog.vm_backups import find_backups_at
-    from plasmacloud.operations.backup.services.restore_operation import Restore
-    from plasmacloud.operations.backup.services.restore_plan import LATEST
+    from plasmacloud.backup.catalog.registry import Destination
+    from plasmacloud.backup.catalog.vm_backups import find_backups_at
+    from plasmacloud.backup.services.restore_operation import Restore
+    from plasmacloud.backup.services.restore_plan import LATEST
 
     home, lost = open_place(settings, place, files["s3_credentials"]), _LostRanges()
 
@@ -132,8 +132,8 @@ def _restore(
 
 
 async def _check_project(client: "Client", backup: "Backup", vm: str) -> None:
+    from plasmacloud.backup.inventory import project_created_ns
     from plasmacloud.common.authorization.projects import project_of
-    from plasmacloud.operations.backup.inventory import project_created_ns
 
     if not backup.is_of_project(await project_created_ns(client, project_of(vm))):
         raise ConfigError(

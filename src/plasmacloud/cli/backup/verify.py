@@ -35,8 +35,8 @@ def verify(settings: Settings, place: str, key_file: Path | None, s3_credentials
     if route := route_of(place, "verify"):
         CloudSettings(settings).follow(route, check)
         return
-    from plasmacloud.operations.backup.encryption import read_key
-    from plasmacloud.operations.backup.readback import BackupCheck, Readback
+    from plasmacloud.backup.encryption import read_key
+    from plasmacloud.backup.readback import BackupCheck, Readback
 
     key, home = None if key_file is None else read_key(key_file), open_place(settings, place, s3_credentials)
     settings.run(

@@ -20,7 +20,7 @@ from plasmacloud.operations.task_recording import recording_in_cloud
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
-    from plasmacloud.storage.snapshot import SnapshotInfo
+    from plasmacloud.raft_storage.snapshot import SnapshotInfo
 
 
 @click.group(
@@ -72,7 +72,7 @@ def save(settings: Settings, file: Path, endpoint: str | None) -> None:
 
 def _describe_saved(part: Path) -> dict[str, Any]:
     """Return the details of a snapshot file, or an empty dict for an etcd snapshot."""
-    from plasmacloud.storage.snapshot import DamagedSnapshot, read_info
+    from plasmacloud.raft_storage.snapshot import DamagedSnapshot, read_info
 
     try:
         return _plain(read_info(part))
@@ -97,7 +97,7 @@ def status(settings: Settings, file: Path) -> None:
     FILE may also be an etcd database.
     """
     from plasmacloud.client.transfer.etcd_file import is_etcd_file
-    from plasmacloud.storage.snapshot import verify
+    from plasmacloud.raft_storage.snapshot import verify
 
     if is_etcd_file(file):
         _show_etcd(settings, file)

@@ -11,6 +11,13 @@ from typing import Any, Final
 import click
 import msgspec
 
+from plasmacloud.backup.coverage import name_sources
+from plasmacloud.backup.encryption import read_key
+from plasmacloud.backup.lost_disks import declare_disks_lost, forget_directories
+from plasmacloud.backup.ownership import ClusterIdentity, ensure_identity, open_for_reading, read_owner
+from plasmacloud.backup.reading import open_chunks
+from plasmacloud.backup.restore import PointInTime, choose, restore
+from plasmacloud.backup.services.machines import AUTHORITY, CONFIG, read_machine_files
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.files.durable_file import create_directory_durably, write_durably
@@ -25,13 +32,6 @@ from plasmacloud.cluster.bootstrap import forget_other_machines, mark_restored
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.roles import PEER_PORT
 from plasmacloud.control.silence import PAUSED, RESUME_COMMAND, silence
-from plasmacloud.operations.backup.coverage import name_sources
-from plasmacloud.operations.backup.encryption import read_key
-from plasmacloud.operations.backup.lost_disks import declare_disks_lost, forget_directories
-from plasmacloud.operations.backup.ownership import ClusterIdentity, ensure_identity, open_for_reading, read_owner
-from plasmacloud.operations.backup.reading import open_chunks
-from plasmacloud.operations.backup.restore import PointInTime, choose, restore
-from plasmacloud.operations.backup.services.machines import AUTHORITY, CONFIG, read_machine_files
 
 _STORE_START_S: Final = 120.0
 _ORIGIN: Final = "restored-from.json"

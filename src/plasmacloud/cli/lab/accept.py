@@ -22,7 +22,7 @@ from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.lab.targets.cluster.acceptance.observations import Step
 
 if TYPE_CHECKING:
-    from plasmacloud.operations.acceptance.plan import Options, Plan
+    from plasmacloud.acceptance.plan import Options, Plan
 
 _POWER_OPTIONS: Final = ("--power-off", "--power-on")
 _MIN_HOLD_S: Final = 10.0
@@ -94,8 +94,8 @@ def accept(
 
     Exit codes: 0, passed; 1, failed or inconclusive; 3, refused; 130, interrupted.
     """
-    from plasmacloud.operations.acceptance import preparation
-    from plasmacloud.operations.acceptance.plan import Options
+    from plasmacloud.acceptance import preparation
+    from plasmacloud.acceptance.plan import Options
     from plasmacloud.operations.maintenance.machine import NotNow
 
     options = Options(only=tuple(map(Step, only)), hold_s=hold, within_s=within, rejoin_s=rejoin, **given)
@@ -120,7 +120,7 @@ def accept(
 
 
 def _check_options(options: "Options") -> None:
-    from plasmacloud.operations.acceptance.power_switch import PLACEHOLDER
+    from plasmacloud.acceptance.power_switch import PLACEHOLDER
 
     commands = options.power_off, options.power_on
     if any(commands) and (options.pull_plug or not all(commands)):
@@ -157,13 +157,13 @@ def without_power_commands(words: Sequence[str]) -> list[str]:
 
 
 def _run(plan: "Plan", machine: MachineConfig, config: Path, root: Path) -> NoReturn:
+    from plasmacloud.acceptance.rig import AcceptanceRig
+    from plasmacloud.acceptance.steps import run_steps
     from plasmacloud.cli.cluster.startup import connect
     from plasmacloud.lab.engine.coverage import Coverage
     from plasmacloud.lab.engine.evidence import command_line
     from plasmacloud.lab.engine.recorder import Recorder
     from plasmacloud.lab.runner import ExternalRun
-    from plasmacloud.operations.acceptance.rig import AcceptanceRig
-    from plasmacloud.operations.acceptance.steps import run_steps
 
     def show(text: str) -> None:
         with contextlib.suppress(OSError):  # The cleanup must continue after the terminal has closed.

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from plasmacloud.backup.folder import private
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.cluster.maintenance import own_machine
@@ -16,7 +17,6 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.local_endpoints import config_file
 from plasmacloud.cli.common.output import emit, safe
 from plasmacloud.cluster.machine_config import MachineConfig
-from plasmacloud.operations.backup.folder import private
 from plasmacloud.operations.health.bundle import Bundle
 
 

@@ -16,16 +16,16 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import FOLDER, option
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, cluster_command, duration_option
-from plasmacloud.operations.local_cluster.data_services import data_servers
-from plasmacloud.operations.local_cluster.iam import identity_server
-from plasmacloud.operations.local_cluster.pki import prepare
-from plasmacloud.operations.local_cluster.plan import (
+from plasmacloud.local_cluster.data_services import data_servers
+from plasmacloud.local_cluster.iam import identity_server
+from plasmacloud.local_cluster.pki import prepare
+from plasmacloud.local_cluster.plan import (
     check_ports,
     load_plan,
     save_plan,
 )
-from plasmacloud.operations.local_cluster.reporter import Table
-from plasmacloud.operations.local_cluster.supervisor import Supervisor
+from plasmacloud.local_cluster.reporter import Table
+from plasmacloud.local_cluster.supervisor import Supervisor
 
 
 class TerminalReporter:
@@ -121,7 +121,7 @@ def up(
     if vms:
         if tls or with_election:
             raise click.UsageError("--vms cannot be combined with --tls or --election")
-        from plasmacloud.operations.local_cluster.vm_hosts import up_vms
+        from plasmacloud.local_cluster.vm_hosts import up_vms
 
         with _only_one(data_dir):
             code = up_vms(
@@ -141,7 +141,7 @@ def up(
         check_ports(plan, fixed=existed)
         election = None
         if with_election:
-            from plasmacloud.operations.local_cluster.election import ElectionServices
+            from plasmacloud.local_cluster.election import ElectionServices
 
             election = ElectionServices(data_dir, port_base, reporter)
         if not existed or tls:

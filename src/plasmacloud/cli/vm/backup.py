@@ -87,8 +87,8 @@ def create(settings: CloudSettings, vm: str) -> int:
 @project_command("vm")
 def restore(settings: CloudSettings, vm: str, name: str, new_name: str, dry_run: bool, yes: bool, **given: Any) -> None:
     """Restore BACKUP, or the newest verified backup, as a new VM in the same project. Only --in-place overwrites."""
+    from plasmacloud.backup.services.restore_plan import RestorePlan
     from plasmacloud.operations.api.backup_routes import RestoredVm
-    from plasmacloud.operations.backup.services.restore_plan import RestorePlan
 
     body = {field: value for field, value in {"name": new_name, **given}.items() if value}
     if dry_run or given["in_place"]:

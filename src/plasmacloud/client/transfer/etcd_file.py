@@ -12,8 +12,8 @@ from typing import Final, NamedTuple, Self
 from google.protobuf.message import DecodeError
 
 from plasmacloud.client import types
+from plasmacloud.raft_storage.bbolt import BboltFile, DamagedBbolt, NotBbolt, Value
 from plasmacloud.rpc.proto import auth_pb2, kv_pb2
-from plasmacloud.storage.bbolt import BboltFile, DamagedBbolt, NotBbolt, Value
 
 _HASH_BYTES: Final = 32
 _SECTOR_BYTES: Final = 512

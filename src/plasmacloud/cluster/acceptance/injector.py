@@ -19,12 +19,12 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.durable_file import write_durably
+from plasmacloud.base.process_info import none_runs, thread_states
+from plasmacloud.base.process_tree import send
 from plasmacloud.cluster.acceptance import partition
 from plasmacloud.cluster.acceptance.messages import FaultKind, FaultOutcome, FaultRequest
 from plasmacloud.cluster.supervisor.role_signals import kill_roles, stop_roles
 from plasmacloud.cluster.supervisor.supervisor_locks import DOWN, hold, read_hold
-from plasmacloud.sandbox.network.processes import none_runs, thread_states
-from plasmacloud.sandbox.process_tree import send
 
 _ACTIVE: Final = "fault.hold"
 _OUTCOME: Final = "fault.json"

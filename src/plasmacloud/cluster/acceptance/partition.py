@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 from typing import Final
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.sandbox.tools import environment
+from plasmacloud.base.system_tools import environment
 
 _TABLE: Final = "table inet plasma_acceptance"
 _REMOVE: Final = f"add {_TABLE}\ndelete {_TABLE}\n"

@@ -5,8 +5,8 @@ import signal
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.base.process_tree import family, relations, send
 from plasmacloud.cluster.supervisor.machine_state import read_state, running_supervisor
-from plasmacloud.sandbox.process_tree import family, relations, send
 
 _ROUNDS: Final = 5
 

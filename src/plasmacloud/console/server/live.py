@@ -13,6 +13,9 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
+from plasmacloud.backup.catalog.registry import PLACES, destinations_in
+from plasmacloud.backup.jobs.model import JOBS
+from plasmacloud.backup.records import ACCESS
 from plasmacloud.client import Client, ClientError, KeyValue
 from plasmacloud.common.authorization.directory import Directory
 from plasmacloud.common.authorization.project_limits import LIMITS
@@ -26,9 +29,6 @@ from plasmacloud.console.web.navigation import refusal
 from plasmacloud.console.web.page_context import PageContext, TimedEvent, Usage
 from plasmacloud.console.web.pages import draw
 from plasmacloud.console.web.visible_context import visible_context
-from plasmacloud.operations.backup.catalog.registry import PLACES, destinations_in
-from plasmacloud.operations.backup.jobs.model import JOBS
-from plasmacloud.operations.backup.records import ACCESS
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.snapshot import Snapshot

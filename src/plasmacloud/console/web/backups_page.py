@@ -2,6 +2,9 @@
 
 from msgspec import UNSET
 
+from plasmacloud.backup.catalog.administration import DestinationStatus, destination_statuses
+from plasmacloud.backup.coverage import find_uncovered, last_verified_ns, vms_with_disks
+from plasmacloud.backup.jobs.model import BackupJob, jobs_in
 from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.common.authorization.records import EVERYWHERE
 from plasmacloud.console.web import components, paging, vm_tabs
@@ -9,9 +12,6 @@ from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.vm_backups_panel import NO_DESTINATION, backup_actions
-from plasmacloud.operations.backup.catalog.administration import DestinationStatus, destination_statuses
-from plasmacloud.operations.backup.coverage import find_uncovered, last_verified_ns, vms_with_disks
-from plasmacloud.operations.backup.jobs.model import BackupJob, jobs_in
 from plasmacloud.operations.health.verdict import Level
 
 

@@ -5,12 +5,12 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from plasmacloud.backup.coverage import Coverage
+from plasmacloud.backup.records import Report
 from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.common.authorization.directory import Directory
 from plasmacloud.common.authorization.project_limits import keys_of
 from plasmacloud.console.web.page_context import PageContext
-from plasmacloud.operations.backup.coverage import Coverage
-from plasmacloud.operations.backup.records import Report
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.hidden_vms import HiddenVms
 from plasmacloud.operations.health.overview import Overview

@@ -5,8 +5,8 @@ from collections.abc import Iterable
 import msgspec
 
 from plasmacloud.raft.membership import ConfState
-from plasmacloud.storage.entry import Entry, HardState
-from plasmacloud.storage.entry_codec import decode_entry
+from plasmacloud.raft_storage.entry import Entry, HardState
+from plasmacloud.raft_storage.entry_codec import decode_entry
 
 
 class GroupWrite(msgspec.Struct, frozen=True, array_like=True):

@@ -18,7 +18,7 @@ from plasmacloud.raft.membership import Change, ChangeKind, ConfState, change, l
 from plasmacloud.raft.messages import Message, MessageType
 from plasmacloud.raft.raft import Config, Raft, Ready, StateRole
 from plasmacloud.raft.state import ProgressStatus
-from plasmacloud.storage.entry import EntryKind, HardState
+from plasmacloud.raft_storage.entry import EntryKind, HardState
 
 ELECTION_TICKS: Final = 16
 _IDLE_TICKS: Final = 3 * ELECTION_TICKS

@@ -29,9 +29,9 @@ from plasmacloud.flaredb.storage.samples import SeriesSet
 from plasmacloud.raft.codec import decode_message, encode_message
 from plasmacloud.raft.errors import StateLost
 from plasmacloud.raft.messages import Message as RaftMessage
+from plasmacloud.raft_storage.entry import EntryKind
+from plasmacloud.raft_storage.entry_codec import make_entry
 from plasmacloud.rpc.bulk import Bytes, Message
-from plasmacloud.storage.entry import EntryKind
-from plasmacloud.storage.entry_codec import make_entry
 
 TICK_S: Final = 0.05
 COMMIT_S: Final = 5.0

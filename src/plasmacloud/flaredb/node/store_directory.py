@@ -22,8 +22,8 @@ from plasmacloud.base.files.durable_file import create_directory_durably, sync_d
 from plasmacloud.base.files.identity import accept_command
 from plasmacloud.flaredb.groups.group_log import GroupWrite
 from plasmacloud.flaredb.records import FORMAT, STORE_BITS, ReplicaOrigin
-from plasmacloud.storage.wal import Wal
-from plasmacloud.storage.wal_format import Identity
+from plasmacloud.raft_storage.wal import Wal
+from plasmacloud.raft_storage.wal_format import Identity
 
 _LABEL: Final = "store.json"
 _SEGMENT_BYTES: Final = 16 << 20

@@ -11,7 +11,7 @@ from plasmacloud.flaredb.sites.sample_sets import EMPTY, PackedSet
 from plasmacloud.flaredb.storage.commands import AppendSamples, decode_command
 from plasmacloud.flaredb.storage.region_data import RegionData
 from plasmacloud.flaredb.storage.samples import SampleBatch, union, unpack_run
-from plasmacloud.storage.entry import Entry, EntryKind
+from plasmacloud.raft_storage.entry import Entry, EntryKind
 
 _PAGE_BYTES: Final = 1 << 20
 _PAGE_SAMPLES: Final = 200_000

@@ -7,10 +7,10 @@ import signal
 import time
 
 from plasmacloud.base.process import ProcessError
+from plasmacloud.base.process_info import all_stopped, thread_states
 from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
-from plasmacloud.sandbox.network.processes import all_stopped, thread_states
 from plasmacloud.verify.events import FaultInjected, FaultProof, NodeThawed
 
 _STATE_DEADLINE_S = 10.0

@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.process import ManagedProcess, ProcessError
+from plasmacloud.base.process_info import all_stopped, thread_states
+from plasmacloud.base.process_tree import family, relations
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.node_fault import NodeFault
 from plasmacloud.sandbox.clocks import wall_clock
-from plasmacloud.sandbox.network.processes import all_stopped, thread_states
-from plasmacloud.sandbox.process_tree import family, relations
 
 _STOP_S: Final = 2.0
 _LOOK_S: Final = 0.002

@@ -13,6 +13,7 @@ import time
 from collections.abc import Mapping
 from typing import ClassVar
 
+from plasmacloud.base.process_info import all_stopped
 from plasmacloud.lab.engine.checks import (
     Case,
     bad_if,
@@ -34,7 +35,6 @@ from plasmacloud.lab.faults.pause import Freeze
 from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.failover import start_under_load
 from plasmacloud.lab.workloads.read_probes import ReadProbes
-from plasmacloud.sandbox.network.processes import all_stopped
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.reads import ReadOp
 

@@ -5,17 +5,17 @@ from typing import Final
 import msgspec
 from litestar import Controller, delete, get, post, put
 
+from plasmacloud.backup.catalog import administration
+from plasmacloud.backup.catalog.addition import NewDestination, add_destination
+from plasmacloud.backup.catalog.administration import CatalogSource, DestinationStatus
+from plasmacloud.backup.catalog.index import rescan
+from plasmacloud.backup.catalog.registry import Destination, NoSuchDestination
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.client import Client, ClientError
 from plasmacloud.common.authorization.guard import GRANTS_ACCESS, needs
 from plasmacloud.common.authorization.request_notes import current_notes
 from plasmacloud.common.http_api.problems import NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem, refusals
 from plasmacloud.operations.api.backup_routes import Backups
-from plasmacloud.operations.backup.catalog import administration
-from plasmacloud.operations.backup.catalog.addition import NewDestination, add_destination
-from plasmacloud.operations.backup.catalog.administration import CatalogSource, DestinationStatus
-from plasmacloud.operations.backup.catalog.index import rescan
-from plasmacloud.operations.backup.catalog.registry import Destination, NoSuchDestination
 
 _REFUSALS: Final = refusals(NOT_FOUND, OUTCOME_UNKNOWN, STORE)
 _ADMIN: Final = needs("cluster.admin")

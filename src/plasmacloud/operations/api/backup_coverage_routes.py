@@ -5,6 +5,10 @@ import time
 import msgspec
 from litestar import Controller, get, patch
 
+from plasmacloud.backup.coverage import defects_of, find_uncovered, last_verified_ns, unstarted_copies
+from plasmacloud.backup.inventory import read_incarnations, read_names, read_sources
+from plasmacloud.backup.lost_disks import unmark_lost
+from plasmacloud.backup.records import EXCLUDED, LOST
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
@@ -12,10 +16,6 @@ from plasmacloud.common.authorization.guard import needs
 from plasmacloud.common.authorization.request_notes import current_notes
 from plasmacloud.common.http_api.problems import OUTCOME_UNKNOWN, STORE, refusals
 from plasmacloud.control.silence import REMINDER, is_silent
-from plasmacloud.operations.backup.coverage import defects_of, find_uncovered, last_verified_ns, unstarted_copies
-from plasmacloud.operations.backup.inventory import read_incarnations, read_names, read_sources
-from plasmacloud.operations.backup.lost_disks import unmark_lost
-from plasmacloud.operations.backup.records import EXCLUDED, LOST
 from plasmacloud.operations.health.snapshot_watcher import read_snapshot
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.service.tasks import read_tasks

@@ -6,11 +6,11 @@ from typing import Final
 from litestar import Controller, delete, get, post, put
 from msgspec.structs import asdict
 
+from plasmacloud.backup.jobs import store
+from plasmacloud.backup.jobs.model import BackupJob, JobSettings
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import needs
 from plasmacloud.common.http_api.problems import NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem, refusals
-from plasmacloud.operations.backup.jobs import store
-from plasmacloud.operations.backup.jobs.model import BackupJob, JobSettings
 
 _REFUSALS: Final = refusals(NOT_FOUND, OUTCOME_UNKNOWN, STORE)
 _CHANGE: Final = needs("cluster.change")

@@ -18,7 +18,7 @@ _METADATA_STORE_S: Final = 3.0
 
 async def read_services(client: Client, tls: TlsFiles | None = None) -> tuple[Replicated, ...]:
     """Describe the buckets and tenants. A separate metadata store that is down must not hold up a promotion of VMs."""
-    from plasmacloud.operations.backup.inventory import object_metadata
+    from plasmacloud.backup.inventory import object_metadata
 
     metadata = None
     try:

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
+from plasmacloud.backup.records import REPORTS
 from plasmacloud.base.address import Address, parse_address
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.client import Client
@@ -32,7 +33,6 @@ from plasmacloud.common.network_model import records as network_records
 from plasmacloud.common.tasks.records import PREFIX as TASKS
 from plasmacloud.operations.api.examination import examine
 from plasmacloud.operations.api.status import cluster_report
-from plasmacloud.operations.backup.records import REPORTS
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.snapshot_watcher import read_snapshot
 from plasmacloud.vmc.model import records, replica_status

@@ -8,12 +8,12 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.backup.coverage import Coverage, find_uncovered, name_sources
+from plasmacloud.backup.jobs.model import REPORTER
+from plasmacloud.backup.records import MachineAccess, Report
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cluster.openings import describe_openings
 from plasmacloud.cluster.records import MachineStatus
-from plasmacloud.operations.backup.coverage import Coverage, find_uncovered, name_sources
-from plasmacloud.operations.backup.jobs.model import REPORTER
-from plasmacloud.operations.backup.records import MachineAccess, Report
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.host_setups import check_hosts
 from plasmacloud.vmc.model.inventory import Inventory

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
+from plasmacloud.backup.inventory import read_coverage, read_sources
+from plasmacloud.backup.records import ACCESS, REPORTS, MachineAccess, Report
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Client, ClientError
@@ -16,8 +18,6 @@ from plasmacloud.cluster.supervisor.readiness import ask
 from plasmacloud.common.s3_protocol.key_scopes import keys_of_unknown_origin
 from plasmacloud.control.cluster_level import read_status
 from plasmacloud.lightningstor.recovery.store_link import metadata_store
-from plasmacloud.operations.backup.inventory import read_coverage, read_sources
-from plasmacloud.operations.backup.records import ACCESS, REPORTS, MachineAccess, Report
 from plasmacloud.operations.health.doctor_checks import DoctorInputs, Space
 from plasmacloud.vmc.model.failover_settings import LEASE_KEY, failover_settings_in
 from plasmacloud.vmc.model.migration_settings import HostStop, lacks_host_stop, read_host_stop

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 
 import msgspec
 
+from plasmacloud.backup.coverage import describe_gaps
 from plasmacloud.control.conditions import Condition
-from plasmacloud.operations.backup.coverage import describe_gaps
 from plasmacloud.operations.health.advice import Advice, advise
 from plasmacloud.operations.health.conditions import find_conditions
 from plasmacloud.operations.health.incidents import Incident, RecoveryState, find_incidents

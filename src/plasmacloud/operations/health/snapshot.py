@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from plasmacloud.backup.coverage import Coverage
+from plasmacloud.backup.records import EXCLUDED, LOST, REPORTS, Report
 from plasmacloud.cluster.records import ALIVE, DRILLS, MACHINES, DrillRecord, MachineStatus
 from plasmacloud.common.network_model.records import PREFIX as NETWORKS
 from plasmacloud.common.network_model.state import NetworkState
@@ -14,8 +16,6 @@ from plasmacloud.flaredb.records import PREFIX as METRICS
 from plasmacloud.flaredb.records import RegionMap
 from plasmacloud.lightningstor.layout import DiskLayout
 from plasmacloud.lightningstor.records import CLUSTER as OBJECTS
-from plasmacloud.operations.backup.coverage import Coverage
-from plasmacloud.operations.backup.records import EXCLUDED, LOST, REPORTS, Report
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.failover_settings import FAILOVER, SUSPENSION_KEY
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, View

@@ -1,9 +1,9 @@
 """Remove what the store remembers about the directories of a machine that leaves the cluster."""
 
+from plasmacloud.backup.jobs.store import DESTINATIONS
+from plasmacloud.backup.records import ACCESS, FOLDERS, REPORTS
 from plasmacloud.client import Client, Txn
 from plasmacloud.client.ops import delete
-from plasmacloud.operations.backup.jobs.store import DESTINATIONS
-from plasmacloud.operations.backup.records import ACCESS, FOLDERS, REPORTS
 from plasmacloud.vmc.model.storage_records import DIRECTORIES
 
 

@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from plasmacloud.base.process_tree import relations
 from plasmacloud.cluster import records
 from plasmacloud.cluster.records import DrilledVm, DrillRecord
 from plasmacloud.cluster.supervisor.role_signals import kill_roles
@@ -12,7 +13,6 @@ from plasmacloud.cluster.supervisor.supervisor_locks import DOWN, hold
 from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.maintenance.machine import NotNow, Site
-from plasmacloud.sandbox.process_tree import relations
 from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.service.protection import join_names
 

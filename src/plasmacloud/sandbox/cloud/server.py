@@ -13,10 +13,10 @@ import msgspec
 
 from plasmacloud.base.files.free_space import SHARED_COMPUTER
 from plasmacloud.base.process import ManagedProcess
+from plasmacloud.base.process_info import outside_pid, pid_namespace
+from plasmacloud.base.process_tree import family, kill_until_gone, relations, send
 from plasmacloud.sandbox.cloud.plan import MachinePlan
 from plasmacloud.sandbox.network.machines import Machines
-from plasmacloud.sandbox.network.processes import outside_pid, pid_namespace
-from plasmacloud.sandbox.process_tree import family, kill_until_gone, relations, send
 
 _INHERITED: Final = tuple(
     f"PLASMA_{name}" for name in ("QEMU", "ACCELERATOR", "COMPILED", "LINUX_IMAGE", "PORT_RANGE", "TEST")

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.sandbox.tools import environment
+from plasmacloud.base.system_tools import environment
 
 SIZE_BYTES: Final = 1 << 30
 """The nominal size of the disk. Only its contents use memory."""

@@ -23,6 +23,15 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ProcessError
+from plasmacloud.base.process_info import (
+    all_stopped,
+    child_of,
+    none_runs,
+    pid_namespace,
+    processes_of,
+    thread_states,
+)
+from plasmacloud.base.system_tools import environment
 from plasmacloud.sandbox.disks.power_cuts import NOT_TRACKED, describe
 from plasmacloud.sandbox.disks.protocol import Dropped
 from plasmacloud.sandbox.network.base import Stopped, isolate
@@ -34,15 +43,6 @@ from plasmacloud.sandbox.network.namespaces import (
     namespaces_problem,
     variant,
 )
-from plasmacloud.sandbox.network.processes import (
-    all_stopped,
-    child_of,
-    none_runs,
-    pid_namespace,
-    processes_of,
-    thread_states,
-)
-from plasmacloud.sandbox.tools import environment
 
 _ENTER = Path(__file__).with_name("enter.py")
 _OWN = ("unshare", "--net", "--uts", "--ipc", "--mount", "--pid", "--", sys.executable, "-I", "-S", str(_ENTER), "0")

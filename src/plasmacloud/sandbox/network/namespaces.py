@@ -20,10 +20,10 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, ProcessError
+from plasmacloud.base.system_tools import environment
 from plasmacloud.postgres.privileges import NAMESPACE
 from plasmacloud.sandbox.network.base import LOOPBACK, DirectedLink, Network, Stopped
 from plasmacloud.sandbox.network.impairment import Carried, RelayConfig
-from plasmacloud.sandbox.tools import environment
 
 SUBNET = "10.77.0"
 SWITCH = "switch"

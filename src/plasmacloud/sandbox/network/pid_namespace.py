@@ -10,9 +10,9 @@ import sys
 from pathlib import Path
 
 from plasmacloud.base.process import ManagedProcess, ProcessError
+from plasmacloud.base.process_info import child_of, pid_namespace, processes_of
 from plasmacloud.postgres.privileges import NAMESPACE
 from plasmacloud.sandbox.network.namespaces import variant
-from plasmacloud.sandbox.network.processes import child_of, pid_namespace, processes_of
 
 _ENTER = Path(__file__).with_name("enter.py")
 _DEATH_S = 10.0

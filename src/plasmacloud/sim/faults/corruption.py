@@ -7,10 +7,10 @@ log can distinguish the two on its own, so such a run would prove nothing.
 
 from pathlib import Path
 
+from plasmacloud.raft_storage.wal_format import BLOCK_BYTES, GROUP_MAGIC
 from plasmacloud.sim.node import Node
 from plasmacloud.sim.runtime.disk import SECTOR_BYTES, Inode
 from plasmacloud.sim.runtime.store import Tables, damage
-from plasmacloud.storage.wal_format import BLOCK_BYTES, GROUP_MAGIC
 
 _LOG = Path("/data/wal")
 _MEMORY = Path("/data/peers.json")

@@ -15,10 +15,10 @@ from plasmacloud.chainfire.state.cluster_state import ClusterState
 from plasmacloud.chainfire.state.state_meta import META_NAME, decode_state_meta
 from plasmacloud.raft.membership import ConfState
 from plasmacloud.raft.state import StateRole
+from plasmacloud.raft_storage.entry import EntryKind
+from plasmacloud.raft_storage.wal_recovery import segment_name
 from plasmacloud.sim.runtime.disk import SimDisk
 from plasmacloud.sim.violation import Violation
-from plasmacloud.storage.entry import EntryKind
-from plasmacloud.storage.wal_recovery import segment_name
 
 if TYPE_CHECKING:
     from plasmacloud.chainfire.replica.replica import Replica

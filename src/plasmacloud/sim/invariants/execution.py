@@ -12,12 +12,12 @@ from plasmacloud.chainfire.mvcc.records import is_tombstone
 from plasmacloud.chainfire.state.cluster_version import NEWEST
 from plasmacloud.chainfire.state.state_machine import Results, StateMachine
 from plasmacloud.chainfire.state.state_meta import Applied
+from plasmacloud.raft_storage.entry import Entry
 from plasmacloud.rpc.proto import kv_pb2, rpc_pb2
 from plasmacloud.rpc.proto.rpc_pb2 import RangeRequest
 from plasmacloud.sim.model import Answer, Executed, Model, same_state
 from plasmacloud.sim.upgrades import check_known
 from plasmacloud.sim.violation import Violation
-from plasmacloud.storage.entry import Entry
 
 if TYPE_CHECKING:
     from plasmacloud.chainfire.running_member import RunningMember

@@ -1,4 +1,4 @@
-"""Invariants of snapshot installation (`storage.install`): each step is durable, and the installation completes.
+"""Invariants of snapshot installation (`raft_storage.install`): each step is durable, and the installation completes.
 
 A random crash rarely hits the point at which a mistake matters, and the damage rarely shows soon afterwards. The steps
 are therefore checked directly. The new data must be durable before the decision to install it, each directory change
@@ -9,9 +9,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from plasmacloud.raft_storage.install import FRESH_SUFFIX, PENDING_NAME, STATE
 from plasmacloud.sim.runtime.disk import Folder, PowerLoss, SimDisk
 from plasmacloud.sim.violation import Violation
-from plasmacloud.storage.install import FRESH_SUFFIX, PENDING_NAME, STATE
 
 if TYPE_CHECKING:
     from plasmacloud.chainfire.running_member import RunningMember

@@ -1,7 +1,7 @@
 """An in-memory file system that simulates power loss, full disks, I/O errors and corruption.
 
-It provides the guarantees of `plasmacloud.storage.disk.Disk` and no others. Each file has two images: the data that
-reads return, and the durable data. A power loss keeps an arbitrary subset of the 512-byte sectors of the unsynced
+It provides the guarantees of `plasmacloud.raft_storage.disk.Disk` and no others. Each file has two images: the data
+that reads return, and the durable data. A power loss keeps an arbitrary subset of the 512-byte sectors of the unsynced
 writes. Directories work the same way: unsynced changes survive in any combination, and a rename is atomic. Killing a
 process loses nothing.
 
@@ -15,8 +15,8 @@ import random
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from plasmacloud.storage.disk import DirectoryLock, DiskFile
-from plasmacloud.storage.wal_errors import DirectoryInUse
+from plasmacloud.raft_storage.disk import DirectoryLock, DiskFile
+from plasmacloud.raft_storage.wal_errors import DirectoryInUse
 
 SECTOR_BYTES = 512
 _LOG = "wal"  # the log directory; a preallocated segment is open under a different file name

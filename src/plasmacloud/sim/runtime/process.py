@@ -11,10 +11,10 @@ from typing import Any
 
 import msgspec
 
+from plasmacloud.raft_storage.workers import Report, Work, Worker
 from plasmacloud.sim.runtime.clock import NS_PER_S, World
 from plasmacloud.sim.runtime.disk import PowerLoss, SimDisk
 from plasmacloud.sim.runtime.loop import SimLoop
-from plasmacloud.storage.workers import Report, Work, Worker
 
 _MAX_CUT_STEPS = 12
 _CUT_RATE = 0.5  # most jobs have two operations, a write and its sync

@@ -13,11 +13,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from plasmacloud.base.errors import StorageError
+from plasmacloud.raft_storage.pinned_state import CRC_BYTES, intact, seal
+from plasmacloud.raft_storage.record_store import DEFAULT_PIN_S, RecordStore, Sealed
+from plasmacloud.raft_storage.wal_errors import CorruptState, DiskFull, WriteFailed, WrongIdentity
+from plasmacloud.raft_storage.wal_format import Identity
 from plasmacloud.sim.runtime.disk import Inode, Keep, PowerLoss, SimDisk
-from plasmacloud.storage.pinned_state import CRC_BYTES, intact, seal
-from plasmacloud.storage.record_store import DEFAULT_PIN_S, RecordStore, Sealed
-from plasmacloud.storage.wal_errors import CorruptState, DiskFull, WriteFailed, WrongIdentity
-from plasmacloud.storage.wal_format import Identity
 
 _FILE = "data.mdb"
 _RECORD_OVERHEAD_BYTES = 24

@@ -14,9 +14,11 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
+from plasmacloud.base import process_tree
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import free_ports
+from plasmacloud.base.process_tree import ServiceProcess, family
 from plasmacloud.cli.lab.commands import lab
 from plasmacloud.lab import examples
 from plasmacloud.lab.engine.cluster import Cluster
@@ -32,9 +34,7 @@ from plasmacloud.lab.targets.service.python_class import PythonClient, load_clas
 from plasmacloud.lab.targets.service.replies import Reply, check_written, value_in
 from plasmacloud.lab.targets.service.target_file import BadTargetFile, described_target, make_target, open_target
 from plasmacloud.lab.targets.service.template import TRANSPORT_SECTIONS, Answers, render
-from plasmacloud.sandbox import process_tree
 from plasmacloud.sandbox.disks.protocol import Dropped
-from plasmacloud.sandbox.process_tree import ServiceProcess, family
 from support.cli import PLASMA
 from support.wait import DEADLINE_S
 

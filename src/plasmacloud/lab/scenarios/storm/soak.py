@@ -3,12 +3,12 @@
 from collections.abc import Mapping
 from typing import ClassVar
 
+from plasmacloud.base.process_info import resident_kib
+from plasmacloud.base.process_tree import family, relations
 from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.scenarios.storm.scenarios import Storm
 from plasmacloud.lab.scenarios.storm.trends import check_memory, check_recovery
-from plasmacloud.sandbox.network.processes import resident_kib
-from plasmacloud.sandbox.process_tree import family, relations
 from plasmacloud.verify.checks import Check
 from plasmacloud.verify.events import MemoryUsed
 

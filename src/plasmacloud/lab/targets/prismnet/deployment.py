@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.process import free_ports
+from plasmacloud.base.process_info import command_line, pid_namespace, processes_of
+from plasmacloud.base.process_tree import send
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, ClientError
@@ -20,8 +22,6 @@ from plasmacloud.lab.targets.vmc.role_exits import RoleExits
 from plasmacloud.sandbox.cloud.installation import install
 from plasmacloud.sandbox.cloud.local_cloud import LocalCloud
 from plasmacloud.sandbox.cloud.plan import LONG_TIMERS, STORE_PORT, CloudPlan, MachinePlan, roles
-from plasmacloud.sandbox.network.processes import command_line, pid_namespace, processes_of
-from plasmacloud.sandbox.process_tree import send
 
 SUPERVISOR: Final = "supervisor"
 """The piece that stands for `plasma network serve`, which supervises OVN's daemons."""

@@ -8,6 +8,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
+from plasmacloud.base.process_info import none_runs, thread_states
 from plasmacloud.base.restart_policy import describe_ending
 from plasmacloud.common.network_model.health import gateways, votes
 from plasmacloud.common.network_model.state import NetworkState
@@ -16,7 +17,6 @@ from plasmacloud.lab.targets.prismnet.deployment import SUPERVISOR
 from plasmacloud.lab.targets.prismnet.machines import GUESTS
 from plasmacloud.lab.targets.prismnet.rig import ROUTER, NetworkRig
 from plasmacloud.sandbox.network.base import DirectedLink, both
-from plasmacloud.sandbox.network.processes import none_runs, thread_states
 from plasmacloud.verify.events import FaultInjected
 
 _OVN_FILES = "the databases of OVN and Open vSwitch (not tracked)"

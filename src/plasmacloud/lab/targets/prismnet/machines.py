@@ -10,11 +10,11 @@ import sys
 from collections.abc import Iterable
 from typing import Final
 
+from plasmacloud.base.system_tools import environment
 from plasmacloud.common.network_model.state import Member
 from plasmacloud.sandbox.network.base import DirectedLink
 from plasmacloud.sandbox.network.machines import Machines, machines_problem
 from plasmacloud.sandbox.network.namespaces import COMMAND_S, SWITCH, read_counters
-from plasmacloud.sandbox.tools import environment
 
 OUTSIDE: Final = "outside"
 OUTSIDE_ADDRESS: Final = "192.0.2.1"

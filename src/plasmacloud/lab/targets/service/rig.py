@@ -8,6 +8,7 @@ import asyncio
 import time
 from typing import Final
 
+from plasmacloud.base.process_tree import Orphans
 from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.plan import ScenarioPlan
@@ -18,7 +19,6 @@ from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.service.definition import milliseconds
 from plasmacloud.lab.targets.service.setup_step import run_setup
 from plasmacloud.lab.targets.service.target import ServiceTarget
-from plasmacloud.sandbox.process_tree import Orphans
 from plasmacloud.verify.events import CaughtUp, Note
 
 _LOOK_S: Final = 0.25

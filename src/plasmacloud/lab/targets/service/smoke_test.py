@@ -16,6 +16,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from plasmacloud.base.process import ProcessError
+from plasmacloud.base.process_tree import Orphans
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.cluster import Cluster
@@ -26,7 +27,6 @@ from plasmacloud.lab.targets.service.connection import ServiceConnection
 from plasmacloud.lab.targets.service.definition import milliseconds
 from plasmacloud.lab.targets.service.setup_step import run_setup
 from plasmacloud.lab.targets.service.target import ServiceTarget
-from plasmacloud.sandbox.process_tree import Orphans
 
 T = TypeVar("T")
 

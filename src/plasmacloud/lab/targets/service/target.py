@@ -12,6 +12,7 @@ import msgspec
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.base.process_tree import ServiceProcess
 from plasmacloud.lab.engine.plan import TARGET_FILE, ScenarioPlan, Traits
 from plasmacloud.lab.engine.ports import check_free
 from plasmacloud.lab.engine.target import NodeSpec, Target
@@ -20,7 +21,6 @@ from plasmacloud.lab.targets.service.definition import MEMBER, Definition, milli
 from plasmacloud.lab.targets.service.placeholders import fill, fill_all, named, quoted, values_for
 from plasmacloud.lab.targets.service.python_class import load_class
 from plasmacloud.lab.targets.service.requirements import Capabilities, lacking
-from plasmacloud.sandbox.process_tree import ServiceProcess
 
 HERE: Final = "target_folder"
 """The plan option that holds the folder to which the target file's paths are relative."""

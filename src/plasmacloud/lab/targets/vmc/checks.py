@@ -16,6 +16,7 @@ The lab reads each disk from outside every 20 ms, and relies on nothing else to 
 from collections.abc import Iterator
 from itertools import pairwise
 
+from plasmacloud.base.process_info import none_runs
 from plasmacloud.guests.ticker import find_flaws
 from plasmacloud.lab.engine.checks import Case, bad_if, check_longest
 from plasmacloud.lab.targets.vmc.failovers import (
@@ -29,7 +30,6 @@ from plasmacloud.lab.targets.vmc.failovers import (
 )
 from plasmacloud.lab.targets.vmc.observations import GuestProcess
 from plasmacloud.lab.targets.vmc.store_records import DepartureSeen, ExportSeen, OwnerSeen, ReportSeen
-from plasmacloud.sandbox.network.processes import none_runs
 from plasmacloud.verify.checks import Check, Verdict, shorten
 from plasmacloud.verify.statistics import summarize
 

@@ -12,6 +12,9 @@ from typing import Final
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import free_ports
+from plasmacloud.base.process_info import command_line, pid_namespace, processes_of
+from plasmacloud.base.process_tree import send
+from plasmacloud.base.system_tools import environment
 from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.vmc import names
@@ -26,9 +29,6 @@ from plasmacloud.sandbox.cloud.plan import STORE_PORT
 from plasmacloud.sandbox.cloud.server import RoleStatus
 from plasmacloud.sandbox.disks.protocol import SyncAction, Syncs
 from plasmacloud.sandbox.network.machines import Machines
-from plasmacloud.sandbox.network.processes import command_line, pid_namespace, processes_of
-from plasmacloud.sandbox.process_tree import send
-from plasmacloud.sandbox.tools import environment
 
 _WAIT_S: Final = 120.0
 _POLL_S: Final = 0.05

@@ -5,12 +5,12 @@ import signal
 import time
 from typing import Final
 
+from plasmacloud.base.process_info import all_stopped, thread_states
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.guest_faults import kill_processes
 from plasmacloud.lab.targets.vmc.host_faults import HostFault, guests_on, wait_for_stale_guests
 from plasmacloud.lab.targets.vmc.layout import HOST
 from plasmacloud.lab.targets.vmc.rig import VmRig
-from plasmacloud.sandbox.network.processes import all_stopped, thread_states
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
 _STOPPED_S: Final = 5.0

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 
 import msgspec
 
+from plasmacloud.base.process_tree import send
 from plasmacloud.client.errors import ClientError
 from plasmacloud.lab.engine.checks import (
     Case,
@@ -35,7 +36,6 @@ from plasmacloud.lab.targets.vmc.layout import STORE
 from plasmacloud.lab.targets.vmc.observations import ClusterState, StoreBack
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
-from plasmacloud.sandbox.process_tree import send
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.events import FaultInjected, FaultProof
 

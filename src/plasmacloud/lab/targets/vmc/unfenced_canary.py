@@ -13,9 +13,9 @@ import msgspec
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.process import ManagedProcess
+from plasmacloud.base.process_info import command_line
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.ticker_reader import Ticks
-from plasmacloud.sandbox.network.processes import command_line
 
 _START_S = 30.0
 _OWN = "-name"

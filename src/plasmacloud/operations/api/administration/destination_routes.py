@@ -11,6 +11,11 @@ from litestar import Controller, get, post
 from litestar.params import QueryParameter
 from litestar.types import Scope
 
+from plasmacloud.backup.catalog.registry import Destination, NoSuchDestination, existing_home
+from plasmacloud.backup.destinations import BackupDestination
+from plasmacloud.backup.pruning import Pruning, prune_destination
+from plasmacloud.backup.readback import BackupCheck, Readback
+from plasmacloud.backup.services.bucket_restore import BucketRestore
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import actor_of
@@ -23,11 +28,6 @@ from plasmacloud.operations.api.administration.access import CHANGE, READ
 from plasmacloud.operations.api.administration.s3_routes import open_metadata
 from plasmacloud.operations.api.backup_routes import Backups
 from plasmacloud.operations.api.long_requests import LongRequest, following
-from plasmacloud.operations.backup.catalog.registry import Destination, NoSuchDestination, existing_home
-from plasmacloud.operations.backup.destinations import BackupDestination
-from plasmacloud.operations.backup.pruning import Pruning, prune_destination
-from plasmacloud.operations.backup.readback import BackupCheck, Readback
-from plasmacloud.operations.backup.services.bucket_restore import BucketRestore
 from plasmacloud.vmc.api.pool_access import PoolAccess
 
 _SOURCE: Final = re.compile(r"(?!clusters)[a-z-]+(/\w[\w.@-]{0,200})?|", re.ASCII)

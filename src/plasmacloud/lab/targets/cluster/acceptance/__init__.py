@@ -1,1 +1,1 @@
-"""Judges the evidence of `plasma lab accept`, and tests that command. `operations.acceptance` carries out its steps."""
+"""Judges the evidence of `plasma lab accept`, and tests that command. `acceptance` carries out its steps."""

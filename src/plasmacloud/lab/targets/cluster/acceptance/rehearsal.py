@@ -5,10 +5,10 @@ import tarfile
 from typing import Final
 
 from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.process_info import all_stopped, thread_states
+from plasmacloud.base.process_tree import send
 from plasmacloud.lab.targets.cluster.acceptance.rehearsal_rig import HOME, RehearsalRig
 from plasmacloud.sandbox.disks.protocol import SyncAction
-from plasmacloud.sandbox.network.processes import all_stopped, thread_states
-from plasmacloud.sandbox.process_tree import send
 
 _SECRET: Final = "correct-horse-battery-staple"
 

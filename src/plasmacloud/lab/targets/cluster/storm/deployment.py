@@ -12,6 +12,7 @@ from typing import Final
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.process import free_ports
+from plasmacloud.base.process_info import command_line, pid_namespace, processes_of
 from plasmacloud.sandbox.ceph import LocalCeph
 from plasmacloud.sandbox.cloud.local_cloud import CloudError, LocalCloud
 from plasmacloud.sandbox.cloud.plan import (
@@ -27,7 +28,6 @@ from plasmacloud.sandbox.cloud.server import Server
 from plasmacloud.sandbox.disks.protocol import Dropped
 from plasmacloud.sandbox.disks.syncs import syncs_problem
 from plasmacloud.sandbox.network.machines import Machines
-from plasmacloud.sandbox.network.processes import command_line, pid_namespace, processes_of
 
 _PORTS: Final = {"store": STORE_PORT, "api": API_PORT, "identity": IDENTITY_PORT, "objects": 9000, "metrics": 7400}
 _COMMON: Final = ("store", "pool", "host", "objects", "metrics")

@@ -9,11 +9,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from plasmacloud.base.process_info import command_line
 from plasmacloud.lab.targets.cluster.storm.operations.vms import MIB
 from plasmacloud.lab.targets.cluster.year.deployment import BALLAST, YearDeployment
 from plasmacloud.lab.targets.cluster.year.state import Year
 from plasmacloud.lab.targets.cluster.year.store_usage import StoreMeter
-from plasmacloud.sandbox.network.processes import command_line
 
 _IDLE_S: Final = 4.0
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from plasmacloud.base.process import ManagedProcess, ProcessError
+from plasmacloud.base.process_info import all_stopped, thread_states
 from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.plan import ScenarioPlan
@@ -32,7 +33,6 @@ from plasmacloud.lab.targets.election.val13x.observations import (
 from plasmacloud.postgres import PostgresError, PostgresServer
 from plasmacloud.sandbox.disks.power_cuts import PowerCuts, describe
 from plasmacloud.sandbox.network import DirectedLink, Network
-from plasmacloud.sandbox.network.processes import all_stopped, thread_states
 from plasmacloud.verify.events import FaultInjected, FaultProof, NodeStarted, NodeThawed, ProcessEnded
 from plasmacloud.verify.history import Outcome
 

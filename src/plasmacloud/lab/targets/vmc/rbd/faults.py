@@ -4,12 +4,12 @@ import asyncio
 import signal
 from typing import Final
 
+from plasmacloud.base.process_info import none_runs, thread_states
+from plasmacloud.base.process_tree import send
 from plasmacloud.lab.targets.vmc.host_faults import Freeze, guests_on
 from plasmacloud.lab.targets.vmc.linux.expectations import expect
 from plasmacloud.lab.targets.vmc.rbd.rig import RbdRig
 from plasmacloud.lab.targets.vmc.rig import VmRig
-from plasmacloud.sandbox.network.processes import none_runs, thread_states
-from plasmacloud.sandbox.process_tree import send
 
 _ALONE_S: Final = 10.0
 _ALONE_COMMITS: Final = 30

@@ -10,13 +10,13 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.base.process_tree import send
 from plasmacloud.guests.scribe import SECTOR_BYTES
 from plasmacloud.lab.targets.cluster.storm.faults.processes import POOL, freeze
 from plasmacloud.lab.targets.cluster.storm.inventory import Replicas, read_replicas
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
 from plasmacloud.sandbox.disks.protocol import SyncAction
-from plasmacloud.sandbox.process_tree import send
 
 OLD_DIRECTORY: Final = "old-directory"
 _YOUNGEST_COPY_S: Final = 12.0

@@ -17,13 +17,13 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from plasmacloud.base import pki
 from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.base.process import ProcessError
+from plasmacloud.base.process_info import none_runs, thread_states
+from plasmacloud.base.process_tree import send
 from plasmacloud.lab.targets.cluster.storm.faults.repetition import repeating
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
 from plasmacloud.sandbox.clocks import wall_clock
 from plasmacloud.sandbox.clocks.vdso import patches
-from plasmacloud.sandbox.network.processes import none_runs, thread_states
-from plasmacloud.sandbox.process_tree import send
 
 _FAR_AHEAD_S: Final = 300 * 86_400
 _NEW_PROCESS_S: Final = 0.15

@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.base.process_tree import send
 from plasmacloud.lab.targets.cluster.storm.faults.repetition import repeating
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
-from plasmacloud.sandbox.process_tree import send
 
 POOL, STORE, KEEPER, AGENT, GUEST = " pool serve", " chainfire serve", " host run", " host agent", "guest="
 """The words by which processes are found in a machine's command lines."""

@@ -5,6 +5,7 @@ import signal
 from dataclasses import replace
 from typing import Final
 
+from plasmacloud.base import process_tree
 from plasmacloud.base.tasks import run_all
 from plasmacloud.lab.targets.cluster.storm.audit import audit_contents, download, judge_content
 from plasmacloud.lab.targets.cluster.storm.consoles import RIVAL
@@ -20,7 +21,6 @@ from plasmacloud.lab.targets.cluster.storm.operations.vms import MIB, ensure_run
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.standbys import audit_standbys, site_item
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
-from plasmacloud.sandbox import process_tree
 from plasmacloud.sandbox.network.base import isolate
 
 _FIRST_SITE: Final = ""

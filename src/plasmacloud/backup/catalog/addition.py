@@ -1,0 +1,101 @@
+"""Adds a backup destination whose key and credentials the store keeps."""
+
+import asyncio
+import re
+import socket
+from pathlib import Path
+from typing import Annotated, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from plasmacloud.backup.catalog.registry import (
+    PLACES,
+    SECRETS,
+    Destination,
+    Destinations,
+    Secrets,
+    key_check,
+)
+from plasmacloud.backup.ownership import claim_home
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.identity import MARKER
+from plasmacloud.client import Client, Txn, create_revision, put
+from plasmacloud.common.http_api.http_client import parse_url
+from plasmacloud.common.s3_protocol.accounts import S3Account, is_s3
+from plasmacloud.control.cluster_level import require
+
+_Text = Annotated[str, msgspec.Meta(max_length=1024, pattern=r"^[^\x00-\x1f]*$")]
+_NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
+
+
+class NewDestination(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A directory or ``s3://BUCKET/PREFIX``, with an encryption ``key`` of 64 hexadecimal digits."""
+
+    place: _Text
+    key: str
+    s3_endpoint: _Text = ""
+    s3_region: _Text = ""
+    s3_access_key: _Text = ""
+    s3_secret_key: _Text = ""
+
+
+async def add_destination(client: Client, known: Destinations, name: str, new: NewDestination) -> None:
+    """Store a destination once this machine has reached it. A repetition replaces only the S3 credentials.
+
+    Raises `PlasmaError`.
+    """
+    if not _NAME.fullmatch(name):
+        raise ConfigError(f"{name!r} is not a valid name", hint="use up to 63 lower-case letters, digits and '-'")
+    secrets = _secrets_of(new)
+    record = replace(Destination.of("" if name == "default" else name, new.place), key_check=key_check(secrets.key))
+    await require(client, "stored-backup-secrets")
+    revision = (await client.get(PLACES)).header.revision
+    for other in (*(await known.by_name(client)).values(), *(await known.by_place(client)).values()):
+        if (other.label == name or other.place == record.place) and replace(other, secrets=msgspec.UNSET) != record:
+            hint = "its name, place and key cannot be changed; add another destination, or delete this one first"
+            raise ConfigError(f"the destination {other.label} already exists at {other.place}", hint=hint)
+
+    async def claim() -> None:
+        if secrets.account is None:
+            await asyncio.to_thread(_check_directory, Path(record.place))
+        impatient = replace(secrets, account=secrets.account and replace(secrets.account, max_attempts=2))
+        await claim_home(client, replace(record, secrets=impatient).open(), socket.gethostname().partition(".")[0])
+
+    await known.with_deadline(record, claim)
+    writes = (
+        put(PLACES + record.id, msgspec.json.encode(record)),
+        put(SECRETS + record.id, msgspec.json.encode(secrets)),
+    )
+    if not (await client.txn(Txn().when(create_revision(PLACES, prefix=True) < revision + 1).then(*writes))).succeeded:
+        raise ConfigError(f"{name} was not added, because another destination was added meanwhile", hint="try again")
+
+
+def _secrets_of(new: NewDestination) -> Secrets:
+    if not re.fullmatch(r"[0-9a-fA-F]{64}", new.key.strip()):
+        raise ConfigError("the key must have 64 hexadecimal digits", hint="create one with `plasma backup key FILE`")
+    key, login = bytes.fromhex(new.key.strip()), (new.s3_endpoint, new.s3_access_key, new.s3_secret_key)
+    if not is_s3(new.place):
+        if not new.place.startswith("/") or ".." in Path(new.place).parts:
+            raise ConfigError(f"{new.place!r} is neither an absolute path nor s3://BUCKET/PREFIX")
+        if any(login):
+            raise ConfigError("a directory takes no S3 settings")
+        return Secrets(key)
+    if not all(login) or "://" not in new.s3_endpoint:
+        raise ConfigError("a bucket needs an endpoint such as https://s3.example.com, an access key and a secret key")
+    endpoint, access_key, secret_key = map(str.strip, login)
+    parse_url(endpoint, what="the endpoint")
+    region = new.s3_region.strip() or "us-east-1"
+    return Secrets(key, S3Account(endpoint=endpoint, access_key=access_key, secret_key=secret_key, region=region))
+
+
+def _check_directory(directory: Path) -> None:
+    """Refuse a directory that has another purpose, because the machines write to it as root."""
+    try:
+        if not directory.parent.is_dir():
+            raise ConfigError(f"{directory.parent} is not a directory", hint="mount the share on every machine first")
+        names = {each.name for each in directory.iterdir()} if directory.exists() else set()
+    except OSError as error:
+        raise ConfigError(f"cannot read {directory}: {error.strerror}") from error
+    if names - {"lost+found", MARKER} and not names >= {MARKER, "owner"}:
+        raise ConfigError(f"{directory} is neither empty nor a backup destination", hint="name a new subdirectory")

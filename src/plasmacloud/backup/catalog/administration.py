@@ -1,0 +1,114 @@
+"""Lists and removes the cluster's destinations, and summarizes the catalogue. All functions raise `PlasmaError`."""
+
+import msgspec
+
+from plasmacloud.backup.catalog.index import Entry, all_entries, forget_place
+from plasmacloud.backup.catalog.registry import (
+    PLACES,
+    SECRETS,
+    Destination,
+    NoSuchDestination,
+    destinations_in,
+    read_destinations,
+)
+from plasmacloud.backup.jobs.model import JOBS
+from plasmacloud.backup.jobs.store import list_jobs
+from plasmacloud.backup.records import ACCESS, MachineAccess
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.client import Client, Txn, delete
+from plasmacloud.vmc.model.inventory import View
+from plasmacloud.vmc.service.vms import read_inventory
+from plasmacloud.vmc.service.vms.reads import read_keys
+
+
+class DestinationStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """A destination. It is ``superseded`` if its name was later declared for another place.
+
+    ``machines`` has an empty string for each machine that can use it, and the problem of each that cannot.
+    """
+
+    id: str
+    name: str
+    place: str
+    encrypted: bool
+    superseded: bool
+    machines: dict[str, str]
+
+
+class CatalogSource(msgspec.Struct, frozen=True, kw_only=True):
+    """A source that has backups, under its latest name. ``deleted`` marks a VM that no longer exists."""
+
+    source: str
+    identity: str
+    deleted: bool
+    backups: int
+    newest_ns: int
+    destinations: list[str]
+
+
+async def list_destinations(client: Client) -> list[DestinationStatus]:
+    return destination_statuses(await read_keys(client, PLACES, ACCESS))
+
+
+def destination_statuses(view: View) -> list[DestinationStatus]:
+    destinations = destinations_in(view)
+    current = {each.name: each for each in reversed(destinations)}
+    reports = [msgspec.json.decode(view[key].value, type=MachineAccess) for key in view if key.startswith(ACCESS)]
+    return [
+        DestinationStatus(
+            id=each.id,
+            name=each.label,
+            place=each.place,
+            encrypted=bool(each.key_file or each.key_check),
+            superseded=each != current[each.name],
+            machines={it.machine: it.problems[each.place] for it in reports if each.place in it.problems},
+        )
+        for each in sorted(destinations, key=lambda each: each.name)
+    ]
+
+
+async def find_destination(client: Client, name: str) -> Destination:
+    """Return the destination with this ID or name."""
+    matches = [each for each in await read_destinations(client) if name in (each.id, each.label)]
+    if not matches:
+        raise NoSuchDestination(name)
+    if len(matches) > 1:
+        raise ConfigError(
+            f"several destinations are named {name}", hint="use an ID from `plasma backup destination list`"
+        )
+    return matches[0]
+
+
+async def delete_destination(client: Client, destination: Destination) -> None:
+    """Forget a destination, and the schedule that was declared with it. Its files stay."""
+    others = [each for each in await read_destinations(client) if each.id != destination.id]
+    jobs = [job for job in await list_jobs(client) if job.settings.destination == destination.name]
+    users = [job.name for job in jobs if job.table is None]
+    if users and all(each.name != destination.name for each in others):
+        raise ConfigError(f"these jobs use {destination.label}: {', '.join(users)}", hint="change or delete them first")
+    if all(each.place != destination.place for each in others):
+        await forget_place(client, destination.place)
+    tables = [JOBS + job.name for job in jobs if job.table and job.table.place == destination.place]
+    await client.txn(Txn().then(*map(delete, [PLACES + destination.id, SECRETS + destination.id, *tables])))
+
+
+async def list_sources(client: Client) -> list[CatalogSource]:
+    labels = {each.place: each.label for each in await read_destinations(client)}
+    specs = (vm.spec for vm in (await read_inventory(client)).vms.values())
+    vms = {spec.uuid: f"vms/{spec.name}" for spec in specs if spec is not None and not spec.staging}
+    sources: dict[tuple[str, str], list[Entry]] = {}
+    for entry in sorted(await all_entries(client), key=lambda each: -each.newest.taken_ns):
+        has_uuid = entry.newest.identity and entry.folder.startswith("vms/")
+        sources.setdefault((entry.newest.identity, "" if has_uuid else entry.folder), []).append(entry)
+    rows = (
+        CatalogSource(
+            source=vms.get(identity, entries[0].folder),
+            identity=identity,
+            deleted=not folder and identity not in vms,
+            backups=sum(each.count for each in entries),
+            newest_ns=entries[0].newest.taken_ns,
+            destinations=sorted({labels.get(each.place, each.place) for each in entries}),
+        )
+        for (identity, folder), entries in sources.items()
+    )
+    return sorted(rows, key=lambda each: each.source)

@@ -1,0 +1,173 @@
+"""Small named files below a backup destination, in a folder or in S3."""
+
+import asyncio
+import contextlib
+import errno
+import os
+import secrets
+from collections.abc import Callable
+from pathlib import Path
+from typing import Protocol, TypeVar
+
+from plasmacloud.backup.chunks.extents import Range
+from plasmacloud.base.errors import StorageError
+from plasmacloud.base.files.durable_file import sync_directory, write_durably
+from plasmacloud.base.files.free_space import Fullness, measure
+from plasmacloud.common.s3_protocol.accounts import S3Path
+from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
+
+_METADATA_BYTES = 64 << 10
+"""Smaller files may use the floor of a full file system, so that backups can still be pruned."""
+
+T = TypeVar("T")
+
+
+class DeleteRefused(StorageError):
+    """The destination's credentials may add files, but not delete them."""
+
+
+class Blobs(Protocol):
+    """Files with relative names such as ``chunks/a/1``. All methods raise `PlasmaError`."""
+
+    async def read(self, name: str, span: Range | None = None) -> bytes | None:
+        """Return a file's content or a part of it, or None if it does not exist."""
+
+    async def write(self, name: str, data: bytes) -> None:
+        """Write a file atomically and durably."""
+
+    async def create(self, name: str, data: bytes) -> None:
+        """Write a file unless it exists. Of concurrent callers, the first one wins if the storage can tell."""
+
+    async def free_bytes(self) -> int | None:
+        """Return the free space, or None if it is unknown."""
+
+    async def delete(self, name: str) -> None:
+        """Delete a file if it exists. Raises `DeleteRefused` at an append-only destination."""
+
+    async def names(self, folder: str, *, folders: bool = False) -> list[str]:
+        """Return the names of the files, or of the subfolders, directly in a folder."""
+
+
+class FolderBlobs:
+    """`Blobs` in a folder. The folder itself is never created, because its absence may be a missing mount."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+
+    async def read(self, name: str, span: Range | None = None) -> bytes | None:
+        def read(path: Path) -> bytes | None:
+            try:
+                if span is None:
+                    return path.read_bytes()
+                with path.open("rb", buffering=0) as file:
+                    return os.pread(file.fileno(), span[1], span[0])
+            except FileNotFoundError:
+                return None
+
+        return await self._in_thread("read", name, read)
+
+    async def write(self, name: str, data: bytes) -> None:
+        def write(path: Path) -> None:
+            if len(data) > _METADATA_BYTES and measure(self._root).level() is Fullness.FULL:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            for folder in (self._root / each for each in reversed(Path(name).parents[:-1])):
+                if not folder.is_dir():
+                    folder.mkdir(mode=0o700, exist_ok=True)
+                    sync_directory(folder.parent)
+            write_durably(path, data)
+
+        await self._in_thread("write", name, write)
+
+    async def create(self, name: str, data: bytes) -> None:
+        def publish(path: Path) -> None:
+            try:
+                path.hardlink_to(self._root / draft)
+            except OSError:
+                if not path.exists():  # The file system has no hard links.
+                    (self._root / draft).rename(path)
+            (self._root / draft).unlink(missing_ok=True)
+            sync_directory(path.parent)
+
+        await self.write(draft := f"{name}.{secrets.token_hex(4)}", data)
+        await self._in_thread("write", name, publish)
+
+    async def free_bytes(self) -> int | None:
+        space = await self._in_thread("measure", "", measure)
+        return space.until(Fullness.FULL) if space.total_bytes else None
+
+    async def delete(self, name: str) -> None:
+        def delete(path: Path) -> None:
+            path.unlink(missing_ok=True)
+            if len(Path(name).parts) > 2:
+                with contextlib.suppress(OSError):  # it is not empty yet
+                    path.parent.rmdir()
+
+        await self._in_thread("delete", name, delete)
+
+    async def names(self, folder: str, *, folders: bool = False) -> list[str]:
+        def names(path: Path) -> list[str]:
+            try:
+                with os.scandir(path) as entries:
+                    return sorted(entry.name for entry in entries if entry.is_dir() == folders)
+            except FileNotFoundError:
+                return []
+
+        return await self._in_thread("list", folder, names)
+
+    async def _in_thread(self, verb: str, name: str, work: Callable[[Path], T]) -> T:
+        try:
+            return await asyncio.to_thread(work, self._root / name)
+        except OSError as error:
+            raise StorageError(f"cannot {verb} {self._root / name}: {error.strerror}") from error
+
+
+def range_header(span: Range | None) -> dict[str, str]:
+    return {} if span is None else {"range": f"bytes={span[0]}-{sum(span) - 1}"}
+
+
+class BucketBlobs:
+    """`Blobs` below a prefix in S3."""
+
+    def __init__(self, s3: S3Client, root: S3Path) -> None:
+        self._s3 = s3
+        self._root = root
+
+    async def download(self, name: str, file: Path) -> None:
+        """Copy a file of any size to the local disk, if it exists."""
+        try:
+            await self._s3.download_file(self._root.below(name), file)
+        except S3Failed as error:
+            if error.code != "NoSuchKey":
+                raise
+
+    async def read(self, name: str, span: Range | None = None) -> bytes | None:
+        try:
+            return await self._s3.ask("GET", self._root.below(name), b"", range_header(span))
+        except S3Failed as error:
+            if error.code != "NoSuchKey":
+                raise
+            return None
+
+    async def write(self, name: str, data: bytes) -> None:
+        await self._s3.ask("PUT", self._root.below(name), data)
+
+    async def create(self, name: str, data: bytes) -> None:
+        try:
+            await self._s3.ask("PUT", self._root.below(name), data, {"if-none-match": "*"})
+        except S3Failed:  # The object exists, or this S3 has no conditional writes.
+            if await self.read(name) is None:
+                await self.write(name, data)
+
+    async def free_bytes(self) -> int | None:
+        return None
+
+    async def delete(self, name: str) -> None:
+        try:
+            await self._s3.ask("DELETE", self._root.below(name))
+        except S3Failed as error:
+            if error.code not in ("AccessDenied", "403"):
+                raise
+            raise DeleteRefused(str(error)) from error
+
+    async def names(self, folder: str, *, folders: bool = False) -> list[str]:
+        return await self._s3.names(self._root.below(folder), folders=folders)

@@ -1,0 +1,168 @@
+"""The manifest of an incremental backup.
+
+Every manifest describes its files completely, so backups share chunks but do not depend on each other. The extents
+of a volume are in one page for each region. A page is stored as a chunk, so backups share the unchanged ones.
+"""
+
+from collections.abc import Mapping, Sequence, Set
+from typing import Annotated, Final
+
+import msgspec
+import zstandard
+
+from plasmacloud.backup.chunks.chunk_set import ChunkSet, Masks
+from plasmacloud.backup.chunks.extents import Extent
+from plasmacloud.base.errors import StorageError
+
+LAYOUT: Final = "chunks-1"
+"""The value of `Backup.layout` for a backup whose data file is a manifest."""
+VERSIONS_LAYOUT: Final = "chunks-2"
+"""The same for a bucket with all its versions, which release 0.3.0 must refuse instead of misreading it."""
+PAGED_LAYOUT: Final = "chunks-3"
+"""The same for a VM whose volumes have pages, since release 0.6.0."""
+CHUNK_BYTES: Final = 4 << 20
+
+
+class Chunk(msgspec.Struct, frozen=True, array_like=True):
+    """A stored chunk. ``name`` is ``BACKUP/NUMBER``; the digest and size are those of its plain content."""
+
+    name: Annotated[str, msgspec.Meta(pattern=r"^[\w-]+/\d+$")]
+    sha256: bytes
+    size_bytes: Annotated[int, msgspec.Meta(le=CHUNK_BYTES)]
+    frames: bytes = b""
+
+
+class Page(msgspec.Struct, frozen=True, array_like=True):
+    """Sorted extents, and the chunks to which they refer."""
+
+    extents: list[Extent]
+    chunks: list[Chunk]
+
+    def by_chunk(self) -> dict[int, list[Extent]]:
+        groups: dict[int, list[Extent]] = {}
+        for extent in self.extents:
+            groups.setdefault(extent[2], []).append(extent)
+        return groups
+
+
+class Region(msgspec.Struct, frozen=True, array_like=True):
+    """The chunk that holds a region's `Page`, and the total length of that page's extents."""
+
+    page: Chunk
+    data_bytes: int
+
+
+class Paging(msgspec.Struct, frozen=True):
+    """The regions of a volume that hold data, by ascending number.
+
+    ``used`` names all their chunks and pages. A chunk belongs to one region, unless it is older than the pages:
+    ``shared`` then counts its further regions. An unfinished backup is valid only below ``saved_bytes``.
+    """
+
+    region_bytes: int
+    regions: dict[int, Region] = {}
+    used: Masks = {}
+    shared: dict[str, int] = {}
+    saved_bytes: int | None = None
+
+
+class StoredFile(msgspec.Struct, frozen=True, array_like=True):
+    """A volume, an image or an object. ``version`` changes whenever the content does, if the source can tell.
+
+    An object has its metadata in ``record``, and the number and size of each part in ``parts`` if it is multipart.
+    """
+
+    size_bytes: int
+    extents: list[Extent]
+    version: str = ""
+    headers: dict[str, str] = {}
+    record: bytes = b""
+    parts: list[tuple[int, int]] = []
+    paging: Paging | None = None
+
+    @property
+    def data_bytes(self) -> int:
+        return (
+            sum(it.data_bytes for it in self.paging.regions.values())
+            if self.paging
+            else sum(it[1] for it in self.extents)
+        )
+
+
+class Manifest(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of a backup.
+
+    ``source`` names what was backed up, such as ``vms/web1``, so that an encrypted backup cannot pass for another one.
+    ``identity`` is `Backup.identity`. ``checkpoint`` is the point from which the source tracks further changes.
+    ``settings`` is JSON whose meaning depends on the source. ``unreadable`` has the reason for each file that the
+    source should have had, but could not deliver. ``excluded`` names the files that were left out on purpose.
+    ``attempts`` names this backup and the unfinished ones that it continued, which had added ``stored_bytes``.
+    """
+
+    source: str
+    layout: str = LAYOUT
+    identity: str = ""
+    checkpoint: str = ""
+    settings: bytes = b""
+    skipped: int = 0
+    excluded: tuple[str, ...] = ()
+    unreadable: dict[str, str] = {}
+    files: dict[str, StoredFile] = {}
+    chunks: list[Chunk] = []
+    quiesced: bool | None = None
+    attempts: tuple[str, ...] = ()
+    stored_bytes: int = 0
+
+    @property
+    def used(self) -> ChunkSet:
+        """The names of all its chunks."""
+        used = ChunkSet(chunk.name for chunk in self.chunks)
+        for paging in filter(None, (file.paging for file in self.files.values())):
+            used = used | ChunkSet.decode(paging.used)
+        return used
+
+    @property
+    def is_fragmented(self) -> bool:
+        """Whether most data in the chunks of a bucket is obsolete, so a full backup is due."""
+        live = sum(file.data_bytes for file in self.files.values())
+        return sum(chunk.size_bytes for chunk in self.chunks) > 2 * live + 4 * CHUNK_BYTES
+
+    @property
+    def volumes(self) -> tuple[str, ...]:
+        """The value of `Backup.volumes`. The file names of other sources must stay encrypted."""
+        return tuple(self.files) if self.source.startswith("vms/") else ()
+
+    @property
+    def incomplete(self) -> str:
+        """A summary of `unreadable` without the files' names, which an encrypted backup must not reveal."""
+        reasons = "; ".join(sorted(set(self.unreadable.values()))[:3])
+        return reasons and f"{len(self.unreadable)} of its items could not be read from the source: {reasons}"
+
+    def without_chunks(self, names: Set[str]) -> "Manifest":
+        """Return the manifest without the files that use any of these chunks."""
+        indexes = {index for index, chunk in enumerate(self.chunks) if chunk.name in names}
+        files = {name: file for name, file in self.files.items() if indexes.isdisjoint(it[2] for it in file.extents)}
+        return msgspec.structs.replace(self, files=files)
+
+
+def renumber(files: Mapping[str, StoredFile], chunks: Sequence[Chunk]) -> tuple[dict[str, StoredFile], list[Chunk]]:
+    """Drop the chunks that no file uses, and adjust the files' extents."""
+    used = sorted({extent[2] for file in files.values() for extent in file.extents})
+    index = {old: new for new, old in enumerate(used)}
+    adjusted = {
+        name: msgspec.structs.replace(file, extents=[(at, size, index[old], to) for at, size, old, to in file.extents])
+        for name, file in files.items()
+    }
+    return adjusted, [chunks[old] for old in used]
+
+
+def encode_manifest(manifest: Manifest) -> bytes:
+    return zstandard.ZstdCompressor(write_checksum=True).compress(msgspec.msgpack.encode(manifest))
+
+
+def decode_manifest(data: bytes) -> Manifest:
+    """Decode a manifest. Raises `StorageError`."""
+    try:
+        return msgspec.msgpack.decode(zstandard.decompress(data), type=Manifest)
+    except (zstandard.ZstdError, msgspec.MsgspecError) as error:
+        raise StorageError(f"the backup's manifest is corrupt: {error}") from None

@@ -1,0 +1,136 @@
+"""Which VMs, buckets and metrics tenants have no recent backup. No I/O."""
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from plasmacloud.backup.records import EXCLUDED, LOST, Defects, Report
+from plasmacloud.flaredb.records import HEALTH_TENANT, USAGE_TENANT
+from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.model.origins import RESTORE_PREFIX
+from plasmacloud.vmc.model.records import BOOT_CHECK_PREFIX as BOOT_CHECK_PREFIX
+from plasmacloud.vmc.model.snapshots import parse_snapshot_image
+
+DAY_S: Final = 86400
+_UNSCHEDULED_S: Final = 7 * DAY_S
+_FIRST_BACKUP_S: Final = 3600
+_NAMED: Final = 5
+
+
+class Coverage(NamedTuple):
+    """The sources that have opted out of backups, and those that a disaster recovery has yet to restore."""
+
+    excluded: frozenset[str] = frozenset()
+    lost: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, keys: Collection[str]) -> "Coverage":
+        """Read both from the keys of the store."""
+        return cls(
+            frozenset(key.removeprefix(EXCLUDED) for key in keys if key.startswith(EXCLUDED)),
+            tuple(sorted(key.removeprefix(LOST) for key in keys if key.startswith(LOST))),
+        )
+
+
+def vms_with_disks(inventory: Inventory) -> dict[str, int]:
+    """Return the creation time of each VM that has data to back up, because it was started at least once."""
+    return {
+        vm.name: vm.spec.created_ns
+        for vm in inventory.vms.values()
+        if vm.spec is not None and not vm.spec.deleted and vm.highest_generation
+        if not vm.spec.is_temporary
+    }
+
+
+def unstarted_copies(inventory: Inventory) -> list[str]:
+    """Return the clones and restored VMs that have data, but no disk to back up before their first start."""
+    return [
+        f"vms/{vm.name}"
+        for vm in inventory.vms.values()
+        if vm.spec is not None and not vm.spec.deleted and not vm.highest_generation
+        if parse_snapshot_image(vm.spec.image) or vm.spec.image.startswith(RESTORE_PREFIX)
+        if not vm.spec.is_temporary
+    ]
+
+
+def sources_of(inventory: Inventory, buckets: Mapping[str, int], tenants: Iterable[str]) -> dict[str, int]:
+    """Return the creation time in nanoseconds (0 if unknown) of each source, by a name such as ``vms/web1``.
+
+    The tenants behind the usage graphs and alerts are no sources: the platform creates them, and their samples expire.
+    """
+    return {
+        **{f"vms/{name}": created_ns for name, created_ns in sorted(vms_with_disks(inventory).items())},
+        **{f"buckets/{name}": created_ns for name, created_ns in sorted(buckets.items())},
+        **{f"metrics/{name}": 0 for name in sorted(tenants) if name not in (HEALTH_TENANT, USAGE_TENANT)},
+    }
+
+
+def allowed_age_s(reports: Iterable[Report]) -> float:
+    """Return the age up to which a backup counts as recent."""
+    every_s = min((report.every_s for report in reports if report.every_s), default=0.0)
+    return 2 * every_s + DAY_S if every_s else _UNSCHEDULED_S
+
+
+def last_verified_ns(source: str, created_ns: int, reports: Iterable[Report]) -> int:
+    """Return when the newest verified backup was taken, or 0. One of an earlier source of this name does not count."""
+    newest_ns = max((report.others.get(source, 0) for report in reports), default=0)
+    return newest_ns if newest_ns >= created_ns else 0
+
+
+def defects_of(source: str, reports: Iterable[Report]) -> Defects:
+    """Return the defects of a source's backups at all destinations."""
+    reported = [report.defects[source] for report in reports if source in report.defects]
+    return Defects(
+        damaged={name: problem for each in reported for name, problem in each.damaged.items()},
+        damaged_ns=max((each.damaged_ns for each in reported), default=0),
+        skipped=max((each.skipped for each in reported), default=0),
+        excluded=tuple(sorted({disk for each in reported for disk in each.excluded})),
+        warning=next((each.warning for each in reported if each.warning), ""),
+        error=next((each.error for each in reported if each.error), ""),
+    )
+
+
+def find_uncovered(
+    sources: Mapping[str, int],
+    reports: Sequence[Report],
+    excluded: Collection[str],
+    now_ns: int,
+    *,
+    grace: bool = False,
+) -> list[str]:
+    """Return the sources that have no recent verified backup and have not opted out.
+
+    With ``grace``, a new source is left out for an hour if a schedule is going to back it up.
+    """
+    new_since_ns = now_ns - _FIRST_BACKUP_S * 10**9 if grace and any(each.automatic for each in reports) else None
+    return [
+        source
+        for source, created_ns in sources.items()
+        if source not in excluded and (new_since_ns is None or created_ns < new_since_ns)
+        if now_ns - last_verified_ns(source, created_ns, reports) > allowed_age_s(_covering(source, reports)) * 10**9
+    ]
+
+
+def _covering(source: str, reports: Sequence[Report]) -> Sequence[Report]:
+    """Return the schedules that include a source, or else all. A monthly job's VMs are not late after two days."""
+    return [each for each in reports if each.every_s and source in each.others] or reports
+
+
+def name_sources(sources: Sequence[str]) -> str:
+    """List sources for a message, abbreviating a long list."""
+    return ", ".join(sources[:_NAMED]) + (f" and {len(sources) - _NAMED} more" if len(sources) > _NAMED else "")
+
+
+def describe_gaps(
+    inventory: Inventory, tenants: Iterable[str], reports: Sequence[Report], coverage: Coverage, now_ns: int
+) -> str:
+    """Return what status says about the sources that backups do not cover, or an empty string."""
+    buckets = {name: created_ns for report in reports for name, created_ns in report.buckets.items()}
+    left_out = coverage.excluded.union(coverage.lost)
+    uncovered = find_uncovered(sources_of(inventory, buckets, tenants), reports, left_out, now_ns)
+    unstarted = [source for source in unstarted_copies(inventory) if source not in left_out]
+    gaps = (
+        ("no recent backup of", uncovered),
+        ("not backed up until started:", unstarted),
+        ("not restored yet:", coverage.lost),
+    )
+    return "; ".join(f"{what} {name_sources(sources)}" for what, sources in gaps if sources)

@@ -1,0 +1,242 @@
+"""Create a backup: store it at its destination, verify it by a test restore, and prune old ones."""
+
+import asyncio
+import contextlib
+import hashlib
+import io
+import shutil
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, BinaryIO, Final, cast
+
+import msgspec
+
+from plasmacloud import __version__
+from plasmacloud.backup.chunks import references
+from plasmacloud.backup.chunks.blobs import DeleteRefused
+from plasmacloud.backup.chunks.chunk_set import ChunkSet
+from plasmacloud.backup.chunks.damage import read_damage, record_damage
+from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, Manifest, encode_manifest
+from plasmacloud.backup.chunks.progress import UNFINISHED_LAYOUT, read_progress
+from plasmacloud.backup.chunks.reader import CHUNKS_AT_ONCE
+from plasmacloud.backup.chunks.writer import ChunkWriter
+from plasmacloud.backup.destinations import BackupDestination
+from plasmacloud.backup.encryption import seal
+from plasmacloud.backup.folder import Busy, private
+from plasmacloud.backup.integrity import verify_backup
+from plasmacloud.backup.inventory import project_created_ns
+from plasmacloud.backup.pruning import prune
+from plasmacloud.backup.reading import open_chunks
+from plasmacloud.backup.records import BY_COMMAND, Backup
+from plasmacloud.backup.retention import Retention
+from plasmacloud.backup.sources import BackupSource, ChunkedSource, Source
+from plasmacloud.base.errors import PlasmaError, StorageError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.units import format_size
+from plasmacloud.client import Client
+from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.common.tasks.recorder import recording
+
+_READ_BYTES: Final = 1 << 20
+
+log = get_logger("backup")
+
+
+async def take_backup(
+    client: Client,
+    place: BackupDestination,
+    subject: Source,
+    *,
+    machine: str,
+    key: bytes | None,
+    trial: bool,
+    keep: int | Retention,
+    series: str = BY_COMMAND,
+    cluster: str = "",
+    run_ns: int = 0,
+    reserve_bytes: int = 0,
+    progress: Callable[[int], None] = lambda _: None,
+) -> Backup:
+    """Take a backup, then prune old ones. Raises `PlasmaError`.
+
+    ``key`` encrypts the backup. The outcome of the test restore (``trial``) is recorded in the result. ``progress`` is
+    called with the number of bytes read from an incremental source. A backup that leaves less than ``reserve_bytes``
+    free is discarded.
+    """
+    taken_ns = time.time_ns()
+    project_ns = await project_created_ns(client, project_of(subject.below)) if subject.kind == "vm" else None
+    async with place.taking(client, subject.kind, taken_ns) as (name, draft):
+        if isinstance(subject, ChunkedSource):
+            facts, spare = await _save_chunks(client, place, subject, name, draft, key, progress, reserve_bytes, series)
+        else:
+            facts = await _save_file(client, subject, draft, key)
+            await _check_reserve(place, reserve_bytes)
+        backup = Backup(
+            name=name,
+            taken_ns=taken_ns,
+            machine=machine,
+            release=__version__,
+            sealed=key is not None,
+            series=series,
+            cluster=cluster,
+            project_created_ns=project_ns,
+            run_ns=run_ns or taken_ns,
+            **facts,
+        )
+        await place.finish(backup, draft)
+        if backup.layout:
+            async with place.blobs() as blobs:
+                committed = {each.name for each in (backup, *await place.backups()) if each.layout}
+                await references.remove_unfinished(blobs, committed)
+                with contextlib.suppress(DeleteRefused):
+                    await references.delete_chunks(blobs, spare)
+        if trial:
+            backup = await verify_backup(place, subject, backup, key, client)
+        if backup.layout:
+            backup = await _protect(place, backup)
+        with contextlib.suppress(DeleteRefused):  # An append-only destination is pruned with other credentials.
+            await prune(place, series, keep)
+    return backup
+
+
+async def take_recorded_backup(
+    client: Client,
+    place: BackupDestination,
+    subject: Source,
+    *,
+    progress: Callable[[int], None] = lambda _: None,
+    **options: Any,
+) -> Backup:
+    """Call `take_backup`, and record the backup of a VM as a task that the VM's project can see."""
+    if subject.kind != "vm":
+        return await take_backup(client, place, subject, progress=progress, **options)
+    async with recording(client, "backup", subject.below.removeprefix("vms/")) as task:
+        try:
+            backup = await take_backup(client, place, subject, progress=task.tee_bytes(progress), **options)
+        except Busy:  # Another machine is taking this backup.
+            task.discarded = True
+            raise
+        task.identify(backup.identity)
+        task.result = f"took {backup.name}" + (", verified by a test restore" if backup.proven else "")
+        if backup.failed:
+            task.fail(f"{backup.name} failed its test restore: {backup.problem}")
+    return backup
+
+
+async def _save_file(client: Client, subject: BackupSource, draft: Path, key: bytes | None) -> dict[str, Any]:
+    try:  # stage on the local disk, because the data is not encrypted yet
+        with tempfile.NamedTemporaryFile(prefix="plasma-backup-") as plain:
+            facts = await subject.save(client, cast(BinaryIO, plain))
+            plain.seek(0)
+            return facts | await asyncio.to_thread(_copy, cast(BinaryIO, plain), draft, key)
+    except OSError as error:
+        raise StorageError(
+            f"cannot write to {tempfile.gettempdir()}: {error.strerror}", hint="set TMPDIR to another directory"
+        ) from error
+
+
+async def _save_chunks(
+    client: Client,
+    place: BackupDestination,
+    subject: ChunkedSource,
+    name: str,
+    draft: Path,
+    key: bytes | None,
+    progress: Callable[[int], None],
+    reserve_bytes: int,
+    series: str,
+) -> tuple[dict[str, Any], ChunkSet]:
+    """Store the chunks and write the manifest to ``draft``. Also return the new chunks that it does not use."""
+    earlier = await place.backups()
+    committed = {each.name for each in earlier if each.layout}
+    # Building on a backup that lacks a disk would store all of that disk again.
+    earlier = [each for each in earlier if not each.excluded or each.series == series] or earlier
+    base = await _base(place, earlier[0], key, subject.below) if earlier else None
+    async with place.blobs() as blobs:
+        resumed = await read_progress(blobs, subject.below, key, after=earlier[0].name if earlier else "")
+        await references.remove_unfinished(blobs, committed, resumed.attempts[-1:] if resumed else ())
+        await references.begin(blobs, name)
+        writer = ChunkWriter(blobs, name, key, resumed or base, damaged=await read_damage(blobs), progress=progress)
+        try:
+            manifest = await subject.save_chunks(client, writer)
+            await record_damage(blobs, damaged=writer.damaged.keys())
+            await references.record(blobs, name, manifest)
+            stored = await asyncio.to_thread(lambda: _copy(io.BytesIO(encode_manifest(manifest)), draft, key))
+            await _check_reserve(place, reserve_bytes)
+            facts = stored | {
+                "size_bytes": stored["size_bytes"] + writer.stored_bytes,
+                "layout": manifest.layout,
+                "identity": manifest.identity,
+                "keys": len(manifest.files),
+                "data_bytes": sum(file.size_bytes for file in manifest.files.values()),
+                "skipped": manifest.skipped,
+                "volumes": manifest.volumes,
+                "excluded": manifest.excluded,
+                "quiesced": manifest.quiesced,
+                "incomplete": manifest.incomplete,
+                "read_bytes": writer.read_bytes,
+                "read_all_ns": earlier[0].read_all_ns if base is not None and earlier[0].trial else 0,
+            }
+        except BaseException:
+            if await writer.abort():  # If the chunks cannot be removed now, the next backup removes them.
+                with contextlib.suppress(PlasmaError):
+                    free_bytes, state = await blobs.free_bytes(), writer.previous
+                    has_space = free_bytes is None or free_bytes > reserve_bytes + CHUNK_BYTES * CHUNKS_AT_ONCE
+                    resumable = state.attempts[-1:] if has_space and state.layout == UNFINISHED_LAYOUT else ()
+                    await references.remove_unfinished(blobs, committed, resumable)
+                    await record_damage(blobs, damaged=writer.damaged.keys())
+            raise
+        return facts, writer.written - manifest.used
+
+
+async def _protect(place: BackupDestination, backup: Backup) -> Backup:
+    """Extend the object locks that a backup depends on. It is usable without them, so a failure is only recorded."""
+    try:
+        await place.protect(backup)
+    except PlasmaError as error:
+        backup = msgspec.structs.replace(
+            backup, warning=f"the object locks of its older data were not extended: {error}"
+        )
+        await place.describe(backup)
+    return backup
+
+
+async def _check_reserve(place: BackupDestination, reserve_bytes: int) -> None:
+    async with place.blobs() as blobs:
+        free_bytes = await blobs.free_bytes()
+    if free_bytes is not None and free_bytes < reserve_bytes:
+        raise StorageError(
+            f"the backup does not fit beside the {format_size(reserve_bytes)} that the store's next backups need",
+            hint="enlarge the destination, or leave this source out with `plasma backup exclude`",
+        )
+
+
+async def _base(place: BackupDestination, last: Backup, key: bytes | None, source: str) -> Manifest | None:
+    """Return the manifest to build on, unless the last backup is unreadable or has another format or key."""
+    if not last.layout or last.sealed != (key is not None):
+        return None
+    if last.failed and not last.partial and not last.read_all_ns:  # Earlier releases did not record which chunk is bad.
+        return None
+    try:
+        async with open_chunks(place, last, key, source) as reader:
+            return reader.manifest
+    except StorageError as error:
+        log.warning("cannot read the previous backup; taking a full one", backup=last.name, reason=str(error))
+        return None
+
+
+def _copy(plain: BinaryIO, draft: Path, key: bytes | None) -> dict[str, Any]:
+    """Copy ``plain`` to ``draft``, encrypted if there is a key. Return the size and SHA-256 of the copy."""
+    try:
+        with open(draft, "xb+", opener=private) as output:
+            if key is None:
+                shutil.copyfileobj(plain, output, _READ_BYTES)
+            else:
+                seal(plain, output, key)
+            size_bytes = output.tell()
+            output.seek(0)
+            return {"size_bytes": size_bytes, "sha256": hashlib.file_digest(output, "sha256").hexdigest()}
+    except OSError as error:
+        raise StorageError(f"cannot write {draft}: {error.strerror}") from error

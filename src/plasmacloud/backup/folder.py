@@ -1,0 +1,146 @@
+"""A folder of backups, which several machines may share.
+
+::
+
+    store-20261223T164500Z.backup   the snapshot, optionally encrypted
+    store-20261223T164500Z.json     `Backup` metadata; written last, so a backup without it is incomplete and ignored
+    lock                            held while a backup is being taken
+
+Drafts left by a crashed machine are removed when the next backup is taken.
+"""
+
+import contextlib
+import fcntl
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from plasmacloud.backup.records import FORMAT, NAME, Backup, name_at
+from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory
+from plasmacloud.base.logging import get_logger
+from plasmacloud.control.record_rewrite import rewrite
+
+_DATA: Final = ".backup"
+_DRAFT: Final = ".unfinished"
+
+log = get_logger("backup")
+
+
+class Busy(ConfigError):
+    """Another process is taking a backup to this destination."""
+
+
+class Folder:
+    """A backup folder. Methods raise `ConfigError` if it is unusable, and `StorageError` on write errors."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path.absolute()
+
+    def backups(self, *, strict: bool = True) -> list[Backup]:
+        """List the backups, newest first. See `decode_backup` for ``strict``."""
+        try:
+            files = [file for file in self.path.glob("*.json") if NAME.fullmatch(file.stem)]
+            found = [_decode(file, strict=strict) for file in files]
+        except OSError as error:
+            raise ConfigError(f"cannot read the folder {self.path}: {error.strerror}") from error
+        return sorted((backup for backup in found if backup is not None), key=lambda each: each.taken_ns, reverse=True)
+
+    def data(self, backup: Backup) -> Path:
+        """Return the path of a backup's data file."""
+        return self.path / f"{backup.name}{_DATA}"
+
+    def draft(self, now_ns: int, kind: str = "store") -> tuple[str, Path]:
+        """Return the name and draft file of a new backup. Call this inside `taking`, and commit it with `finish`."""
+        second = now_ns // 10**9
+        # A pruned backup's chunks may still be in use, so its name is taken too.
+        while any((self.path / form.format(name_at(kind, second))).exists() for form in ("{}" + _DATA, "chunks/{}")):
+            second += 1
+        return name_at(kind, second), self.path / f"{name_at(kind, second)}{_DRAFT}"
+
+    def finish(self, backup: Backup, draft: Path) -> None:
+        """Durably commit a draft as a complete backup."""
+        try:
+            with draft.open("rb+") as file:
+                os.fsync(file.fileno())
+            draft.rename(self.data(backup))
+            sync_directory(self.path)
+        except OSError as error:
+            raise StorageError(f"cannot store the backup in {self.path}: {error.strerror}") from error
+        self.describe(backup)
+
+    def describe(self, backup: Backup, stored: bytes | None = None) -> None:
+        """Atomically write or replace a backup's metadata."""
+        draft = self.path / f"{backup.name}.json{_DRAFT}"
+        try:
+            with open(draft, "wb", opener=private) as file:
+                file.write(msgspec.json.format(rewrite(stored, backup)) + b"\n")
+                file.flush()
+                os.fsync(file.fileno())
+            draft.rename(self.path / f"{backup.name}.json")
+            sync_directory(self.path)
+        except OSError as error:
+            raise StorageError(f"cannot write to {self.path}: {error.strerror}") from error
+
+    def remove(self, backup: Backup) -> None:
+        """Delete a backup. The metadata goes first, so that a partly deleted backup is ignored."""
+        try:
+            (self.path / f"{backup.name}.json").unlink(missing_ok=True)
+            sync_directory(self.path)
+            self.data(backup).unlink(missing_ok=True)
+        except OSError as error:
+            raise StorageError(f"cannot remove {backup.name} from {self.path}: {error.strerror}") from error
+
+    @contextlib.contextmanager
+    def taking(self) -> Iterator[None]:
+        """Lock the folder for a new backup, creating it if necessary. Raises `Busy` if it is locked."""
+        try:
+            create_directory_durably(self.path, mode=0o700)
+            lock = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        except OSError as error:
+            raise ConfigError(f"cannot use the folder {self.path}: {error.strerror}") from error
+        try:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise Busy(f"another backup to {self.path} is in progress", hint="wait for it to finish") from None
+            for left in self.path.glob(f"*{_DRAFT}"):
+                if NAME.match(left.name):
+                    left.unlink(missing_ok=True)
+            yield
+        finally:
+            os.close(lock)
+
+
+def private(path: str, flags: int) -> int:
+    """Open a file, creating it readable only by its owner. Pass this to `open` as ``opener``."""
+    return os.open(path, flags, 0o600)
+
+
+def decode_backup(data: bytes, file: str, *, strict: bool) -> Backup | None:
+    """Decode backup metadata that was read from ``file``. Raises `ConfigError`.
+
+    Unless ``strict`` is set, a corrupt file gives None, so that it does not block the other backups.
+    """
+    try:
+        backup = msgspec.json.decode(data, type=Backup)
+    except msgspec.MsgspecError as error:
+        if not strict:
+            log.warning("ignoring a backup whose metadata is corrupt", file=file, reason=str(error))
+            return None
+        hint = "delete this file if you do not need the backup that it describes"
+        raise ConfigError(f"{file} cannot be read: {error}", hint=hint) from error
+    if backup.format > FORMAT or backup.name != Path(file).stem:
+        raise ConfigError(f"{file} was written by a newer release of plasmacloud, or was renamed")
+    return backup
+
+
+def _decode(file: Path, *, strict: bool) -> Backup | None:
+    """Read a metadata file. Return None if it was deleted concurrently."""
+    try:
+        return decode_backup(file.read_bytes(), str(file), strict=strict)
+    except FileNotFoundError:
+        return None

@@ -1,0 +1,172 @@
+"""Verifies stored backups and records the results: a new backup by a test restore, and old ones by rereading them."""
+
+import functools
+import time
+from collections.abc import AsyncIterator, Callable, MutableSet, Sequence, Set
+from typing import Final
+
+from msgspec.structs import replace
+
+from plasmacloud.backup.chunks import references
+from plasmacloud.backup.chunks.chunk_set import ChunkSet
+from plasmacloud.backup.chunks.damage import read_damage, record_damage
+from plasmacloud.backup.chunks.manifest import PAGED_LAYOUT
+from plasmacloud.backup.chunks.reader import ChunkReader
+from plasmacloud.backup.destinations import BackupDestination
+from plasmacloud.backup.encryption import OtherKey
+from plasmacloud.backup.reading import (
+    BackupDamaged,
+    confirm_key,
+    fetched,
+    open_chunks,
+    update_metadata,
+    verify_checksum,
+)
+from plasmacloud.backup.records import Backup, Trial
+from plasmacloud.backup.sources import ChunkedSource, FileVerifier, Source, StoreSource
+from plasmacloud.base.errors import PlasmaError, StorageError
+from plasmacloud.client import Client
+
+OTHER_KEY: Final = "not checked beyond its checksum, because it needs another key"
+"""The result for a backup that the given key does not open, and that shows no damage without its key."""
+_DAY_NS: Final = 86400 * 10**9
+_READ_ALL_EVERY_NS: Final = 7 * _DAY_NS
+_SCRUB_EVERY_NS: Final = 30 * _DAY_NS
+
+
+async def verify_backup(
+    place: BackupDestination, subject: Source, backup: Backup, key: bytes | None, client: Client | None = None
+) -> Backup:
+    """Verify a stored backup by a test restore, and record the result. Raises `PlasmaError`.
+
+    Chunks that an incremental backup shares with earlier ones are read again only once a week. If a repeated
+    check fails without finding damage, for example in an outage, the earlier result stays, so that it is not pruned.
+    """
+    began_s, problem, read_all_ns = time.monotonic(), "", 0
+    try:
+        if backup.layout:
+            assert isinstance(subject, ChunkedSource)
+            recent = 0 <= time.time_ns() - backup.read_all_ns < _READ_ALL_EVERY_NS
+            async with open_chunks(place, backup, key, subject.below) as reader:
+                used, now_ns = reader.manifest.used, time.time_ns()
+                shared = used - used.stored_by({backup.name, *reader.manifest.attempts}) if recent else ChunkSet()
+                is_due = functools.partial(has_turn, backup.read_all_ns, now_ns)
+                backup = await _check_chunks(place, backup, reader, shared, is_due)
+                if not reader.damaged:
+                    read_all_ns = backup.read_all_ns if recent and backup.layout != PAGED_LAYOUT else now_ns
+                    if client is not None:
+                        await subject.try_use(client, reader)
+        else:
+            assert isinstance(subject, FileVerifier)
+            async with fetched(place, backup, key) as file:
+                await subject.try_restore(backup, file)
+    except (PlasmaError, OSError) as error:
+        problem = str(error) or repr(error)
+        is_repeated = backup.trial is not None and (backup.layout or not backup.trial.problem)
+        if is_repeated and not read_all_ns and not isinstance(error, BackupDamaged):
+            raise StorageError(f"{backup.name} could not be verified again: {problem}") from error
+    trial = Trial(at_ns=time.time_ns(), took_s=round(time.monotonic() - began_s, 1), problem=problem)
+    await update_metadata(place, verified := replace(backup, trial=trial, read_all_ns=read_all_ns))
+    return verified
+
+
+def has_turn(since_ns: int, now_ns: int, region: int) -> bool:
+    """Return whether a region's time of the week lies in a period. The golden ratio spreads those times evenly."""
+    turn_ns = int((region + 1) * 0.6180339887 * _READ_ALL_EVERY_NS)
+    return (turn_ns - since_ns) % _READ_ALL_EVERY_NS < now_ns - since_ns
+
+
+def due_for_scrub(backups: Sequence[Backup], now_ns: int) -> list[Backup]:
+    """Return the backups to reread: all that have passed a test restore, once any was last read a month ago."""
+    passed = [each for each in backups if each.proven or each.partial]
+    return passed if any(each.trial and now_ns - each.trial.at_ns > _SCRUB_EVERY_NS for each in passed) else []
+
+
+async def scrub_backup(
+    place: BackupDestination, source: str, backup: Backup, key: bytes | None, intact: MutableSet[str]
+) -> Backup:
+    """Reread a backup that has had a test restore, and record any damage.
+
+    ``intact`` collects the chunks that were read, so that the source's next backups do not read them again. An outage
+    or a wrong key says nothing about the backup, so it raises `PlasmaError` and is not recorded.
+    """
+    assert backup.trial is not None
+    trial = replace(backup.trial, at_ns=time.time_ns())
+    try:
+        if backup.layout:
+            async with open_chunks(place, backup, key, source) as reader:
+                backup = await _check_chunks(place, backup, reader, intact)
+                intact |= reader.intact
+        else:
+            async with fetched(place, backup, key):
+                pass
+    except BackupDamaged as error:
+        return replace(backup, trial=replace(trial, problem=str(error)))
+    await update_metadata(place, scrubbed := replace(backup, trial=trial))
+    return scrubbed
+
+
+async def check_source(
+    client: Client, place: BackupDestination, subject: Source, key: bytes | None
+) -> AsyncIterator[tuple[str, str]]:
+    """Read back all backups of a source, and yield the name of each with its problem or an empty string.
+
+    The newest backup of the store, and backups that have not passed a test restore, get one. A failed boot check
+    stands, because only booting can refute it. The key must open the newest backup of the store, while any other may
+    yield `OTHER_KEY`.
+    """
+    backups, intact = [], ChunkSet()
+    try:
+        backups = await place.backups()
+        await place.backups(strict=True)
+    except PlasmaError as error:
+        yield "metadata", str(error)
+    for backup in backups:
+        is_tested = backup.trial is not None and (not backup.trial.problem or backup.read_all_ns)
+        is_newest_store = backup is backups[0] and isinstance(subject, StoreSource)
+        try:
+            if is_tested:
+                result = await scrub_backup(place, subject.below, backup, key if backup.sealed else None, intact)
+                if result.proven and backup is backups[0] and isinstance(subject, StoreSource):
+                    # The same bytes have passed before, so a failure is reported, but not held against the backup.
+                    async with fetched(place, backup, key) as file:
+                        await subject.try_restore(backup, file)
+            else:
+                own_key = key if backup.sealed or is_newest_store else None
+                await confirm_key(place, backup, own_key)
+                result = await verify_backup(place, subject, replace(backup, read_all_ns=0), own_key, client)
+        except OtherKey as error:
+            yield backup.name, f"not checked: {error}" if is_newest_store else await _check_without_key(place, backup)
+        except (PlasmaError, OSError) as error:
+            yield backup.name, f"not checked: {error}"
+        else:
+            yield backup.name, result.problem and f"cannot be restored: {result.problem}"
+
+
+async def _check_without_key(place: BackupDestination, backup: Backup) -> str:
+    """Return the damage that shows without a backup's key, or `OTHER_KEY`."""
+    try:
+        await verify_checksum(place, backup)
+        async with place.blobs() as blobs:
+            missing = await references.read_list(blobs, backup.name) or ChunkSet()
+            for folder in missing.backups:
+                missing -= {f"{folder}/{number}" for number in await blobs.names(f"chunks/{folder}")}
+    except (PlasmaError, OSError) as error:
+        return f"{'cannot be restored' if isinstance(error, BackupDamaged) else 'not checked'}: {error}"
+    problem = f"the chunk {min(missing)} is missing" if missing else backup.problem
+    return f"cannot be restored: {problem}" if problem else OTHER_KEY
+
+
+async def _check_chunks(
+    place: BackupDestination,
+    backup: Backup,
+    reader: ChunkReader,
+    trusted: Set[str],
+    is_due: Callable[[int], bool] = lambda _: False,
+) -> Backup:
+    async with place.blobs() as blobs:
+        await reader.verify(trusted - await read_damage(blobs), is_due)
+        await record_damage(blobs, damaged=reader.damaged.keys(), cleared=reader.intact)
+        if await references.read_list(blobs, backup.name) is None and await blobs.read(f"{backup.name}.json"):
+            await references.record(blobs, backup.name, reader.manifest)
+    return replace(backup, damaged_chunks=len(reader.damaged), volumes=reader.manifest.volumes)

@@ -1,0 +1,164 @@
+"""The records of a backup job, and the decisions of when it runs and what it includes. No I/O."""
+
+import contextlib
+import re
+from collections.abc import Collection, Iterator, Mapping
+from typing import Annotated, Final
+
+import msgspec
+
+from plasmacloud.backup.jobs.calendar import Calendar
+from plasmacloud.backup.retention import Retention
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.client.types import KeyValue
+from plasmacloud.vmc.model.devices import ROOT_DISK
+from plasmacloud.vmc.model.records import VmSpec
+
+JOBS: Final = "/plasmacloud/backup/v1/jobs/"
+REPORTER: Final = "job/"
+"""The prefix of `Report.machine` in a job's report; the job's name follows."""
+TABLE_JOB: Final = "server.toml"
+"""The job that a ``[backup]`` table declares. No other job can have this name."""
+_RETRY_NS: Final = 600 * 10**9
+_Count = Annotated[int, msgspec.Meta(ge=0)]
+
+
+class JobSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A scheduled backup of the VMs that are in any of ``projects`` and have any of ``tags``.
+
+    ``at`` is a schedule such as ``02:30``, ``hourly``, ``mon..fri 21:00`` or ``monthly``, in ``time_zone`` or UTC.
+    An empty list does not restrict. ``exclude_disks`` holds DISK or VM/DISK. ``destination`` is one of the
+    cluster's, or is empty for its default. ``vms`` restricts the job to these VMs. The server records their
+    ``vm_uuids``, so that a renamed VM stays selected.
+    """
+
+    at: str
+    projects: tuple[str, ...] = ()
+    tags: tuple[str, ...] = ()
+    exclude_disks: tuple[str, ...] = ()
+    destination: str = ""
+    keep: Annotated[int, msgspec.Meta(ge=1)] = Retention().last
+    keep_weekly: _Count = 0
+    keep_monthly: _Count = 0
+    vms: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    vm_uuids: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    time_zone: str | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def zone(self) -> str:
+        return self.time_zone if isinstance(self.time_zone, str) and self.time_zone else "UTC"
+
+    @property
+    def calendar(self) -> Calendar:
+        return Calendar(self.at, self.zone)
+
+    def normalized(self) -> "JobSettings":
+        """Return the settings to store. Release 0.4.0 ignores a job with a time zone, so any new schedule has one."""
+        is_daily_in_utc = self.zone == "UTC" and re.fullmatch(r"[0-9]+:[0-9]+", self.at)
+        return msgspec.structs.replace(self, time_zone=msgspec.UNSET if is_daily_in_utc else self.zone)
+
+    @property
+    def retention(self) -> Retention:
+        """The rules. Further runs on one day do not shorten the history."""
+        return Retention(last=self.keep, daily=self.keep, weekly=self.keep_weekly, monthly=self.keep_monthly)
+
+    def check(self) -> None:
+        """Raise `ConfigError` if a setting is invalid."""
+        Calendar(self.at, self.zone)
+        if any(each.rpartition("/")[2] in ("", ROOT_DISK) for each in self.exclude_disks):
+            raise ConfigError("a root disk cannot be excluded", hint="name another disk as DISK or VM/DISK")
+
+    def selects(self, spec: VmSpec) -> bool:
+        if self.vms and spec.name not in self.vms and spec.uuid not in (self.vm_uuids or ()):
+            return False
+        return (not self.projects or spec.project in self.projects) and (
+            not self.tags or bool({*self.tags} & {*spec.tags})
+        )
+
+    def excluded_disks(self, spec: VmSpec) -> tuple[str, ...]:
+        names = (volume.name for volume in spec.volumes if not volume.deleted)
+        return tuple(name for name in names if {name, f"{spec.name}/{name}"} & {*self.exclude_disks})
+
+    def warnings(self, projects: Collection[str], specs: Collection[VmSpec]) -> Iterator[str]:
+        """Name the settings that match nothing now, and so may be misspelled."""
+        yield from (f"there is no project {each!r}" for each in self.projects if each not in projects)
+        yield from (f"no VM has the tag {tag!r}" for tag in self.tags if all(tag not in spec.tags for spec in specs))
+        selected = {spec.name for spec in specs if self.selects(spec)}
+        yield from (f"the job selects no VM {name!r}" for name in self.vms or () if name not in selected)
+        matches = [(spec.name, disk) for spec in specs if self.selects(spec) for disk in self.excluded_disks(spec)]
+        known = {name for vm, disk in matches for name in (disk, f"{vm}/{disk}")}
+        yield from (f"no selected VM has the disk {each!r}" for each in self.exclude_disks if each not in known)
+
+
+class TableSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """What a ``[backup]`` table selects and keeps, without its secrets. ``named`` is null if it selects everything."""
+
+    place: str
+    every_s: float = 0.0
+    keep: dict[str, int] = {}
+    named: tuple[str, ...] | None = None
+    widen: bool = False
+    boot: tuple[str, ...] = ()
+    boot_expect: str = "login:"
+    boot_timeout_s: float = 300.0
+    metrics_token_file: str = ""
+    has_election: bool = False
+    parallel: int | msgspec.UnsetType = msgspec.UNSET
+
+
+class BackupJob(msgspec.Struct, frozen=True, kw_only=True):
+    """A job and its state. Its last run was due at ``due_ns`` and ended at ``finished_ns`` with ``problem``, if any."""
+
+    name: str
+    id: str
+    settings: JobSettings
+    created_ns: int
+    requested_ns: int = 0
+    due_ns: int = 0
+    finished_ns: int = 0
+    problem: str = ""
+    selected_nothing: bool = False
+    rescheduled_ns: int = 0
+    table: TableSettings | None = None
+    """Set in the job of a ``[backup]`` table, which backs up each source whenever its last backup is too old."""
+
+    @property
+    def when(self) -> str:
+        return self.settings.at if self.table else f"{self.settings.at} {self.settings.zone}"
+
+    def edited(self, settings: JobSettings, now_ns: int) -> "BackupJob":
+        """Return the job with new settings. The past times of a new schedule do not count as missed runs."""
+        is_same = (settings.at, settings.zone) == (self.settings.at, self.settings.zone)
+        return msgspec.structs.replace(
+            self, settings=settings, rescheduled_ns=self.rescheduled_ns if is_same else now_ns
+        )
+
+    @property
+    def series(self) -> str:
+        """The `Backup.series` of its backups. A later job of the same name does not prune them."""
+        return f"job/{self.id}"
+
+    def pending_ns(self, now_ns: int) -> int:
+        """Return when the run that should happen now became due, or 0. Missed runs make one run."""
+        last_ns = 0 if self.table else self.settings.calendar.last_ns(now_ns)
+        scheduled_ns = last_ns if last_ns > max(self.created_ns, self.rescheduled_ns) else 0
+        due_ns = max(each for each in (scheduled_ns, self.requested_ns, self.due_ns) if each <= now_ns)
+        is_new = not due_ns <= self.due_ns <= now_ns + _RETRY_NS  # A run in the future shows a clock that was wrong.
+        return due_ns if is_new or (self.problem and now_ns - self.finished_ns >= _RETRY_NS) else 0
+
+    def describe(self, now_ns: int) -> str:
+        """Describe its state in a few words."""
+        if self.problem:
+            return f"failed: {self.problem}"
+        if self.pending_ns(now_ns):
+            return "due or running"
+        return "selected no VM" if self.selected_nothing else "ok" if self.finished_ns else "not run yet"
+
+
+def jobs_in(view: Mapping[str, KeyValue]) -> list[BackupJob]:
+    """Return the jobs among some records of the store, by name. Those of a newer release are left to that release."""
+    jobs = []
+    for key in sorted(key for key in view if key.startswith(JOBS)):
+        with contextlib.suppress(msgspec.MsgspecError):
+            jobs.append(msgspec.json.decode(view[key].value, type=BackupJob))
+    return sorted(jobs, key=lambda job: job.table is not None)

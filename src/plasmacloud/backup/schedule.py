@@ -1,0 +1,374 @@
+"""One run of a job or command over its sources, and its report to the store, from which status and doctor read."""
+
+import asyncio
+import collections
+import contextlib
+import time
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+
+from plasmacloud.backup import scope
+from plasmacloud.backup.catalog.index import note_listing
+from plasmacloud.backup.catalog.registry import read_destinations
+from plasmacloud.backup.chunks.chunk_set import ChunkSet
+from plasmacloud.backup.creation import take_recorded_backup
+from plasmacloud.backup.destinations import BackupDestination
+from plasmacloud.backup.encryption import SealBroken
+from plasmacloud.backup.folder import Busy
+from plasmacloud.backup.integrity import due_for_scrub, scrub_backup
+from plasmacloud.backup.inventory import (
+    Incarnation,
+    bucket_times,
+    drop_inherited_exclusions,
+    read_incarnations,
+)
+from plasmacloud.backup.jobs.model import REPORTER
+from plasmacloud.backup.jobs.sharing import DEFAULT_PARALLEL, Invitation, SharedRun
+from plasmacloud.backup.ownership import claim_home
+from plasmacloud.backup.pruning import RETENTION, read_retention
+from plasmacloud.backup.reading import confirm_key
+from plasmacloud.backup.records import BY_COMMAND, BY_SCHEDULE, REPORTS, Backup, Report, read_report
+from plasmacloud.backup.reports import (
+    Listings,
+    ListSources,
+    keeping_recent_sources,
+    recheck_listings,
+    refresh_reports,
+    with_listings,
+)
+from plasmacloud.backup.retention import Retention, space_to_reserve
+from plasmacloud.backup.sources import Source, StoreSource
+from plasmacloud.base.errors import PlasmaError, StorageError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import finish_all
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.base.units import format_size
+from plasmacloud.client import Client
+from plasmacloud.common.tasks.recorder import TaskRecorder, recording
+from plasmacloud.vmc.service.vms import read_inventory
+
+_CLOCK_S: Final = 60.0
+_VMS_AT_ONCE: Final = 2
+_BUSY_PAUSE_S: Final = 2.0
+_UNLISTED_S: Final = 2.0
+"""A run is listed as a task only after this time, because most runs find that nothing is due."""
+
+Announce = Callable[[BackupDestination, Source, Backup], None]
+"""Receives each new backup with its location and source."""
+
+log = get_logger("backup")
+
+
+def due_in_s(backups: Sequence[Backup], every_s: float, now_s: float) -> float:
+    """Return the seconds until the next backup is due, counting the backups of all machines that share the folder.
+
+    Backups dated in the future are ignored: they only show that a clock was set back. If the newest backup has
+    damaged chunks, the next one is due at once, because it repairs them.
+    """
+    if backups and max(backups, key=lambda each: each.taken_ns).damaged_chunks:
+        return 0.0
+    taken = [backup.taken_ns / 1e9 for backup in backups]
+    last_s = max((at_s for at_s in taken if at_s <= now_s + _CLOCK_S), default=None)
+    return 0.0 if last_s is None else max(0.0, last_s + every_s - now_s)
+
+
+def log_backup(_place: BackupDestination, subject: Source, backup: Backup) -> None:
+    log.info("backup taken", of=subject.below or "store", backup=backup.name, proven=backup.proven)
+
+
+class JobRun(NamedTuple):
+    """One run of a backup job. It skips the sources that an interrupted attempt has backed up since ``due_ns``."""
+
+    name: str
+    series: str
+    due_ns: int
+
+
+class _Run:
+    """The results of one pass over the sources. ``errors`` is as for `with_listings`."""
+
+    def __init__(self, task: TaskRecorder, *, ignores_busy: bool) -> None:
+        self.task = task
+        self.listings: dict[str, list[Backup]] = {}
+        self.began_ns = time.time_ns()
+        self.shared: SharedRun | None = None
+        self.sources = self.finished = 0
+        self.read_bytes: dict[str, int] = {}
+        self.cluster = ""
+        self.indexed_place = ""
+        self.store_only = False
+        self.incarnations: dict[str, Incarnation] = {}
+        self.taken: set[str] = set()
+        self.errors: dict[str, str] = {}
+        self.problems: list[PlasmaError] = []
+        self._ignores_busy = ignores_busy
+
+    def show_progress(self) -> None:
+        number, read = min(self.finished + 1, self.sources), format_size(sum(self.read_bytes.values()))
+        self.task.progress(f"source {number} of {self.sources}: {read} read")
+
+    @contextlib.contextmanager
+    def isolating(self, source: str) -> Iterator[None]:
+        """Record any failure of the block, so that it does not cost the other sources their backups."""
+        try:
+            yield
+        except Exception as cause:  # noqa: BLE001 - it is reported, and the other sources continue
+            error = cause if isinstance(cause, PlasmaError) else StorageError(f"unexpected error: {cause!r}")
+            if not isinstance(error, Busy):
+                self.errors[source] = str(error)
+            elif self._ignores_busy:
+                return
+            error.args = (f"{source}: {error}" if source else str(error),)
+            self.problems.append(error)
+
+
+async def _recheck_own_report(report: Report, run: _Run, list_again: ListSources) -> None:
+    """Repeat the listings that another run of this machine may have outdated. ``list_again`` updates the run."""
+    try:
+        if with_listings(report, run.listings, run.errors).last_ns < report.last_ns:
+            await list_again([""])
+        await recheck_listings([report], run.listings, run.errors, list_again)
+    except (PlasmaError, OSError) as error:  # The report is still written, because it must show a lost destination.
+        log.warning("cannot list the backups again, so the report may be outdated", reason=str(error))
+
+
+class Schedule(msgspec.Struct, frozen=True, kw_only=True):
+    """A backup schedule.
+
+    ``place`` opens the destination, which happens again for each source because S3 credentials may expire. ``subjects``
+    returns what to back up in addition to the store. ``key`` encrypts the backups. ``keep`` holds the fields of
+    `Retention` that were given. The destination remembers them for runs that give none. ``automatic`` means that no
+    sources were selected, and ``widen`` that the operator has explicitly asked for all of them; see `scope`.
+    """
+
+    place: Callable[[], BackupDestination]
+    subjects: Callable[[Client], Awaitable[Sequence[Source]]]
+    machine: str
+    key: bytes | None
+    tls: TlsFiles | None = None
+    keep: Mapping[str, int] = {}
+    every_s: float = 0.0
+    trial: bool = True
+    automatic: bool = False
+    widen: bool = False
+    job: JobRun | None = None
+    shared: Invitation | None = None
+    """Set if machines back up the VMs together, at most ``parallel`` at once. It may be another machine's run."""
+    parallel: int = DEFAULT_PARALLEL
+    requested_ns: int = 0
+    """A source is also due if its last backup is older than this."""
+    notice: Callable[[str], object] = lambda _text: None
+    progress: Callable[[Source, int], None] = lambda _source, _read_bytes: None
+
+    @property
+    def series(self) -> str:
+        """The `Backup.series` of its backups."""
+        return self.job.series if self.job else BY_SCHEDULE if self.every_s else BY_COMMAND
+
+    @property
+    def _is_invited(self) -> bool:
+        return self.shared is not None and self.shared.machine != self.machine
+
+    async def take_due(self, client: Client, tell: Announce) -> list[PlasmaError]:
+        """Take all due backups, continuing after failures. Return the errors, and report them to the store."""
+        name = self.job.name if self.job and not self._is_invited else self.machine
+        async with recording(client, "backup", name, "backup", delay_s=_UNLISTED_S) as task:
+            run = _Run(task, ignores_busy=self.series == BY_SCHEDULE or self._is_invited)
+            await self._take_all(client, run, tell)
+            for problem in run.problems:
+                task.fail(str(problem))
+            task.result, task.discarded = f"backups taken: {len(run.taken)}", not (run.taken or run.problems)
+        return run.problems
+
+    async def _take_all(self, client: Client, run: _Run, tell: Announce) -> None:
+        folder = str(self.place())
+        try:
+            subjects = await self._select(client, run)
+            run.sources = len(subjects)
+            if self.shared is None:
+                await self._work_through(client, subjects, run, tell)
+            else:
+                run.began_ns = self.shared.began_ns or run.began_ns
+                invitation = msgspec.structs.replace(self.shared, place=folder, began_ns=run.began_ns)
+                async with SharedRun(client, invitation, self.machine, self.parallel) as run.shared:
+                    await self._share(client, subjects, run, tell)
+        except PlasmaError as error:
+            run.problems.insert(0, error)
+        await self._report(client, folder, run)
+        for source in sorted(run.taken) if self.trial else ():
+            if due_for_scrub(run.listings[source], time.time_ns()):
+                with run.isolating(source):
+                    await self._scrub(client, source, run)
+                await self._report(client, folder, run)
+
+    async def _share(self, client: Client, subjects: list[Source], run: _Run, tell: Announce) -> None:
+        """Back up the store, and then the VMs beside the other sources. An invited machine takes only its VMs."""
+        assert run.shared is not None
+        others = [] if self._is_invited else [each for each in subjects if each.kind != "vm"]
+        await self._work_through(client, others[:1], run, tell)
+        if self._is_invited:  # The store's backups decide how much space to leave.
+            await self._list(await self._open(client, run), "", run)
+        if vms := [each for each in subjects if each.kind == "vm"]:
+            vms = run.shared.order(vms, await read_inventory(client))
+        run.sources = len(others) + len(vms)
+        await finish_all(
+            self._work_through(client, others[1:], run, tell), self._work_through(client, vms, run, tell, _VMS_AT_ONCE)
+        )
+
+    async def _work_through(
+        self, client: Client, subjects: list[Source], run: _Run, tell: Announce, at_once: int = 1
+    ) -> None:
+        """Visit sources. A job comes back to a busy one until its next run is due, because that backup may fail."""
+        queue = collections.deque((each, 0.0) for each in subjects)
+        deadline_s = time.monotonic() + (self.every_s if self.job and not self._is_invited else 0.0)
+
+        async def work() -> None:
+            while queue:
+                subject, ready_s = queue.popleft()
+                run.show_progress()
+                await asyncio.sleep(ready_s - time.monotonic())
+                home = await self._open(client, run)  # for each source, because a mount can vanish at any time
+                with run.isolating(subject.below):
+                    try:
+                        await self._visit(client, home, subject, run, tell)
+                    except Busy:
+                        if time.monotonic() >= deadline_s:
+                            raise
+                        queue.append((subject, time.monotonic() + _BUSY_PAUSE_S))
+                        continue
+                run.finished += 1
+
+        await finish_all(*(work() for _ in range(at_once)))
+
+    async def _select(self, client: Client, run: _Run) -> list[Source]:
+        home, subjects = await self._open(client, run), list[Source]([StoreSource()])
+        with run.isolating(""):
+            run.store_only = await scope.stays_store_only(home, widen=self.widen) and self.automatic
+            if run.store_only:
+                self.notice(scope.NOTICE)
+            if (place := str(self.place())) in {each.place for each in await read_destinations(client)}:
+                run.indexed_place = place
+            run.incarnations = await read_incarnations(client, self.tls)
+            await drop_inherited_exclusions(client, run.incarnations)
+            subjects += await self.subjects(client)
+        return [each for each in subjects if not (run.store_only and each.below.startswith(scope.DATA_SOURCES))]
+
+    async def _open(self, client: Client, run: _Run) -> BackupDestination:
+        home, run.cluster = await claim_home(client, self.place(), self.machine)
+        return home
+
+    async def _list(self, top: BackupDestination, source: str, run: _Run) -> list[Backup]:
+        current = run.incarnations.get(source)
+        backups = [each for each in await top.below(source).backups() if each.cluster in ("", run.cluster)]
+        run.listings[source] = [each for each in backups if current is None or current.owns(each)]
+        return run.listings[source]
+
+    async def _visit(self, client: Client, top: BackupDestination, subject: Source, run: _Run, tell: Announce) -> None:
+        async def current_backup() -> Backup | None:
+            own = [each for each in await self._list(top, subject.below, run) if each.series in ("", self.series)]
+            return None if self._is_due(own) else own[0]
+
+        async with contextlib.AsyncExitStack() as stack:
+            if (current := await current_backup()) is None and run.shared is not None and subject.kind == "vm":
+                await stack.enter_async_context(run.shared.turn(subject.below))
+                top = await self._open(client, run)
+                current = await current_backup()
+            newest = current or await self._take(client, top, subject, run)
+        if current is None:
+            tell(top.below(subject.below), subject, newest)
+            run.taken.add(subject.below)
+            run.task.log(f"{subject.below or 'store'}: took {newest.name}")
+            await self._list(top, subject.below, run)
+            if run.indexed_place and subject.below:
+                await note_listing(client, run.indexed_place, subject.below, await top.below(subject.below).backups())
+        if newest.failed:
+            raise StorageError(f"{newest.name} failed its test restore: {newest.problem}")
+        run.errors[subject.below] = ""
+
+    def _is_due(self, own: Sequence[Backup]) -> bool:
+        if self.job is None:
+            is_requested = all(each.taken_ns < self.requested_ns <= time.time_ns() for each in own)
+            return is_requested or not self.every_s or not due_in_s(own, self.every_s, time.time())
+        taken = [each for each in own if each.series and self.job.due_ns <= each.taken_ns <= time.time_ns()]
+        return not taken or taken[0].trial is None or bool(taken[0].trial.problem or taken[0].damaged_chunks)
+
+    async def _scrub(self, client: Client, source: str, run: _Run) -> None:
+        top, intact = await self._open(client, run), ChunkSet()
+        readable = []
+        for backup in await self._list(top, source, run):
+            with contextlib.suppress(SealBroken):  # The key has been changed since.
+                if backup.sealed == (self.key is not None):
+                    await confirm_key(top.below(source), backup, self.key)
+                    readable.append(backup)
+        for backup in due_for_scrub(readable, time.time_ns()):
+            await scrub_backup(top.below(source), source, backup, self.key, intact)
+        await self._list(top, source, run)
+
+    async def _take(self, client: Client, top: BackupDestination, subject: Source, run: _Run) -> Backup:
+        def progress(read_bytes: int) -> None:
+            run.read_bytes[subject.below] = read_bytes
+            run.show_progress()
+            self.progress(subject, read_bytes)
+
+        rules = Retention(**self.keep) if self.job else await self._retention(top)
+        if self.series == BY_COMMAND and not all(each.series for each in run.listings[subject.below]):
+            rules = rules.at_least(await read_retention(top))  # An earlier release's backups may be scheduled ones.
+        return await take_recorded_backup(
+            client,
+            top.below(subject.below),
+            subject,
+            machine=self.machine,
+            key=self.key,
+            trial=self.trial,
+            keep=rules,
+            cluster=run.cluster,
+            run_ns=run.began_ns,
+            reserve_bytes=space_to_reserve(run.listings.get("", ()), rules) if subject.below else 0,
+            series=self.series,
+            progress=progress,
+        )
+
+    async def _retention(self, top: BackupDestination) -> Retention:
+        """Return the rules in force, so that a manual run without any does not prune what the schedule keeps."""
+        if not self.keep:
+            return await read_retention(top)
+        rules = Retention(**self.keep)
+        async with top.blobs() as blobs:
+            stored = await blobs.read(RETENTION)
+            if stored != msgspec.json.encode(rules) and (stored is None or self.every_s):
+                await blobs.write(RETENTION, msgspec.json.encode(rules))
+        return rules
+
+    async def _report(self, client: Client, folder: str, run: _Run) -> None:
+        """Write this machine's report to the store. A failure is only logged, so that it does not fail the backup."""
+
+        async def list_again(sources: Sequence[str]) -> Listings:
+            home = await self._open(client, run)
+            run.incarnations = await read_incarnations(client, self.tls)  # A name may have been reused meanwhile.
+            return {source: await self._list(home, source, run) for source in sources}
+
+        reporter = REPORTER + self.job.name if self.job else self.machine
+        try:
+            if self._is_invited:  # The machine that began the run reports it.
+                await refresh_reports(client, folder, run.listings, run.errors, list_again)
+                return
+            before = await read_report(client, reporter)
+            if before is None or before.folder != folder:
+                before = Report(machine=reporter, folder=folder)
+            else:
+                await _recheck_own_report(before, run, list_again)
+            if self.every_s and not run.problems:  # This run has looked at all sources, except those of later runs.
+                before = keeping_recent_sources(before, run.began_ns, time.time_ns())
+            report = msgspec.structs.replace(
+                with_listings(before, run.listings, run.errors),
+                every_s=self.every_s,
+                buckets=await bucket_times(client, self.tls),
+                automatic=self.automatic and bool(self.every_s) and not run.store_only,
+                problem="; ".join(map(str, run.problems[:3])),
+            )
+            await client.put(REPORTS + reporter, msgspec.json.encode(report))
+            await refresh_reports(client, folder, run.listings, run.errors, list_again)
+        except (PlasmaError, OSError) as error:
+            log.warning("cannot update the backup reports in the store", reason=str(error))

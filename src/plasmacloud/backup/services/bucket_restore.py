@@ -1,0 +1,173 @@
+"""Restores the versions that a bucket lacks. It continues after errors, and can be repeated."""
+
+import contextlib
+import re
+from base64 import b64encode
+from collections.abc import Callable
+from typing import Any, Final
+from urllib.parse import parse_qsl
+
+import msgspec
+from msgspec.structs import replace
+
+from plasmacloud.backup.chunks.extents import split
+from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, StoredFile
+from plasmacloud.backup.chunks.reader import ChunkDamaged, ChunkReader
+from plasmacloud.backup.destinations import BackupDestination
+from plasmacloud.backup.inventory import object_metadata, read_buckets
+from plasmacloud.backup.reading import open_chunks
+from plasmacloud.backup.restore import choose_for_restore
+from plasmacloud.backup.services.outcome import Outcome
+from plasmacloud.backup.services.own_s3 import explain_failure, list_versions, own_s3
+from plasmacloud.base.throttling import throttled
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.base.units import format_size
+from plasmacloud.client import Client
+from plasmacloud.common.s3_protocol.accounts import S3Path
+from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
+from plasmacloud.common.tasks.recorder import recording
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.encryption import BY_SERVER
+from plasmacloud.lightningstor.metadata.catalog import Catalog
+from plasmacloud.lightningstor.metadata.restoring import SUBRESOURCE, VERSION_HEADER, place_version
+from plasmacloud.lightningstor.records import Bucket, Version
+from plasmacloud.lightningstor.rules.lifecycle import expiry
+from plasmacloud.lightningstor.rules.policies import ARN
+from plasmacloud.lightningstor.rules.values import read_time
+
+_LOCK: Final = "x-amz-object-lock-"
+_LEGACY_PART_BYTES: Final = 1 << 30
+
+
+class BucketRestore(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The restore of the backup ``name`` of a bucket, or of its newest one. ``new_name`` selects another target."""
+
+    bucket: str
+    name: str | None = None
+    new_name: str | None = None
+
+    @property
+    def target(self) -> str:
+        return self.new_name or self.bucket
+
+    async def run(
+        self,
+        client: Client,
+        home: BackupDestination,
+        key: bytes | None,
+        tls: TlsFiles | None,
+        say: Callable[[str], None],
+    ) -> dict[str, Any]:
+        """Restore the objects as a task, and return the backup's name with the fields of `Outcome`."""
+        place, chosen = await choose_for_restore(home, source := f"buckets/{self.bucket}", self.name, say)
+        progress = throttled(lambda done_bytes: say(f"{self.target}: {format_size(done_bytes)} so far"))
+        async with (
+            recording(client, "restore", self.target, "bucket") as task,
+            open_chunks(place, chosen, key, source) as reader,
+        ):
+            outcome = await restore_objects(client, reader, self.target, tls, say, task.tee_bytes(progress))
+            task.result = f"restored {outcome.restored} objects from {chosen.name}"
+            if outcome.missing:
+                task.fail(f"{len(outcome.missing)} objects could not be restored")
+        return {"backup": chosen.name, "restored": outcome.restored, "missing": outcome.missing}
+
+
+async def restore_objects(
+    client: Client,
+    reader: ChunkReader,
+    name: str,
+    tls: TlsFiles | None,
+    say: Callable[[str], None] = lambda _: None,
+    progress: Callable[[int], None] = lambda _: None,
+) -> Outcome:
+    """Put back the versions that the bucket lacks. Raises `PlasmaError` if the object storage is unavailable.
+
+    A missing bucket is created with its backed-up owner and settings. Existing objects are never overwritten.
+    """
+    manifest, done_bytes, expired = reader.manifest, 0, 0
+    outcome = Outcome(missing={_label(item): f"not in the backup: {why}" for item, why in manifest.unreadable.items()})
+    async with object_metadata(client, tls) as metadata, own_s3(metadata, tls) as s3:
+        if (bucket := (await read_buckets(metadata)).get(name)) is None:
+            bucket = _renamed(records.decode_bucket(manifest.settings), name)
+            await Catalog(metadata, records.OPERATOR).create_bucket(bucket)
+        existing, versioned = await list_versions(metadata, name), bool(bucket.versioning)
+        for item, file in sorted(manifest.files.items(), key=lambda entry: _order(entry[1])):
+            path, saved = S3Path(name, item.partition("\0")[0]), _version_of(file)
+            if place_version(saved, existing.get(path.key, ()), versioned=versioned) is None:
+                continue
+            try:
+                await _upload(s3, path, saved, reader, item)
+            except ChunkDamaged as error:
+                outcome.missing[_label(item)] = str(error)
+            except S3Failed as error:
+                if error.code != "PreconditionFailed":
+                    outcome.missing[_label(item)] = await explain_failure(s3, path, error)
+            else:
+                outcome.restored += 1
+                due = expiry(bucket, path.key, saved) if item == path.key and saved.place else None
+                expired += due is not None and due[0] <= records.now_ms()
+                progress(done_bytes := done_bytes + saved.size)
+    if manifest.skipped:
+        say(f"{name}: the backup lacks {manifest.skipped} object versions that were encrypted with a client's key")
+    if not versioned and any("\0" in item for item in manifest.files):
+        say(f"{name} has no versioning, so only the current versions were restored")
+    if expired:
+        say(f"{name}: its lifecycle rules will expire {expired} restored objects; change the rules to keep them")
+    return outcome
+
+
+async def _upload(s3: S3Client, path: S3Path, saved: Version, reader: ChunkReader, item: str) -> None:
+    file, headers = reader.manifest.files[item], {VERSION_HEADER: b64encode(records.pack(saved)).decode()}
+    parts = file.parts
+    if not file.record and saved.size > _LEGACY_PART_BYTES:
+        parts = list(enumerate((size for _, size in split([(0, saved.size)], _LEGACY_PART_BYTES)), 1))
+    if not parts:
+        await s3.put_stream(path, reader.read(item, None, CHUNK_BYTES), saved.size, headers, **{SUBRESOURCE: ""})
+        return
+    upload_id, offset = (await s3.ask("POST", path, b"", headers, **{SUBRESOURCE: ""})).decode(), 0
+    try:
+        for number, size in parts:
+            data = reader.read(item, (offset, size), CHUNK_BYTES)
+            await s3.put_stream(path, data, size, {}, uploadId=upload_id, partNumber=str(number))
+            offset += size
+        await s3.ask("PUT", path, b"", headers, **{SUBRESOURCE: upload_id})
+    except BaseException:
+        with contextlib.suppress(S3Failed):
+            await s3.ask("DELETE", path, uploadId=upload_id)
+        raise
+
+
+def _order(file: StoredFile) -> tuple[bool, tuple[int, int]]:
+    """Sort current versions first, so that no older one is ever served, and otherwise in the order of the chunks."""
+    return bool(_version_of(file).replaced_ms), file.extents[0][2:] if file.extents else (0, 0)
+
+
+def _version_of(file: StoredFile) -> Version:
+    """Return an object's metadata. Release 0.3.0 saved only the headers with which to upload it."""
+    if file.record:
+        return records.decode_version(file.record)
+    headers = dict(file.headers)
+    until = headers.pop(f"{_LOCK}retain-until-date", "")
+    return Version(
+        size=file.size_bytes,
+        tags=dict(parse_qsl(headers.pop("x-amz-tagging", ""), keep_blank_values=True)),
+        lock_mode=headers.pop(f"{_LOCK}mode", ""),
+        locked_until_ms=read_time(until, "the retain-until date") if until else 0,
+        legal_hold=headers.pop(f"{_LOCK}legal-hold", ""),
+        sealed_key=BY_SERVER if headers.pop("x-amz-server-side-encryption", "") else b"",
+        headers=headers,
+    )
+
+
+def _renamed(bucket: Bucket, name: str) -> Bucket:
+    """Return the bucket under another name, with a policy whose statements still apply to it."""
+    settings = dict(bucket.settings)
+    if "policy" in settings:
+        settings["policy"] = re.sub(
+            re.escape(ARN + bucket.name) + r"(?![\w.-])", lambda _: ARN + name, settings["policy"]
+        )
+    return replace(bucket, name=name, settings=settings)
+
+
+def _label(item: str) -> str:
+    return item.replace("\0", "?versionId=")

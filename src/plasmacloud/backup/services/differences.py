@@ -1,0 +1,72 @@
+"""Finds the blocks in which a stopped VM's disks differ from a backup, so that a restore in place sends only those."""
+
+import contextlib
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from plasmacloud.backup.chunks.extents import split
+from plasmacloud.backup.chunks.reader import ChunkDamaged, ChunkReader
+from plasmacloud.backup.services.vms import checkpoint_of
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.client import Client
+from plasmacloud.control.cluster_level import allows
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.service.disk_reader import open_disk
+from plasmacloud.vmc.service.images import image_servers
+from plasmacloud.vmc.storage.shared.chunk_mask import ChunkMask
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.shared.images.connection import RemoteVolumes
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
+
+_LISTED_BYTES: Final = 8 << 30
+
+log = get_logger("backup")
+
+
+class Differences(NamedTuple):
+    """The chunks of each volume outside which it equalled the backup at ``checkpoint``."""
+
+    checkpoint: str
+    masks: dict[str, ChunkMask]
+
+
+async def find_differences(
+    client: Client, tls: TlsFiles | None, spec: VmSpec, reader: ChunkReader, volumes: Iterable[str]
+) -> Differences | None:
+    """Return the differences, or None if the disks must be replaced whole, as when they are damaged or in Ceph."""
+    if not await allows(client, "snapshot-patches"):
+        return None
+    since = checkpoint_of(reader.manifest, spec)
+    try:
+        if any(each.shared for each in (await image_servers(client, spec.pool, tls))[spec.pool]):
+            return None
+        async with open_disk(client, spec, tls, since=since) as disk:
+            if disk.damaged:
+                return None
+            return Differences(disk.checkpoint, {each: await _of_volume(disk, reader, each) for each in volumes})
+    except (ImageRefused, ChunkDamaged) as error:
+        log.info("cannot compare the disks with the backup; restoring all data", vm=spec.name, reason=str(error))
+        return None
+
+
+async def _of_volume(disk: RemoteVolumes, reader: ChunkReader, volume: str) -> ChunkMask:
+    """Return the changes since the backup if the disk knows them, and otherwise compare the digests of its data."""
+    listed = ChunkMask()
+    for window in split([(0, disk.sizes.get(volume, 0))], _LISTED_BYTES):
+        listed.update(await disk.extents(volume, changed=volume in disk.incremental, within=window))
+    if volume in disk.incremental:
+        return listed
+    differing = ChunkMask(listed.within(0, disk.sizes.get(volume, 0)))
+    async for page in reader.pages(volume):
+        differing.update(extent[:2] for extent in page.extents)
+    async with contextlib.aclosing(reader.read_allocated(volume, only=listed.within)) as pieces:
+        async for ranges, data in pieces:
+            position = 0
+            for offset, length in ranges:
+                saved = data[position : (position := position + length)]
+                live = await disk.read_like(volume, offset, saved)
+                for at in range(-offset % CHUNK_BYTES, length - CHUNK_BYTES + 1, CHUNK_BYTES):
+                    if live[at : at + CHUNK_BYTES] == saved[at : at + CHUNK_BYTES]:
+                        differing.remove(offset + at, CHUNK_BYTES)
+    return differing

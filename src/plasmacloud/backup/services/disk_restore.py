@@ -1,0 +1,63 @@
+"""Restores disks into an existing VM: in place of its own disks, or as a further disk. Both raise `PlasmaError`."""
+
+from collections.abc import Callable
+from typing import Final
+
+from plasmacloud.backup.services.differences import find_differences
+from plasmacloud.backup.services.vms import SavedVm
+from plasmacloud.backup.services.volume_upload import VolumeUpload
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.common.tasks.recorder import recording
+from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, disks_of
+from plasmacloud.vmc.model.snapshots import Snapshot, snapshot_image
+from plasmacloud.vmc.service import vms as vm_service
+from plasmacloud.vmc.service.disk_reader import find_copies
+from plasmacloud.vmc.service.snapshots.operations import read_spec, volume_named
+from plasmacloud.vmc.service.snapshots.rollback import await_rollback, check_volumes, request_rollback
+from plasmacloud.vmc.service.vm_devices import add_disk
+from plasmacloud.vmc.service.vms.errors import check_writable, refuse_if_protected
+
+_STALLED_S: Final = 600.0
+
+
+async def restore_in_place(
+    upload: VolumeUpload, vm: str, say: Callable[[str], None], *, start: bool, disk: str = ""
+) -> None:
+    """Overwrite a stopped VM's disks, or one. They are not touched before all their data has been read and checked."""
+    client, saved = upload.client, SavedVm.of(upload.reader.manifest).spec
+    spec, _ = await read_spec(client, vm)
+    if spec.uuid != saved.uuid and spec.instance_id != (saved.instance_id or saved.uuid):
+        raise ConfigError(f"the backup is of an earlier VM that was also named {vm}", hint="restore it with --as NAME")
+    refuse_if_protected(spec)
+    check_writable(spec)
+    if spec.running:
+        raise vm_service.VmRuns(f"{vm} has not been stopped", hint=f"run: plasma vm stop {vm}")
+    volumes = [volume_named(upload.sizes, disk, "the backup")] if disk else list(upload.sizes)
+    sizes = {volume: upload.sizes[volume] for volume in volumes}
+    planned = Snapshot(id="", name="in the backup", uuid="", disk="", pool="", taker="", sizes=sizes)
+    check_volumes(spec, planned, (await find_copies(client, spec))[1])
+    async with recording(client, "restore", vm, uuid=spec.uuid) as task:
+        upload.report_to(task)
+        task.result, say = f"restored {f'the disk {disk}' if disk else 'its disks'} in place", task.tee(say)
+        differences = await find_differences(client, upload.tls, spec, upload.reader, volumes)
+        async with upload.as_snapshot_of(spec, {volume: volume for volume in volumes}, differences) as snapshot:
+            requested = await request_rollback(client, vm, snapshot.name, upload.tls, start=start)
+        for kept in sorted(disks_of(spec).keys() - upload.sizes.keys()):
+            say(f"the disk {kept} is not in the backup, and keeps its data")
+        await await_rollback(client, requested, _STALLED_S, say)
+
+
+async def attach_disk(upload: VolumeUpload, disk: str, vm: str, name: str, say: Callable[[str], None]) -> None:
+    """Add a copy of the backup's ``disk`` to ``vm``, as the disk ``name``."""
+    client, volume = upload.client, volume_named(upload.sizes, disk, "the backup")
+    spec, _ = await read_spec(client, vm)
+    if name in disks_of(spec):
+        raise ConfigError(f"{vm} already has a disk {name!r}", hint="choose another name with --name")
+    blank = Configuration(disks={**disks_of(spec), name: WantedDisk(size_bytes=upload.sizes[volume])})
+    await vm_service.change(client, vm, configuration=blank, dry_run=True)  # Refuse before the upload.
+    async with recording(client, "restore", vm, uuid=spec.uuid) as task:
+        upload.report_to(task)
+        task.result = f"added the disk {name} from a backup"
+        async with upload.as_snapshot_of(spec, {name: volume}) as snapshot:
+            wanted = WantedDisk(size_bytes=upload.sizes[volume], image=snapshot_image(snapshot.id, name))
+            await add_disk(client, vm, name, wanted, say)

@@ -1,0 +1,104 @@
+"""Backups of a pool's images. All are read each time, but only data that the last backup lacks is stored."""
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, Manifest, StoredFile
+from plasmacloud.backup.chunks.reader import ChunkReader
+from plasmacloud.backup.chunks.writer import ChunkWriter
+from plasmacloud.backup.services.outcome import Outcome
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.client import Client
+from plasmacloud.common.s3_protocol.client import cut
+from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
+from plasmacloud.vmc.model.origins import RESTORE_PREFIX
+from plasmacloud.vmc.service.images import download_image, image_servers, import_everywhere, list_everywhere
+from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint
+from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo, ImageRefused, ImportImage
+
+_UNREADABLE: Final = "no online storage server can read this image"
+
+log = get_logger("backup")
+
+
+class ImageSource:
+    """Backs up the images of one pool."""
+
+    kind = "images"
+
+    def __init__(self, pool: str, tls: TlsFiles | None) -> None:
+        self.below = f"images/{pool}"
+        self._pool, self._tls = pool, tls
+
+    async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest:
+        places = (await image_servers(client, self._pool, self._tls))[self._pool]
+        expected = await self._cataloged(client)
+        there = await list_everywhere(places)
+        images = {each.name: each for listed in there.values() for each in listed if _is_kept(each)}
+        # The directory may hold files that have never been usable images.
+        unusable = {each.name for listed in there.values() for each in listed} - set(
+            writer.base.files if writer.base else ()
+        )
+        absent = (expected & await self._cataloged(client)) - images.keys() - unusable
+        files, unreadable = {}, dict.fromkeys(sorted(absent), _UNREADABLE)
+        for name, image in sorted(images.items()):
+            having = [place for place in places if image in there[place.address]]
+            if (file := await save_image(having, image, writer)) is not None:
+                files[name] = file
+            else:
+                unreadable[name] = _UNREADABLE
+        return await writer.finish(Manifest(source=self.below, unreadable=unreadable), files)
+
+    async def _cataloged(self, client: Client) -> set[str]:
+        prefix = f"{IMAGES}{self._pool}/"
+        entries = {kv.key.decode().removeprefix(prefix): kv.value for kv in await client.get(prefix, prefix=True)}
+        names = {name for name, entry in entries.items() if msgspec.json.decode(entry, type=CatalogEntry).version}
+        return {name for name in names if not name.startswith(RESTORE_PREFIX)}
+
+    async def try_use(self, client: Client, reader: ChunkReader) -> None:
+        """Do nothing: an image is only its bytes."""
+
+
+async def save_image(places: list[ImageEndpoint], image: ImageInfo, writer: ChunkWriter) -> StoredFile | None:
+    """Store an image from the first server that can read all of it. Return None if there is no such server."""
+    for place in places:
+        size_bytes, extents = 0, []
+        try:
+            async for piece in cut(download_image([place], image.name), CHUNK_BYTES):
+                extents += await writer.add(size_bytes, piece)
+                size_bytes += len(piece)
+                await writer.end_chunk()
+        except ImageRefused as error:
+            log.warning(
+                "cannot read an image for its backup", image=image.name, server=place.address, reason=str(error)
+            )
+        else:
+            return StoredFile(size_bytes, extents, headers={"format": image.format})
+    return None
+
+
+async def restore_images(
+    client: Client, reader: ChunkReader, pool: str, tls: TlsFiles | None, say: Callable[[str], None]
+) -> Outcome:
+    """Import the backed-up images into the servers that lack them, continuing after errors. Raises `PlasmaError`."""
+    places = (await image_servers(client, pool, tls))[pool]
+    there, outcome = await list_everywhere(places), Outcome(missing=dict(reader.manifest.unreadable))
+    for name, file in reader.manifest.files.items():
+        if lacking := [place for place in places if name not in {each.name for each in there[place.address]}]:
+            say(f"restoring the image {name}")
+            request = ImportImage(name=name, must_boot=False, raw=file.headers["format"] == "raw")
+            try:
+                await import_everywhere(lacking, request, reader.read(name), lambda _: None)
+            except PlasmaError as error:
+                outcome.missing[name] = str(error)
+            else:
+                outcome.restored += 1
+    return outcome
+
+
+def _is_kept(image: ImageInfo) -> bool:
+    return bool(image.file_bytes) and not image.name.startswith(RESTORE_PREFIX)

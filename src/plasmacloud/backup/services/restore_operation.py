@@ -1,0 +1,75 @@
+"""The restore of a VM's backup, as the API, the console and all commands perform it."""
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from plasmacloud.backup.catalog.vm_backups import VmBackups
+from plasmacloud.backup.reading import open_chunks
+from plasmacloud.backup.services.disk_restore import attach_disk, restore_in_place
+from plasmacloud.backup.services.old_formats import restore_images_of
+from plasmacloud.backup.services.restore_plan import (
+    LATEST,
+    RestorePlan,
+    RestoreRequest,
+    choose_backup,
+    make_plan,
+    skipped_backups,
+)
+from plasmacloud.backup.services.vm_restore import VmRestore, finish_restore
+from plasmacloud.backup.services.volume_upload import Lost, VolumeUpload
+from plasmacloud.base.errors import StorageError
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.client import Client
+from plasmacloud.client.errors import after_commit
+from plasmacloud.vmc.model.storage_records import ROOT
+
+_FIRST_START_S: Final = 120.0
+
+
+class Restore:
+    """The restore of the backup ``name``. The caller authorizes it. All methods raise `PlasmaError`."""
+
+    def __init__(self, history: VmBackups, name: str, request: RestoreRequest, lost: Lost = None) -> None:
+        self._history, self._request, self._lost = history, request, lost
+        self.chosen = chosen = choose_backup(history, name, request, partial=lost is not None)
+        if chosen.home is None:
+            raise StorageError(
+                f"{chosen.backup.name} at {chosen.destination.label} cannot be read: {chosen.error}",
+                hint="repair this machine's access, or name a backup at another destination",
+            )
+        self._source = chosen.home.below(chosen.folder), chosen.backup, chosen.destination.read_key()
+        self._skipped = list(skipped_backups(history, chosen)) if name == LATEST else []
+
+    async def plan(self) -> RestorePlan:
+        """Return what `run` does. The disks are those of the manifest, which the key authenticates."""
+        volumes: tuple[str, ...] = (ROOT,)
+        if self.chosen.backup.layout or self._request.mode != "new-vm":
+            async with open_chunks(*self._source, self.chosen.folder) as reader:
+                volumes = reader.manifest.volumes
+        plan = make_plan(self._history, self.chosen, self._request, volumes)
+        return msgspec.structs.replace(plan, summary=[*self._skipped, *plan.summary])
+
+    async def run(
+        self,
+        client: Client,
+        tls: TlsFiles | None,
+        say: Callable[[str], None],
+        progress: Callable[[int], None] = lambda _: None,
+    ) -> list[str]:
+        """Restore the backup, and return the temporary images that a new VM needs until its first start."""
+        request, vm = self._request, self._history.vm
+        target = request.target(vm)
+        if request.mode == "new-vm":
+            job = VmRestore(client, tls, say, progress, pool=request.pool or None, lost=self._lost, known_as=vm)
+            spec = await job.run(*self._source, self.chosen.taken_as, target, start=request.start)
+            with after_commit():
+                return [] if await finish_restore(client, spec, tls, _FIRST_START_S) else restore_images_of(spec)
+        async with open_chunks(*self._source, self.chosen.folder) as reader:
+            upload = VolumeUpload(client, reader, tls, progress, self._lost)
+            if request.in_place:
+                await restore_in_place(upload, target, say, start=request.start, disk=request.disk)
+            else:
+                await attach_disk(upload, request.disk, target, request.disk_name, say)
+        return []

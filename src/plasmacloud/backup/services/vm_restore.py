@@ -1,0 +1,274 @@
+"""Restores a VM: a new VM gets the backed-up settings, identity, security groups and volumes."""
+
+import copy
+import secrets
+import time
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from plasmacloud.backup.destinations import BackupDestination
+from plasmacloud.backup.reading import fetched, open_chunks
+from plasmacloud.backup.records import Backup
+from plasmacloud.backup.services.ec2_records import restoring_ec2_records
+from plasmacloud.backup.services.old_formats import delete_images, image_name, import_disk, take_settings
+from plasmacloud.backup.services.vms import SavedVm
+from plasmacloud.backup.services.volume_upload import Lost, VolumeUpload, warning_of_loss
+from plasmacloud.backup.waiting import wait_for
+from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.client import Client, Txn
+from plasmacloud.common.authorization.projects import project_of, qualify, short_name
+from plasmacloud.common.network_model.changes import change
+from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.common.network_model.references import Reference, unassigned
+from plasmacloud.common.network_model.topology import SecurityGroup, Topology
+from plasmacloud.common.tasks.recorder import recording
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.devices import for_clone
+from plasmacloud.vmc.model.guest_copies import is_bound_to_one_vm, with_own_addresses
+from plasmacloud.vmc.model.guest_network import address_conflicts
+from plasmacloud.vmc.model.network_names import mac_address, new_uuid
+from plasmacloud.vmc.model.origins import is_same_vm, with_origins
+from plasmacloud.vmc.model.quotas import allowance_refusals
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.references import moved_to
+from plasmacloud.vmc.model.site_roles import SiteLink, from_backup
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.service import vms as vm_service
+from plasmacloud.vmc.service.adoption import list_orphans
+from plasmacloud.vmc.service.vms.associations import begin_associations
+
+_OLD_DISK_S: Final = 15.0
+
+
+class VmRestore:
+    """Restores VMs into one cluster. ``say`` receives remarks, and ``progress`` the bytes uploaded so far.
+
+    A VM returns to the project that its new name states, within that project's limits unless ``exempt`` is set. While
+    ``recovering`` from a disaster, it keeps its identity under any name, and its dependencies may be restored later.
+    ``known_as`` is a name that the VM got after its backup, under which it keeps its identity too.
+    A replicated VM that keeps its identity is fenced. ``site`` is its link if replication began after its backup.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        tls: TlsFiles | None,
+        say: Callable[[str], None],
+        progress: Callable[[int], None] = lambda _: None,
+        *,
+        pool: str | None = None,
+        recovering: bool = False,
+        exempt: bool = False,
+        lost: Lost = None,
+        known_as: str = "",
+        site: SiteLink | None = None,
+    ) -> None:
+        self._known_as, self._site = known_as, site
+        self._lost = lost
+        self._exempt = exempt
+        self._recovering = recovering
+        self._client, self._tls, self._say, self._progress, self._pool = client, tls, say, progress, pool
+
+    async def run(
+        self, place: BackupDestination, backup: Backup, key: bytes | None, vm: str, name: str, *, start: bool | None
+    ) -> VmSpec:
+        """Restore the VM ``vm`` as ``name``. With ``start=None``, it runs if it ran then. Raises `PlasmaError`."""
+        if name in (await vm_service.read_inventory(self._client)).vms:
+            raise ConfigError(
+                f"VM {name} already exists", hint="restore it in place, or under another name with --as NAME"
+            )
+        async with recording(self._client, "restore", name) as task:
+            task.log(f"reading {backup.name}")
+            task.result = f"restored from {backup.name}"
+            job = copy.copy(self)
+            job._say, job._progress = task.tee(self._say), task.tee_bytes(self._progress)
+            job._lost = warning_of_loss(task, self._lost)
+            spec = await job._restore(place, backup, key, vm, name, start=start)
+            task.identify(spec.uuid)
+            return spec
+
+    async def _restore(
+        self, place: BackupDestination, backup: Backup, key: bytes | None, vm: str, name: str, *, start: bool | None
+    ) -> VmSpec:
+        if backup.layout:
+            async with open_chunks(place, backup, key, f"vms/{vm}") as reader:
+                saved = SavedVm.of(reader.manifest)
+                spec = await self._new_spec(saved, name, start=start)
+                await self._check_limits(spec, {volume: it.size_bytes for volume, it in reader.manifest.files.items()})
+                for volume in spec.volumes:
+                    if not volume.deleted and volume.name not in reader.manifest.files:
+                        self._say(f"the backup has no data of the disk {volume.name}, so it is created as a new disk")
+                upload = VolumeUpload(self._client, reader, self._tls, self._progress, self._lost)
+                async with upload.for_new_vm(spec) as (spec, record):
+                    return await self._create(saved, spec, record)
+        else:
+            async with fetched(place, backup, key) as file:
+                saved = take_settings(file, SavedVm)
+                if saved.spec.name != vm:
+                    raise ConfigError(f"{backup.name} is a backup of {saved.spec.name}, not of {vm}")
+                spec = replace(await self._new_spec(saved, name, start=start), image=image_name(name))
+                await self._check_limits(spec, {ROOT: spec.disk_bytes})
+                await import_disk(self._client, spec, self._tls, file, self._progress)
+        try:
+            return await self._create(saved, spec, Txn())
+        except (vm_service.VmError, ConfigError, NetworkError):
+            await delete_images(self._client, spec, self._tls)
+            raise
+
+    async def _create(self, saved: SavedVm, spec: VmSpec, also: Txn) -> VmSpec:
+        await self._join_groups(saved, spec.name)
+        if saved.associations is not None:
+            groups = [it for it in saved.associations if it.kind == "group"]
+            also = also.then(*begin_associations(spec, groups).success)
+        is_original = is_same_vm(spec.uuid, saved.spec.uuid) and spec.project == saved.spec.project
+        if is_original:
+            also = also.then(*await restoring_ec2_records(self._client, spec, saved.ec2))
+        site = self._site_link(saved.spec, spec)
+        spec = replace(with_origins(spec, saved.spec), running=spec.running and site is None)
+        spec = await vm_service.create(
+            self._client, spec, saved.seed, also=lambda _: also, exempt=self._exempt, site=site
+        )
+        if site is not None:
+            self._say(
+                f"{spec.name} stays off, because it was replicated, and the other site may run it or have newer data; "
+                f"to continue from this backup instead, run `plasma site promote {spec.name}`"
+            )
+        for reference in saved.associations or ():
+            if is_original and reference.kind == "floating" and reference.name in saved.floating:
+                await self._reassociate(spec, reference, saved.floating[reference.name])
+        return spec
+
+    def _site_link(self, old: VmSpec, spec: VmSpec) -> SiteLink | None:
+        if (link := old.site or self._site) is None or not is_same_vm(spec.uuid, old.uuid):
+            return None
+        return from_backup(link, resume=spec.running or (self._recovering and link.resume))
+
+    async def _reassociate(self, spec: VmSpec, reference: Reference, address: str) -> None:
+        """Give the VM its Elastic IP back. It must exist already, or the address could expose another of its name."""
+
+        def associate(topology: Topology) -> Topology:
+            floating = topology.floating.get(reference.name)
+            if floating is None or floating.address != address:
+                raise NetworkError("it has been released")
+            if floating.to not in (unassigned(reference.name), spec.name):
+                raise NetworkError("it is in use")
+            return topology.with_one("floating", reference.name, replace(floating, to=spec.name))
+
+        try:
+            await change(self._client, associate, trial_s=0, also=begin_associations(spec, [reference]))
+        except PlasmaError as error:  # The VM is restored all the same.
+            self._say(f"cannot associate the Elastic IP {address} with {spec.name} again: {error}")
+        else:
+            self._say(f"{spec.name} has its Elastic IP {address} again")
+
+    async def _check_limits(self, spec: VmSpec, sizes: Mapping[str, int]) -> None:
+        """Refuse before the upload what the creation of the VM would refuse after it."""
+        now = await vm_service.read_allocator(self._client, spec.project)
+        volumes = tuple(records.Volume(name=name, size_bytes=size) for name, size in sizes.items() if name != ROOT)
+        sized = replace(spec, disk_bytes=sizes.get(ROOT, 0), volumes=volumes)
+        for refusal in () if self._exempt else allowance_refusals(None, spec, now.limits):
+            raise vm_service.NotAllowedInProject(refusal.problem, hint=refusal.hint)
+        for refusal in () if self._exempt else now.quota_refusals([sized]):
+            raise vm_service.QuotaExceeded(refusal.problem, hint=refusal.hint)
+
+    async def _new_spec(self, saved: SavedVm, name: str, *, start: bool | None) -> VmSpec:
+        """Return the settings of the restored VM. The instance ID stays, so that cloud-init does not run again."""
+        old, vms = saved.spec, (await vm_service.read_inventory(self._client)).vms
+        taken = [vm.spec.uuid for vm in vms.values() if vm.spec is not None]
+        spec = moved_to(_fresh(old, name, running=old.running if start is None else start), old.project)
+        after = tuple(each for each in spec.after if each in vms or self._recovering)
+        spec = replace(spec.in_pool(self._pool or old.pool), after=after)
+        if any(address_conflicts(spec, (vm.spec for vm in vms.values() if vm.spec))):
+            spec = with_own_addresses(spec, self._say)
+        if (name not in (old.name, self._known_as) and not self._recovering) or mac_address(old.uuid) in map(
+            mac_address, taken
+        ):
+            if old.segment or old.devices.nics:
+                self._say(
+                    f"{name} gets new MAC addresses; a guest that is configured for the old ones must be adjusted"
+                )
+            if saved.seed is not None and is_bound_to_one_vm(saved.seed.network_config):
+                self._say(f"{name} keeps the addresses in its network-config; see `plasma vm set --cloud-init`")
+            return replace(with_own_addresses(spec, self._say), uuid=new_uuid(taken), devices=for_clone(spec.devices))
+
+        async def is_disk_gone() -> bool:
+            return not any([(await self._client.get(records.COPIES + disk)).kvs for disk in (old.disk, spec.disk)])
+
+        is_orphaned = any(orphan.disk == spec.disk for orphan in await list_orphans(self._client))
+        if not is_orphaned and await wait_for(is_disk_gone, _OLD_DISK_S):
+            return spec
+        # A server still has the old disk, whose name contains eight digits of the UUID. The first six
+        # make the MAC address.
+        digits = f"{(int(old.uuid[6:8], 16) + 1 + secrets.randbelow(255)) % 256:02x}"
+        nics = tuple(replace(nic, mac=nic.mac_address(old.uuid)) for nic in old.devices.nics)
+        return replace(spec, uuid=old.uuid[:6] + digits + old.uuid[8:], devices=replace(old.devices, nics=nics))
+
+    async def _join_groups(self, saved: SavedVm, name: str) -> None:
+        """Put the VM into its security groups before it exists, recreating any that were deleted."""
+
+        def join(topology: Topology) -> Topology:
+            for called, old in _groups_in(saved, project_of(name)).items():
+                group = topology.group.get(called, replace(old, members=()))
+                if name not in group.members:
+                    topology = topology.with_one("group", called, replace(group, members=(*group.members, name)))
+            return topology
+
+        if saved.groups:
+            await change(self._client, join, trial_s=0)
+
+
+def _groups_in(saved: SavedVm, project: str) -> dict[str, SecurityGroup]:
+    """Return the VM's security groups under the names that they have in the project to which it is restored."""
+
+    def moved(rules: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(rule.removesuffix(f"@{saved.spec.project}") for rule in rules)
+
+    return {
+        qualify(short_name(name), project): replace(group, allow=moved(group.allow), allow_out=moved(group.allow_out))
+        for name, group in saved.groups.items()
+    }
+
+
+def _fresh(old: VmSpec, name: str, *, running: bool) -> VmSpec:
+    """Return the settings without the requests that were addressed to the old VM."""
+    requests = {"force": False, "paused": False, "starts": 0, "restarts": 0, "migrations": 0, "migrate_to": ""}
+    identity = {"name": name, "instance_id": old.instance_id or old.uuid, "created_ns": time.time_ns()}
+    return replace(
+        old, running=running, deleted=False, original_name="", rollback="", local_disk=False, **requests, **identity
+    )
+
+
+def isolated(old: VmSpec, name: str) -> VmSpec:
+    """Return the settings of a running copy that has no NIC, one replica, and the lowest priority."""
+    return replace(
+        _fresh(old, name, running=True),
+        uuid=new_uuid([old.uuid]),
+        network="none",
+        segment="",
+        ip=(),
+        gateway=(),
+        dns=(),
+        dns_search=(),
+        devices=replace(for_clone(old.devices), nics=(), vlan=0),
+        health_check=VmSpec(name="", uuid="", image="").health_check,
+        after=(),
+        spread="",
+        replicas=1,
+        priority=-records.MAX_PRIORITY,
+    )
+
+
+async def finish_restore(client: Client, spec: VmSpec, tls: TlsFiles | None, within_s: float) -> bool:
+    """Wait until a restored VM runs, and then delete its temporary images. Return False if it does not run in time."""
+
+    async def runs() -> bool:
+        vm = (await vm_service.read_inventory(client)).vms.get(spec.name)
+        return vm is not None and vm.owner is not None and vm.owner.phase is records.Phase.RUNNING
+
+    if not spec.running or not await wait_for(runs, within_s):
+        return False
+    await delete_images(client, spec, tls)
+    return True
