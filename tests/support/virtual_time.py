@@ -15,30 +15,26 @@ import time
 import pytest
 
 from plasmacloud.base.waiting import Polling
+from plasmacloud.sim.runtime.virtual_loop import SkippingSelector, VirtualLoop
 
 _START_S, _END_S = 1000.0, 100_000.0
 
 
-class _SkippingSelector(selectors.DefaultSelector):
+class _RealSockets(SkippingSelector, selectors.DefaultSelector):
     now_s = _START_S
 
-    def select(self, timeout=None):
-        if not (ready := super().select(0)):
-            assert timeout is not None, "every task waits for something that cannot happen"
-            self.now_s += timeout + 1e-6  # Without a minimum, rounding could keep a deadline from passing.
-        return ready
+    def poll(self):
+        return selectors.DefaultSelector.select(self, 0)
+
+    def skip(self, timeout_s):
+        assert timeout_s is not None, "every task waits for something that cannot happen"
+        self.now_s += timeout_s + 1e-6  # Without a minimum, rounding could keep a deadline from passing.
 
 
-class _VirtualLoop(asyncio.SelectorEventLoop):
+class _LoopWithHandlers(VirtualLoop):
     def __init__(self, selector):
-        super().__init__(selector)
+        super().__init__(selector, lambda: selector.now_s)
         self.handlers, self.sessions = {}, []
-
-    def run_in_executor(self, _executor, function, *arguments):
-        async def call():
-            return function(*arguments)
-
-        return self.create_task(call())
 
     async def create_connection(self, factory, host=None, port=None, **options):
         if host is None:
@@ -66,7 +62,7 @@ def in_virtual_time(test):
 
     @functools.wraps(test)
     def run(*arguments, **keywords):
-        selector, thread = _SkippingSelector(), threading.get_ident()
+        selector, thread = _RealSockets(), threading.get_ident()
 
         def virtual(real):
             return lambda *clock: selector.now_s if threading.get_ident() == thread else real(*clock)
@@ -75,7 +71,7 @@ def in_virtual_time(test):
             for name in ("monotonic", "clock_gettime"):
                 patch.setattr(time, name, virtual(getattr(time, name)))
             patch.setattr(Polling.__init__, "__defaults__", (time.monotonic,))
-            with asyncio.Runner(loop_factory=lambda: _VirtualLoop(selector)) as runner:
+            with asyncio.Runner(loop_factory=lambda: _LoopWithHandlers(selector)) as runner:
                 return runner.run(asyncio.wait_for(test(*arguments, **keywords), _END_S))
 
     return run

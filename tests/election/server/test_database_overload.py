@@ -1,22 +1,15 @@
 """An overloaded election server refuses the excess, and keeps serving the rest on its existing sessions."""
 
 import asyncio
-import selectors
 from collections import Counter
 from unittest.mock import AsyncMock, Mock
 
 from plasmacloud.election.server import database
+from support.virtual_time import in_virtual_time
 
 
-class VirtualTime(selectors.DefaultSelector):
-    now = 0.0
-
-    def select(self, timeout=None):
-        self.now += timeout
-        return []
-
-
-def test_overload_refuses_excess_requests_without_reconnecting(monkeypatch):
+@in_virtual_time
+async def test_overload_refuses_excess_requests_without_reconnecting(monkeypatch):
     connect = AsyncMock(return_value=Mock(is_closed=lambda: False, is_in_transaction=lambda: False))
     monkeypatch.setattr(database, "connect", connect)
     pool = database.Database("", name="test")
@@ -25,13 +18,8 @@ def test_overload_refuses_excess_requests_without_reconnecting(monkeypatch):
         await asyncio.sleep(number / 80)  # Four sessions can serve 40 requests a second.
         return await pool.run(lambda _: asyncio.sleep(0.1, "done"), timeout_s=1.0)
 
-    async def load():
-        return await asyncio.gather(*map(request, range(800)), return_exceptions=True)
-
-    clock = VirtualTime()
-    with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(clock)) as runner:
-        monkeypatch.setattr(runner.get_loop(), "time", lambda: clock.now)
-        outcomes = Counter(each if each == "done" else type(each).__name__ for each in runner.run(load()))
+    results = await asyncio.gather(*map(request, range(800)), return_exceptions=True)
+    outcomes = Counter(each if each == "done" else type(each).__name__ for each in results)
     assert outcomes.keys() == {"done", "ElectionUnavailable"}, outcomes
     assert outcomes["done"] >= 400
     assert connect.call_count == 4

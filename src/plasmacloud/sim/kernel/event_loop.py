@@ -1,4 +1,4 @@
-"""Runs asyncio's own event loop in a simulated thread, on a selector for simulated sockets."""
+"""Runs a `VirtualLoop` in a simulated thread, on a selector for simulated sockets."""
 
 import asyncio
 import selectors
@@ -8,21 +8,18 @@ from typing import TYPE_CHECKING, Any
 from plasmacloud.sim.kernel.descriptors import lookup
 from plasmacloud.sim.kernel.sockets import Socket
 from plasmacloud.sim.kernel.threads import Thread, current_process, current_thread
+from plasmacloud.sim.runtime.virtual_loop import Ready, SkippingSelector, VirtualLoop
 
 if TYPE_CHECKING:
     from plasmacloud.sim.kernel.machine import Process
 
-_BUSY_TURNS, _BUSY_S = 32, 0.0002
-"""A loop that never waits takes this long for so many iterations. Otherwise it would stop the clock."""
 
-
-class Selector(selectors.SelectSelector):
+class Selector(SkippingSelector, selectors.SelectSelector):
     def __init__(self) -> None:
         super().__init__()
         self._candidates: dict[Socket, None] = {}
         self._keys: dict[int, selectors.SelectorKey] = vars(self)["_fd_to_key"]
         self._sleeper: Thread | None = None
-        self._busy_turns = 0
 
     def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
         key = super().register(fileobj, events, data)
@@ -39,19 +36,12 @@ class Selector(selectors.SelectSelector):
         if self._sleeper is not None:
             self._sleeper.wake()
 
-    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        ready = self._poll() if self._candidates else []
-        if ready or timeout == 0:
-            self._busy_turns += 1
-            if self._busy_turns < _BUSY_TURNS:
-                return ready
-            timeout = _BUSY_S
-        self._busy_turns, self._sleeper = 0, current_thread()
-        self._sleeper.block(timeout)
+    def skip(self, timeout_s: float | None) -> None:
+        self._sleeper = current_thread()
+        self._sleeper.block(timeout_s)
         self._sleeper = None
-        return self._poll() if self._candidates else []
 
-    def _poll(self) -> list[tuple[selectors.SelectorKey, int]]:
+    def poll(self) -> Ready:
         ready = []
         for connection in list(self._candidates):
             events = connection.is_readable() * selectors.EVENT_READ | connection.is_writable() * selectors.EVENT_WRITE
@@ -78,41 +68,18 @@ def run(main: Coroutine[Any, Any, Any]) -> Any:
     return ProcessLoop(current_process()).run_until_complete(main)
 
 
-class ProcessLoop(asyncio.SelectorEventLoop):
+class ProcessLoop(VirtualLoop):
     """An event loop of a process. An exception that nothing handles fails the run."""
 
     def __init__(self, process: "Process") -> None:
         self.process = process
         process.loops.append(self)
-        selector = Selector()
-        super().__init__(selector)
-        self._write_to_self = selector.wake
-        self.time = process.machine.monotonic  # type: ignore[method-assign]
+        super().__init__(Selector(), process.machine.monotonic)
         self.set_debug(False)
         self.set_task_factory(_Task)
 
-    def _make_self_pipe(self) -> None:
-        """Do without the real socket pair with which other threads would wake the loop."""
-
-    _close_self_pipe = _make_self_pipe
-
-    def run_in_executor(  # type: ignore[override]
-        self, executor: object, func: Callable[..., Any], *args: Any
-    ) -> asyncio.Future[Any]:
-        future = self.create_future()
-
-        def finish(setter: Callable[[Any], None], outcome: object) -> None:
-            if not future.cancelled():
-                setter(outcome)
-
-        def work() -> None:
-            try:
-                self.call_soon_threadsafe(finish, future.set_result, func(*args))
-            except Exception as error:  # noqa: BLE001 - the awaiting coroutine raises it
-                self.call_soon_threadsafe(finish, future.set_exception, error)
-
+    def start_work(self, work: Callable[[], None]) -> None:
         Thread(self.process, work)
-        return future
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if isinstance(error := context.get("exception"), Exception):
