@@ -66,6 +66,11 @@ def test_files_behave_like_real_ones_and_leave_those_alone(tmp_path):
     assert simulated == exercise()
 
 
+def test_file_status_has_every_field_of_a_real_one():
+    status = simulate(lambda kernel: on(kernel.outside, Path("/tmp").stat))
+    assert vars(status).keys() == {name for name in dir(os.stat_result) if name.startswith("st_")}
+
+
 def test_power_cut_keeps_synced_data_and_any_part_of_the_rest():
     def write():
         write_durably(Path("/file"), b"o" * 8192)

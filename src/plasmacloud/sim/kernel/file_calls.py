@@ -166,14 +166,15 @@ def _stat(file: Name | int, *, follow_symlinks: bool = True) -> SimpleNamespace:
         st_mode=inode.mode,
         st_ino=inode.number,
         st_dev=1,
+        st_rdev=0,
+        st_blksize=PAGE_BYTES,
         st_uid=0,
         st_gid=0,
         st_nlink=inode.links,
         st_size=inode.cached.size_bytes,
         st_blocks=len(inode.cached.pages) * PAGE_BYTES // 512,
-        st_mtime=inode.modified_ns / NS_PER_S,
-        st_mtime_ns=inode.modified_ns,
-        st_ctime_ns=inode.modified_ns,
+        **dict.fromkeys(("st_atime", "st_mtime", "st_ctime"), inode.modified_ns / NS_PER_S),
+        **dict.fromkeys(("st_atime_ns", "st_mtime_ns", "st_ctime_ns"), inode.modified_ns),
     )
 
 
