@@ -41,6 +41,7 @@ class Cloud(ABC):
         self.servers: list[StorageServer] = []
         self.oracles: dict[str, DiskOracle] = {}
         self.store = MemoryStore(lambda: kernel.world.now_s)
+        self.store.on_change = lambda method, body: kernel.trace.received("store", method, body)
         self.store.execute("Put", put(LEVEL_KEY, str(LEVEL)).message().SerializeToString())
         self.store_machine = kernel.add_machine(f"{prefix}store")
         self.store_delay_s = 0.001

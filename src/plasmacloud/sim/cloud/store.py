@@ -42,6 +42,7 @@ class MemoryStore:
         self.boots = 0
         """The number of restarts. Each restart breaks all connections."""
         self.are_watches_stalled = False
+        self.on_change: Callable[[str, bytes], None] = lambda _method, _body: None
         self._watches: dict[Watch, Deliver] = {}
         self._deadlines_s: dict[int, float] = {}
         self._last_lease_id = 0
@@ -106,6 +107,7 @@ class MemoryStore:
                 assert method == _SKIP, f"the store in memory does not implement {method}"
                 mvcc.revision = mvcc.tip = mvcc.compact_revision = revision + int(body)
         self._changes.append((method, body))
+        self.on_change(method, body)
         self._deliver_events()
         return reply
 

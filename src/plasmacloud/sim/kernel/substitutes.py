@@ -16,13 +16,13 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
+from types import BuiltinFunctionType, FunctionType
 from typing import TYPE_CHECKING, Any
 
 from greenlet import getcurrent
 
 import plasmacloud
 from plasmacloud.base.files import sparse_files
-from plasmacloud.base.waiting import Polling
 from plasmacloud.sim.kernel import event_loop, file_calls, sockets
 from plasmacloud.sim.kernel.descriptors import FIRST_DESCRIPTOR
 from plasmacloud.sim.kernel.drive import EPOCH_NS
@@ -133,6 +133,23 @@ _FUNCTIONS: dict[object, dict[str, _Function]] = {
 _CLOCKS = {time: ("monotonic", "perf_counter", "clock_gettime"), threading: ("_time",), queue: ("time",)}
 
 
+def _substitute_default_clocks(kernel: "Kernel") -> None:
+    """Reach the real clocks that the product's constructors have bound as default arguments at import."""
+
+    def current(value: object) -> object:
+        if isinstance(value, BuiltinFunctionType) and value.__self__ is time:
+            return getattr(time, value.__name__)
+        return value
+
+    modules = [module for name, module in list(sys.modules.items()) if name.startswith("plasmacloud.")]
+    for kind in {it for module in modules for it in vars(module).values() if isinstance(it, type)}:
+        if isinstance(init := vars(kind).get("__init__"), FunctionType):
+            positional, named = init.__defaults__ or (), init.__kwdefaults__ or {}
+            if any(current(value) is not value for value in (*positional, *named.values())):
+                kernel.patch(init, "__defaults__", tuple(map(current, positional)))
+                kernel.patch(init, "__kwdefaults__", {name: current(value) for name, value in named.items()})
+
+
 def install(kernel: "Kernel") -> None:
     """Substitute the operating system until the kernel's run ends."""
     streams: dict[object, dict[str, _Function]] = {it: {"open": file_calls.open_stream} for it in (io, builtins)}
@@ -145,7 +162,7 @@ def install(kernel: "Kernel") -> None:
             kernel.patch(module, name, _either_clock(getattr(module, name)))
     kernel.patch(socket, "socket", _either_class(socket.socket, sockets.Socket))
     kernel.patch(queue, "SimpleQueue", _either_class(queue.SimpleQueue, Queue))
-    kernel.patch(Polling.__init__, "__defaults__", (time.monotonic,))
+    _substitute_default_clocks(kernel)
     if sys.version_info[:2] == (3, 13):  # Its pathlib binds these functions at import.
         for name in ("scandir", "lstat"):
             kernel.patch(vars(glob)["_StringGlobber"], name, staticmethod(getattr(os, name)))

@@ -11,7 +11,7 @@ from plasmacloud.vmc.model.scrubs import DataDamage, ScrubRun, ScrubSubject
 class ScrubState(msgspec.Struct, kw_only=True):
     """The fields of `ScrubStatus`, the schedule, and the position at which an interrupted scrub continues."""
 
-    interval_from_ns: int = msgspec.field(default_factory=time.time_ns)
+    interval_from_ns: int = msgspec.field(default_factory=lambda: time.time_ns())  # The simulator replaces the clock.
     request: str = ""
     running: ScrubRun | None = None
     last: ScrubRun | None = None
