@@ -206,9 +206,11 @@ def _names(items: "list[Replicated]") -> list[str]:
 
 def _obstacle(item: "Replicated") -> str:
     """Return the VM's problem, unless it follows every change of roles: no acknowledgement, or no first round yet."""
+    from plasmacloud.vmc.sites.advice import Advice
     from plasmacloud.vmc.sites.status import NO_STANDBY
 
-    is_expected = (item.is_urgent and item.role == "primary") or item.problem == NO_STANDBY
+    needs_operator = item.problem == Advice.PROMOTED_AND_WAITING.value.format(name=item.name)
+    is_expected = (item.is_urgent and item.role == "primary" and not needs_operator) or item.problem == NO_STANDBY
     return "" if is_expected else item.problem
 
 

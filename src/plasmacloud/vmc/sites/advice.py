@@ -31,6 +31,10 @@ class Advice(Enum):
         "data you keep, and then `plasma site demote` with its name at the other"
     )
     UNACKNOWLEDGED = "it was promoted, and the other site has not acknowledged that; it may still be running there"
+    PROMOTED_AND_WAITING = (
+        "it was promoted, but waits after an outage of this site; the other site has not acknowledged the promotion, "
+        "and may still be running it; to start it here, run `plasma site resume {name}`"
+    )
     DELETED_THERE = (
         "the other site has promoted its copy and deleted it since, so only this site has its data; keep it with "
         "`plasma site resume {name}`, unless the VM itself was meant to be deleted"
@@ -49,7 +53,9 @@ def advise(own: SiteLink, other: SiteLink | None, *, is_waiting: bool) -> Advice
         if Role.DETACHED in (own.role, other.role):
             return Advice.TWO_VMS
         if own.role is not Role.PROMOTING:
-            return Advice.UNACKNOWLEDGED if is_ahead(own, other) else Advice.TWO_PRIMARIES
+            if not is_ahead(own, other):
+                return Advice.TWO_PRIMARIES
+            return Advice.PROMOTED_AND_WAITING if is_waiting else Advice.UNACKNOWLEDGED
     if other is not None and own.role in ACTIVE and other.role in GONE and is_ahead(other, own):
         return Advice.DELETED_THERE
     return Advice.WAITING if is_waiting else None

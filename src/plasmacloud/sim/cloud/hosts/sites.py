@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import math
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from typing import ClassVar
 
 from plasmacloud.base.errors import PlasmaError
@@ -30,7 +30,7 @@ from plasmacloud.vmc.model.site_roles import Role
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.snapshots.operations import no_progress, snapshot_or_now
 from plasmacloud.vmc.sites import operations, pairing
-from plasmacloud.vmc.sites.records import SiteSelection, linked_vms
+from plasmacloud.vmc.sites.records import SiteSelection, linked_vms, live_hosts
 from plasmacloud.vmc.storage.shared.images.connection import open_volumes
 from plasmacloud.vmc.storage.shared.images.protocol import ReadSnapshot
 
@@ -80,6 +80,16 @@ class _Site(HostCloud):
                 progress = observed.progress if link.role is Role.STANDBY else observed.peer.progress
                 return max((progress.at_ns - EPOCH_NS) / 1e9, now_s - _MEASURED_WITHIN_S) - lag_s - _ROUNDING_S
         return -math.inf
+
+    async def resume_as_advised(self, cleared: Set[str]) -> None:
+        """Resume the VM if the status says so, but only once all hosts that its promotion has ``cleared`` are gone."""
+        while True:
+            await asyncio.sleep(10.0)
+            with contextlib.suppress(PlasmaError):
+                view = await operations.read_view(self.client)
+                is_advised = any("site resume" in view.status(*vm).problem for vm in linked_vms(view.inventory))
+                if is_advised and cleared.isdisjoint(live_hosts(view.inventory)):
+                    await operations.resume(self.client, _SELECTION, dry_run=False)
 
 
 def _at_one_site(kind: str) -> tuple[float, Action]:
@@ -202,10 +212,13 @@ class SiteCloud(Cloud):
             return self.oracles[_VM]
 
         self._qemus.oracle_of, self._qemus.may_overlap_until_s = fork_at_boot, math.inf if is_mistaken else 0.0
+        cleared = set(live_hosts((await operations.read_view(new.client)).inventory))
         await operations.promote(new.client, _SELECTION, dry_run=False)
+        operator = asyncio.create_task(new.resume_as_advised(cleared))
         await self.eventually(
             "vm-runs", lambda: "the promoted VM has not started" * (self.oracles[_VM] is old_oracle), _RECOVERY_S
         )
+        operator.cancel()
         old.repair()
         await self._cut_link(rng)
         await self._give_up(old)
