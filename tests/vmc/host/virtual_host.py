@@ -193,7 +193,7 @@ class VirtualHost(contextlib.AsyncExitStack):
         await self.enter_async_context(running(LeaseSupport(self._config, self.client, self.keeper).run()))
 
     async def start_guest_loop(self):
-        qemu = SimpleNamespace(system=Path("qemu"), arguments=(), environment={})
+        qemu = SimpleNamespace(system=Path("qemu"), arguments=(), environment={}, version=())
         plugged, progress = PluggedDevices(self.data_dir, int), ProgressWatch(PoolTls(None), self._changed)
         loop = guest_loop.GuestLoop(
             self._config,
