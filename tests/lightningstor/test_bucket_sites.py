@@ -176,7 +176,9 @@ def test_an_empty_replacement_takes_over_after_an_interrupted_failback(sites, s3
     second.write(deleted=None)
     second.replicate_to(first)
     assert "does not replicate to this site" in second.run("failback", code=6)
-    first.replicate_to(second)
+    with monkeypatch.context() as patch:  # The second site may replicate the probe back before it is deleted.
+        patch.setattr("plasmacloud.lightningstor.sites.administration._probe", lambda *_: asyncio.sleep(0, True))
+        first.replicate_to(second)
     assert "is not promoted here" in first.run("failback", code=6)
 
     async def interrupt(_):

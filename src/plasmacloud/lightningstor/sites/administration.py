@@ -33,7 +33,9 @@ async def start_replication(catalog: Catalog, name: str, remote: RemoteBucket) -
         destination = Destination(s3, remote)
         peer = await destination.read_state()
         if peer is None or (peer.site.is_writable and not (peer.replicates and before.site.role in roles.IN_CHARGE)):
-            is_itself = await _probe(catalog, name, destination)
+            # A bucket that replicates to this one can send the probe here too, but its state then differs.
+            is_alike = peer is None or (peer.site, peer.replicates) == (before.site, before.remote is not None)
+            is_itself = await _probe(catalog, name, destination) and is_alike
         else:  # The destination is read-only for clients, or is about to be.
             is_itself = peer.site == before.site and bool(peer.site.promotions)
     if is_itself:
