@@ -9,12 +9,13 @@ from plasmacloud.sim import faults, invariants
 from plasmacloud.sim.options import FaultKind
 
 CODE = Path(plasmacloud.sim.__path__[0])
+VM_PLANE = {*CODE.glob("cloud/**/*.py"), *CODE.glob("kernel/*.py")}
 
 
-def rules() -> set[str]:
+def rules(paths) -> set[str]:
     """The names of all rules, as they are given to `Violation` or to the demand that raises it."""
     found = set()
-    for path in CODE.rglob("*.py"):
+    for path in paths:
         for node in ast.walk(ast.parse(path.read_text())):
             if not isinstance(node, ast.Call):
                 continue
@@ -32,7 +33,13 @@ def listed(docstring: str) -> set[str]:
 
 
 def test_every_rule_is_documented_and_no_other() -> None:
-    assert listed(invariants.__doc__) == rules()
+    assert listed(invariants.__doc__) == rules(set(CODE.rglob("*.py")) - VM_PLANE)
+
+
+def test_the_manual_lists_every_rule_of_the_vm_plane() -> None:
+    page = (Path(__file__).parents[2] / "docs/contributors/simulator.md").read_text()
+    assert rules(VM_PLANE)
+    assert [rule for rule in rules(VM_PLANE) if f"`{rule}`" not in page] == []
 
 
 def test_every_fault_is_documented_and_no_other() -> None:
