@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.cluster.supervisor.supervisor_locks import TRIAL, read_hold
 
@@ -114,5 +114,8 @@ def run_checked(failure: str, *argv: str) -> str:
     except (OSError, subprocess.SubprocessError) as error:
         raise ConfigError(f"{failure}: {error}") from error
     if done.returncode:
-        raise ConfigError("\n  ".join([f"{failure}:", *(done.stderr or done.stdout).strip().splitlines()[-_LINES:]]))
+        failed = ConfigError("\n  ".join([f"{failure}:", *(done.stderr or done.stdout).strip().splitlines()[-_LINES:]]))
+        if argv[1:3] == ("-m", "plasmacloud") and done.returncode == ExitCode.NOT_EXECUTED:
+            failed.exit_code = ExitCode.NOT_EXECUTED  # The other release refuses the switch, not the configuration.
+        raise failed
     return done.stdout
