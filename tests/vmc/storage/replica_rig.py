@@ -14,8 +14,9 @@ from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
 from plasmacloud.vmc.storage.builtin.disk.receiver import Receiver
 from plasmacloud.vmc.storage.builtin.engine.link import Answer, Link, dial
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
+from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
-from plasmacloud.vmc.storage.builtin.replication.resync import Progress, RateLimit, VolumeResync
+from plasmacloud.vmc.storage.builtin.replication.resync import Progress, VolumeResync
 from plasmacloud.vmc.storage.builtin.scrub.checksummer import checksum_volume
 from plasmacloud.vmc.storage.builtin.scrub.walks import walk_volume
 from plasmacloud.vmc.storage.shared.nbd import wire

@@ -12,11 +12,11 @@ from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
 from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
+from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.files.checksum_file import ChecksumFile
 from plasmacloud.vmc.storage.builtin.files.directory import PoolDirectory
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
-from plasmacloud.vmc.storage.builtin.replication.resync import RateLimit
 from plasmacloud.vmc.storage.shared.images.provisioning import Progress, make_disk
 from plasmacloud.vmc.storage.shared.tls import PoolTls
 

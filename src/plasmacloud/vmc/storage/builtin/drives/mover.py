@@ -12,10 +12,10 @@ from plasmacloud.vmc.model.drives import VolumeMove
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.builtin.drives.move import Move
+from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.files.drive import Drive
 from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import similar_files, volume_of_file
-from plasmacloud.vmc.storage.builtin.replication.resync import RateLimit
 from plasmacloud.vmc.storage.shared.images.volume_io import Verifier
 from plasmacloud.vmc.storage.shared.workers import in_thread
 

@@ -4,6 +4,7 @@ While guests are busy, background work rests after each step for as long as the 
 network and the processor, whichever is the bottleneck, and the work still finishes in about twice its usual time.
 """
 
+import threading
 import time
 from typing import Final
 
@@ -11,6 +12,7 @@ _WINDOW_S: Final = 1.0
 _BUSY_REQUESTS: Final = 50
 """Guests are busy with this many requests in a window. Even a hard disk serves that many beside background work."""
 _LONGEST_PAUSE_S: Final = 0.5
+_BURST_S: Final = 0.1
 
 
 class GuestLoad:
@@ -51,3 +53,51 @@ def yield_to_guests(began: float) -> None:
     """Rest after a step. The caller must hold no lock that a guest's request needs."""
     if seconds := pause_s(began):
         time.sleep(seconds)
+
+
+class RateLimit:
+    """Limits the bytes per second of all threads together. 0 means no limit."""
+
+    def __init__(self, rate: int) -> None:
+        self.rate = rate
+        self._lock = threading.Lock()
+        self._free_at = memoryview(bytearray(8)).cast("d")
+
+    def share(self, memory: memoryview) -> None:
+        """Share the limit with other processes. They take no common lock, which a frozen one would keep.
+
+        A race lets only a few requests go uncounted.
+        """
+        self._free_at = memory.cast("d")
+
+    def charge(self, count: int) -> float:
+        """Count some bytes, and return for how many seconds the caller must rest."""
+        if not (self.rate and count):
+            return 0.0
+        with self._lock:
+            now = time.monotonic()
+            self._free_at[0] = free_at = max(self._free_at[0], now - _BURST_S) + count / self.rate
+        return max(0.0, free_at - now)
+
+    def spend(self, count: int) -> None:
+        if wait_s := self.charge(count):
+            time.sleep(wait_s)
+
+
+class Pacer:
+    """Paces one background task, whose steps last from one rest to the next."""
+
+    def __init__(self, limit: RateLimit) -> None:
+        self._limit = limit
+        self._step_began = time.monotonic()
+
+    def pause_s(self, size_bytes: int = 0, *, yields: bool = True) -> float:
+        """End a step that has copied this many bytes, and return how long to rest for the guests and for the limit."""
+        seconds = max(pause_s(self._step_began) if yields else 0.0, self._limit.charge(size_bytes))
+        self._step_began = time.monotonic() + seconds
+        return seconds
+
+    def rest(self, size_bytes: int = 0, *, yields: bool = True) -> None:
+        """Sleep for `pause_s`. The caller must hold no lock that a guest's request needs."""
+        if seconds := self.pause_s(size_bytes, yields=yields):
+            time.sleep(seconds)

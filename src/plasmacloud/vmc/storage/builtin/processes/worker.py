@@ -15,6 +15,7 @@ from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
+from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.engine.routing import ConnectionPipe, disk_of
 from plasmacloud.vmc.storage.builtin.engine.server_tls import DiskTls
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
@@ -30,7 +31,6 @@ from plasmacloud.vmc.storage.builtin.processes.messages import (
 )
 from plasmacloud.vmc.storage.builtin.processes.server_calls import ServerCalls
 from plasmacloud.vmc.storage.builtin.processes.worker_drives import WorkerDrives
-from plasmacloud.vmc.storage.builtin.replication.resync import RateLimit
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.tls import PoolTls
 from plasmacloud.vmc.storage.shared.workers import in_thread

@@ -17,8 +17,9 @@ from plasmacloud.vmc.model.storage_records import ROOT, ResyncProgress, volume_e
 from plasmacloud.vmc.storage.builtin.decisions.state import Attach, MirrorState
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.link import Link, NoSuchExport, dial
+from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
-from plasmacloud.vmc.storage.builtin.replication.resync import Progress, RateLimit, VolumeResync
+from plasmacloud.vmc.storage.builtin.replication.resync import Progress, VolumeResync
 from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.tls import PoolTls, parse_server
 from plasmacloud.vmc.storage.shared.workers import in_thread, spawn

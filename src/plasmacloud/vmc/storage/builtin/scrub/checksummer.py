@@ -8,10 +8,9 @@ from typing import Final
 
 from plasmacloud.vmc.model.scrubs import ScrubSubject
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
-from plasmacloud.vmc.storage.builtin.engine.pacing import pause_s
+from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit, pause_s
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
-from plasmacloud.vmc.storage.builtin.replication.resync import RateLimit
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.shared.workers import in_thread

@@ -50,6 +50,7 @@ from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.drives.manager import DriveManager
 from plasmacloud.vmc.storage.builtin.drives.usage import UsageMeter
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
+from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.builtin.files.health import DiskHealth
 from plasmacloud.vmc.storage.builtin.files.shared_directory import watch_lock
@@ -60,7 +61,6 @@ from plasmacloud.vmc.storage.builtin.processes.local_disks import LocalDisks
 from plasmacloud.vmc.storage.builtin.processes.messages import DriveView, ServerView
 from plasmacloud.vmc.storage.builtin.processes.spawner import Spawner
 from plasmacloud.vmc.storage.builtin.processes.worker_pool import WorkerPool
-from plasmacloud.vmc.storage.builtin.replication.resync import RateLimit
 from plasmacloud.vmc.storage.builtin.scrub.checksummer import Checksummer
 from plasmacloud.vmc.storage.builtin.scrub.scrubber import Scrubber
 from plasmacloud.vmc.storage.builtin.server.definitions import Definitions

@@ -19,10 +19,10 @@ from plasmacloud.client import Client, ClientError, KeyValue
 from plasmacloud.control.record_rewrite import swap_record
 from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, Copies, VmSpec
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, is_rollback_pending
+from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, similar_files, volume_path
 from plasmacloud.vmc.storage.builtin.images.peers import Peers
-from plasmacloud.vmc.storage.builtin.replication.resync import RateLimit
 from plasmacloud.vmc.storage.shared.disks.record_view import Record, decoded
 from plasmacloud.vmc.storage.shared.disks.snapshot_steps import (
     Commit,
