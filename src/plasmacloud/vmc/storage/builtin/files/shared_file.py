@@ -1,10 +1,11 @@
 """A file descriptor that several threads use."""
 
+import collections
 import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, Range, allocated_units, runs
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, Buffer, Range, allocated_units, runs, write_at
 
 
 class SharedFile:
@@ -15,9 +16,19 @@ class SharedFile:
 
     def __init__(self, path: Path, *, create: bool = False) -> None:
         self._descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0), 0o600)
+        self.journal: collections.deque[Range] | None = None
+        """While the file is being copied, `write` appends its ranges here."""
 
     def fileno(self) -> int:
         return self._descriptor
+
+    def write(self, offset: int, length: int, data: Buffer | None) -> None:
+        """Write ``data`` or zeros."""
+        try:
+            write_at(self._descriptor, offset, length, data)
+        finally:
+            if (journal := self.journal) is not None:
+                journal.append((offset, length))
 
     def truncate(self, size_bytes: int) -> None:
         os.ftruncate(self._descriptor, size_bytes)

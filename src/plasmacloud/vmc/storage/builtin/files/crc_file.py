@@ -1,0 +1,112 @@
+"""The checksum file of a volume, a stage, a snapshot or an image.
+
+::
+
+    0         a slot for a `Header`: a CRC-32, a length, and MessagePack
+    16 MiB    a second slot; the two are written in turn
+    32 MiB    four bytes for each 4 KiB block of the data; see `block_crcs`
+
+A CRC is computed when its block arrives in the pool, and is then copied with that block. A block is *bad* if it differs
+from its CRC, so a copy of a bad block is bad too.
+"""
+
+import os
+import struct
+import zlib
+from typing import Final, TypeVar
+
+import msgspec
+
+from plasmacloud.vmc.model.scrubs import Problem
+from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, CRC_BYTES, split
+from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, allocated_units, read_at
+
+_SLOT_BYTES: Final = 16 << 20
+_CRCS_AT: Final = 2 * _SLOT_BYTES
+_PREFIX: Final = struct.Struct("<II")
+
+T = TypeVar("T")
+
+
+def read_record(descriptor: int, offset: int, slot_bytes: int, kind: type[T]) -> T | None:
+    """Return what `write_record` has written, or None if it is absent or torn. Raises ``OSError``."""
+    crc, length = _PREFIX.unpack(read_at(descriptor, offset, _PREFIX.size))
+    body = read_at(descriptor, offset + _PREFIX.size, min(length, slot_bytes))
+    try:
+        return msgspec.msgpack.decode(body, type=kind) if zlib.crc32(body) == crc else None
+    except msgspec.MsgspecError:
+        return None
+
+
+def write_record(file: SharedFile, offset: int, slot_bytes: int, record: msgspec.Struct) -> None:
+    body = msgspec.msgpack.encode(record)
+    assert _PREFIX.size + len(body) <= slot_bytes
+    file.write(offset, _PREFIX.size + len(body), _PREFIX.pack(zlib.crc32(body), len(body)) + body)
+
+
+class Header(msgspec.Struct, frozen=True, array_like=True):
+    """What is known about the CRCs. `engine.volume_checksums` explains the fields that only a volume uses."""
+
+    sequence: int = 0
+    identity: bytes = b""
+    period: int = 0
+    boot_id: str = ""
+    file_bytes: int = 0
+    uncertain: set[int] = set()
+    unconverted: set[int] = set()
+    damage: dict[int, tuple[Problem, bytes]] = {}
+    last_stamp: int = 0
+    """The log's newest stamp. If a crash keeps the log from reaching ``period``, release 0.4.0 may write before it."""
+    closed_ns: int = 0
+    """The data's modification time if it was closed cleanly."""
+    inode: int = 0
+    """That of this file. It changes when the pool is copied, and then the modification time proves no edit."""
+
+
+def crc_position(offset: int) -> int:
+    """Return the position of the CRC of the first block that begins at or after an offset of the data."""
+    return _CRCS_AT - (-offset // BLOCK_BYTES) * CRC_BYTES
+
+
+class CrcFile(SharedFile):
+    """An open checksum file. Offsets and sizes are those of the data, and ranges begin at a block."""
+
+    def header(self) -> Header:
+        """Return the newer header, or an empty one."""
+        headers = (read_record(self.fileno(), at, _SLOT_BYTES, Header) or Header() for at in (0, _SLOT_BYTES))
+        return max(headers, key=lambda each: each.sequence)
+
+    def write_header(self, header: Header) -> Header:
+        """Write a header with the next sequence number, without syncing it, and return it."""
+        following = msgspec.structs.replace(header, sequence=header.sequence + 1)
+        write_record(self, header.sequence % 2 * _SLOT_BYTES, _SLOT_BYTES, following)
+        return following
+
+    def read(self, offset: int, length: int) -> bytes:
+        return read_at(self.fileno(), crc_position(offset), -(-length // BLOCK_BYTES) * CRC_BYTES)
+
+    def store(self, offset: int, length: int, crcs: bytes | None) -> None:
+        """Write the CRCs of a range. None stands for those of zeros."""
+        self.write(crc_position(offset), -(-length // BLOCK_BYTES) * CRC_BYTES, crcs)
+
+    def grow(self, size_bytes: int) -> None:
+        if os.fstat(self.fileno()).st_size < crc_position(size_bytes):
+            self.truncate(crc_position(size_bytes))
+
+    def regions(self, size_bytes: int) -> set[int]:
+        """Return the regions that should hold data."""
+        unit = REGION_BYTES // BLOCK_BYTES * CRC_BYTES
+        return {
+            it - _CRCS_AT // unit for it in allocated_units(self.fileno(), _CRCS_AT, crc_position(size_bytes), unit)
+        }
+
+    def data_chunks(self, chunks: range) -> set[int]:
+        """Return the chunks that should hold data. Damage may have turned them into holes."""
+        nonzero, width = set[int](), CHUNK_BLOCKS * CRC_BYTES
+        start, end = crc_position(chunks.start * CHUNK_BYTES), crc_position(chunks.stop * CHUNK_BYTES)
+        for page in allocated_units(self.fileno(), start, end, BLOCK_BYTES):
+            first, empty = (page * BLOCK_BYTES - _CRCS_AT) // width, bytes(width)
+            crcs = split(self.read(first * CHUNK_BYTES, BLOCK_BYTES // width * CHUNK_BYTES), width)
+            nonzero.update(chunk for chunk, each in enumerate(crcs, first) if each != empty and chunk in chunks)
+        return nonzero
