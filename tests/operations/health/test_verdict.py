@@ -226,3 +226,12 @@ def test_a_large_cluster_still_gets_a_verdict_and_a_remedy() -> None:
     story.cluster.order("v0", memory_mib=29 * GIB)
     assert story.sentence.startswith("! ")
     assert story.look().advice[0].command.startswith("plasma ")
+
+
+def test_a_loss_at_an_unknown_time_shows_no_durations() -> None:
+    story = calm()
+    story.cluster.lose("h1")
+    (incident,) = story.look().incidents
+    shown = steps(incident, 1_800_000_000 * 10**9)
+    assert [step.name for step in shown if step.running] == ["place"]
+    assert {step.took_ns for step in shown} == {None}

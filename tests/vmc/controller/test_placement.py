@@ -7,7 +7,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from plasmacloud.vmc.controller import capacity
-from plasmacloud.vmc.controller.placement import CPUS_SHARED, Demand, HostCapacity, place
+from plasmacloud.vmc.controller.placement import (
+    CPUS_SHARED,
+    Demand,
+    HostCapacity,
+    drawbacks,
+    fits,
+    fullness,
+    place,
+    with_demand,
+)
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import Copies, DiskServer, PoolRecord, VmSpec
@@ -144,3 +153,16 @@ def test_only_new_vms_fail_over_to_the_host_of_their_secondary() -> None:
     view = {key: SimpleNamespace(value=records.encode_record(each), mod_revision=1) for key, each in stored.items()}
     asked = capacity.demands(InventoryReader().read(view), {"new": "", "old": ""})
     assert [place([each], [room("h2"), room("h3")])[each.vm].host for each in asked] == ["h3", "h2"]
+
+
+@given(st.lists(st.tuples(st.integers(0, 1000), st.integers(0, 1), st.booleans()), max_size=20), st.integers(0, 25))
+def test_stopping_the_search_early_chooses_the_same_host_as_ranking_all(loads, home: int) -> None:
+    rooms = [
+        msgspec.structs.replace(room(f"h{i}", taken_mib=mib), spread={"web": peers}, closed=closed and mib % 3 == 0)
+        for i, (mib, peers, closed) in enumerate(loads)
+    ]
+    asked = msgspec.structs.replace(demand("a"), spread="web", home=f"h{home}" * (home % 2))
+    ranked = sorted(
+        (drawbacks(asked, it, ()), fullness(with_demand(it, asked)), it.host) for it in rooms if fits(asked, it)
+    )
+    assert place([asked], rooms)["a"].host == (ranked[0][-1] if ranked else "")

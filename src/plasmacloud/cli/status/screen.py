@@ -55,7 +55,7 @@ def _verdict(now: Overview) -> Iterator[str]:
     running = next((incident for incident in now.incidents if incident.under_way), None)
     if running is not None:
         for step in steps(running, now.now_ns):
-            sign = "✓" if step.done else "…" if step.took_ns is not None else " "
+            sign = "✓" if step.done else "…" if step.running else " "
             took = format_elapsed(step.took_ns) if step.took_ns is not None else ""
             yield f"  {sign} {step.name:<7} {took:>6}  {safe(step.says)}".rstrip()
     yield ""

@@ -149,7 +149,7 @@ def figures(found: Iterable[Figure]) -> Markup:
 def step_list(incident: Incident, now_ns: int) -> Markup:
     items = []
     for step in steps(incident, now_ns):
-        state = "done" if step.done else "run" if step.took_ns is not None else "todo"
+        state = "done" if step.done else "run" if step.running else "todo"
         sign = {"done": "✓ ", "run": "… ", "todo": ""}[state]
         took: Child = format_elapsed(step.took_ns) if step.took_ns is not None else ""
         if state == "run" and step.took_ns is not None:

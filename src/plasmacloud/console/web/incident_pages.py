@@ -41,10 +41,8 @@ def incident_page(scene: PageContext, name: str) -> Page | None:
     waiting = [each for each in incident.returns if each.way is RecoveryState.WAITS]
     moving = len(incident.returns) - len(waiting)
     if incident.under_way:
-        level, headline = (
-            Level.FAIL,
-            [f"{incident.what} ", components.running_clock(incident.began_ns, now_ns), " ago"],
-        )
+        ago = [" ", components.running_clock(incident.began_ns, now_ns), " ago"] if incident.began_ns else []
+        level, headline = Level.FAIL, [incident.what, *ago]
     else:
         level = Level.WARN if waiting else Level.PASS
         headline = [f"{incident.what}, {incident.back} of {moving} back in {format_elapsed(incident.took_ns)}"]

@@ -80,7 +80,7 @@ def incident_table(incidents: tuple[Incident, ...], now_ns: int) -> Markup:
         moving = len(each.returns)
         rows.append(
             [
-                components.moment(each.detected_ns, now_ns),
+                components.moment(each.detected_ns, now_ns) if each.detected_ns else "–",
                 components.link("incidents", each.id, each.what),
                 f"{each.back} of {moving}",
                 "now" if each.under_way else format_elapsed(each.took_ns) if each.took_ns else "–",

@@ -31,9 +31,8 @@ from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.model.replica_status import format_progress
 from plasmacloud.vmc.service.machine_loss import MachineLosses
 from plasmacloud.vmc.service.protection import join_names, once_placed, vms_without_failover
-from plasmacloud.vmc.service.space_outlook import rebuild_outlook
+from plasmacloud.vmc.service.space_outlook import has_ample_room, rebuild_outlook
 from plasmacloud.vmc.service.vm_state import is_too_large, reason_of, state_of
-from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 _WORK: Final = 15_000
 """The planner's work limit. It is low because a page waits for the result."""
@@ -229,7 +228,7 @@ def _of_room(inventory: Inventory, dangers: list[Risk]) -> Iterator[Advice]:
 
 
 def _of_disks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[Advice]:
-    placement = Placement(snapshot.inventory, snapshot.disks)
+    placement = snapshot.placement
     for danger in dangers[:_SAID]:
         disks = [copies for vm in danger.vms if (copies := placement.copies_of(vm))]
         stuck = next(
@@ -270,11 +269,11 @@ def _of_disks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[Advice]:
 
 def _of_storage(snapshot: Snapshot) -> Iterator[Advice]:
     """Yield advice on unavailable disks, full pools, full or failing servers, and disks with a replica too few."""
-    placement, disks, look = Placement(snapshot.inventory, snapshot.disks), snapshot.disks, "plasma pool list"
+    placement, disks, look = snapshot.placement, snapshot.disks, "plasma pool list"
     for problem in itertools.islice(backend_problems(snapshot), _SAID):
         says = f"{problem.says}: {problem.why}"
         yield Advice(subject=problem.subject, says=says, command=look, down=problem.down, runbook="ceph-problems")
-    for vm in MachineLosses(snapshot.inventory, disks, None).unavailable[:_SAID]:
+    for vm in snapshot.protections.losses.unavailable[:_SAID]:
         if (copies := placement.copies_of(vm)) and not copies.backend:
             says = f"has no usable disk, {disks.say(copies)}: start a server that has it, with its disk mounted"
             yield Advice(subject=vm, says=says, command=look, down=True, runbook="no-usable-disk")
@@ -327,8 +326,8 @@ def _of_space(snapshot: Snapshot) -> Iterator[Advice]:
         yield Advice(
             subject=each.machine, says=each.message, command="plasma pool drive list", runbook="plasmapoolfull"
         )
-    placement = Placement(snapshot.inventory, snapshot.disks)
-    for machine in sorted(set(placement.machines.values())):
+    placement = snapshot.placement
+    for machine in () if has_ample_room(placement) else sorted(set(placement.machines.values())):
         if (rebuild := rebuild_outlook(placement, machine)) and rebuild.without_room:
             says = f"is short of space: without {machine}, {rebuild.sentence}"
             yield Advice(subject="VM storage", says=says, command="plasma host what-if", runbook="plasmapoolfull")

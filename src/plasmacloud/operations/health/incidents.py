@@ -56,12 +56,13 @@ class Recovery(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):
-    """A step of a failover. ``took_ns`` is None until it starts, and ``done`` is False until it ends."""
+    """A step of a failover. ``took_ns`` is None until it starts, or if the time of the loss is unknown."""
 
     name: str
     says: str
     took_ns: int | None = None
     done: bool = False
+    running: bool = False
 
 
 class Incident(msgspec.Struct, frozen=True, kw_only=True):
@@ -151,8 +152,8 @@ def steps(incident: Incident, now_ns: int) -> tuple[Step, ...]:
             end_ns = max(end_ns, *moments)
         else:
             open_ = False
-            found.append(Step(name=name, says=says[name], took_ns=max(0, now_ns - end_ns)))
-    return tuple(found)
+            found.append(Step(name=name, says=says[name], took_ns=max(0, now_ns - end_ns), running=True))
+    return tuple(step if incident.detected_ns else msgspec.structs.replace(step, took_ns=None) for step in found)
 
 
 def _vms(count: int) -> str:

@@ -14,10 +14,9 @@ from plasmacloud.operations.health.risks import Risk, find_risks
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
 from plasmacloud.operations.health.verdict import Verdict, format_elapsed, is_down, judge
 from plasmacloud.operations.health.zones import ZoneOutlook, judge_zones, zone_advice
-from plasmacloud.vmc.controller.drain import plan_failover
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.service.host_status import HostStatus, host_statuses
-from plasmacloud.vmc.service.protection import Protection, Protections
+from plasmacloud.vmc.service.protection import Protection
 from plasmacloud.vmc.service.vm_state import state_of
 
 
@@ -98,9 +97,7 @@ def _last_tried(snapshot: Snapshot) -> dict[str, str]:
 
 
 def _protections(snapshot: Snapshot) -> dict[str, Protection]:
-    store, inventory = snapshot.store, snapshot.inventory
-    known = Protections(inventory, store, snapshot.disks, suspended=snapshot.failover_suspended)
-    found = {vm.name: known.of(vm) for vm in inventory.vms.values()}
+    found = {vm.name: snapshot.protections.of(vm) for vm in snapshot.inventory.vms.values()}
     return {name: protection for name, protection in found.items() if protection is not None}
 
 
@@ -128,7 +125,9 @@ def _role(store: StoreHealth | None, host: str) -> str:
 
 def _where_to(snapshot: Snapshot, status: HostStatus) -> str:
     """Describe where the host's VMs would go if it died now."""
-    targets = Counter(choice.host for choice in plan_failover(snapshot.inventory, status.name).values() if choice.host)
+    targets = Counter(
+        choice.host for choice in snapshot.protections.losses.failover(status.name).values() if choice.host
+    )
     if not targets:
         return "it has no VMs"
     count = sum(targets.values())
@@ -143,7 +142,7 @@ def _why_not(status: HostStatus, dangers: list[Risk]) -> str:
 def _blocks(snapshot: Snapshot, host: str, now: Incident | None) -> tuple[Block, ...]:
     """Return the host's VMs, largest first, and for a host that was just lost also the VMs that have left it."""
     inventory = snapshot.inventory
-    here = [vm for vm in inventory.vms.values() if vm.owner is not None and vm.owner.host == host]
+    here = [vm for vm in inventory.vms_by_host.get(host, ()) if vm.owner and vm.owner.host == host]
     here.sort(key=lambda vm: (-_memory(vm), vm.name))
     returned = {each.vm: each for each in now.returns} if now is not None else {}
     lost = inventory.hosts[host].lease is None

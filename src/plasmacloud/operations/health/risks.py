@@ -2,7 +2,6 @@
 
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.vmc.service.machine_loss import Kind as Kind
-from plasmacloud.vmc.service.machine_loss import MachineLosses
 from plasmacloud.vmc.service.machine_loss import Risk as Risk
 from plasmacloud.vmc.service.protection import once_placed
 
@@ -13,8 +12,6 @@ def find_risks(snapshot: Snapshot) -> list[Risk]:
     Newly requested VMs count as if they were placed. A store that has already lost its quorum is not a risk.
     """
     store = snapshot.store if snapshot.store is not None and snapshot.store.spare >= 0 else None
-    losses = MachineLosses(
-        once_placed(snapshot.inventory), snapshot.disks, store, suspended=snapshot.failover_suspended
-    )
+    losses = snapshot.protections.losses.with_state(once_placed(snapshot.inventory), store)
     found = [risk for machine in losses.machines for risk in losses.risks(machine)]
     return sorted(found, key=lambda it: (it.kind is not Kind.STORE, -len(it.vms), it.kind.value, it.machine))

@@ -1,5 +1,6 @@
 """A snapshot of the store, which is the only input of the health assessment."""
 
+import functools
 import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
@@ -22,11 +23,13 @@ from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, View
 from plasmacloud.vmc.model.records import Copies, DiskServer, Move
 from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaStatus
 from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.protection import Protections
 from plasmacloud.vmc.service.store_health import Member as Member
 from plasmacloud.vmc.service.store_health import StoreHealth as StoreHealth
 from plasmacloud.vmc.service.store_health import read_store_health as read_store_health
 from plasmacloud.vmc.sites.records import PREFIX as SITES
 from plasmacloud.vmc.sites.records import SiteState
+from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -62,7 +65,7 @@ _KINDS: Final[Mapping[str, type[Any]]] = {
 }
 
 
-class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
+class Snapshot(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """The state of the cluster at one moment.
 
     ``moves``: each VM's moves, newest last. ``store``: None for etcd, which does not report member health.
@@ -88,13 +91,22 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     machines: int = 0
     statuses: tuple[MachineStatus, ...] = ()
 
+    @functools.cached_property
+    def protections(self) -> Protections:
+        """The failover simulations, which all parts of the assessment share."""
+        return Protections(self.inventory, self.store, self.disks, suspended=self.failover_suspended)
+
+    @functools.cached_property
+    def placement(self) -> Placement:
+        return Placement(self.inventory, self.disks)
+
 
 class SnapshotReader:
     """Builds snapshots from views of the store, decoding each version of a record only once."""
 
     def __init__(self) -> None:
         self._inventory = InventoryReader()
-        self._known: dict[str, tuple[int, Any]] = {}  # by key: its version, and the record
+        self._known: dict[str, tuple[bytes, Any]] = {}  # by key: the value, and its record
 
     def read(
         self, view: View, store: StoreHealth | None, now_ns: int, lost_since_ns: Mapping[str, int] | None = None
@@ -113,8 +125,8 @@ class SnapshotReader:
             if kind is None:
                 continue
             known = before.get(key)
-            if known is None or known[0] != kv.mod_revision:
-                known = kv.mod_revision, _decode(kv.value, kind)
+            if known is None or known[0] != kv.value:
+                known = kv.value, _decode(kv.value, kind)
             self._known[key] = known
             match known[1]:
                 case Move() as move:

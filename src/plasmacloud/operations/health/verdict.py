@@ -18,7 +18,6 @@ from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
 from plasmacloud.operations.health.space import space_conditions
 from plasmacloud.vmc.model.inventory import Inventory, Vm
-from plasmacloud.vmc.service.machine_loss import MachineLosses
 from plasmacloud.vmc.service.protection import Protection, join_names
 from plasmacloud.vmc.service.vm_state import is_too_large, reason_of, state_of
 
@@ -135,7 +134,7 @@ def _cluster_outages(snapshot: Snapshot, wanted: list[Vm]) -> Iterator[_Finding]
 
 def _vm_outages(snapshot: Snapshot, incidents: list[Incident], wanted: list[Vm]) -> Iterator[_Finding]:
     """Yield what keeps single VMs or disks down."""
-    store, hosts = snapshot.store, snapshot.inventory.hosts.values()
+    hosts = snapshot.inventory.hosts.values()
     if running := next((incident for incident in incidents if incident.under_way), None):
         yield _Finding(Level.FAIL, running.what, "", running.began_ns)
     if not any(host.lease is not None for host in hosts):
@@ -145,7 +144,7 @@ def _vm_outages(snapshot: Snapshot, incidents: list[Incident], wanted: list[Vm])
         yield _Finding(
             Level.FAIL, f"{join_names(names)} {'is' if len(down) == 1 else 'are'} down", _why_down(snapshot, down)
         )
-    if lost := MachineLosses(snapshot.inventory, snapshot.disks, store).unavailable:
+    if lost := snapshot.protections.losses.unavailable:
         level = Level.FAIL if any(vm.name in lost for vm in wanted) else Level.WARN
         which = f"disk of {lost[0]} is" if len(lost) == 1 else f"disks of {join_names(lost)} are"
         yield _Finding(level, f"The {which} unavailable", "no server with a complete copy is online")

@@ -16,7 +16,7 @@ from plasmacloud.lightningstor.health import is_counted
 from plasmacloud.lightningstor.layout import DiskLayout
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.snapshot import Snapshot
-from plasmacloud.vmc.service.machine_loss import MachineLosses, join_names
+from plasmacloud.vmc.service.machine_loss import join_names
 from plasmacloud.vmc.service.protection import once_placed
 from plasmacloud.vmc.service.what_if import Destination
 
@@ -41,9 +41,7 @@ def judge_zones(snapshot: Snapshot) -> tuple[ZoneOutlook, ...]:
     zones = snapshot.inventory.zones
     if not zones:
         return ()
-    losses = MachineLosses(
-        once_placed(snapshot.inventory), snapshot.disks, snapshot.store, suspended=snapshot.failover_suspended
-    )
+    losses = snapshot.protections.losses.with_state(once_placed(snapshot.inventory), snapshot.store)
     working, unchecked = working_machines(snapshot), []
     if unassigned := sorted(working - zones.keys()):
         unchecked.append(f"{join_names(unassigned)} {'has' if len(unassigned) == 1 else 'have'} no zone")
@@ -76,7 +74,7 @@ def judge_zones(snapshot: Snapshot) -> tuple[ZoneOutlook, ...]:
 def working_machines(snapshot: Snapshot) -> set[str]:
     """Return the machines that run VMs, hold data or vote now."""
     return {
-        *MachineLosses(snapshot.inventory, snapshot.disks, snapshot.store).machines,
+        *snapshot.protections.losses.machines,
         *snapshot.objects.servers,
         *(store.name for store in snapshot.metrics.stores.values()),
         *(key.removeprefix(STATUS) for key in snapshot.networks.view if key.startswith(STATUS)),

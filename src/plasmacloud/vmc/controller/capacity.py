@@ -15,20 +15,20 @@ from plasmacloud.vmc.model.site_roles import Role
 
 def host_capacities(inventory: Inventory, *, without: Collection[str] = ()) -> tuple[HostCapacity, ...]:
     """Return the capacity of the ready hosts, counting assigned and incoming VMs except those in ``without``."""
-    taken: dict[tuple[str, str], list[Demand]] = {}
-    for vm in inventory.vms.values():
-        if vm.owner is None or vm.spec is None or vm.name in without:
-            continue
-        lives = {(vm.owner.host, vm.owner.incarnation)} if vm.owner.host else set()
-        target = inventory.hosts.get(vm.owner.next_host)
-        if target is not None and target.lease is not None:
-            lives.add((target.name, target.lease.incarnation))
-        for life in lives:
-            taken.setdefault(life, []).append(reservation(vm.spec, vm.owner))
+    owners = (vm.owner for name in without if (vm := inventory.vms.get(name)) and vm.owner)
+    relieved = {host for owner in owners for host in (owner.host, owner.next_host)}
     found = []
     for host in inventory.hosts.values():
-        if host.ready and host.record is not None:
-            there = taken.get((host.name, host.record.incarnation), [])
+        if host.name in inventory.capacities and host.name not in relieved:
+            found.append(inventory.capacities[host.name])
+        elif host.ready and host.record is not None:
+            life = host.name, host.record.incarnation
+            there = [
+                reservation(vm.spec, owner)
+                for vm in inventory.vms_by_host.get(host.name, ())
+                if vm.spec and (owner := vm.owner) and vm.name not in without
+                if (owner.host, owner.incarnation) == life or owner.next_host == host.name
+            ]
             room = HostCapacity(
                 host=host.name,
                 zone=inventory.zones.get(host.name, ""),
@@ -52,6 +52,8 @@ def host_capacities(inventory: Inventory, *, without: Collection[str] = ()) -> t
                 conditions=host.conditions,
             )
             found.append(room)
+            if host.name not in relieved:
+                inventory.capacities[host.name] = room
     return tuple(found)
 
 

@@ -193,7 +193,7 @@ def _place_elsewhere(
     inventory: Inventory, hosts: Collection[str], stuck: Mapping[str, str], *, prefer_live: bool = False
 ) -> Mapping[str, Choice]:
     """Place the VMs of these hosts on the others. ``stuck`` maps the VMs that cannot leave to the reason."""
-    there = [vm for vm in inventory.vms.values() for host in hosts if should_run_on(vm, host)]
+    there = [vm for host in sorted(hosts) for vm in inventory.vms_by_host.get(host, ()) if should_run_on(vm, host)]
     # A drain cancels incoming migrations, so those guests keep their capacity on their sources.
     sources = {vm.name: vm.owner.host for vm in there if prefer_live and vm.owner and vm.owner.phase is Phase.MIGRATING}
     going = {vm.name: "" for vm in there if not vm.illegible and vm.name not in stuck and vm.name not in sources}

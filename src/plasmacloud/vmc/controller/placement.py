@@ -170,23 +170,32 @@ def placement_order(demand: Demand) -> tuple[int, bool, int, int, str]:
 
 
 def _choose(demand: Demand, rooms: Sequence[HostCapacity]) -> Choice:
-    fitting = [room for room in rooms if fits(demand, room)]
-    if not fitting:
-        return Choice(vm=demand.vm, why=_why_nowhere(demand, rooms))
-    occupied = zones_of_group(demand, rooms)
-    disk_host = next((host for host in demand.disk_hosts if any(room.host == host for room in fitting)), "")
-    fitting.sort(
-        key=lambda room: (
-            drawbacks(demand, room, occupied),
-            fullness(with_demand(room, demand)) - (_DISK_ADVANTAGE if room.host == disk_host else 0.0),
-            room.host,
-        )
+    """Check the hosts in order of load. Once a few fit without drawbacks, no fuller host can be better."""
+    occupied = zones_of_group(demand, rooms) if demand.spread else []
+    with_disk = (host for host in demand.disk_hosts for room in rooms if room.host == host and fits(demand, room))
+    disk_host = next(with_disk, "")
+    by_load = sorted(
+        rooms, key=lambda room: (_fullness_with(room, demand) - _DISK_ADVANTAGE * (room.host == disk_host), room.host)
     )
-    return assign(demand, fitting[0].host, _why_there(demand, fitting, rooms))
+    ranked, flawless, unchecked = [], 0, len(rooms)
+    for room in by_load:
+        if flawless == _NAMED:
+            break
+        unchecked -= 1
+        if fits(demand, room):
+            ranked.append((against := drawbacks(demand, room, occupied), room))
+            flawless += not any(against)
+    if not ranked:
+        return Choice(vm=demand.vm, why=_why_nowhere(demand, rooms))
+    fitting = [room for _, room in sorted(ranked, key=lambda each: each[0])]
+    return assign(demand, fitting[0].host, _why_there(demand, fitting + by_load[len(rooms) - unchecked :], rooms))
 
 
 def drawbacks(demand: Demand, room: HostCapacity, occupied: Sequence[str]) -> tuple[object, ...]:
-    """Return a sort key with the reasons against a host, other than its load. ``occupied`` is `zones_of_group`."""
+    """Return a sort key with the reasons against a host, other than its load. ``occupied`` is `zones_of_group`.
+
+    Each item is false or 0 if its reason does not apply.
+    """
     return (
         bool(conditions_for(demand, room, Effect.MIGRATE)),
         room.host == demand.avoid,
@@ -198,7 +207,7 @@ def drawbacks(demand: Demand, room: HostCapacity, occupied: Sequence[str]) -> tu
         room.host in demand.cpu_fallbacks,
         room.on_probation,
         not room.is_among(demand.prefer_hosts),
-        room.host != demand.home,
+        demand.home not in ("", room.host),
     )
 
 
@@ -331,6 +340,14 @@ def fullness(room: HostCapacity) -> float:
     return max(room.memory_taken_mib / max(1, room.memory_mib), room.cpus_taken / max(1, room.cpus * CPUS_SHARED))
 
 
+def _fullness_with(room: HostCapacity, demand: Demand) -> float:
+    """Return the `fullness` after `with_demand`, without the cost of a copy."""
+    memory_mib = room.memory_mib - room.vm_overhead_mib
+    memory = (room.memory_taken_mib + demand.memory_mib) / (memory_mib if memory_mib > 0 else 1)
+    cpus = (room.cpus_taken + demand.cpus) / (room.cpus * CPUS_SHARED or 1)
+    return memory if memory > cpus else cpus
+
+
 def _why_nowhere(demand: Demand, rooms: Sequence[HostCapacity]) -> str:
     rooms = sorted(rooms, key=lambda room: not room.is_among(demand.hosts))
     parts = [f"{room.host} {_lack(demand, room)}" for room in rooms[:_NAMED]]
@@ -341,7 +358,7 @@ def _why_nowhere(demand: Demand, rooms: Sequence[HostCapacity]) -> str:
 
 def _why_there(demand: Demand, fitting: Sequence[HostCapacity], rooms: Sequence[HostCapacity]) -> str:
     """Explain why the first host of ``fitting`` was chosen."""
-    parts = [f"{room.host} would be {fullness(with_demand(room, demand)):.0%} full" for room in fitting[:_NAMED]]
+    parts = [f"{room.host} would be {_fullness_with(room, demand):.0%} full" for room in fitting[:_NAMED]]
     if len(fitting) > _NAMED:
         parts.append(f"{len(fitting) - _NAMED} more would be fuller")
     elif len(rooms) <= _NAMED:
@@ -360,12 +377,12 @@ def _why_there(demand: Demand, fitting: Sequence[HostCapacity], rooms: Sequence[
         parts.append(f"it ran on {demand.home} until that host stopped")
     if fitting[0].host in demand.disk_hosts:
         parts.append(f"{fitting[0].host} has a replica of its disk")
-    by_zone = Counter(zones_of_group(demand, rooms))
+    by_zone = Counter(zones_of_group(demand, rooms)) if demand.spread else {}
     parts += [f"zone {zone} has {count} of that group" for zone, count in sorted(by_zone.items())[:_NAMED]]
     if fitting[0].host not in demand.needs_restart_on:
         parts += [f"{it.host} would need a restart" for it in fitting[:_NAMED] if it.host in demand.needs_restart_on]
     failed_on = set(demand.failed_on) - {demand.avoid}
     parts += [f"an attempt on {it.host} has failed" for it in fitting[:_NAMED] if it.host in failed_on]
-    if any(room.host == demand.avoid for room in fitting):
+    if demand.avoid and any(room.host == demand.avoid for room in fitting):
         parts.append(f"{demand.avoid} has just failed to start it")
     return "; ".join(parts)

@@ -3,8 +3,9 @@
 An undecodable record affects only its own host or VM, which lists the key in ``illegible``.
 """
 
+import functools
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 
@@ -14,8 +15,14 @@ from plasmacloud.control.zone_records import ZONES, decode_zones
 from plasmacloud.vmc.model import host_health, records
 from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.host_health import HISTORIES, HostHistory
-from plasmacloud.vmc.model.host_selectors import selects, tags_in
-from plasmacloud.vmc.model.migration_settings import SETTINGS_KEY, AutoRepair, auto_repair_in, decode_bandwidth
+from plasmacloud.vmc.model.host_selectors import HOST_TAGS, selects, tags_in
+from plasmacloud.vmc.model.migration_settings import (
+    AUTO_REPAIR_KEY,
+    SETTINGS_KEY,
+    AutoRepair,
+    auto_repair_in,
+    decode_bandwidth,
+)
 from plasmacloud.vmc.model.records import (
     ConfirmedDeath,
     Copies,
@@ -167,7 +174,7 @@ def _same(owner: Owner, other: Export | Report) -> bool:
     return (owner.uuid, owner.generation) == (other.uuid, other.generation)
 
 
-class Inventory(msgspec.Struct, frozen=True, kw_only=True):
+class Inventory(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """All hosts, pools and VMs, keyed and sorted by name. ``zones`` has the zone of each machine that has one."""
 
     hosts: dict[str, Host]
@@ -182,6 +189,22 @@ class Inventory(msgspec.Struct, frozen=True, kw_only=True):
     migration_bandwidth: int = 0
     repairs_itself: bool = False
     """Whether automatic repair is on."""
+
+    @functools.cached_property
+    def vms_by_host(self) -> Mapping[str, list[Vm]]:
+        """The VMs that are assigned to each host or are moving to it."""
+        by_host: dict[str, list[Vm]] = {}
+        for vm in self.vms.values():
+            if owner := vm.owner:
+                by_host.setdefault(owner.host, []).append(vm)
+                if owner.next_host and owner.next_host != owner.host:
+                    by_host.setdefault(owner.next_host, []).append(vm)
+        return by_host
+
+    @functools.cached_property
+    def capacities(self) -> dict[str, Any]:
+        """The cache of `host_capacities`, which every simulated failover calls."""
+        return {}
 
     def is_among(self, host: str, selectors: Collection[str]) -> bool:
         """Return whether a VM's list of required or preferred hosts includes this host."""
@@ -206,64 +229,104 @@ _FIELDS: Final[Mapping[str, tuple[type[Any], type[Any], str]]] = {
 """By key prefix: the record type, the object that it belongs to, and the field that holds it."""
 
 
-class _Known(NamedTuple):
-    """A decoded version of a record. ``record`` is None if it cannot be decoded."""
-
-    revision: int
-    of: type[Any]
-    name: str
-    field: str
-    record: Any
+_SMALL: Final = (ZONES, CONDITIONS, HISTORIES, HOST_TAGS, SETTINGS_KEY, AUTO_REPAIR_KEY)
+"""The other keys of an inventory. Their number does not grow with the VMs, so they are decoded after every change."""
 
 
 class InventoryReader:
-    """Builds inventories from views of the store, decoding each version of a record only once."""
+    """Builds inventories from the store's records. It decodes and rebuilds only what has changed since the last one.
+
+    Successive inventories share their unchanged parts, so nothing may modify an inventory.
+    """
 
     def __init__(self) -> None:
-        self._known: dict[str, _Known | None] = {}  # by key; None for keys that are not part of the inventory
+        self._seen: dict[str, KeyValue] = {}
+        self._small: dict[str, KeyValue] = {}
+        self._fields: dict[tuple[type[Any], str], dict[str, Any]] = {}  # by object and key prefix; None if undecodable
+        self._objects: dict[type[Any], dict[str, Any]] = {owner: {} for _, owner, _ in _FIELDS.values()}
+        self._server_hosts: dict[str, str] = {}
+        self._last = Inventory(hosts={}, pools={}, vms={})
 
     def read(self, view: View) -> Inventory:
-        before, self._known = self._known, {}
-        found: dict[type[Any], dict[str, dict[str, Any]]] = {owner: {} for _, owner, _ in _FIELDS.values()}
-        zone_records, condition_records = [], []
-        for key, kv in view.items():
-            known = before.get(key, _NEW)
-            if known is _NEW or (known is not None and known.revision != kv.mod_revision):
-                known = _decode(key, kv)
-            self._known[key] = known
-            if known is None:
-                if key.startswith(ZONES):
-                    zone_records.append(kv)
-                elif key.startswith(CONDITIONS):
-                    condition_records.append(kv)
-                continue
-            fields = found[known.of].setdefault(known.name, {})
-            if known.record is None:
-                fields["illegible"] = (*fields.get("illegible", ()), key)
-            else:
-                fields[known.field] = known.record
-        pools = sorted(found[PoolRecord].items())
-        disks = [fields["record"] for fields in found[Copies].values() if "record" in fields]
-        servers = [fields["record"] for fields in found[DiskServer].values() if "record" in fields]
+        """Return the inventory of a view, which is compared with the previous one key by key."""
+        seen = self._seen
+        changed = [key for key, kv in view.items() if (known := seen.get(key)) is not kv and known != kv]
+        if len(view) != len(seen) + sum(key not in seen for key in changed):
+            changed += [key for key in seen if key not in view]
+        return self.update(view, changed)
+
+    def update(self, view: View, changed: Iterable[str]) -> Inventory:
+        """Return the inventory of a view that differs from the previous one at most in the ``changed`` keys."""
+        touched: dict[type[Any], set[str]] = {}
+        for key in changed:
+            kv, prefix = view.get(key), key[: key.find("/", len(records.PREFIX)) + 1]
+            _set(self._seen, key, kv)
+            if prefix in _FIELDS:
+                (kind, owner, _), name = _FIELDS[prefix], key[len(prefix) :]
+                touched.setdefault(owner, set()).add(name)
+                fields = self._fields.setdefault((owner, name), {})
+                if kv is None:
+                    fields.pop(prefix, None)
+                else:
+                    fields[prefix] = _decode(kv.value, kind, name)
+            elif key.startswith(_SMALL):
+                _set(self._small, key, kv)
+                touched.setdefault(Host, set())
+        for owner, names in touched.items():
+            before, after = self._objects[owner], dict(self._objects[owner])
+            for name in names:
+                _set(after, name, self._build(owner, name))
+            self._objects[owner] = after if names <= before.keys() else {name: after[name] for name in sorted(after)}
+        if touched:
+            self._last = self._assemble(disks_changed=Copies in touched)
+        return self._last
+
+    def _build(self, owner: type[Any], name: str) -> Any:
+        """Return a host, a VM or a single record, or None if it no longer exists."""
+        fields = self._fields[owner, name]
+        if not fields:
+            del self._fields[owner, name]
+            return None
+        if owner not in (Host, Vm):
+            return next(iter(fields.values()))
+        legible = {_FIELDS[prefix][2]: record for prefix, record in fields.items() if record is not None}
+        illegible = [prefix + name for prefix, record in fields.items() if record is None]
+        return owner(name=name, illegible=tuple(sorted(illegible)), **legible)
+
+    def _assemble(self, *, disks_changed: bool) -> Inventory:
+        small, disks = dict(sorted(self._small.items())), self._objects[Copies].values()
+        servers = {server.name: server for server in self._objects[DiskServer].values()}
+        hosts = {name: it.host for name, it in servers.items() if it.host and not (it.problem or it.backend)}
+        disk_hosts, copies = self._last.disk_hosts, self._last.replicas.copies
+        if disks_changed or hosts != self._server_hosts:
+            disk_hosts = {
+                it.disk: tuple([hosts[name] for name in it.complete if name in hosts]) for it in disks if hosts
+            }
+            self._server_hosts, copies = hosts, {it.disk: it for it in disks if not it.deleted}
         inventory = Inventory(
             hosts={
-                name: Host(name=name, history=_history(view, name), tags=tags_in(view, name), **fields)
-                for name, fields in sorted(found[Host].items())
+                name: msgspec.structs.replace(host, history=_history(small, name), tags=tags_in(small, name))
+                for name, host in self._objects[Host].items()
             },
-            pools={name: fields["record"] for name, fields in pools if "record" in fields},
-            vms={name: Vm(name=name, **fields) for name, fields in sorted(found[Vm].items())},
-            zones=decode_zones(zone_records),
-            migration_bandwidth=decode_bandwidth(view.get(SETTINGS_KEY)),
-            repairs_itself=auto_repair_in(view) is not AutoRepair.OFF,
-            disk_hosts=_disk_hosts(disks, servers),
-            replicas=ReplicaStatus({it.name: it for it in servers}, {it.disk: it for it in disks if not it.deleted}),
+            pools=self._objects[PoolRecord],
+            vms=self._objects[Vm],
+            zones=decode_zones([kv for key, kv in small.items() if key.startswith(ZONES)]),
+            migration_bandwidth=decode_bandwidth(small.get(SETTINGS_KEY)),
+            repairs_itself=auto_repair_in(small) is not AutoRepair.OFF,
+            disk_hosts=disk_hosts,
+            replicas=ReplicaStatus(servers, copies),
         )
-        return _with_conditions(inventory, decode_reports(condition_records))
+        return _with_conditions(
+            inventory, decode_reports(kv for key, kv in small.items() if key.startswith(CONDITIONS))
+        )
 
 
-def _disk_hosts(disks: Iterable[Copies], servers: Iterable[DiskServer]) -> dict[str, tuple[str, ...]]:
-    hosts = {server.name: server.host for server in servers if server.host and not (server.problem or server.backend)}
-    return {each.disk: tuple(hosts[name] for name in each.complete if name in hosts) for each in disks} if hosts else {}
+def _set(values: dict[str, Any], key: str, value: object) -> None:
+    """Store a value, or with None, remove its key."""
+    if value is None:
+        values.pop(key, None)
+    else:
+        values[key] = value
 
 
 def _history(view: View, host: str) -> HostHistory | None:
@@ -294,20 +357,10 @@ def _with_conditions(inventory: Inventory, reports: Mapping[str, Mapping[str, tu
     return msgspec.structs.replace(inventory, hosts=hosts, conditions=by_machine)
 
 
-_NEW: Final = _Known(-1, Vm, "", "", None)
-
-
-def _decode(key: str, kv: KeyValue) -> _Known | None:
-    """Decode a record, or return None for an unrelated key. A name that differs from the key makes it undecodable."""
-    prefix = key[: key.find("/", len(records.PREFIX)) + 1]
-    if prefix not in _FIELDS:
-        return None
-    kind, of, field = _FIELDS[prefix]
-    name = key.removeprefix(prefix)
+def _decode(value: bytes, kind: type[Any], name: str) -> Any:
+    """Decode a record, or return None if that fails. A name that differs from the key makes it undecodable."""
     try:
-        record = records.decode_record(kv.value, kind)
+        record = records.decode_record(value, kind)
     except msgspec.MsgspecError:
-        record = None
-    if kind in (VmSpec, HostRecord, PoolRecord) and record is not None and record.name != name:
-        record = None
-    return _Known(kv.mod_revision, of, name, field, record)
+        return None
+    return None if kind in (VmSpec, HostRecord, PoolRecord) and record.name != name else record

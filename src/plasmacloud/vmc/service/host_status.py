@@ -60,7 +60,7 @@ def host_statuses(inventory: Inventory) -> list[HostStatus]:
 
 def _status(host: Host, room: HostCapacity | None, inventory: Inventory) -> HostStatus:
     record = host.record
-    vms = [vm.name for vm in inventory.vms.values() if vm.owner is not None and vm.owner.host == host.name]
+    vms = [vm.name for vm in inventory.vms_by_host.get(host.name, ()) if vm.owner and vm.owner.host == host.name]
     return HostStatus(
         name=host.name,
         state=_state(host, vms),

@@ -1,5 +1,6 @@
 """Looks ahead at the space of pools: how long it lasts, and whether a lost machine's replicas could be rebuilt."""
 
+from collections import Counter
 from collections.abc import Iterable
 
 import msgspec
@@ -84,6 +85,24 @@ def rebuild_outlook(placement: Placement, machine: str) -> RebuildOutlook | None
         without_room=outcomes.count(False),
         snapshots_fit=all(_place(placement, copies, machine, whole) is not False for copies in disks),
     )
+
+
+def has_ample_room(placement: Placement) -> bool:
+    """Return whether no rebuild can lack room, because any server could take all the replicas of any machine."""
+    servers, held = placement.places.servers, Counter[str]()
+    if any(it.full or any(drive.full or drive.problem for drive in it.drives) for it in servers.values()):
+        return False
+    space = SpaceLedger(servers)
+    for copies in placement.places.copies.values():
+        size = space.size(copies)
+        for name in (*copies.complete, copies.joining):
+            if name in placement.machines:
+                held[placement.machines[name]] += size
+    classes = (
+        (name, each) for name, it in servers.items() for usage in it.file_systems for each in ("", *usage.classes)
+    )
+    most = max(held.values(), default=0)
+    return all(most <= space.room(name, drive_class) for name, drive_class in classes)
 
 
 def _place(placement: Placement, copies: Copies, lost: str, space: SpaceLedger) -> bool | None:
