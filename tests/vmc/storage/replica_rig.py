@@ -45,8 +45,9 @@ def checksum(*volumes):
 def forget_checksums(*volumes):
     """Leave volumes without checksums, as they are right after their creation from an image."""
     for volume in volumes:
+        volume.close()
         volume.checksums.path.unlink()
-        volume.renew_checksums()
+        volume.file()
 
 
 def flip(path, offset, mask=1):
@@ -139,7 +140,7 @@ class Replicas(contextlib.ExitStack):
 
     def link(self, index, *, in_sync=True):
         link = Link(dial(self.address, str(index), None), lambda _: None, strict=in_sync)
-        link.identical = in_sync
+        link.identical, link.server = in_sync, str(index)
         self.group.link(self.primary, link)
         self.callback(self.group.unlink, self.primary, link)
         return link

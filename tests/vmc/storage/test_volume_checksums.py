@@ -219,7 +219,7 @@ def test_a_stale_checksum_does_not_undo_a_flushed_write(replicas, in_sync):
         link.fail("injected")
     replicas.primary.settle(0)
     assert (replicas.primary.read(0, 3), replicas.primary.damage.unrepaired) == (b"new", {})
-    assert bool(replicas.primary.checksums.uncertain) == in_sync
+    assert replicas.primary.damage.unverified_blocks == in_sync
 
 
 @pytest.mark.parametrize("has_rebooted", [False, True])
@@ -408,26 +408,6 @@ def test_a_backup_verifies_what_a_large_trim_has_made_it_keep_unread(replicas, r
             view.read("", 0, 1)
 
 
-@pytest.mark.parametrize("is_readable", [True, False])
-@pytest.mark.parametrize("checkpoint", [0, 1])
-def test_an_outdated_replica_does_not_undo_a_write_whose_synced_crc_was_lost(
-    replicas, monkeypatch, checkpoint, is_readable
-):
-    for volume in replicas.volumes:
-        volume.begin_checkpoint(checkpoint, pinned=False)()
-    assert not write(replicas.group, 0, b"new")
-    checksum(replicas.primary)
-    replicas.primary.checksums.store(0, BLOCK, DATA[:BLOCK])
-    unreadable = BadSectors(monkeypatch).blocks
-    if not is_readable:
-        unreadable.add((replicas.paths[0].stat().st_ino, 0))
-    with pytest.raises(OSError, match=LOST):
-        replicas.resync(1)
-    unreadable.clear()
-    replicas.primary.checksums.path.unlink()
-    assert replicas.primary.read(0, 3) == b"new"
-
-
 @pytest.mark.parametrize("log", ["kept", "lost"])
 @pytest.mark.parametrize("problem", [Problem.CONFLICT, Problem.CHECKSUM])
 def test_damage_that_a_scrub_has_found_still_fails_copies_after_a_failover(replicas, problem, log):
@@ -451,7 +431,7 @@ def test_a_scrub_clears_a_resolved_conflict_on_the_secondary(replicas):
     replicas.primary.write(0, 5, b"other")
     replicas.link(1)
     assert replicas.scrub() == replicas.volumes[1].damage.unrepaired == {0: Problem.CONFLICT}
-    replicas.primary.write(0, BLOCK, DATA[:BLOCK])
+    assert not write(replicas.group, 0, DATA[:BLOCK])
     assert replicas.scrub() == replicas.volumes[1].damage.unrepaired == {}
 
 

@@ -66,7 +66,7 @@ def test_a_replica_that_may_lack_a_write_supplies_only_data_that_matches_a_check
     replicas.primary.begin_checkpoint(1, pinned=False)()
     assert not write(replicas.group, 0, b"newer")
     link = replicas.link(1, in_sync=secondary == "rebooted")
-    link.identical, link.common_checkpoint = False, 1
+    link.identical = False
     if secondary == "rebooted":
         replicas.files[1].metadata = msgspec.structs.replace(replicas.files[1].metadata, boot_id="earlier")
     sectors.add(replicas.paths[0], 0)
@@ -100,31 +100,6 @@ def test_a_view_has_intact_data_even_where_the_guest_overwrites_the_damage(repli
     assert ((tmp_path / "saved.raw").read_bytes() == DATA, replicas.faults) == (True, [])
 
 
-def test_damage_without_an_intact_copy_fails_a_backup_until_the_operator_accepts_it(replicas):
-    checksum(replicas.primary)
-    flip(replicas.paths[0], 0)
-    with contextlib.closing(replicas.group.capture([""], "", 0)) as moment:
-        with pytest.raises(OSError, match="no available replica has intact data at offset 0"):
-            moment.read("", 0, SIZE)
-        replicas.paths[0].with_suffix(".crc").unlink()
-        assert moment.read("", 0, SIZE) == replicas.paths[0].read_bytes()
-    assert replicas.scrub() == {}
-
-
-def test_one_scrub_clears_damage_that_the_operator_has_accepted_on_both_replicas(replicas):
-    checksum(*replicas.volumes)
-    replicas.link(1)
-    for mask, path in enumerate(replicas.paths[:2], 1):
-        flip(path, 0)
-        flip(path, CHUNK_BYTES, mask)
-    assert replicas.scrub() == {0: Problem.CHECKSUM, 1: Problem.CHECKSUM}
-    accepted = replicas.paths[0].read_bytes()
-    for path in replicas.paths[:2]:
-        path.with_suffix(".crc").unlink()
-    assert (replicas.scrub(), replicas.volumes[1].damage.unrepaired) == ({}, {})
-    assert replicas.intact(accepted)[:2] == [True, True]
-
-
 def test_checksums_tell_which_of_two_copies_is_right(replicas):
     replicas.link(1)
     assert replicas.scrub() == {}
@@ -135,7 +110,7 @@ def test_checksums_tell_which_of_two_copies_is_right(replicas):
 
 
 @pytest.mark.parametrize("damaged", [0, 1])
-def test_a_conflict_that_is_older_than_the_checksums_fails_copies_until_it_is_overwritten(replicas, damaged):
+def test_a_conflict_that_is_older_than_the_checksums_fails_reads_until_it_is_overwritten(replicas, damaged):
     forget_checksums(*replicas.volumes)
     replicas.link(1)
     flip(replicas.paths[damaged], 0)
@@ -143,9 +118,8 @@ def test_a_conflict_that_is_older_than_the_checksums_fails_copies_until_it_is_ov
         assert replicas.scrub() == {0: Problem.CONFLICT}
     assert replicas.intact() == [index != damaged for index in range(3)]
     replicas.restart(0)
-    assert replicas.primary.read(0, SIZE) == replicas.paths[0].read_bytes()
-    with pytest.raises(OSError, match="the replicas differ at offset 0"):
-        replicas.primary.read_verified(0, SIZE)
+    with pytest.raises(OSError, match="at offset 0"):
+        replicas.primary.read(0, SIZE)
     assert not write(replicas.group, 0, DATA[:BLOCK])
     assert replicas.primary.read_verified(0, SIZE) == DATA
 

@@ -107,6 +107,10 @@ class Replica:
         self._synced = len(copies.synced)
         if before is None or copies.term != before.term:
             self._term, self._fresh = copies.term, {}
+            # A record from a store that went back in time may list replicas that have since missed writes.
+            if before and not before.forced and set(self.files.history[-1:]) <= set(before.known_history):
+                for volume in self.files.group.volumes.values():
+                    volume.name_witnesses(frozenset(before.complete) - {copies.server})
         new = (name for name in secondaries(copies) if before is None or copies.link_epoch(name) > before.epoch)
         self._fresh = self._fresh | {name: copies.link_epoch(name) for name in new}
 

@@ -11,13 +11,18 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.storage.builtin.engine.link import ANSWER_S, Answer, Link
 from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy, Trust
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
-from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, block_crcs, split
+from plasmacloud.vmc.storage.builtin.files.block_crcs import (
+    BLOCK_BYTES,
+    CHUNK_BLOCKS,
+    CONFLICT_CRC,
+    block_crcs,
+    split,
+)
 from plasmacloud.vmc.storage.builtin.files.checksum_file import UNKNOWN
-from plasmacloud.vmc.storage.builtin.files.damage_log import CONFLICT
+from plasmacloud.vmc.storage.builtin.files.damage_log import Doubt
 from plasmacloud.vmc.storage.builtin.files.drive_reads import evict, read_blocks
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.chunks import (
@@ -37,6 +42,7 @@ class ReadChunk(msgspec.Struct, frozen=True, tag=True):
 
     chunk: int
     cached: bool = False
+    with_bad: bool = False
 
 
 class BeginScrub(msgspec.Struct, frozen=True, tag=True):
@@ -70,6 +76,12 @@ class RecordDamage(msgspec.Struct, frozen=True, tag=True):
     conflicts: list[bool]
 
 
+class RecordDoubts(msgspec.Struct, frozen=True, tag=True):
+    """Tell a secondary which blocks are doubtful, and their old CRCs. Release 0.5.0 ignores this."""
+
+    doubts: dict[int, tuple[Doubt, bytes]]
+
+
 class MeasureSpace(msgspec.Struct, frozen=True, tag=True):
     """Ask for a `VolumeSpace`. Release 0.5.0 replies with nil."""
 
@@ -83,7 +95,7 @@ class VolumeSpace(msgspec.Struct, frozen=True):
     reserve_bytes: int
 
 
-Query = ReadChunk | BeginScrub | Inspect | Announce | RecordDamage | MeasureSpace
+Query = ReadChunk | BeginScrub | Inspect | Announce | RecordDamage | RecordDoubts | MeasureSpace
 _decoder: Final = msgspec.msgpack.Decoder(Query)
 
 
@@ -104,10 +116,11 @@ def respond(volume: Volume, payload: bytes, *, is_current: bool, has_flushed: bo
     """Return a secondary's reply to a query."""
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         match _decoder.decode(payload):
-            case ReadChunk(chunk, cached):
+            case ReadChunk(chunk, cached, with_bad):
                 copy = read_chunk(volume, chunk, cached=cached)
                 # A primary of release 0.4.0 knows no CRCs, but it repairs what it takes for unreadable.
-                blocks = [None if copy.trust[at] is Trust.DAMAGED else each for at, each in enumerate(copy.blocks)]
+                hidden = None if with_bad else Trust.DAMAGED
+                blocks = [None if copy.trust[at] is hidden else each for at, each in enumerate(copy.blocks)]
                 return msgspec.structs.replace(copy, blocks=blocks, is_current=is_current, has_flushed=has_flushed)
             case BeginScrub():
                 return volume.regions(0)
@@ -116,7 +129,9 @@ def respond(volume: Volume, payload: bytes, *, is_current: bool, has_flushed: bo
             case Announce(allocated_bytes):
                 volume.primary_bytes = allocated_bytes
             case RecordDamage(chunk, conflicts):
-                _record_damage(volume, chunk, conflicts)
+                record_damage(volume, chunk, conflicts)
+            case RecordDoubts(doubts):
+                volume.adopt_doubts(doubts)
             case MeasureSpace():
                 return measure_space(volume)
     return None
@@ -128,13 +143,17 @@ def measure_space(volume: Volume) -> VolumeSpace:
     return VolumeSpace(reserve.allocated_bytes(descriptor), os.fstat(descriptor).st_dev, *reserve.space(descriptor))
 
 
-def _record_damage(volume: Volume, chunk: int, conflicts: list[bool]) -> None:
-    copy, first = read_chunk(volume, chunk, cached=True), chunk * CHUNK_BLOCKS
-    findings: dict[int, tuple[Problem, bytes]] = {first + at: CONFLICT for at, each in enumerate(conflicts) if each}
-    for index, block in enumerate(copy.blocks):
-        if block and copy.trust[index] is Trust.DAMAGED:
-            findings[first + index] = Problem.CHECKSUM, block_crcs(block)
-    volume.replace_findings(range(first, first + CHUNK_BLOCKS), findings)
+def record_damage(volume: Volume, chunk: int, conflicts: list[bool]) -> None:
+    """Bring the list of a chunk's bad blocks up to date, and add the blocks in which the replicas conflict."""
+    with volume.lock:
+        copy, bad = read_chunk(volume, chunk, cached=True), {}
+        for index, block in enumerate(copy.blocks):
+            number, crc = chunk * CHUNK_BLOCKS + index, CONFLICT_CRC if conflicts[index] else copy.crcs[index]
+            if block and crc and (conflicts[index] or copy.trust[index] is Trust.DAMAGED):
+                bad[number] = block_crcs(block), crc
+            elif copy.trust[index] is Trust.VERIFIED:
+                volume.damage.forget_blocks(range(number, number + 1))
+        volume.condemn(bad)
 
 
 def read_chunk(volume: Volume, chunk: int, *, cached: bool = False) -> ChunkCopy:
@@ -147,8 +166,10 @@ def read_chunk(volume: Volume, chunk: int, *, cached: bool = False) -> ChunkCopy
     for index, block in enumerate(blocks):
         number = chunk * CHUNK_BLOCKS + index
         trust.append(Trust.UNREADABLE if block is None else checksums.judge(number, block_crcs(block), crcs[index]))
-        if block is None and chunk // REGION_CHUNKS in checksums.uncertain:
+        if block is None and chunk // REGION_CHUNKS in checksums.uncertain and crcs[index] != CONFLICT_CRC:
             crcs[index] = None
+        elif trust[-1] >= Trust.DAMAGED and (doubt := volume.damage.doubts.get(number)):
+            crcs[index] = doubt.crc  # The stored CRC may be older than a flushed write.
     if cached and Trust.DAMAGED in trust:
         return read_chunk(volume, chunk)
     return ChunkCopy(blocks, checksums.digests(range(chunk, chunk + 1)).get(chunk), crcs=crcs, trust=trust)

@@ -13,14 +13,15 @@ copy, because it may have been computed from data that was already damaged.
 
 import collections
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from enum import IntEnum
 
 import msgspec
 
 from plasmacloud.vmc.model.scrubs import Problem
-from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, ZERO_CRC, block_crcs, split
+from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CONFLICT_CRC, ZERO_CRC, block_crcs, split
 from plasmacloud.vmc.storage.builtin.files.checksum_file import matches
+from plasmacloud.vmc.storage.builtin.files.damage_log import Doubt
 
 
 class Trust(IntEnum):
@@ -45,8 +46,8 @@ class ChunkCopy(msgspec.Struct, frozen=True):
     crcs: list[bytes | None] = []
     trust: list[Trust] = []
     """The stored CRC of each block of a volume, and its comparison with the block. Release 0.4.0 sends neither."""
-    has_missed_nothing: bool = False
-    """Whether the primary's change log shows no write to the chunk since a checkpoint that this replica shares."""
+    witness: str | None = None
+    """The replica's server, if the replica still has all writes that were flushed while it was in sync."""
 
     def trust_in(self, index: int) -> Trust:
         if self.blocks[index] is None:
@@ -86,38 +87,44 @@ def correct_content(copy: ChunkCopy, others: Sequence[ChunkCopy]) -> bytes | Non
     return _join([block or _unanimous(witnesses, index) for index, block in enumerate(copy.blocks)])
 
 
-def correct_blocks(copy: ChunkCopy, others: Sequence[ChunkCopy]) -> list[bytes | None]:
+def correct_blocks(copy: ChunkCopy, others: Sequence[ChunkCopy], doubts: Mapping[int, Doubt]) -> list[bytes | None]:
     """Return what each block of a volume's chunk should contain, or None for one that is lost.
 
     A block is replaced only if it is unreadable or contradicts its own checksum, and then by the first of:
 
     1. A block with the expected CRC. A stale CRC may describe data that a flushed write has replaced, so for a doubtful
-       block only an in-sync replica qualifies. An outdated one is the last resort, and only if it has missed no write
-       to the chunk, because the drive may have lost the CRC of that write. Its zeros never qualify, because they match
-       any hole in the checksum file.
+       block only a replica that was in sync at the crash qualifies. For a bad block, any other replica is the last
+       resort, except that its zeros never qualify, because they match any hole in the checksum file.
     2. A current replica's block that matches its own CRC. It has every acknowledged write, so it is a legal result.
+       So is the verified block of a witness in ``doubts``, if the crash has lost the unflushed writes anyway.
     3. If there is no CRC to go by, the block on which all current replicas agree.
 
-    A doubtful block without such a replacement counts as an interrupted write, and stays.
+    A doubtful block without such a replacement stays. Only the operator chooses between copies that differ.
     """
     others = [other for other in others if len(other.blocks) == len(copy.blocks)]
     if copy.checksum is not None and copy.problem is not None and (whole := correct_content(copy, others)):
         return [*split(whole, BLOCK_BYTES)]
-    return [_correct_block(copy, others, index) for index in range(len(copy.blocks))]
+    return [_correct_block(copy, others, index, doubts.get(index, Doubt())) for index in range(len(copy.blocks))]
 
 
-def _correct_block(copy: ChunkCopy, others: Sequence[ChunkCopy], index: int) -> bytes | None:
+def _correct_block(copy: ChunkCopy, others: Sequence[ChunkCopy], index: int, doubt: Doubt) -> bytes | None:
     if (trust := copy.trust_in(index)) <= Trust.UNKNOWN:
         return copy.blocks[index]
     crc = copy.crcs[index] if copy.crcs else None
+    if crc == CONFLICT_CRC:
+        return None
     matching = [each for each in others if (block := each.blocks[index]) and block_crcs(block) == crc]
     current = [each for each in others if each.is_current and each.trust_in(index) < Trust.DAMAGED]
     sources = [each for each in matching if each.is_current or each.has_flushed]
     sources += [each for each in current if each.trust_in(index) is Trust.VERIFIED]
     if trust is Trust.DOUBTFUL:
+        witnesses = [each for each in others if each.witness in doubt.witnesses]
+        sources = [each for each in sources if each.blocks[index] != copy.blocks[index]]  # These may be its copies.
+        sources += [each for each in witnesses if each in matching]
+        sources += [each for each in witnesses if doubt.has_rebooted and each.trust_in(index) is Trust.VERIFIED]
         sources.append(copy)
     elif crc != ZERO_CRC:
-        sources += [each for each in matching if each.has_missed_nothing]
+        sources += matching
     if sources:
         return sources[0].blocks[index]
     return _unanimous(current, index) if crc is None and trust is Trust.UNREADABLE else None

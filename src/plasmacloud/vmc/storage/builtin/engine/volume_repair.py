@@ -1,6 +1,6 @@
 """Repairs a chunk of a volume from its other replicas, by the rules of `verdict`.
 
-The caller holds the disk's write lock. So all copies are read at the same point in the stream of writes, and a repair
+Repairs hold the disk's write lock. So all copies are read at the same point in the stream of writes, and a repair
 cannot undo a guest's write. A replaced primary can neither read nor repair another replica, because its links are cut.
 """
 
@@ -8,7 +8,7 @@ import contextlib
 import errno
 import functools
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -18,103 +18,172 @@ from plasmacloud.vmc.storage.builtin.engine import queries
 from plasmacloud.vmc.storage.builtin.engine.link import Link
 from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy, Trust, correct_blocks
 from plasmacloud.vmc.storage.builtin.engine.volume import Fault, Volume, lost_data
-from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, block_crcs
-from plasmacloud.vmc.storage.builtin.files.damage_log import CONFLICT
-from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_CHUNKS
+from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, LOST_CRC, ZERO_CRC, block_crcs
+from plasmacloud.vmc.storage.builtin.files.damage_log import Doubt
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, chunk_range
 from plasmacloud.vmc.storage.shared.nbd import wire
 
+_DOUBTS_PER_MESSAGE: Final = 1000
 _ANSWER_S: Final = 10.0
 """The longest that a guest's writes wait for the secondaries' copies of a chunk."""
 
 
-def recover_chunk(volume: Volume, links: Sequence[Link], chunk: int) -> list[bytes | None]:
-    """Repair the local copy of a chunk, and return its blocks, with None for each lost one. Raises ``OSError``."""
-    local = _read_local(volume, chunk)
-    worst = max(map(local.trust_in, range(len(local.blocks))), default=Trust.VERIFIED)
-    remote = _read_secondaries(volume, links, chunk, cached=True) if worst > Trust.UNKNOWN else {}
-    blocks = correct_blocks(local, list(remote.values()))
-    if Trust.DOUBTFUL in local.trust and (silent := [link for link in links if link.strict and link not in remote]):
-        for link in silent:  # It may have the better block, so it must not receive this one, and the doubt remains.
-            link.fail("it does not answer a query")
-        volume.checksums.flag(volume.checksums.uncertain, chunk * CHUNK_BYTES, 1)
-        return blocks
-    known = [volume.damage.blocks.get(chunk * CHUNK_BLOCKS + index) for index in range(len(blocks))]
-    _apply_locally(volume, chunk, local, blocks, [each == CONFLICT for each in known])
+def recover_chunk(volume: Volume, links: Sequence[Link], chunk: int, used: range = range(0)) -> tuple[bytes, bytes]:
+    """Repair a chunk, and return it as `Volume.read_blocks` does. A guest is about to see the ``used`` blocks."""
+    local = read_local(volume, chunk)
+    suspects = [index for index in range(len(local.blocks)) if local.trust_in(index) >= Trust.DOUBTFUL]
+    remote = read_secondaries(volume, links, chunk, cached=True) if suspects else {}
+    silent = [link for link in links if link not in remote] if suspects else []
+    doubts = _doubts(volume, chunk, local, frozenset(link.server for link in silent if link.strict))
+    for link in silent if doubts else ():  # It may have the better block, so it must not receive this one.
+        link.fail("it does not answer a query")
+    blocks = correct_blocks(local, list(remote.values()), doubts)
+    doubts = _open_doubts(doubts, local, blocks, remote)
+    for index in [index for index in doubts if chunk * CHUNK_BLOCKS + index in used]:
+        del doubts[index]
+        volume.damage.record_unverified(chunk * CHUNK_BLOCKS + index)
+    _apply_locally(volume, chunk, local, blocks, doubts)
+    settled = {index: block for index in suspects if (block := blocks[index]) and index not in doubts}
+    for link, copy in remote.items():  # A secondary may hold a copy of the bad or doubtful block, even in its stage.
+        lacking = {at: block for at, block in settled.items() if not link.strict or _lacks(copy, at, block)}
+        try:
+            _send_blocks(link, chunk, {} if link.diverged else lacking)
+        except OSError:
+            link.fail("it does not confirm a repair")
     is_unreadable = any(new is None and old is None for new, old in zip(blocks, local.blocks, strict=True))
     if is_unreadable and any(link.strict and not (link in remote and remote[link].is_current) for link in links):
         volume.on_fault(Fault.READ, lost_data(chunk * CHUNK_BYTES))  # That secondary may serve it after a takeover.
-    return blocks
+    data = b"".join(new or old or bytes(BLOCK_BYTES) for new, old in zip(blocks, local.blocks, strict=True))
+    return data, b"".join(block_crcs(block) if block else _bad_crc(local, at) for at, block in enumerate(blocks))
+
+
+def ask_replica(volume: Volume, link: Link) -> None:
+    """Let a newly linked replica repair the listed blocks, before a resync overwrites it. Do not hold the lock."""
+    volume.file()
+    awaited = (block for block, doubt in volume.damage.doubts.copy().items() if link.server in doubt.witnesses)
+    for chunk in sorted({block // CHUNK_BLOCKS for block in (*volume.damage.blocks, *awaited)}):
+        if not link.is_released:
+            volume.read_blocks(*chunk_range(chunk, volume.size_bytes))
+    volume.checksums.pending |= volume.checksums.uncertain
+
+
+def share_findings(volume: Volume, link: Link) -> None:
+    """Tell a resynced secondary which of its blocks are doubtful. Do not hold the lock. Raises ``OSError``."""
+    blocks = sorted(volume.damage.doubts)
+    for start in range(0, len(blocks), _DOUBTS_PER_MESSAGE):
+        with volume.lock:
+            doubts = {
+                block: (doubt, volume.checksums.expected(block * BLOCK_BYTES, BLOCK_BYTES)[0] or LOST_CRC)
+                for block in blocks[start : start + _DOUBTS_PER_MESSAGE]
+                if (doubt := volume.damage.doubts.get(block))
+            }
+            queries.send(link, queries.RecordDoubts(doubts)).result(_ANSWER_S)
 
 
 def reconcile_chunk(volume: Volume, links: Sequence[Link], chunk: int) -> None:
     """Compare a chunk on all identical replicas, and repair each copy that is provably wrong. Raises ``OSError``."""
+    recover_chunk(volume, links, chunk)
     if not links:
-        recover_chunk(volume, links, chunk)
         return
-    local, remote = _read_local(volume, chunk), _read_secondaries(volume, links, chunk, cached=False)
+    local, remote = read_local(volume, chunk), read_secondaries(volume, links, chunk, cached=False)
     if len(remote) < len(links) or not all(copy.is_current for copy in remote.values()):
         raise ConnectionError("a secondary replica is no longer available")
     copies = [local, *remote.values()]
-    correct = [correct_blocks(copy, [other for other in copies if other is not copy]) for copy in copies]
+    correct = [correct_blocks(copy, [other for other in copies if other is not copy], {}) for copy in copies]
     conflicts = [len(set(versions)) > 1 for versions in zip(*correct, strict=True)]
-    _apply_locally(volume, chunk, local, correct[0], conflicts)
+    if any(conflicts):
+        queries.record_damage(volume, chunk, conflicts)
     for (link, copy), blocks in zip(remote.items(), correct[1:], strict=True):
-        if repairs := _repairs(copy, blocks):
-            for index, block in repairs.items():
-                link.ask(wire.WRITE, chunk * CHUNK_BYTES + index * BLOCK_BYTES, len(block), block).result(_ANSWER_S)
+        repairs = {at: block for at, block in enumerate(blocks) if block and _lacks(copy, at, block)}
+        if repairs := {at: block for at, block in repairs.items() if local.trust_in(at) is not Trust.DOUBTFUL}:
+            _send_blocks(link, chunk, repairs)
             link.ask(wire.FLUSH).result(_ANSWER_S)
-            if _repairs(queries.receive(queries.send(link, queries.ReadChunk(chunk)), ChunkCopy, _ANSWER_S), blocks):
+            again = queries.receive(queries.send(link, queries.ReadChunk(chunk)), ChunkCopy, _ANSWER_S)
+            if any(again.blocks[index] != block for index, block in repairs.items()):
                 link.fail("its drive does not return repaired data")
                 raise OSError(errno.EIO, f"the drive of the secondary at {link.peer} does not return repaired data")
             volume.damage.record_repair(chunk, _problem(copy.trust_in(min(repairs))), link.peer)
         queries.send(link, queries.RecordDamage(chunk, conflicts)).result(_ANSWER_S)
 
 
-def _repairs(copy: ChunkCopy, blocks: list[bytes | None]) -> dict[int, bytes]:
-    return {index: block for index, block in enumerate(blocks) if block and block != copy.blocks[index]}
+def _doubts(volume: Volume, chunk: int, local: ChunkCopy, in_sync: frozenset[str]) -> dict[int, Doubt]:
+    doubts = {
+        index: volume.checksums.doubt_about(chunk * CHUNK_BLOCKS + index, block_crcs(block))
+        for index, block in enumerate(local.blocks)
+        if block and local.trust[index] is Trust.DOUBTFUL
+    }
+    return {index: doubt._replace(witnesses=doubt.witnesses | in_sync) for index, doubt in doubts.items()}
+
+
+def _open_doubts(
+    doubts: dict[int, Doubt], local: ChunkCopy, blocks: list[bytes | None], remote: Mapping[Link, ChunkCopy]
+) -> dict[int, Doubt]:
+    """Return the doubts about blocks that no replica has replaced or confirmed, and that have a witness left."""
+    return {
+        index: doubt._replace(witnesses=left)
+        for index, doubt in doubts.items()
+        if blocks[index] == local.blocks[index] and (left := doubt.witnesses - {link.server for link in remote})
+        if not any(copy.witness in doubt.witnesses and copy.blocks[index] == blocks[index] for copy in remote.values())
+    }
+
+
+def _lacks(copy: ChunkCopy, index: int, block: bytes) -> bool:
+    return copy.blocks[index] != block or copy.trust_in(index) >= Trust.DOUBTFUL
+
+
+def _send_blocks(link: Link, chunk: int, blocks: dict[int, bytes]) -> None:
+    offset = chunk * CHUNK_BYTES
+    for answer in [link.ask(wire.WRITE, offset + at * BLOCK_BYTES, len(block), block) for at, block in blocks.items()]:
+        answer.result(_ANSWER_S)
+
+
+def _bad_crc(copy: ChunkCopy, index: int) -> bytes:
+    """Return the CRC with which a bad block is copied. An unreadable block is copied as zeros."""
+    crc = copy.crcs[index]
+    return crc if crc and crc != block_crcs(copy.blocks[index] or b"\0") else LOST_CRC
 
 
 def _problem(trust: Trust) -> Problem:
     return Problem.UNREADABLE if trust is Trust.UNREADABLE else Problem.CHECKSUM
 
 
-def _read_local(volume: Volume, chunk: int) -> ChunkCopy:
-    for accepted in volume.renew_checksums():
-        recover_chunk(volume, (), accepted)  # Only a block with a CRC can replace a secondary's damaged one.
+def read_local(volume: Volume, chunk: int) -> ChunkCopy:
     return volume.call(functools.partial(queries.read_chunk, volume, chunk, cached=True))
 
 
 def _apply_locally(
-    volume: Volume, chunk: int, local: ChunkCopy, blocks: list[bytes | None], conflicts: list[bool]
+    volume: Volume, chunk: int, local: ChunkCopy, blocks: list[bytes | None], doubts: dict[int, Doubt]
 ) -> None:
-    """Give the local blocks these contents and their CRCs, and record durably what stays wrong."""
-    first, findings, repaired = chunk * CHUNK_BLOCKS, {}, Trust.VERIFIED
-    if repairs := _repairs(local, blocks):
+    """Give the local blocks these contents and their CRCs, and list those that stay bad or doubtful."""
+    first, bad, repaired = chunk * CHUNK_BLOCKS, {}, Trust.VERIFIED
+    if repairs := {index: block for index, block in enumerate(blocks) if block and block != local.blocks[index]}:
         volume.rewrite({(first + index) * BLOCK_BYTES: block for index, block in repairs.items()})
     for index, block in enumerate(blocks):
-        if block is None:
-            findings[first + index] = _problem(local.trust_in(index)), block_crcs(local.blocks[index] or b"")
-            if local.trust[index] is Trust.UNREADABLE:
-                volume.checksums.forget_if_uncertain(first + index)
-            continue
-        if local.trust[index] is not Trust.VERIFIED:
+        if index in doubts:
+            volume.damage.record_doubt(first + index, doubts[index])
+        elif block and local.trust[index] is Trust.VERIFIED:
+            volume.damage.forget_blocks(range(first + index, first + index + 1))
+        elif block:
             repaired = max(repaired, local.trust_in(index))
             volume.checksums.store((first + index) * BLOCK_BYTES, len(block), block)
-        if conflicts[index]:
-            findings[first + index] = CONFLICT
+        elif old := local.blocks[index]:
+            if crc := local.crcs[index]:
+                bad[first + index] = block_crcs(old), crc
+            else:
+                volume.damage.record_blocks({first + index: (Problem.CHECKSUM, block_crcs(old))})
         else:
-            volume.damage.forget_blocks(range(first + index, first + index + 1))
+            if crc := local.crcs[index]:
+                volume.checksums.expect(first + index, crc)
+            volume.damage.record_blocks({first + index: (Problem.UNREADABLE, ZERO_CRC)})
     if repaired >= Trust.DAMAGED:
         volume.damage.record_repair(chunk, _problem(repaired))
-    if not findings.items() <= volume.damage.blocks.items():
-        volume.damage.record_blocks(findings)
-        volume.sync_checksums()
+    volume.condemn(bad)
 
 
-def _read_secondaries(volume: Volume, links: Sequence[Link], chunk: int, *, cached: bool) -> dict[Link, ChunkCopy]:
+def read_secondaries(volume: Volume, links: Sequence[Link], chunk: int, *, cached: bool) -> dict[Link, ChunkCopy]:
     """Return the copies of the secondaries that answer in time."""
     # A link may become identical at any time, which says nothing about an answer that was read earlier.
-    query = queries.ReadChunk(chunk, cached)
+    query = queries.ReadChunk(chunk, cached, with_bad=True)
     asked = [(link, link.identical, link.strict, queries.send(link, query)) for link in links]
     deadline = time.monotonic() + _ANSWER_S
     copies = {}
@@ -124,9 +193,8 @@ def _read_secondaries(volume: Volume, links: Sequence[Link], chunk: int, *, cach
             has_flushed = is_in_sync and copy.has_flushed and not link.diverged
             is_current = (is_identical or (is_in_sync and copy.is_current)) and not link.diverged
             is_current |= has_flushed and volume.checksums.has_rebooted  # No guest relies on unflushed writes then.
-            since = 0 if is_current else link.common_checkpoint
-            has_missed_nothing = bool(since) and chunk not in volume.chunks(since, chunk // REGION_CHUNKS)
+            witness = link.server if copy.has_flushed and not link.diverged else None
             copies[link] = msgspec.structs.replace(
-                copy, is_current=is_current, has_flushed=has_flushed, has_missed_nothing=has_missed_nothing
+                copy, is_current=is_current, has_flushed=has_flushed, witness=witness
             )
     return copies

@@ -11,6 +11,10 @@ BLOCK_BYTES: Final = 4096
 CHUNK_BLOCKS: Final = CHUNK_BYTES // BLOCK_BYTES
 CRC_BYTES: Final = 4
 ZERO_CRC: Final = bytes(CRC_BYTES)
+CONFLICT_CRC: Final = b"\xc0\x9f\x11\xc7"
+"""Replaces the CRC of a block whose replicas differ although each was verified, so that every version is bad."""
+LOST_CRC: Final = b"\x10\x57\xc2\xc5"
+"""Replaces the CRC of a bad block whose right content is unknown."""
 _OF_ZEROS: Final[int] = crc32c(bytes(BLOCK_BYTES))
 _pack: Final = struct.Struct("<I").pack
 
@@ -22,6 +26,14 @@ def block_crcs(data: Buffer) -> bytes:
     view = memoryview(bytes(data) + bytes(-len(data) % BLOCK_BYTES) if len(data) % BLOCK_BYTES else data)
     crcs = [crc32c(view[at : at + BLOCK_BYTES]) ^ _OF_ZEROS for at in range(0, len(view), BLOCK_BYTES)]
     return struct.pack(f"<{len(crcs)}I", *crcs)
+
+
+def bad_blocks(offset: int, data: Buffer, crcs: bytes) -> list[int]:
+    """Return the offsets of the blocks that differ from their CRCs, where ``data`` begins at ``offset``."""
+    if (actual := block_crcs(data)) == crcs:
+        return []
+    expected = split(crcs)
+    return [offset + index * BLOCK_BYTES for index, crc in enumerate(split(actual)) if crc != expected[index]]
 
 
 def split(data: bytes, size_bytes: int = CRC_BYTES) -> list[bytes]:

@@ -1,19 +1,28 @@
 """Remembers and logs the damage that reads and scrubs have found in one file."""
 
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.scrubs import DataDamage, Problem, ScrubSubject
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS
+from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 
-CONFLICT: Final = Problem.CONFLICT, b""
-"""The finding for a block in which the replicas differ, although none is provably wrong."""
 _MAX_LOGGED: Final = 100
 _MAX_REMEMBERED: Final = 100_000
 
 log = get_logger("pool")
+
+
+class Doubt(NamedTuple):
+    """A mismatch after a crash, which is either an interrupted write or damage."""
+
+    witnesses: frozenset[str] = frozenset()
+    """The servers whose replicas were in sync at the crash, and have not been asked."""
+    has_rebooted: bool = False
+    """Whether the crash has lost the unflushed writes, so that no guest relies on them."""
+    crc: bytes = b""
+    """The CRC of the block as it was found."""
 
 
 class DamageLog:
@@ -24,19 +33,62 @@ class DamageLog:
         self.unrepaired: dict[int, Problem] = {}
         self.blocks: dict[int, tuple[Problem, bytes]] = {}
         """A volume's blocks behind `unrepaired`, with the CRCs of their bad contents. Changes need its lock."""
+        self.doubts: dict[int, Doubt] = {}
+        self.rewritten: dict[int, tuple[int, bytes]] = {}
+        """For bad blocks: a bit for each sector that the guest has rewritten, and the CRC of the resulting content."""
+        self.unverified_blocks = 0
+        """The number of doubtful blocks that a guest has used before their witnesses could be asked."""
+        self.version = 0
+        """Counts the changes of the three lists of blocks."""
         self._path = path
 
     def record_blocks(self, blocks: dict[int, tuple[Problem, bytes]]) -> None:
         for block, finding in blocks.items():
-            if block in self.blocks or len(self.blocks) < _MAX_REMEMBERED:
+            if self.blocks.get(block) != finding and (block in self.blocks or len(self.blocks) < _MAX_REMEMBERED):
                 self.blocks[block] = finding
+                self.doubts.pop(block, None)
+                self.version += 1
                 self.record_state(block // CHUNK_BLOCKS, finding[0])
 
+    @property
+    def is_full(self) -> bool:
+        return len(self.blocks) >= _MAX_REMEMBERED or len(self.doubts) >= _MAX_REMEMBERED // 2
+
+    def record_doubt(self, block: int, doubt: Doubt) -> None:
+        if self.doubts.get(block) != doubt and (block in self.doubts or not self.is_full):
+            self.doubts[block] = doubt
+            self.version += 1
+
+    def record_sectors(self, block: int, sectors: int, crc: bytes) -> None:
+        if block in self.rewritten or len(self.rewritten) < _MAX_REMEMBERED:
+            self.rewritten[block] = sectors, crc
+            self.version += 1
+
+    def intact_sectors(self, block: int, crc: bytes) -> int:
+        """Return a bit for each rewritten sector of a bad block whose content has this CRC."""
+        sectors, known = self.rewritten.get(block, (0, b""))
+        return sectors if known == crc else 0
+
+    def listed(self, blocks: range) -> list[int]:
+        """Return those of the blocks that are known to be bad or doubtful."""
+        if len(blocks) < len(self.blocks) + len(self.doubts) + len(self.rewritten):
+            return [each for each in blocks if each in self.blocks or each in self.doubts or each in self.rewritten]
+        return sorted(each for each in {*self.blocks, *self.doubts, *self.rewritten} if each in blocks)
+
     def forget_blocks(self, blocks: range) -> None:
-        for block in blocks if len(blocks) < len(self.blocks) else [each for each in self.blocks if each in blocks]:
+        for block in self.listed(blocks):
             first = block - block % CHUNK_BLOCKS
+            self.doubts.pop(block, None)
+            self.rewritten.pop(block, None)
             if self.blocks.pop(block, None) and self.blocks.keys().isdisjoint(range(first, first + CHUNK_BLOCKS)):
                 self.record_state(block // CHUNK_BLOCKS, None)
+            self.version += 1
+
+    def record_unverified(self, block: int) -> None:
+        self.unverified_blocks += 1
+        if self.unverified_blocks <= _MAX_LOGGED or self.unverified_blocks % _MAX_LOGGED == 0:
+            facts = {"file": str(self._path), "offset": block * BLOCK_BYTES, "total": self.unverified_blocks}
+            log.warning("a guest has used a doubtful block while no other replica could verify it", **facts)
 
     def record_repair(self, chunk: int, problem: Problem, copy: str = "local") -> None:
         self.repaired_chunks += 1

@@ -19,6 +19,7 @@ from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.link import Link, NoSuchExport, dial
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
+from plasmacloud.vmc.storage.builtin.engine.volume_repair import share_findings
 from plasmacloud.vmc.storage.builtin.replication.resync import Progress, VolumeResync
 from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.tls import PoolTls, parse_server
@@ -174,6 +175,8 @@ class Mirror:
         for resync in resyncs:
             await in_thread(resync.run)
         await in_thread(lambda: self._links[volumes[ROOT]].control(wire.Finish(list(self._group.volumes))).get())
+        for volume in new.values():
+            await in_thread(share_findings, volume, self._links[volume])
         # From here on the secondary may be recorded as in sync. Earlier flushes are covered by the next one.
         self._strict = True
         for link in self._links.values():
@@ -216,6 +219,7 @@ class Mirror:
                 self._loop.call_soon_threadsafe(self._link_broke, volume, problem)
 
         link = self._links[volume] = Link(channel, broke, strict=self._strict)
+        link.server = self.to.replica
         await in_thread(self._group.link, volume, link)
 
 
