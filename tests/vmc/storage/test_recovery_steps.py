@@ -164,6 +164,37 @@ def test_the_operator_chooses_between_diverged_replicas(chosen):
     assert supersedes(vm.copies.history, other.history[-1])
 
 
+@pytest.mark.parametrize("newer", [(("", 0), ("a", 9)), LATER.history])
+def test_a_newer_replica_that_returns_after_a_promotion_is_kept_until_the_operator_releases_it(newer):
+    lost = replace(LATER, server="s2", holders=("s1", "s2"), history=newer, store_id=2)
+    back = replace(SERVER, name="s2", alive={"s1": "a:1"}, linked=frozenset({"s1"}), wanted=1, may_discard=True)
+    _, promoted = plan_promotion(lost, ["s1"], "", is_unusable=False)
+    assert settle(promoted, lost, server=back)[1] is None, "it returns before the promotion is accepted"
+    vm, step = settle(promoted, BACKUP, was_secondary=True)
+    assert step == Open(3)
+    assert settle(vm.copies, BACKUP, server=back)[1] == Remove(), "a replica without newer writes is not kept"
+    vm, step = settle(vm.copies, lost, server=back)
+    assert (step, vm.copies.server, vm.copies.diverged) == (None, "s1", {"s2": newer})
+    _, released = plan_promotion(vm.copies, ["s1", "s2"], "s1", is_unusable=False)
+    assert settle(released, lost, server=back)[1] == Remove()
+
+
+def test_a_primary_that_lost_power_hands_over_only_to_a_secondary_that_did_not():
+    copies = replace(BACKUP, replica="s2", in_sync=True, holders=("s1", "s2"), store_id=2)
+    replica = ReplicaState(sizes=recorded_sizes(copies), history=copies.history, record=copies, shared=True)
+    peer = frozenset({"s2"})
+
+    def next_primary(lost_generation=3, **changes):
+        server = replace(replace(SERVER, alive={"s2": "b:1"}, linked=peer, kept_power=peer), **changes)
+        disk = DiskState(exists=True, generation=3, lost_generation=lost_generation)
+        step = next_step(Vm(name="web", spec=SPEC, owner=OWNER, copies=copies), disk, replica, server)
+        return step and step.copies.server
+
+    assert next_primary() == "s2"
+    assert next_primary(settled=False) is None
+    assert next_primary(kept_power=frozenset()) == next_primary(failing=peer) == next_primary(2) == "s1"
+
+
 def test_a_diverged_replica_is_kept_after_the_history_has_forgotten_its_epochs():
     stored = replace(BACKUP, server="s2", epoch=99, history=(("", 50), ("z", 99)), diverged={"s1": LATER.history})
     assert settle(stored, LATER)[0].copies == stored

@@ -22,12 +22,12 @@ if TYPE_CHECKING:
 def promote(settings: CloudSettings, vm: str, server: str, accept_data_loss: bool) -> None:
     """Restart VM from an outdated replica, because its up-to-date replicas are permanently lost.
 
-    Everything that the guest wrote after that replica fell out of sync is lost. If a lost server returns, its newer
-    data is overwritten. The command is refused while an up-to-date replica is online.
+    The VM then lacks everything that it wrote after that replica fell out of sync. If a lost server returns, its newer
+    data is kept as a diverged replica. The command is refused while an up-to-date replica is online.
 
-    After a restore of the store, it also ends the wait for a server that will not return, and chooses between replicas
-    that have diverged: the data on --server is kept, and the others are overwritten. With the current primary as
-    --server, it cancels a rollback that cannot finish.
+    It also chooses between diverged replicas: the data on --server is kept, and the others are overwritten. After a
+    restore of the store, it ends the wait for a server that will not return. With the current primary as --server, it
+    cancels a rollback that cannot finish.
     """
     from plasmacloud.vmc.model.replica_status import replica_status_in
     from plasmacloud.vmc.service.requests.pool_requests import PromotionAnswer, PromotionRequest
@@ -46,8 +46,8 @@ def _describe_loss(vm: str, chosen: str, copies: "Copies | None") -> tuple[str, 
     if copies is not None and copies.awaited:
         loss = f"{', '.join(copies.awaited)} may have newer data of {vm} than {chosen}"
         return loss, "start the missing servers if you can; otherwise"
-    if copies is not None and copies.diverged:
-        restarts = chosen in copies.diverged or chosen not in copies.complete
+    if copies is not None and copies.diverged and chosen in (*copies.diverged, *copies.complete):
+        restarts = chosen in copies.diverged
         losers = sorted({*copies.diverged, *(copies.complete if restarts else ())} - {chosen})
         loss = f"keeping the data on {chosen} would overwrite that on {', '.join(losers) or 'any other server'}"
         return f"{loss}, and would {'' if restarts else 'not '}restart {vm}", "save what you need from there, and then"

@@ -115,7 +115,9 @@ def _replica_rules(before: Copies, after: Copies | None, grounds: Grounds) -> It
         )
     released = before.diverged.keys() - after.diverged.keys()
     yield Invariant.RESYNC_SPARES_DATA, grounds.has_consent or released <= {grounds.server}
-    yield Invariant.HISTORY_CONTINUES, not before.history or includes(after.history, before.history[-1])
+    accepts_promotion = before.forced and not after.forced and grounds.server == after.server not in after.diverged
+    continued = grounds.history if accepts_promotion else before.history
+    yield Invariant.HISTORY_CONTINUES, not continued or includes(after.history, continued[-1])
 
 
 def _may_become_primary(before: Copies, after: Copies, grounds: Grounds) -> bool:

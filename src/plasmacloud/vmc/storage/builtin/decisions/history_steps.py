@@ -11,7 +11,7 @@ import zlib
 
 from msgspec.structs import replace
 
-from plasmacloud.vmc.model.disk_history import UNTRACKED, Mark, extended
+from plasmacloud.vmc.model.disk_history import UNTRACKED, History, Mark, extended
 from plasmacloud.vmc.model.records import Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
@@ -41,6 +41,7 @@ def with_history(step: Step | None, vm: Vm, disk: DiskState, replica: ReplicaSta
         after = replace(step.copies, store_id=server.store_id) if server.name in copies.complete else step.copies
         after = replace(after, history=copies.known_history)  # Later epochs must not count as untracked.
         if after.server == server.name and not after.deleted and is_usable(after, disk, replica):
+            after = replace(after, history=_continued(copies, replica))
             after = _advanced(copies, after, server, in_use=in_use or bool(disk.open))
         return replace(step, copies=after)
     if copies.forced or not is_usable(copies, disk, replica):
@@ -74,6 +75,17 @@ def _allows_writes(step: Step | None, disk: DiskState, replica: ReplicaState) ->
     return isinstance(step, Open | VolumeStep) or (isinstance(step, Write) and bool(step.export.name))
 
 
+def _continued(copies: Copies, replica: ReplicaState) -> History:
+    """Return the history that the primary continues.
+
+    A promoted replica continues its own, so that a newer one counts as diverged when it returns. If the operator has
+    chosen between diverged replicas, the record's history already supersedes the others.
+    """
+    if copies.forced and copies.server not in copies.diverged:
+        return replica.history
+    return copies.known_history
+
+
 def _advanced(before: Copies, after: Copies, server: PoolView, *, in_use: bool) -> Copies:
     """Return the record that a primary commits, with a new mark if the data may change, and IDs for new volumes."""
     is_changed = before.forced or after.contents != before.contents
@@ -85,7 +97,7 @@ def _advanced(before: Copies, after: Copies, server: PoolView, *, in_use: bool) 
     ids = {name: each for name, each in after.volume_ids.items() if name in after.volumes}
     if not before.forced:
         ids |= dict.fromkeys(sorted(after.volumes.keys() - before.volumes.keys()), f"{branch}-{epoch}")
-    return replace(after, history=extended(before.known_history, (branch, epoch)), volume_ids=ids)
+    return replace(after, history=extended(after.history, (branch, epoch)), volume_ids=ids)
 
 
 def _current_mark(copies: Copies, server: PoolView) -> Mark:

@@ -36,6 +36,9 @@ def serve(now: Situation) -> Step | None:
     copies, replica, server = now.copies, now.replica, now.server
     if _awaits_secondaries(now):
         return None
+    if survivors := _with_lost_writes(now):
+        # A report from before a power cut of both servers has expired once this server has settled.
+        return Commit(membership.handed_to(copies, survivors[0]), takes_over=True) if server.settled else None
     if step := _yield_to_better_connected(copies, replica, server) or _begin_term(now) or _settle_mirrors(now):
         return step
     if broken := replica.mirrors_in(MirrorState.BROKEN):
@@ -174,6 +177,14 @@ def _awaits_secondaries(now: Situation) -> bool:
     if now.disk.open or now.server.linked.issuperset(now.copies.synced):
         return False
     return (now.server.starting and now.replica.term != now.copies.term) or (now.server.holds and not now.owner.host)
+
+
+def _with_lost_writes(now: Situation) -> list[str]:
+    """Return the secondaries that have the running guest's unflushed writes, if this primary has lost them."""
+    server, is_current = now.server, now.disk.generation <= now.owner.generation == now.disk.lost_generation
+    if not (is_current and now.owner.host and now.replica.shared) or now.replica.mirrors or server.holds:
+        return []
+    return [name for name in now.copies.synced if name in (server.kept_power & server.linked) - server.failing]
 
 
 def _report_progress(now: Situation) -> Step | None:

@@ -133,6 +133,8 @@ class PoolView(msgspec.Struct, frozen=True, kw_only=True):
     """The servers with a dropped replica that may return soon, so that no other server gets a full copy yet."""
     host_reaches: Mapping[str, bool] = {}
     """Whether the VM's host reaches each replica's server, as far as that is known."""
+    kept_power: frozenset[str] = frozenset()
+    """The in-sync secondaries whose servers report that no power cut has taken their unflushed writes."""
     starting: bool = False
     """Whether this process has only just registered. Unlike ``settled``, this is not reset by a new lease."""
 

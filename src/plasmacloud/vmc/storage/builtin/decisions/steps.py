@@ -14,7 +14,8 @@ disagree, one fails. The order of the steps ensures that no acknowledged write i
 - **In sync** is committed when the resync is complete. Before that, the primary records in the disk's metadata that
   another server may take over, so after a restart it serves the disk only after a commit of its own.
 - **Power cut:** a secondary that lost power still has every flushed write, so it may take over. The guest is restarted,
-  because it relies on unflushed writes that are gone.
+  because it relies on unflushed writes that are gone. To avoid that, a primary that lost power hands over to a
+  secondary that did not.
 - **Disk faults:** a server whose disk fails, hangs or is full gives up its replica, whichever role it has, but only to
   another one that is in sync. The replica comes back through a resync.
 - **Interruptions:** a primary whose mirror broke in a network fault takes no step until the fault has ended or has been
@@ -165,7 +166,7 @@ def _reclaim(now: Situation) -> Commit:
 def is_surplus(copies: Copies, replica: ReplicaState, server: PoolView) -> bool:
     """Return whether this server holds an outdated replica of a disk that has all its replicas on live servers."""
     is_whole = len(copies.complete) >= server.wanted and server.linked.issuperset(copies.complete)
-    is_settled = not copies.before and not copies.joining and copies.epoch > replica.epoch
+    is_settled = not (copies.before or copies.joining or copies.forced) and copies.epoch > replica.epoch
     return server.name in copies.holders and is_whole and is_settled
 
 

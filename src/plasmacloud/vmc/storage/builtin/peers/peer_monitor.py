@@ -107,6 +107,7 @@ class PeerMonitor:
             outdated=memory.outdated(copies) & candidates,
             expected=memory.expected(peers, candidates, now),
             host_reaches=host_reaches,
+            kept_power=peers.kept_power(disk.name, copies.synced),
         )
 
 

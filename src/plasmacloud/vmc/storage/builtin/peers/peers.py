@@ -75,6 +75,11 @@ class Peers:
         """Return the live servers whose probes have one of these results."""
         return frozenset(name for name in self.alive if self._response(name) in responses)
 
+    def kept_power(self, disk: str, names: Collection[str]) -> frozenset[str]:
+        """Return those of the servers whose secondary replica of a disk still has its unflushed writes."""
+        reports = {name: self.alive[name].lost_power for name in names if name in self.alive}
+        return frozenset(name for name, disks in reports.items() if disks is not None and disk not in disks)
+
     def _response(self, name: str) -> Response:
         return self.observations[name].response if name in self.observations else Response.PENDING
 

@@ -228,6 +228,7 @@ class PoolServer:
             links=self._monitor.peers.report(),
             file_systems=self._usage.report(),
             uncopied_snapshots=self.snapshots.follower.uncopied,
+            lost_power=tuple(name for name, disk in self.disks.items() if not disk.replica_state().intact),
         )
         return self._drives.describe(server)
 
