@@ -352,11 +352,15 @@ def _verification(backup: "Backup") -> str:
         return f"cannot be restored{' completely' if backup.partial else ''}: {backup.problem}"
     if backup.trial is None:
         return "not verified"
-    skipped = f"; lacks {backup.skipped} objects that need a client's key" if backup.skipped else ""
-    return f"test-restored in {backup.trial.took_s} s{skipped}{backup.warning and f'; {backup.warning}'}"
+    skipped = f"incomplete: it lacks {backup.skipped} objects that need a client's key; " if backup.skipped else ""
+    return f"{skipped}test-restored in {backup.trial.took_s} s{backup.warning and f'; {backup.warning}'}"
 
 
 def _plain(backup: "Backup") -> dict[str, Any]:
     import msgspec
 
-    return {**msgspec.to_builtins(backup), "proven": backup.proven}
+    return {
+        **msgspec.to_builtins(backup),
+        "proven": backup.proven,
+        "complete": not (backup.failed or backup.skipped or backup.excluded),
+    }

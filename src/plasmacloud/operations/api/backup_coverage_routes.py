@@ -8,7 +8,7 @@ from litestar import Controller, get, patch
 from plasmacloud.backup.coverage import defects_of, find_uncovered, last_verified_ns, unstarted_copies
 from plasmacloud.backup.inventory import read_incarnations, read_names, read_sources
 from plasmacloud.backup.lost_disks import unmark_lost
-from plasmacloud.backup.records import EXCLUDED, LOST
+from plasmacloud.backup.records import EXCLUDED, LOST, Defects
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
@@ -92,7 +92,7 @@ async def _read_coverage(client: Client, tls: TlsFiles | None) -> list[SourceCov
         if name in sources or not name.startswith(("vms/", "buckets/", "metrics/")):
             defects = defects_of(name, reports)
             is_damaged = defects.damaged_ns > verified.setdefault(name, last_verified_ns(name, 0, reports))
-            states[name] = "damaged" if is_damaged else "failing" if defects.error else states.get(name, "ok")
+            states[name] = _state_with(defects, "damaged" if is_damaged else states.get(name, "ok"))
     states |= dict.fromkeys(unstarted_copies(snapshot.inventory), "not backed up until started")
     states |= dict.fromkeys(await read_names(client, EXCLUDED), "excluded")
     states |= dict.fromkeys(await read_names(client, LOST), "not restored yet")
@@ -109,6 +109,13 @@ async def _read_coverage(client: Client, tls: TlsFiles | None) -> list[SourceCov
         )
         for name, state in states.items()
     ]
+
+
+def _state_with(defects: Defects, state: str) -> str:
+    """Return the worst state that applies. A backup without its SSE-C objects is incomplete."""
+    if defects.error and state != "damaged":
+        return "failing"
+    return "incomplete" if defects.skipped and state == "ok" else state
 
 
 def _checked(sources: tuple[str, ...]) -> tuple[str, ...]:
