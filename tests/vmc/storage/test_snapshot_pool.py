@@ -13,6 +13,7 @@ import msgspec
 import pytest
 from pool_rig import VOLUME_BYTES, guest, replicated
 
+from plasmacloud.base.files.shared_blocks import apportion
 from plasmacloud.base.files.sparse_files import write_allocates
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.vmc.model.records import (
@@ -264,6 +265,24 @@ def xfs(tmp_path):
         yield mounted
     finally:
         subprocess.run(["umount", "--lazy", mounted], check=True)
+
+
+def test_blocks_that_snapshots_and_images_share_are_counted_once(xfs):
+    image, volume, snapshot = xfs / "image", xfs / "volume", xfs / "snapshot"
+
+    def write(path, offset, mib):
+        with path.open("r+b") as file:
+            os.pwrite(file.fileno(), b"x" * (mib << 20), offset << 20)
+            os.fsync(file)
+
+    image.touch()
+    write(image, 0, 32)
+    subprocess.run(["cp", "--reflink=always", image, volume], check=True)
+    write(volume, 0, 16)
+    subprocess.run(["cp", "--reflink=always", volume, snapshot], check=True)
+    write(volume, 8, 8)
+    portions = apportion([("", image), ("web", volume), ("web", snapshot)])
+    assert (*portions[volume], *portions[snapshot]) == pytest.approx((1, 0.5, 0.25, 0), abs=0.05)
 
 
 @pytest.mark.usefixtures("long_leases")

@@ -14,7 +14,7 @@ _BLOCK_BYTES: Final = 4096
 _FICLONERANGE: Final = 0x4020940D
 _FIEMAP: Final = 0xC020660B
 _FIEMAP_HEADER: Final = struct.Struct("QQIII4x")  # start, length, flags, extents returned, extents wanted
-_FIEMAP_EXTENT: Final = struct.Struct("Q8xQ16xI12x")  # start, length, flags
+_FIEMAP_EXTENT: Final = struct.Struct("QQQ16xI12x")  # start, physical start, length, flags
 _EXTENT_SHARED: Final = 0x2000
 _ZFS_MAGIC: Final = 0x2FC12FC1
 _libc: Final = ctypes.CDLL(None, use_errno=True)
@@ -45,16 +45,25 @@ def write_allocates(descriptor: int, offset: int, length: int) -> bool:
     """Return whether a write needs space, because its range has a hole or shares blocks. Raises `OSError`."""
     end = offset + length
     while offset < end:
-        request = _FIEMAP_HEADER.pack(offset, end - offset, 0, 0, 1) + bytes(_FIEMAP_EXTENT.size)
         try:
-            reply = fcntl.ioctl(descriptor, _FIEMAP, request)
+            start, _, count, flags = _first_extent(descriptor, offset, end - offset)
         except OSError:  # NFS, ZFS and tmpfs do not list extents.
             return _has_hole(descriptor, offset, end)
-        start, count, flags = _FIEMAP_EXTENT.unpack_from(reply, _FIEMAP_HEADER.size)
         if not start <= offset < start + count or flags & _EXTENT_SHARED:
             return True
         offset = start + count
     return False
+
+
+def physical_offset(descriptor: int, offset: int) -> int | None:
+    """Return where a byte lies on its drive: None in a hole, and 0 until it is written back. Raises `OSError`."""
+    start, physical, count, _ = _first_extent(descriptor, offset, 1)
+    return (physical and physical + offset - start) if start <= offset < start + count else None
+
+
+def _first_extent(descriptor: int, offset: int, length: int) -> tuple[int, ...]:
+    request = _FIEMAP_HEADER.pack(offset, length, 0, 0, 1) + bytes(_FIEMAP_EXTENT.size)
+    return _FIEMAP_EXTENT.unpack_from(fcntl.ioctl(descriptor, _FIEMAP, request), _FIEMAP_HEADER.size)
 
 
 def _has_hole(descriptor: int, start: int, end: int) -> bool:

@@ -53,11 +53,20 @@ class FileSystemUsage(msgspec.Struct, frozen=True, kw_only=True):
     margins: dict[Fullness, int]  # the free space at which each level begins
     classes: tuple[str, ...] = ("",)  # of its drives that take new data
     replicas: dict[str, int] = {}  # by disk: the allocated bytes
-    snapshots: dict[str, int] = {}  # by disk: an upper estimate, because snapshots may share blocks
+    snapshots: dict[str, int] = {}  # by disk: an estimate of the bytes that its snapshots add
+    shared: dict[str, int] = {}  # by disk: the part of both that other disks or images hold too, if it is nearly full
     growth_bytes_per_day: int | None = None  # over the last week; None during the first hour
 
     def used_by(self, disk: str, *, snapshots: bool = True) -> int:
         return self.replicas.get(disk, 0) + snapshots * self.snapshots.get(disk, 0)
+
+    def freed_by(self, disk: str) -> int:
+        """Return the space that the removal of a disk and its snapshots would free."""
+        return self.used_by(disk) - self.shared.get(disk, 0)
+
+    def is_relieved_by(self, disk: str) -> bool:
+        """Return whether moving a disk would free at least a tenth of the space that its copy takes."""
+        return 10 * self.freed_by(disk) >= self.used_by(disk)
 
     def room(self, level: Fullness, slack: float = 1.0) -> int:
         """Return how much more fits before the free space falls to ``slack`` times the margin of a level."""

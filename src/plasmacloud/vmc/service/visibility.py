@@ -201,6 +201,7 @@ def _visible_server(
                 usage,
                 replicas={disk: it for disk, it in usage.replicas.items() if sees_disk(disk)},
                 snapshots={disk: it for disk, it in usage.snapshots.items() if sees_disk(disk)},
+                shared={disk: it for disk, it in usage.shared.items() if sees_disk(disk)},
             )
             for usage in server.file_systems
         ),

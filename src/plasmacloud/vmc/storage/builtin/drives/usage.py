@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.files.free_space import FREE_SHARES
+from plasmacloud.base.files.shared_blocks import Portion, apportion
 from plasmacloud.vmc.model.drives import FileSystemUsage
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.builtin.files.drive import Drive
@@ -50,7 +51,8 @@ class UsageMeter:
         self._file = directory / "usage-history"
         self._history: dict[str, Samples] = {}  # by mount point
         self._sizes: dict[tuple[int, bool], Counter[str]] = {}  # by device, for replicas and snapshots: by disk
-        self._snapshots = directory / "snapshots"
+        self._shared: dict[int, Counter[str]] = {}  # by device and disk
+        self._snapshots, self._images = directory / "snapshots", directory / "images"
         self._measured: set[Path] = set()  # the volumes and snapshot directories that the sizes include
         self._surveyed_free: list[int] = []
         self._due_at = 0.0
@@ -68,6 +70,7 @@ class UsageMeter:
                 classes=tuple(sorted({it.drive_class for it in available if it.health.device == device})),
                 replicas=dict(self._sizes.get((device, False), {})),
                 snapshots=dict(self._sizes.get((device, True), {})),
+                shared=dict(+self._shared.get(device, Counter())),
                 growth_bytes_per_day=growth_per_day(self._history.get(health.mount, [])),
             )
             for device, health in self._file_systems().items()
@@ -99,17 +102,27 @@ class UsageMeter:
 
     def _survey(self, owners: Mapping[Path, str]) -> None:
         sizes, history = defaultdict[tuple[int, bool], Counter[str]](Counter), {}
-        measured = set[Path]()
+        measured, found = set[Path](), defaultdict[int, list[tuple[bool, str, Path, int]]](list)
         for path, file in self._drives.links.scan().items():
             if file == path or not self._drives.has_failed(file):
                 with contextlib.suppress(OSError):
                     disk = owners.get(path) or (path.parent / "disk").read_text(errors="replace").strip()
                     status = file.stat()
-                    sizes[status.st_dev, path not in owners][disk] += status.st_blocks * 512
+                    found[status.st_dev].append((path not in owners, disk, file, status.st_blocks * 512))
                     measured.add(path if path in owners else self._snapshots / path.parent.name)
         for device, health in self._file_systems().items():
+            files, shared = sorted(found[device]), Counter[str]()
+            has_images = health.level and device == self._all[0].health.device
+            images = [("", it) for it in self._images.rglob("*") if it.is_file()] if has_images else []
+            compared = {disk for is_snapshot, disk, *_ in files if is_snapshot or health.level}
+            portions = apportion([*images, *((disk, file) for _, disk, file, _ in files if disk in compared)])
+            for is_snapshot, disk, file, size_bytes in files:
+                added, foreign = portions.get(file, Portion())
+                sizes[device, is_snapshot][disk] += int(size_bytes * added) if is_snapshot else size_bytes
+                shared[disk] += int(size_bytes * foreign)
+            self._shared[device] = shared
             used_bytes, snapshots = health.total_bytes - health.free_bytes, sizes[device, True]
-            # A shared block counts in each of its files, but all of them cannot take more than is in use.
+            # ZFS does not show which blocks are shared, but all files together cannot take more than is in use.
             scale = min(1.0, max(0, used_bytes - sizes[device, False].total()) / max(1, snapshots.total()))
             sizes[device, True] = Counter({disk: int(size * scale) for disk, size in snapshots.items()})
             history[health.mount] = with_sample(self._history.get(health.mount, []), time.time(), used_bytes)
