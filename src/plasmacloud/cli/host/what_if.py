@@ -57,6 +57,8 @@ def what_if(settings: CloudSettings, name: str | None, zone: str | None = None, 
             click.echo(safe(f"without {host.name}, {host.rebuild.sentence}"))
     for risk in outlook.others:
         click.echo(safe(f"{risk.machine} runs no VMs, but must not die: {risk.why}"))
+    if outlook.double_loss is not None:
+        click.echo(safe(outlook.double_loss.sentence))
     subject = "any one of the hosts may die"
     if name is not None:
         alive = outlook.hosts[0].alive

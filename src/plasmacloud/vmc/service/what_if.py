@@ -7,6 +7,7 @@ import msgspec
 
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
+from plasmacloud.vmc.service.double_loss import DoubleLoss, double_loss
 from plasmacloud.vmc.service.hosts import no_such_host
 from plasmacloud.vmc.service.machine_loss import Kind, MachineLosses, Risk
 from plasmacloud.vmc.service.protection import once_placed, read_protections
@@ -51,6 +52,7 @@ class Outlook(msgspec.Struct, frozen=True, kw_only=True):
     store_waits_for: list[str]
     hosts: list[HostOutlook]
     others: list[Risk] = []
+    double_loss: DoubleLoss | None = None
 
 
 async def simulate_host_loss(client: "Client", host: str | None = None) -> Outlook:
@@ -60,7 +62,9 @@ async def simulate_host_loss(client: "Client", host: str | None = None) -> Outlo
     hosts = losses.inventory.hosts
     if host is None:
         others = [risk for machine in losses.machines if machine not in hosts for risk in losses.risks(machine)]
-        return msgspec.structs.replace(_outlook(losses, hosts), others=others)
+        return msgspec.structs.replace(
+            _outlook(losses, hosts), others=others, double_loss=losses.disks and double_loss(losses.disks)
+        )
     if host not in hosts and host not in losses.machines:
         raise no_such_host(host, [*hosts, *losses.machines])
     return _outlook(losses, [host])

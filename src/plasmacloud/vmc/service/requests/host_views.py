@@ -42,7 +42,10 @@ def visible_outlook(outlook: Outlook, actor: Actor) -> Outlook:
         )
         for host in outlook.hosts
     ]
-    return replace(outlook, hosts=hosts, others=[_visible_risk(risk, actor) for risk in outlook.others])
+    others = [_visible_risk(risk, actor) for risk in outlook.others]
+    return replace(
+        outlook, hosts=hosts, others=others, double_loss=outlook.double_loss if sees_cluster(actor) else None
+    )
 
 
 def _visible_risk(risk: Risk, actor: Actor) -> Risk:

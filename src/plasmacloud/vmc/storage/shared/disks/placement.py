@@ -8,7 +8,7 @@ replica only when its replacement is in sync.
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from itertools import groupby
+from itertools import groupby, permutations
 from typing import Final
 
 from plasmacloud.base.files.free_space import Fullness
@@ -34,6 +34,7 @@ from plasmacloud.vmc.model.snapshots import is_snapshot_of, parse_snapshot_image
 from plasmacloud.vmc.model.space_ledger import SpaceLedger
 from plasmacloud.vmc.model.storage_records import DEFAULT_OVERCOMMIT, DEFAULT_REPLICAS, MAX_REPLICAS
 from plasmacloud.vmc.storage.shared.disks.drive_classes import can_store, class_capacity, is_suitable, offered_classes
+from plasmacloud.vmc.storage.shared.disks.partners import PARTNERS, choose_partners
 
 PREFIXES: Final = (VMS, OWNERS, REPORTS, DRAINS, POOLS, ZONES, *replica_status.PREFIXES)
 """The key prefixes that a `Placement` reads."""
@@ -71,9 +72,11 @@ class Loads:
         self.promised_in_class = Counter[tuple[str, str]]()  # by server and drive class
         self.replicas = Counter[str]()
         self.primaries = Counter[str]()
+        self.pairs = Counter[tuple[str, str]]()  # the disks that two servers share
 
-    def add(self, servers: Iterable[str], size_bytes: int, by_class: Mapping[str, int] | None = None) -> None:
+    def add(self, servers: Collection[str], size_bytes: int, by_class: Mapping[str, int] | None = None) -> None:
         """Count a disk whose replicas are on these servers, beginning with its primary."""
+        self.pairs.update(permutations(servers, 2))
         for index, name in enumerate(servers):
             self.promised[name] += size_bytes
             self.replicas[name] += 1
@@ -92,11 +95,15 @@ class Loads:
             for name, more_bytes in more_by_class.items()
         )
 
-    def cost(self, server: DiskServer, more_bytes: int) -> float:
-        """Return the sum of three shares: of its space in use, of its limit promised, and of the pool's disks."""
+    def cost(self, server: DiskServer, more_bytes: int, beside: str = "") -> float:
+        """Return the sum of three shares: of its space in use, of its limit promised, and of the pool's disks.
+
+        Disks that are also on the server ``beside`` count twice, so that all its partners share in a rebuild.
+        """
+        disks = self.replicas[server.name] + self.pairs[beside, server.name]
         total = server.total_bytes or server.free_bytes or 1
         promised = (self.promised[server.name] + more_bytes) / (total * self.overcommit)
-        return 1 - server.free_bytes / total + promised + self.replicas[server.name] / (self.primaries.total() + 1)
+        return 1 - server.free_bytes / total + promised + disks / (self.primaries.total() + 1)
 
 
 class Placement:
@@ -110,6 +117,7 @@ class Placement:
         self._drained = {name for name, host in inventory.hosts.items() if host.drain is not None and host.drain.disks}
         self._space = SpaceLedger(places.servers)  # `_pool` adds the replicas that are about to be built.
         self._space_above_reserve = SpaceLedger(places.servers, Fullness.FULL, 2)
+        self._partners: dict[str, dict[str, set[str]]] = {}  # by pool and machine
         self._pools: dict[str, tuple[dict[str, DiskServer], Loads, dict[str, tuple[str, ...]]]] = {}
 
     def wanted(self, vm_name: str) -> int:
@@ -310,6 +318,20 @@ class Placement:
         staying = (self.zone_of(name) for name in copies.complete if name not in (source, target))
         return spread_gain(self.zone_of(source), self.zone_of(target), staying) >= 0
 
+    def are_partners(self, server: str, other: str) -> bool:
+        """Return whether two live servers of a pool should share disks. In a small pool, all should."""
+        pool, machines = self.places.servers[server].pool, self.machines
+        if pool not in self._partners:
+            zones = {machines[it]: self.zone_of(it) for it in self.places.active(pool) if not self.is_drained(it)}
+            links = (
+                (machines.get(copies.server, ""), machines.get(name, ""))
+                for copies in self.places.of(pool).values()
+                for name in _holders(copies)[1:]
+            )
+            self._partners[pool] = choose_partners(zones, links) if len(zones) > PARTNERS + 1 else {}
+        partners = self._partners[pool].get(machines[server])
+        return partners is None or machines[other] in partners
+
     def pending_moves(self, pool: str) -> dict[str, ReplicaMove]:
         """Return the moves of the pool's rebalance that are unfinished and still possible, by disk name."""
         plan, moves = self.places.rebalances.get(pool), {}
@@ -376,7 +398,7 @@ class Placement:
         def exceeds_limit(server: DiskServer) -> bool:
             return loads.exceeds_limit(server, size) or loads.exceeds_class_limit(server, by_class)
 
-        def preference(name: str) -> tuple[object, ...]:
+        def preference(name: str, beside: str) -> tuple[object, ...]:
             server, machine = servers[name], self.machines[name]
             return (
                 machine in self._closed,
@@ -384,18 +406,20 @@ class Placement:
                 exceeds_limit(server),
                 server.free_bytes < size,
                 copies is None or name not in copies.holders,  # An old replica needs only the changes.
+                bool(beside) and not self.are_partners(beside, name),
                 machine != host,
-                loads.cost(server, size),
+                loads.cost(server, size, beside if len(servers) > PARTNERS + 1 else ""),
                 name,
             )
 
         held = [name for name in copies.complete if name in servers] if copies else []
-        free = sorted(
-            (name for name in servers if name not in held and self.accepts(servers[name], spec)), key=preference
-        )
+        staying = next((name for name in held if not self.is_drained(name) and name not in unsuitable), "")
+        free = [name for name in servers if name not in held and self.accepts(servers[name], spec)]
+        free.sort(key=lambda name: preference(name, staying))
         short_of_space = {name for name in free if exceeds_limit(servers[name]) or servers[name].free_bytes < size}
         if copies is None:
             ranked = self._with_creator_first(vm, free, servers, loads)
+            ranked[1:] = sorted(ranked[1:], key=lambda name: preference(name, ranked[0]))
             return self._across_zones(self._apart(ranked), short_of_space | unsuitable)
         free = [name for name in free if name not in copies.diverged and self._has_room(servers[name], spec)]
         ranked = [*held, *sorted(free, key=lambda name: name != copies.joining)]

@@ -17,8 +17,9 @@ from plasmacloud.vmc.storage.shared.disks.placement import PREFIXES, Loads, Plac
 def plan_rebalance(placement: Placement, pool: str) -> dict[str, ReplicaMove]:
     """Return the moves, by disk name, that make each server's promised space proportional to its capacity.
 
-    Each move lowers the sum of promised² / capacity over all servers, so a second plan never undoes the first. A disk
-    moves at most once. Degraded disks and the replicas of VMs that want a local disk stay.
+    Each move either brings two replicas onto `partners`, or lowers the sum of promised² / capacity over all servers, so
+    a second plan never undoes the first. A disk moves at most once. Degraded disks and the replicas of VMs that want a
+    local disk stay.
     """
     servers, machines = placement.places.active(pool), placement.machines
     known = [server.total_bytes for server in servers.values() if server.total_bytes]
@@ -39,14 +40,16 @@ def plan_rebalance(placement: Placement, pool: str) -> dict[str, ReplicaMove]:
         targets = [
             name
             for name in _targets(placement, copies, spec, source, space)
+            if _is_partner(placement, copies, source, name)
             if not known or promised[name] + size <= capacity[name] * limit
             if not class_loads.exceeds_class_limit(servers[name], by_class)
             if free[name] >= size * _filled(servers[source].total_bytes - free[source], promised[source])
         ]
         target = min(targets, key=lambda name: ((2 * promised[name] + size) / capacity[name], name), default="")
-        if (
-            target
-            and (2 * promised[target] + size) * capacity[source] < (2 * promised[source] - size) * capacity[target]
+        is_stray = len(copies.complete) == 2 and not placement.are_partners(*copies.complete)
+        if target and (
+            is_stray
+            or (2 * promised[target] + size) * capacity[source] < (2 * promised[source] - size) * capacity[target]
         ):
             moves[disk] = ReplicaMove(source=source, target=target)
             class_loads.add([target], size, by_class)
@@ -89,14 +92,15 @@ def _relieving_moves(placement: Placement, server: DiskServer, usage: FileSystem
     servers, loads = placement.places.active(server.pool), placement.loads(server.pool)
     level = min(usage.level, Fullness.BACKFILLFULL)
     leaving = (disk for disk, it in placement.places.copies.items() if server.name not in (*it.complete, it.joining))
-    excess = MOVE_SLACK * usage.margins[Fullness.NEARFULL] - usage.free_bytes - sum(map(usage.used_by, leaving))
+    excess = MOVE_SLACK * usage.margins[Fullness.NEARFULL] - usage.free_bytes - sum(map(usage.freed_by, leaving))
     space = SpaceLedger(servers, level, MOVE_SLACK, snapshots=True)
     # The server itself moves whatever fits on another of its drives.
     local_room = max(it.room(level, MOVE_SLACK) for it in server.file_systems if it.classes == usage.classes)
     disks = [
-        (usage.used_by(copies.disk), copies, spec)
+        (usage.freed_by(copies.disk), copies, spec)
         for copies, spec, host in _movable(placement, server.pool)
         if excess > 0 and server.name in copies.complete and usage.replicas.get(copies.disk, 0) > local_room
+        if usage.is_relieved_by(copies.disk)
         if not (spec.local_disk and placement.machines[server.name] == host)
     ]
     for _, copies, spec in sorted(disks, key=lambda each: (each[0] < excess, abs(each[0] - excess))):
@@ -107,7 +111,10 @@ def _relieving_moves(placement: Placement, server: DiskServer, usage: FileSystem
             if not loads.exceeds_class_limit(servers[name], promised_by_class(spec, copies))
         ]
         if targets:
-            yield copies.disk, max(targets, key=space.room)
+            yield (
+                copies.disk,
+                max(targets, key=lambda it: (_is_partner(placement, copies, server.name, it), space.room(it))),
+            )
 
 
 def _movable(placement: Placement, pool: str) -> Iterator[tuple[Copies, VmSpec, str]]:
@@ -130,6 +137,11 @@ def _targets(placement: Placement, copies: Copies, spec: VmSpec, source: str, sp
         if placement.keeps_spread(copies, source, name) and placement.accepts(server, spec)
         if placement.suits(server, spec) and space.fits(name, copies, promised_by_class(spec, copies))
     ]
+
+
+def _is_partner(placement: Placement, copies: Copies, source: str, target: str) -> bool:
+    """Return whether the replica on ``source`` would be beside a partner after its move, or is the only one."""
+    return not copies.synced or any(placement.are_partners(it, target) for it in copies.complete if it != source)
 
 
 def _filled(used_bytes: int, promised: int) -> float:
