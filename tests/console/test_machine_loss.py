@@ -142,7 +142,9 @@ def test_a_resync_shows_its_progress():
     serve(story, "b", host="h3")
     store_disk(story, "v", "a", joining="b")
     (advice,) = story.look().advice
-    assert advice.says.endswith("a replica is being created (25% of 4.0 GiB, 30 s left)")
+    assert advice.says.endswith(
+        "a replica is being created (25% of 4.0 GiB, 30 s left); redundancy should be back in about 30 s"
+    )
 
 
 def test_a_full_pool_is_called_full():

@@ -24,6 +24,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "VmSpec.login": 6,
     "Devices.disconnected_nics": 6,
     "vm-reset": 6,
+    "resync-rate": 6,
     "VmSpec.freeze": 6,
     "VmSpec.freeze_timeout_s": 6,
     "retired-standbys": 6,

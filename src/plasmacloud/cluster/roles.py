@@ -104,6 +104,7 @@ def _pool(machine: MachineConfig, _given: Flags) -> Flags:
         "host": machine.name,
         "host-data-dir": machine.directory / "host",
         "workers": "auto",
+        "resync-rate": "auto",
         "image-port": IMAGE_PORT,
         "insecure": machine.insecure,
         **_as_client(machine),

@@ -19,10 +19,12 @@ from plasmacloud.vmc.model.migration_settings import AutoRepair
 from plasmacloud.vmc.model.records import Copies, DiskServer, Drain, Owner, Phase, PoolRecord, VmSpec, disk_name
 from plasmacloud.vmc.model.replica_status import Rebalance, ReplicaStatus
 from plasmacloud.vmc.model.snapshots import new_snapshot_id, snapshot_image
+from plasmacloud.vmc.model.storage_records import ResyncProgress
 from plasmacloud.vmc.service.pool_capacity import PoolFull, judge_capacity
 from plasmacloud.vmc.service.space_outlook import rebuild_outlook, space_of
 from plasmacloud.vmc.storage.builtin.drives.usage import growth_per_day, with_sample
 from plasmacloud.vmc.storage.builtin.server import rebalancer
+from plasmacloud.vmc.storage.shared.disks.copy_schedule import TURN_S, MoveQueue, RepairQueue, repair_time_s
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 from plasmacloud.vmc.storage.shared.disks.placement_rebalance import plan_rebalance, plan_relief, plan_share
 
@@ -66,10 +68,13 @@ class Pool:
     def best(self, name):
         return "".join(self.now.order(name)[: self.now.wanted(name)])
 
+    def turns(self):
+        return MoveQueue("default").turns(self.now, 1.0)
+
     def settle(self):
         """Carry out one step of a move at a time, as the servers do, and return the number of steps."""
         for steps in range(200):
-            if not (disk := self.now.turn("default")):
+            if not (disk := min(self.turns(), default="")):
                 return steps
             copies = self.copies[disk]
             best, have = self.best(copies.vm), "".join(copies.complete)
@@ -129,7 +134,7 @@ def test_full_and_failing_servers_are_skipped_but_keep_what_they_hold():
     pool.vm("old", on="ac")
     assert sorted(pool.now.order("new")) == ["c", "d"]
     assert pool.now.order("old") == ("a", "c", "d")
-    assert pool.now.turn("default") == ""
+    assert not pool.turns()
 
 
 def test_a_repair_prefers_an_old_replica_and_then_free_space():
@@ -154,15 +159,66 @@ def test_replicas_on_one_machine_are_separated_only_when_there_is_another_machin
     assert pool.copies["old-old"].complete == ("a", "c")
 
 
-def test_a_drain_moves_one_disk_at_a_time_and_keeps_the_replica_count():
+def test_a_drain_copies_between_different_pairs_at_once_and_keeps_the_replica_count():
     pool = Pool()
     pool.vm("v", on="ab")
     pool.vm("w", on="ba")
     pool.drain("ha")
     pool.put("w", "ba", joining="c")
-    assert pool.now.turn("default") == "w-w"
+    assert pool.turns() == {"v-v", "w-w"}
     pool.settle()
     assert [copies.complete for copies in pool.copies.values()] == [("b", "c"), ("b", "c")]
+
+
+@pytest.mark.parametrize("begins", [True, False])
+def test_an_important_vm_moves_first_but_its_failure_does_not_block_the_others(begins):
+    pool, queue = Pool(), MoveQueue("default")
+    pool.vm("v", on="ab")
+    pool.vm("w", on="ab", priority=1)
+    pool.drain("ha")
+    assert queue.turns(pool.now, 1) == queue.turns(pool.now, 2) == {"w-w"}
+    if begins:
+        pool.put("w", "ab", joining="c")
+        assert queue.turns(pool.now, 3) == {"w-w"}
+        pool.put("w", "ab")
+    assert queue.turns(pool.now, 4 if begins else 1 + TURN_S) == {"v-v"}
+    assert queue.turns(pool.now, 3 * TURN_S) == {"w-w"}
+
+
+def test_a_repair_delays_only_the_moves_of_its_own_servers():
+    pool = Pool("abcde")
+    pool.vm("v", on="ab", host="hc", local_disk=True)
+    pool.vm("w")
+    pool.put("w", "d", joining="e")
+    assert pool.turns() == {"v-v"}
+
+
+def test_repairs_are_limited_and_an_important_one_never_waits_for_the_others():
+    pool, queue = Pool(), RepairQueue()
+    for name in "0123456789x":
+        pool.vm(name, on="a")
+    *ordinary, important = pool.copies.values()
+    assert [queue.admits(each, 0, 1) for each in ordinary] == [True] * 8 + [False] * 2
+    queue.withdraw("0-0")
+    assert queue.admits(ordinary[8], 0, 1)
+    assert queue.admits(important, 1, 1)
+    assert sum(queue.admits(each, 0, 1) for each in ordinary) == 2
+    assert queue.admits(replace(ordinary[9], replica="b"), 0, 1), "a running repair continues"
+    assert sum(queue.admits(each, 0, 1 + TURN_S) for each in ordinary) == 8
+
+
+def test_the_time_until_redundancy_includes_the_disks_that_wait():
+    pool = Pool()
+    pool.vm("v")
+    pool.put("v", "a", joining="b")
+    pool.vm("w", on="a")
+    assert repair_time_s(pool.now, pool.copies.values()) is None
+    usage = FileSystemUsage(
+        mount="/", total_bytes=100 * GIB, free_bytes=90 * GIB, margins=(0, 0, 0, 0), replicas={"w-w": 9 * GIB}
+    )
+    resync = ResyncProgress(to="b", done_bytes=GIB, total_bytes=2 * GIB, left_s=60)
+    pool.server("a", file_systems=(usage,), resyncs={"v-v": resync})
+    assert repair_time_s(pool.now, pool.copies.values()) == 600
 
 
 def test_a_drained_server_keeps_a_secondary_if_nothing_can_replace_it():
@@ -178,7 +234,7 @@ def test_a_local_disk_follows_its_vm_after_repairs_have_finished():
     pool.vm("v", on="ab", host="hc", local_disk=True)
     pool.vm("w")
     pool.put("w", "a", joining="b")
-    assert pool.now.turn("default") == ""
+    assert not pool.turns()
     pool.put("w", "ab")
     pool.settle()
     assert pool.copies["v-v"].complete == ("c", "b")
@@ -195,7 +251,7 @@ def test_no_replica_is_dropped_while_the_pool_record_is_missing():
     pool = Pool(replicas=3)
     pool.vm("v", on="abc")
     pool.pools = {}
-    assert (pool.now.wanted("v"), pool.now.turn("default")) == (3, "")
+    assert (pool.now.wanted("v"), pool.turns()) == (3, set())
 
 
 def test_a_rebalance_gives_a_new_server_its_share():

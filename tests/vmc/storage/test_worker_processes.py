@@ -97,7 +97,7 @@ def test_the_trash_of_a_dead_worker_is_emptied_except_for_files_in_use(tmp_path)
     assert [draft.file.exists() for draft in drafts] == [True, False, True]
 
 
-@pytest.mark.parametrize(("cores", "workers"), [(1, 1), (4, 2), (128, 8)])
+@pytest.mark.parametrize(("cores", "workers"), [(1, 1), (4, 2), (64, 32), (256, 64)])
 def test_the_automatic_number_of_workers_follows_the_cores(monkeypatch, cores, workers):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(cores))
     assert parse_workers("auto") == workers

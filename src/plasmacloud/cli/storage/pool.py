@@ -17,6 +17,7 @@ from plasmacloud.cli.storage.adopt import adopt
 from plasmacloud.cli.storage.ceph import add, remove
 from plasmacloud.cli.storage.drive import drive
 from plasmacloud.cli.storage.promote import promote
+from plasmacloud.cli.storage.resync_rate import resync_rate_command
 from plasmacloud.cli.storage.scrub import scrub
 from plasmacloud.common.authorization.api_paths import at
 
@@ -31,6 +32,15 @@ class _Interval(Duration):
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> float:
         return 0.0 if str(value) in ("0", "0s") else super().convert(value, param, ctx)
+
+
+class _Rate(Size):
+    """A size, or auto."""
+
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        from plasmacloud.vmc.storage.builtin.settings import AUTOMATIC_RATE
+
+        return AUTOMATIC_RATE if value == "auto" else super().convert(value, param, ctx)
 
 
 def _parse_drive(text: str) -> "DriveSetting":
@@ -52,7 +62,7 @@ class _Drives(Parsed["DriveSetting"]):
 @click.group(
     cls=LazyGroup,
     supervised="serve",
-    commands=[add, adopt, drive, promote, remove, scrub],
+    commands=[add, adopt, drive, promote, remove, resync_rate_command, scrub],
     epilog=examples("plasma pool list", "plasma pool scrub default"),
 )
 def pool() -> None:
@@ -114,10 +124,11 @@ def pool() -> None:
 )
 @option(
     "--resync-rate",
-    type=Size(),
+    type=_Rate(),
     default="100MiB",
-    metavar="SIZE",
-    help="Most data per second that this server sends for resyncs. 0 means no limit.",
+    metavar="SIZE|auto",
+    help="Most data per second that this server sends for resyncs, unless `plasma pool resync-rate` is set. 0 means "
+    "no limit. auto, as in clusters, is half of the link's speed, and at least 100MiB.",
 )
 @option(
     "--scrub-rate",
@@ -138,7 +149,7 @@ def pool() -> None:
     type=Parsed("count", _parse_workers),
     default="0",
     metavar="N|auto",
-    help="Processes that serve the disks. auto, as in clusters, is one for every two cores, up to 8. With 0, the main "
+    help="Processes that serve the disks. auto, as in clusters, is one for every two cores, up to 64. With 0, the main "
     "process serves them.",
 )
 @cluster_command
@@ -216,7 +227,7 @@ def list_pools(settings: CloudSettings) -> None:
 def rebalance(settings: CloudSettings, name: str, dry_run: bool, wait_s: float | None) -> None:
     """Move replicas so that each server of the pool NAME holds a share that matches its capacity.
 
-    Run this after adding a server. Disks move one at a time while their VMs run, and an old replica is dropped only
+    Run this after adding a server. Several disks move at once while their VMs run, and an old replica is dropped only
     when the new one is in sync. The work continues in the background as the task rebalance/NAME.
     """
     from plasmacloud.cli.storage.pool_listing import print_moves

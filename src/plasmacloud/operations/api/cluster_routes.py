@@ -6,6 +6,7 @@ import msgspec
 from litestar import Controller, get, patch
 from msgspec import UNSET, UnsetType
 
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.zones import check_zone_name
 from plasmacloud.client import Client
 from plasmacloud.client.errors import after_commit
@@ -20,6 +21,7 @@ from plasmacloud.operations.maintenance.zone_assignment import assign_zone
 from plasmacloud.vmc.model import migration_settings as migration
 from plasmacloud.vmc.model.failover_settings import FailoverSettings
 from plasmacloud.vmc.model.records import ASK_KEY
+from plasmacloud.vmc.model.resync_rate import MIN_RESYNC_RATE, RESYNC_RATE_KEY, ResyncRate, decode_resync_rate
 from plasmacloud.vmc.service import failover
 
 _READ: Final[dict[str, Any]] = {"responses": refusals(STORE), "opt": needs("cluster.admin")}
@@ -140,6 +142,21 @@ class ClusterRoutes(Controller):
             await migration.write_auto_repair(client, data.auto_repair)
         with after_commit():
             return await _read_migration(client)
+
+    @get("/resync-rate", summary="Get the rate limit of disk copies", **_READ)
+    async def get_resync_rate(self, client: Client) -> ResyncRate:
+        """Return the limit on the resyncs, rebuilds and moves of each storage server."""
+        return ResyncRate(decode_resync_rate((await client.get(RESYNC_RATE_KEY)).first))
+
+    @patch("/resync-rate", summary="Set the rate limit of disk copies", **_CHANGE)
+    async def change_resync_rate(self, data: ResyncRate, client: Client) -> ResyncRate:
+        """Change the limit, which also applies to copies in progress."""
+        _note(data)
+        if data.bytes_per_s and data.bytes_per_s < MIN_RESYNC_RATE:
+            raise ConfigError("the resync rate must be at least 1MiB per second", hint="0 removes the limit")
+        await cluster_level.require(client, "resync-rate")
+        await client.put(RESYNC_RATE_KEY, msgspec.json.encode(data))
+        return data
 
     @get("/prompts", summary="Get whether commands ask", responses=refusals(STORE), opt=lists("vm.read"))
     async def get_prompts(self, client: Client) -> Prompts:

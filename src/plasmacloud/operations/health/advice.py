@@ -28,11 +28,12 @@ from plasmacloud.vmc.controller.repair.planner import Goal, PlannedMove, Scope, 
 from plasmacloud.vmc.controller.replica_gate import hosts_with_disk
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Phase
-from plasmacloud.vmc.model.replica_status import format_progress
+from plasmacloud.vmc.model.replica_status import format_progress, format_time_left
 from plasmacloud.vmc.service.machine_loss import MachineLosses
 from plasmacloud.vmc.service.protection import join_names, once_placed, vms_without_failover
 from plasmacloud.vmc.service.space_outlook import has_ample_room, rebuild_outlook
 from plasmacloud.vmc.service.vm_state import is_too_large, reason_of, state_of
+from plasmacloud.vmc.storage.shared.disks.copy_schedule import repair_time_s
 
 _WORK: Final = 15_000
 """The planner's work limit. It is low because a page waits for the result."""
@@ -250,6 +251,8 @@ def _of_disks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[Advice]:
             says = (
                 f"must not die yet, {danger.why}: a replica is being created{format_progress(resync) if resync else ''}"
             )
+            if left_s := repair_time_s(placement, disks):
+                says += f"; redundancy should be back in about {format_time_left(left_s)}"
         elif placement.wanted(stuck.vm) == 1:
             says += ": only one replica is configured"
         elif lack := placement.lack_of_room(stuck):

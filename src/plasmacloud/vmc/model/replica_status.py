@@ -176,9 +176,14 @@ def format_progress(resync: ResyncProgress) -> str:
     """Format a resync's progress for the end of a sentence: `` (25% of 4.0 GiB, 30 s left)``."""
     if not resync.total_bytes:
         return ""
-    seconds = resync.left_s or 0
-    left = f", {seconds} s left" if 0 < seconds < 120 else f", {round(seconds / 60)} min left" if seconds else ""
+    left = f", {format_time_left(resync.left_s)} left" if resync.left_s else ""
     return f" ({min(100, resync.done_bytes * 100 // resync.total_bytes)}% of {format_size(resync.total_bytes)}{left})"
+
+
+def format_time_left(seconds: int) -> str:
+    if seconds < 120:
+        return f"{seconds} s"
+    return f"{round(seconds / 60)} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
 
 
 def _joined(names: Iterable[str]) -> str:

@@ -131,7 +131,7 @@ def _of_pools(inventory: Inventory, disks: ReplicaStatus) -> Iterator[Task]:
     for pool, plan in disks.rebalances.items():
         if left := placement.pending_moves(pool):
             says = f"{len(left)} of {len(plan.moves)} replicas still to move"
-            if (disk := placement.turn(pool)) in left:
+            if disk := next((disk for disk in left if disks.copies[disk].joining), ""):
                 says += f"; the disk of {disks.copies[disk].vm} is {disks.say(disks.copies[disk])}"
             yield _task("rebalance", pool, says, cancellable=True)
 

@@ -12,17 +12,18 @@ from plasmacloud.vmc.model.storage_records import DEFAULT_OVERCOMMIT, DEFAULT_RE
 
 DEFAULT_RESYNC_RATE: Final = 100 << 20
 """Bytes per second. This is most of a 1 Gbit/s link, and less than a hard disk's sequential rate."""
+AUTOMATIC_RATE: Final = -1
+"""The resync rate that follows the speed of the server's link."""
 DEFAULT_SCRUB_RATE: Final = 50 << 20
 DEFAULT_SCRUB_INTERVAL_S: Final = 30 * 86_400.0
 LEASE_S: Final = 3
 _MAX_WORKERS: Final = 64
-_MAX_AUTOMATIC_WORKERS: Final = 8
 
 
 def parse_workers(text: str) -> int:
     """Parse a number of worker processes. ``auto`` leaves half of the cores to the guests. Raises `ConfigError`."""
     if text == "auto":
-        return min(_MAX_AUTOMATIC_WORKERS, max(1, len(os.sched_getaffinity(0)) // 2))
+        return min(_MAX_WORKERS, max(1, len(os.sched_getaffinity(0)) // 2))
     if not text.isdecimal() or int(text) > _MAX_WORKERS:
         raise ConfigError(f"{text!r} is not a number of workers", hint=f"use auto, or 0 to {_MAX_WORKERS}")
     return int(text)

@@ -42,7 +42,7 @@ from plasmacloud.vmc.storage.shared.disks.membership import secondaries
 from plasmacloud.vmc.storage.shared.workers import in_thread, spawn
 
 _PAUSE_S: Final = 1.0
-_LONGEST_PAUSE_S: Final = 60.0
+_LONGEST_PAUSE_S: Final = 15.0
 _FORGIVE_S: Final = 600.0
 _REFUSAL_S = 2.0
 """The host of a paused guest repeats its write within this time."""

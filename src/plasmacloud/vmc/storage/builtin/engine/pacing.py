@@ -59,24 +59,32 @@ class RateLimit:
     """Limits the bytes per second of all threads together. 0 means no limit."""
 
     def __init__(self, rate: int) -> None:
-        self.rate = rate
         self._lock = threading.Lock()
-        self._free_at = memoryview(bytearray(8)).cast("d")
+        self.share(memoryview(bytearray(16)))
+        self.rate = rate
+
+    @property
+    def rate(self) -> int:
+        return self._rate[0]
+
+    @rate.setter
+    def rate(self, rate: int) -> None:
+        self._rate[0] = rate
 
     def share(self, memory: memoryview) -> None:
-        """Share the limit with other processes. They take no common lock, which a frozen one would keep.
+        """Use the rate and the count in these 16 bytes, which other processes share.
 
-        A race lets only a few requests go uncounted.
+        They take no common lock, which a frozen one would keep. A race lets only a few requests go uncounted.
         """
-        self._free_at = memory.cast("d")
+        self._free_at, self._rate = memory[:8].cast("d"), memory[8:].cast("q")
 
     def charge(self, count: int) -> float:
         """Count some bytes, and return for how many seconds the caller must rest."""
-        if not (self.rate and count):
+        if not ((rate := self.rate) and count):
             return 0.0
         with self._lock:
             now = time.monotonic()
-            self._free_at[0] = free_at = max(self._free_at[0], now - _BURST_S) + count / self.rate
+            self._free_at[0] = free_at = max(self._free_at[0], now - _BURST_S) + count / rate
         return max(0.0, free_at - now)
 
     def spend(self, count: int) -> None:

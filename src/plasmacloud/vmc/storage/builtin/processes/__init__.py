@@ -11,7 +11,7 @@ the store, chooses every step and writes every record. Four rules keep this as s
 3. Such a disk is loaded from its files alone, so the end of a worker is to its disks what a crash of the server is.
 4. Workers die with the main process, and hold the lock of the pool's directory until they have ended.
 
-A worker starts when it gets its first disk. Each new replica goes to the worker with the fewest, and stays there until
+A worker starts when it gets its first disk. Each new replica goes to the least loaded worker, and stays there until
 the server restarts. All volumes of a VM are in one worker, so further workers help a server with several busy VMs, but
 not a single VM. The resync rate, the scrub rate and the space reserve apply to the server as a whole.
 

@@ -26,8 +26,6 @@ class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
     qemu: Qemu
     credentials: TlsCredentials | None
     requires_tls: bool
-    resync_rate: int
-    checksum_rate: int
 
 
 class DriveView(NamedTuple):
@@ -100,6 +98,6 @@ class MomentReference(NamedTuple):
 
 def share_limits(pool: Pool, memory: memoryview) -> None:
     """Make the rate limits and the pacing of background work apply to all processes that map ``memory`` together."""
-    pool.limit.share(memory[:8])
-    pool.checksum_limit.share(memory[8:16])
+    pool.limit.share(memory[:16])
+    pool.checksum_limit.share(memory[16:32])
     GUEST_LOAD.share(memory[64:128])

@@ -27,6 +27,7 @@ from plasmacloud.vmc.storage.shared.workers import in_thread
 
 HEARTBEAT_S: Final = 1.0
 _RETRY_S: Final = 1.0
+_LOAD_WINDOW_S: Final = 60.0
 _STALLED_S: Final = 10.0
 """A disk is handed to another server if its worker can be neither reached nor replaced for this long."""
 
@@ -46,6 +47,8 @@ class Supervisor:
         self.disks: dict[str, RemoteDisk] = {}
         self.worker: Endpoint[Worker] | None = None
         self.pipe: ConnectionPipe | None = None
+        self.load = 0.0
+        """The share of a core that the worker has used recently."""
         self._spawner, self._pool, self._listener, self._reclaim = spawner, pool, listener, reclaim
         self._view = ServerView()
         self._is_needed = asyncio.Event()
@@ -132,8 +135,6 @@ class Supervisor:
             qemu=pool.qemu,
             credentials=pool.tls.credentials,
             requires_tls=pool.tls.required,
-            resync_rate=pool.limit.rate,
-            checksum_rate=pool.checksum_limit.rate,
         )
         our_calls, their_calls = socket.socketpair()
         with their_calls:
@@ -149,6 +150,7 @@ class Supervisor:
 
     async def _wait_for_hang(self, worker: Endpoint[Worker], pid: int) -> None:
         """Return if the worker's event loop hangs. A hung drive blocks only threads, and a starved worker is spared."""
+        cpu_s: float | None = None
         while True:
             await asyncio.sleep(HEARTBEAT_S)
             heartbeat = asyncio.ensure_future(worker.call(Worker.heartbeat))
@@ -160,6 +162,9 @@ class Supervisor:
                         return
             finally:
                 await cancel_all(heartbeat)
+            if heartbeat.exception() is None:
+                before_s, cpu_s = cpu_s, heartbeat.result()
+                self.load += (cpu_s - (before_s or cpu_s) - self.load * HEARTBEAT_S) / _LOAD_WINDOW_S
             self._silence = HangClock(TICK_S)
 
     def _begin_loading(self, disk: RemoteDisk) -> None:

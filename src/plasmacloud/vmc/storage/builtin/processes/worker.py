@@ -3,6 +3,7 @@
 import asyncio
 import secrets
 import socket
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -15,7 +16,6 @@ from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
-from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.engine.routing import ConnectionPipe, disk_of
 from plasmacloud.vmc.storage.builtin.engine.server_tls import DiskTls
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
@@ -82,8 +82,6 @@ class Worker:
             exports=self._listener.exports,
             tls=tls,
             stored=self._stored,
-            limit=RateLimit(config.resync_rate),
-            checksum_limit=RateLimit(config.checksum_rate),
             captured=self._captured,
             snapshot_source=lambda disk, rollback: server.call(ServerCalls.snapshot_source, disk, rollback),
         )
@@ -104,14 +102,15 @@ class Worker:
         self._listener.trust_guests_of(view.guest_authorities)
         self._drives.follow(view.drives)
 
-    async def heartbeat(self) -> None:
-        """Report whatever has changed without an event, such as the progress of a resync."""
+    async def heartbeat(self) -> float:
+        """Report what has changed without an event, such as the progress of a resync. Return the CPU time so far."""
         for name in self._reports:
             self._report(name)
         for subject, damage in self._stored.damage.copy().items():
             if chunks := damage.unrepaired.copy():
                 del self._stored.damage[subject]
                 self._server.post(ServerCalls.found_damage, subject, chunks)
+        return time.process_time()
 
     async def reclaim(self, path: Path) -> None:
         await in_thread(reserve.reclaim_here, path)

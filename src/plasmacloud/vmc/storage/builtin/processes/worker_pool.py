@@ -21,6 +21,8 @@ from plasmacloud.vmc.storage.builtin.processes.worker import RECLAIM_S, Worker
 from plasmacloud.vmc.storage.shared import reserve
 
 _LOAD_S: Final = 30.0
+_DISKS_PER_CORE: Final = 10
+"""A worker that uses a whole core counts as having this many more disks."""
 
 log = get_logger("pool")
 
@@ -36,16 +38,20 @@ class WorkerPool:
         self._turns = itertools.count()
         self._loop = asyncio.get_running_loop()
         listener.router = self
+        rates = pool.limit.rate, pool.checksum_limit.rate
         share_limits(pool, spawner.memory)
+        pool.limit.rate, pool.checksum_limit.rate = rates
         reserve.reclaim_elsewhere = self._reclaim_from_thread
 
     def add(self, name: str, metadata: DiskMetadata, _sizes: Mapping[str, int]) -> None:
-        """Give a disk to the worker with the fewest, which reads its files itself. Raises `ConfigError`."""
+        """Give a disk to the least loaded worker, which reads its files itself. Raises `ConfigError`."""
         self._files.path(name)  # This validates the name.
         self._files.unreadable.pop(name, None)
         self.share_view()
         self.disks[name] = RemoteDisk(name, metadata.vm, metadata.uuid)
-        self._by_disk[name] = min(self._supervisors, key=lambda each: len(each.disks))
+        self._by_disk[name] = min(
+            self._supervisors, key=lambda each: len(each.disks) + int(each.load * _DISKS_PER_CORE)
+        )
         self._by_disk[name].add(self.disks[name])
 
     def remove(self, name: str) -> None:

@@ -66,12 +66,14 @@ from plasmacloud.vmc.storage.builtin.scrub.scrubber import Scrubber
 from plasmacloud.vmc.storage.builtin.server.definitions import Definitions
 from plasmacloud.vmc.storage.builtin.server.grant_server import GrantServer
 from plasmacloud.vmc.storage.builtin.server.quarantine import Quarantine
+from plasmacloud.vmc.storage.builtin.server.rate_control import RateControl
 from plasmacloud.vmc.storage.builtin.server.rebalancer import Rebalancer
 from plasmacloud.vmc.storage.builtin.server.registration import Registration
 from plasmacloud.vmc.storage.builtin.server.serials import Serials
 from plasmacloud.vmc.storage.builtin.settings import PoolSettings
 from plasmacloud.vmc.storage.builtin.snapshots.manager import SnapshotManager
 from plasmacloud.vmc.storage.shared.disks import placement
+from plasmacloud.vmc.storage.shared.disks.copy_schedule import MoveQueue, RepairQueue, priority_of
 from plasmacloud.vmc.storage.shared.disks.membership import members
 from plasmacloud.vmc.storage.shared.disks.record_view import RETRY_S, RecordView, decoded, vm_of
 from plasmacloud.vmc.storage.shared.disks.steps import Vm, Write
@@ -94,7 +96,6 @@ _PREFIXES: Final = (
 _VM_PREFIXES: Final = (COPIES, EXPORTS, OWNERS, REPORTS, VMS)
 _RECHECK_S: Final = 1.0
 _PAUSE_WITHIN_S: Final = 2.0
-_RESYNCS_AT_ONCE: Final = 8
 _STOP_S: Final = 20.0
 _AWAIT_PEERS_S: Final = 600.0
 """How long a disk waits for its other replicas after a restore of the store."""
@@ -120,13 +121,14 @@ class PoolServer:
         self._record, self._name, self._server = own, own.pool, own.name
         self._listener = listener
         self._wake = asyncio.Event()
+        self._rate = RateControl(settings.resync_rate, own.address)
         self._pool = Pool(
             files=files,
             qemu=qemu,
             changed=self._mark_due,
             exports=listener.exports,
             tls=tls,
-            limit=RateLimit(settings.resync_rate),
+            limit=self._rate.limit,
             checksum_limit=RateLimit(settings.scrub_rate),
         )
         self._health = DiskHealth(files.directory)
@@ -162,8 +164,8 @@ class PoolServer:
         self._pool_view = PoolView(name=self._server, pool=own.pool, address=own.address, tls=tls.required)
         self._quarantine = Quarantine(files.directory / "quarantine", time.monotonic())
         self._await_until: dict[str, float] = {}  # by disk: when its wait for `Copies.awaited` ends
-        self._moving = ""  # the disk that may move now
-        self._moves_at = 0.0  # when to move it even if its guest has not paused
+        self._repairs, self._moves = RepairQueue(), MoveQueue(own.pool)
+        self._moving: dict[str, float] = {}  # by disk that may move: when to do so even if its guest has not paused
         self._recheck_at = 0.0  # when to check all its own VMs again
 
     async def run(self) -> None:
@@ -199,6 +201,7 @@ class PoolServer:
                 tasks.create_task(self._serials.run())
                 tasks.create_task(self._drives.run())
                 tasks.create_task(self._usage.run())
+                tasks.create_task(self._rate.run())
                 tasks.create_task(self._rebalancer.run(self._servers_to_balance))
                 tasks.create_task(self._definitions.run())
                 if files.shared:
@@ -292,6 +295,8 @@ class PoolServer:
         if time.monotonic() >= self._recheck_at:
             self._recheck_at = time.monotonic() + _RECHECK_S
             self._due |= self._own_vms
+            if self._needs_all_records:
+                self._schedule_copies()
             self._forget_foreign_disks()
         due, self._due = self._records.with_new_names(self._due | self._monitor.waiting), set()
         self._monitor.waiting.clear()
@@ -351,12 +356,11 @@ class PoolServer:
         hosts = (host.record for host in self._placement.inventory.hosts.values())
         self._guest_authorities = frozenset(host.guest_ca for host in hosts if host is not None and host.guest_ca)
         self._listener.trust_guests_of(self._guest_authorities)
-        if (turn := self._placement.turn(self._name)) != self._moving:
-            self._due.update(vm_of(COPIES + disk) for disk in (turn, self._moving) if disk)
-            self._moving, self._moves_at = turn, time.monotonic() + _PAUSE_WITHIN_S
+        self._schedule_copies()
         self._needs_all_records = any(
             map(self._awaits_placement, self._records.with_new_names(self._own_vms | self._due))
         )
+        self._rate.follow(view)
         peers = self._monitor.peers
         peers.settings, peers.hosts = failover_settings_in(view), self._placement.inventory.hosts
         peers.stopped = {key.removeprefix(STORAGE_STOPS) for key in view if key.startswith(STORAGE_STOPS)}
@@ -364,6 +368,11 @@ class PoolServer:
         peers.register(self._placement.places.active(self._name), self._placement.machines, time.monotonic())
         self._survey_peers()
         self._wake.set()
+
+    def _schedule_copies(self) -> None:
+        turns = self._moves.turns(self._placement, now := time.monotonic())
+        self._due.update(vm_of(COPIES + disk) for disk in (*(turns ^ self._moving.keys()), *self._repairs.waiting))
+        self._moving = {disk: self._moving.get(disk, now + _PAUSE_WITHIN_S) for disk in turns}
 
     def _awaits_placement(self, name: str) -> bool:
         """Return whether a VM's disk has yet to be created, or waits for its turn to move from this primary."""
@@ -437,17 +446,16 @@ class PoolServer:
         serves = copies is not None and copies.server == self._server
         is_short = copies is not None and len(copies.complete) < wanted
         needs_order = copies is None or (
-            serves and (is_short or vm.disk == self._moving or replica.ailing or replica.failed)
+            serves and (is_short or vm.disk in self._moving or replica.ailing or replica.failed)
         )
         view = msgspec.structs.replace(
             view,
             wanted=wanted,
             failing=view.failing | self._drives.failing_servers(disk),
             order=self._placement.order(vm.name) if needs_order else (),
-            copying=needs_order and self._count_resyncs() >= _RESYNCS_AT_ONCE,
             awaits_peers=self._awaits_peers(disk.name, copies),
-            may_move=vm.disk == self._moving,
-            guest_is_idle=self._placement.is_still(vm.name) or time.monotonic() > self._moves_at,
+            may_move=vm.disk in self._moving,
+            guest_is_idle=self._placement.is_still(vm.name) or time.monotonic() > self._moving.get(disk.name, 0.0),
         )
         view = self._monitor.for_disk(vm, disk, replica, view, self._placement)
         if is_member and copies is not None and copies.epoch >= replica.epoch:
@@ -456,7 +464,12 @@ class PoolServer:
             is_due = self._quarantine.has_ended(disk.name, view.store_id, replica.epoch, time.monotonic())
             is_full = self._health.is_full or self._drives.is_on_full_drive(disk)
             view = msgspec.structs.replace(view, may_discard=is_due or is_full)
-        return next_step(vm, state, replica, view)
+        step = next_step(vm, state, replica, view)
+        if not (copies and serves and is_short and (step.copies if isinstance(step, Commit) else copies).joining):
+            self._repairs.withdraw(disk.name)
+        elif not self._repairs.admits(copies, priority_of(self._placement, copies), time.monotonic()):
+            return next_step(vm, state, replica, msgspec.structs.replace(view, copying=True))
+        return step
 
     def _may_move_here(self, copies: Copies) -> bool:
         """Return whether the disk may be about to move here, so that the outdated replica would save a full copy."""
@@ -468,9 +481,6 @@ class PoolServer:
             self._await_until.pop(disk, None)
             return True
         return time.monotonic() < self._await_until.setdefault(disk, time.monotonic() + _AWAIT_PEERS_S)
-
-    def _count_resyncs(self) -> int:
-        return sum(mirror.is_joining for disk in self.disks.values() for mirror in disk.mirrors().values())
 
     async def _work(self, name: str) -> None:
         """Execute steps until nothing is left to do for this VM."""

@@ -1,4 +1,4 @@
-"""Decides which storage servers hold the replicas of each disk, and which disk moves next. It does no I/O.
+"""Decides which storage servers hold the replicas of each disk. It does no I/O.
 
 Every server of a pool computes the same answers from the same records. Existing replicas stay where they are, unless
 their host is drained, their server has no suitable drive, their VM wants a local disk, they share a machine or
@@ -143,19 +143,6 @@ class Placement:
         if vm_name not in orders:
             orders[vm_name] = self._order(vm, servers, loads)
         return orders[vm_name]
-
-    def turn(self, pool: str) -> str:
-        """Return the name of the one disk that may move now, or an empty string. Repairs go before moves."""
-        if pool not in self.inventory.pools:
-            return ""
-        disks, live = self.places.of(pool), self.places.servers
-        misplaced = sorted(disk for disk, copies in disks.items() if self.is_misplaced(copies))
-        for disk in misplaced:
-            if len(_holders(disks[disk])) > self.wanted(disks[disk].vm):
-                return disk  # Its move has begun.
-        if any(it.joining in live and it.server in live and disk not in misplaced for disk, it in disks.items()):
-            return ""
-        return min(misplaced, key=lambda disk: not disks[disk].joining, default="")
 
     def is_misplaced(self, copies: Copies) -> bool:
         """Return whether a replica should move or be dropped now. It stays while its VM is in transition."""

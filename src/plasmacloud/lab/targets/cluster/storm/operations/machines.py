@@ -156,10 +156,12 @@ async def _resume_guests(storm: Storm) -> None:
             await ensure_running(storm, vm)
 
 
-@operation("POST /v1/pools/{name}/rebalance")
+@operation("POST /v1/pools/{name}/rebalance", "PATCH /v1/cluster/resync-rate")
 async def rebalance(storm: Storm, step: Step) -> None:
     storm.following |= storm.uuids  # The moves may outlast the next audit.
     await change(storm, "POST /v1/pools/default/rebalance")
+    if all(server.plan.python == sys.executable for server in storm.deployment.servers.values()):
+        await change(storm, "PATCH /v1/cluster/resync-rate", {"bytes_per_s": step.pick(0, 200 << 20)})
 
 
 @operation(slow=True)
