@@ -16,7 +16,7 @@ from plasmacloud.vmc.model.records import Copies
 from plasmacloud.vmc.model.site_roles import JOURNAL, JOURNAL_BYTES
 from plasmacloud.vmc.storage.builtin.engine import change_log, queries
 from plasmacloud.vmc.storage.builtin.server import site_sessions
-from plasmacloud.vmc.storage.builtin.sites import parts, sender
+from plasmacloud.vmc.storage.builtin.sites import journal, parts, sender
 from plasmacloud.vmc.storage.builtin.sites.journal import Header, Journal, capture_between_rounds
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
@@ -92,6 +92,70 @@ def test_an_interrupted_first_copy_cannot_be_promoted_or_captured_and_is_not_sen
     with contextlib.closing(capture_between_rounds(disks[1], threading.Lock(), disks[1].volumes, "", 0)) as moment:
         assert JOURNAL not in moment.sizes
         assert moment.read("data", 0, SIZE) == NOISE
+
+
+def cut_after(kind, count, calls):
+    def cut(call):
+        if isinstance(call, kind):
+            if len(calls) == count:
+                raise ConnectionError
+            calls.append(call)
+
+    return cut
+
+
+def test_a_catch_up_finishes_although_each_connection_carries_only_two_parts(disks):
+    source, target = disks
+    with Connection(*disks) as connection:
+        connection.round()
+    write(source, "", 0, NOISE[::-1])
+    for _ in range(2):
+        with pytest.raises(ConnectionError), Connection(*disks, before_call=cut_after(rounds.Part, 2, [])) as cut:
+            cut.round()
+        assert content(target) == (NOISE, NOISE)
+    write(source, "", 0, NOISE[:CHUNK_BYTES])  # The standby's volume has this again, but a kept part does not.
+    with Connection(*disks) as connection:
+        assert connection.round() < 2 * CHUNK_BYTES
+    assert content(target) == content(source)
+
+
+def test_a_kept_part_that_the_source_does_not_know_is_corrected(disks):
+    with Connection(*disks) as connection:
+        connection.round()
+        connection.standby.call(rounds.Part("", *parts.pack([(CHUNK_BYTES - 2, 4, b"lost")])))
+    with Connection(*disks) as connection:
+        connection.round()
+    assert content(disks[1]) == (NOISE, NOISE)
+
+
+@pytest.mark.parametrize("forgetful", [None, 0, 1])
+def test_a_resumed_first_copy_hashes_only_the_rest_and_what_either_site_has_written(disks, monkeypatch, forgetful):
+    for module in (rounds, parts):
+        monkeypatch.setattr(module, "PAGE_CHUNKS", 7)
+    with pytest.raises(ConnectionError), Connection(*disks, before_call=cut_after(rounds.Digests, 2, [])) as cut:
+        cut.round()
+    write(disks[0], "", CHUNK_BYTES, CHUNK_BYTES)
+    write(disks[1], "", 3 * CHUNK_BYTES, b"stray")
+    if forgetful is not None:
+        disks[forgetful].volumes[""].forget_changes()
+    with Connection(*disks, before_call=cut_after(rounds.Digests, -1, calls := [])) as connection:
+        connection.round()
+    hashed = [chunk for call in calls if not call.volume for chunk in call.digests]
+    assert hashed == ([1, 3, 14, 15, 16] if forgetful is None else list(range(17)))
+    assert content(disks[1]) == content(disks[0])
+
+
+def test_an_interrupted_commit_continues_with_its_last_step(disks, monkeypatch):
+    monkeypatch.setattr(journal, "_APPLY_STEP_BYTES", 1)
+    with Connection(*disks) as connection:
+        connection.round()
+        write(disks[0], "", 0, NOISE[::-1])
+        unpack = mock.Mock(wraps=parts.unpack, side_effect=[mock.DEFAULT] * 3 + [ConnectionError] + [mock.DEFAULT] * 2)
+        monkeypatch.setattr(journal, "unpack", unpack)
+        with pytest.raises(ConnectionError):
+            connection.round()
+    open_standby(disks[1])
+    assert content(disks[1]) == content(disks[0])
 
 
 def test_a_failback_compares_only_what_either_site_wrote_even_after_many_checkpoints(disks, monkeypatch):

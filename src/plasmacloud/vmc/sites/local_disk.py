@@ -13,7 +13,7 @@ from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEn
 from plasmacloud.vmc.storage.shared.images.protocol import ReceiveRounds, SendRounds
 
 _REPLY_S: Final = 6 * 3600.0
-"""A commit may apply a whole disk. The loss of the server ends the wait earlier."""
+"""A commit may apply a whole disk, and the next connection continues it. A lost server ends the wait earlier."""
 
 
 class DiskChannel:

@@ -8,18 +8,19 @@ is the primary after a crash therefore has a usable journal::
 
 A round takes four steps, and each is flushed before the next begins:
 
-1. Append the parts. The volumes still hold the previous round.
+1. Append the parts. The volumes still hold the previous round. After an interruption, see `kept_parts`.
 2. Write a header that names the parts. This is the commit.
 3. Apply the parts. After a crash they are applied again, which has the same result.
 4. Write a header without parts. Only then may the next round overwrite them.
 """
 
+import contextlib
 import errno
 import os
 import struct
 import threading
 import zlib
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 import msgspec
@@ -33,11 +34,12 @@ from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES
 from plasmacloud.vmc.storage.builtin.sites.parts import Write, unpack
 from plasmacloud.vmc.storage.shared.chunks import REGION_BYTES
-from plasmacloud.vmc.storage.shared.images.rounds import MAX_FRAME_BYTES, Contents, Part
+from plasmacloud.vmc.storage.shared.images.rounds import MAX_FRAME_BYTES, Contents, Copied, Part
 from plasmacloud.vmc.storage.shared.nbd import wire
 
 _SLOT_BYTES: Final = 1 << 20
 _PARTS_AT: Final = 2 * _SLOT_BYTES
+_APPLY_STEP_BYTES = 1 << 30
 _PREFIX: Final = struct.Struct("<II")
 """The length and the CRC-32 of a record."""
 
@@ -48,6 +50,8 @@ class Header(msgspec.Struct, frozen=True):
     contents: Contents = Contents()
     parts_end: int = 0  # where the committed parts end, or 0 once they are applied
     sealed: bool = False  # the VM is promoted, so a guest may have written to the volumes
+    applied_end: int = 0  # the committed parts before this position are durably applied
+    copied: dict[str, Copied] = {}  # by uncommitted volume
 
 
 class Journal:
@@ -60,13 +64,32 @@ class Journal:
         self.header = Header()
 
     def recover(self) -> None:
-        """Complete a committed round, and discard any other."""
+        """Complete a committed round. `keep` or `discard` must follow before any `append`."""
         self.flush(self._volume)  # A process that has crashed may have left a header that is not durable yet.
-        self.header = _read_header(self._volume)
+        self.header, self._end = _read_header(self._volume), self._volume.size_bytes
         if self.header.parts_end:
             self._apply()
-        self._end = self._volume.size_bytes
-        self.discard()
+            self.discard()
+
+    def keep(self, accept: Callable[[int, Part], bool]) -> None:
+        """Keep the uncommitted parts up to the first that is damaged, or that ``accept`` refuses."""
+        position = _PARTS_AT
+        with contextlib.suppress(OSError):
+            while position < self._end:
+                self.check_open()
+                part, following = self.read_part(position)
+                if not accept(position, part):
+                    break
+                position = following
+        self.discard(position)
+
+    def read_part(self, position: int) -> tuple[Part, int]:
+        """Return a part, and the position of the next one."""
+        payload = _read_record(self._volume, position)
+        try:
+            return msgspec.msgpack.decode(payload, type=Part), position + _padded_bytes(payload)
+        except msgspec.MsgspecError:
+            raise OSError(errno.EIO, "the journal of the standby is damaged") from None
 
     def append(self, part: Part) -> None:
         record = _encode(part)
@@ -78,15 +101,15 @@ class Journal:
 
     def commit(self, contents: Contents) -> None:
         self.flush(self._volume)
-        self.save(replace(self.header, contents=contents, parts_end=self._end))
+        self.save(replace(self.header, contents=contents, parts_end=self._end, copied={}))
         self._apply()
         self.discard()
 
-    def discard(self) -> None:
+    def discard(self, start: int = _PARTS_AT) -> None:
         """Free the space of parts that are applied, or that will never be committed."""
-        for offset in range(_PARTS_AT, self._end, REGION_BYTES):
+        for offset in range(start, self._end, REGION_BYTES):
             self.write(self._volume, [(offset, min(REGION_BYTES, self._end - offset), None)])
-        self._end = _PARTS_AT
+        self._end = start
 
     def save(self, header: Header) -> None:
         header = replace(header, number=self.header.number + 1)
@@ -97,17 +120,17 @@ class Journal:
         self.header = header
 
     def _apply(self) -> None:
-        offset, written = _PARTS_AT, dict[str, Volume]()
-        while offset < self.header.parts_end:
-            if not (payload := _read_record(self._volume, offset)):
-                raise OSError(errno.EIO, "the journal of the standby is damaged")
-            part = msgspec.msgpack.decode(payload, type=Part)
-            volume = written[part.volume] = self._group.volumes[part.volume]
-            self.write(volume, unpack(part.data, volume.size_bytes))
-            offset += _padded_bytes(payload)
-        for volume in written.values():
-            self.flush(volume)
-        self.save(replace(self.header, parts_end=0))
+        position, end = max(_PARTS_AT, self.header.applied_end), self.header.parts_end
+        while self.header.parts_end:
+            step_end, written = min(end, position + _APPLY_STEP_BYTES), dict[str, Volume]()
+            while position < step_end:
+                part, position = self.read_part(position)
+                volume = written[part.volume] = self._group.volumes[part.volume]
+                self.write(volume, unpack(part.data, volume.size_bytes))
+            for volume in written.values():
+                self.flush(volume)
+            applied_end, parts_end = (position, end) if position < end else (0, 0)
+            self.save(replace(self.header, applied_end=applied_end, parts_end=parts_end))
 
     def write(self, volume: Volume, writes: Sequence[Write]) -> None:
         """Write to all replicas, and wait for them."""

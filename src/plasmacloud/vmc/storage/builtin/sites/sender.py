@@ -10,17 +10,23 @@ chunks that one of them has written since. Those are compared by hash.
 
 import errno
 import itertools
-import secrets
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from plasmacloud.vmc.storage.builtin.engine.change_log import FIRST_SITE_CHECKPOINT
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.moment import VolumeView
 from plasmacloud.vmc.storage.builtin.engine.pacing import yield_to_guests
-from plasmacloud.vmc.storage.builtin.sites.parts import PART_BYTES, Pages, Write, hash_chunks, pack, written_since
+from plasmacloud.vmc.storage.builtin.sites.parts import (
+    Pages,
+    Write,
+    hash_chunks,
+    new_checkpoint,
+    pack,
+    skip_copied,
+    written_since,
+)
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.chunk_mask import ChunkMask
 from plasmacloud.vmc.storage.shared.chunks import (
@@ -34,6 +40,7 @@ from plasmacloud.vmc.storage.shared.chunks import (
     sparse_parts,
 )
 from plasmacloud.vmc.storage.shared.images import rounds
+from plasmacloud.vmc.storage.shared.images.rounds import PART_BYTES
 from plasmacloud.vmc.storage.shared.nbd.wire import Operation
 
 MAX_RANGES = 1 << 17
@@ -191,7 +198,9 @@ class Sender:
         read = self._volumes if call.compare else catch_up
         self._allocated = {name: reserve.allocated_bytes(self._volumes[name].file().fileno()) for name in read}
         allocated_bytes = sum(size for name, size in self._allocated.items() if call.compare or not catch_up[name])
-        return rounds.Round(bool(written), catch_up, allocated_bytes, checkpoint)
+        copied = {name: call.copied[name] for name in catch_up if name in call.copied}
+        copied = {name: each for name, each in copied.items() if each.source in self._volumes[name].checkpoints()}
+        return rounds.Round(bool(written), catch_up, allocated_bytes, checkpoint, copied=copied)
 
     def _common_checkpoint(self, name: str) -> int:
         known = self._standby_checkpoints.get(name, ())
@@ -204,7 +213,7 @@ class Sender:
         if not is_due or (not self._trackers and all(catch_up.values())):
             return 0
         self._is_written, self._checkpoint_due = False, time.monotonic() + _CHECKPOINT_S
-        return FIRST_SITE_CHECKPOINT + secrets.randbits(62)
+        return new_checkpoint()
 
     def _read(self, call: rounds.Read) -> rounds.Part:
         if call.chunks:
@@ -220,7 +229,9 @@ class Sender:
     def _survey(self, call: rounds.Survey) -> rounds.Digests:
         view = self._views[call.volume]
         if not call.start:
-            with_data = (chunk for extent in view.extents() for chunk in chunks_of(*extent))
+            with_data: Iterator[int] = (chunk for extent in view.extents() for chunk in chunks_of(*extent))
+            if call.copied:
+                with_data = skip_copied(self._volumes[call.volume], call.copied.source, call.copied.end, with_data)
             self._pages = Pages(written_since(self._volumes[call.volume], call.since) if call.since else with_data)
         chunks = sorted({*self._pages.page(call.start), *call.chunks})[: rounds.PAGE_CHUNKS]
         if not self._compares:

@@ -9,6 +9,7 @@ from typing import Annotated, Final
 import msgspec
 
 MAX_FRAME_BYTES: Final = 2 << 20
+PART_BYTES: Final = 256 << 10
 PAGE_CHUNKS: Final = 2048
 """How many chunks a catch-up compares in one round trip."""
 
@@ -18,6 +19,15 @@ Page = Annotated[list[Count], msgspec.Meta(max_length=PAGE_CHUNKS)]
 
 class Message(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
     """The base of all calls and replies."""
+
+
+class Copied(msgspec.Struct, frozen=True):
+    """The progress of a first copy: below the chunk ``end``, the volumes were equal at these two checkpoints."""
+
+    end: Count = 0
+    source: int = 0
+    standby: int = 0
+    done_bytes: int = 0  # for display
 
 
 class Describe(Message, frozen=True):
@@ -32,6 +42,7 @@ class Contents(Message, frozen=True):
     checkpoints: dict[str, list[int]] = {}
     began_ns: int = 0
     volume_ids: dict[str, str] = {}  # the source's `Copies.volume_ids`
+    copied: dict[str, Copied] = {}  # by volume: the standby's unfinished first copies
 
 
 class Begin(Message, frozen=True):
@@ -39,6 +50,7 @@ class Begin(Message, frozen=True):
 
     checkpoints: dict[str, list[int]] | None = None  # those of the standby, if they have changed
     compare: bool = False  # keep all data of this moment until `End`
+    copied: dict[str, Copied] = {}
 
 
 class Round(Message, frozen=True):
@@ -50,6 +62,7 @@ class Round(Message, frozen=True):
     checkpoint: int = 0
     definition: bytes = b""  # empty if it is unchanged
     drained: str = ""  # the term of the switchover for which the guest had stopped before this round
+    copied: dict[str, Copied] = {}  # those of `Begin` whose checkpoints the source knows
 
 
 class Read(Message, frozen=True):
@@ -77,6 +90,8 @@ class Survey(Message, frozen=True):
     since: Count
     start: Count
     chunks: Page = []
+    copied: Copied | None = None  # below its end, list only what was written since its checkpoint
+    reached: int = 0  # for the standby: the checkpoint of the source that it equals below ``start``
 
 
 class Chunks(Message, frozen=True):
