@@ -5,6 +5,7 @@ from disk_rig import SIZE, first_bytes, open_files
 from drive_rig import Server
 from replica_rig import write
 
+from plasmacloud.vmc.storage.builtin.drives import bookmarks
 from plasmacloud.vmc.storage.builtin.files.links import Links, data_path
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 
@@ -44,6 +45,22 @@ def test_a_move_keeps_the_writes_before_and_after_its_switch(crashes, monkeypatc
     def recover():
         assert clean_up(server) == [data_path(volume.path)]
         return first_bytes(volume.path)
+
+    crashes.verify(recover)
+
+
+@pytest.mark.parametrize("target", ["home", "b"])
+def test_a_bookmark_never_claims_more_than_its_draft_has(crashes, monkeypatch, target):
+    monkeypatch.setattr("plasmacloud.vmc.storage.builtin.drives.move._SYNC_BYTES", 1)
+    server = server_with_volume(crashes.root, "a")
+    with crashes.recording("a..."):
+        server.move(target)
+
+    def recover():
+        (links := Links(server.root / "home")).recover()
+        for mark in bookmarks.load(links).values():
+            assert links.resume(mark.target, mark.token, server.volume.path.name).entry.read_bytes()[:1] == b"a"
+        return first_bytes(server.volume.path)
 
     crashes.verify(recover)
 

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from replica_rig import write
 
 from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
+from plasmacloud.vmc.storage.builtin.drives import bookmarks
 from plasmacloud.vmc.storage.builtin.drives.manager import DriveManager
 from plasmacloud.vmc.storage.builtin.drives.move import Move
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
@@ -59,7 +60,12 @@ class Server:
         return "s" in self.manager.failing_servers(SimpleNamespace(file_status=lambda: self.files))
 
     def mover(self, target, between_parts=lambda _: None):
-        return Move(self.drives.links, self.drive[target].folder, SimpleNamespace(spend=between_parts))
+        def charge(count):
+            between_parts(count)
+            return 0
+
+        bookmark = next(iter(bookmarks.load(self.drives.links).values()), None)
+        return Move(self.drives.links, self.drive[target].folder, SimpleNamespace(charge=charge), bookmark)
 
     def move(self, *arguments):
         self.mover(*arguments).volume(self.files, "", self.volume)

@@ -95,9 +95,52 @@ def test_an_io_error_at_any_step_leaves_one_whole_file(tmp_path, monkeypatch, so
 
 def test_a_move_does_not_switch_files_under_a_backup(tmp_path, monkeypatch):
     server = Server(tmp_path).fill()
+    server.files.group.checkpoint()
     monkeypatch.setattr("plasmacloud.vmc.storage.builtin.drives.move._BUSY_S", -1)
     with contextlib.closing(server.files.group.capture([""], "", 0)), pytest.raises(OSError, match="a backup"):
         server.move("b")
+    assert server.volume.path.resolve().is_relative_to(tmp_path / "a")
+    server.move("b", lambda _: pytest.fail("the finished copy was not kept"))
+    assert (server.drives_with_data(), server.volume.read(0, SIZE)) == (["b"], DATA)
+
+
+def interrupted_move(root, monkeypatch, target):
+    """Stop a server that has copied 1.5 MiB and has a bookmark at 1 MiB, and return its successor."""
+    monkeypatch.setattr("plasmacloud.vmc.storage.builtin.drives.move._SYNC_BYTES", 1)
+    server = Server(root).fill()
+    server.files.group.checkpoint()
+    with pytest.raises(OSError, match="stopped"):
+        server.move(target, Mock(side_effect=[None, OSError(errno.ECANCELED, "stopped")]))
+    server.volume.close()
+    server = Server(root)
+    server.drives.links.empty_trash(server.drive[target].folder)
+    return server
+
+
+@pytest.mark.parametrize(("target", "keeps_log"), [("b", True), ("home", True), ("b", False)])
+def test_a_move_continues_after_a_restart_with_what_has_changed(tmp_path, monkeypatch, target, keeps_log):
+    server, expected, parts = interrupted_move(tmp_path, monkeypatch, target), bytearray(DATA), []
+    for offset, data in {0: b"n" * 65536, 1 << 18: None, 1 << 20: None}.items():
+        with server.files.group.lock:
+            server.volume.write(offset, 65536, data)
+        expected[offset : offset + 65536] = data or bytes(65536)
+    if not keeps_log:
+        server.volume.forget_changes()
+    server.move(target, parts.append)
+    assert sum(parts) // 65536 == (2 + 7 if keeps_log else 22)
+    assert (server.drives_with_data(), server.volume.path.read_bytes()) == ([target], expected)
+
+
+def test_an_unfinished_copy_decides_the_target_and_is_deleted_once_it_is_not_wanted(tmp_path, monkeypatch):
+    server = interrupted_move(tmp_path, monkeypatch, "b")
+    set_free(server, home=90, a=50, b=50)
+    server.drive["a"].draining, server.drive["a"].files = True, {server.volume.path: 1}
+    server.drives.request_of = lambda *_: VolumeRequest()
+    disk = SimpleNamespace(name="web", volumes=lambda: {"": server.volume.path}, file_status=lambda: server.files)
+    asyncio.run((mover := Mover(server.drives, {"web": disk}, None, None))._review_bookmarks())
+    assert mover._choose()[1] is server.drive["b"]
+    monkeypatch.setattr("plasmacloud.vmc.storage.builtin.drives.mover._UNWANTED_S", -1)
+    asyncio.run(Mover(server.drives, {}, None, None)._review_bookmarks())
     assert server.drives_with_data() == ["a"]
 
 

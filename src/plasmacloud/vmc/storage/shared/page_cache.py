@@ -61,7 +61,7 @@ class DropBehind:
     def _track(self, *windows: int) -> None:
         descriptor, left = self._file.fileno(), self._before
         self._before = {
-            each: left.pop(each, None) or cached_pages(descriptor, each * _WINDOW_BYTES, _WINDOW_BYTES)
+            each: left.pop(each, b"") or cached_pages(descriptor, each * _WINDOW_BYTES, _WINDOW_BYTES)
             for each in windows
         }
         behind = [*self._behind, *left.items()]

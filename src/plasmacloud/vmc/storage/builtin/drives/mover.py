@@ -1,6 +1,7 @@
 """Finds the files that are on a draining or nearly full drive or on the wrong class, and moves them one at a time."""
 
 import asyncio
+import contextlib
 import errno
 import time
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
@@ -11,6 +12,8 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.drives import VolumeMove
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
+from plasmacloud.vmc.storage.builtin.drives import bookmarks
+from plasmacloud.vmc.storage.builtin.drives.bookmarks import Bookmark
 from plasmacloud.vmc.storage.builtin.drives.move import Move
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.files.drive import Drive
@@ -23,7 +26,8 @@ _LOOK_S: Final = 1.0
 _RETRY_S: Final = 30.0
 _ATTEMPTS: Final = 3
 """After this many failures a disk counts as stranded, which may move its whole replica to another server."""
-_PERCENT_STEP: Final = 5
+_UNWANTED_S: Final = 120.0
+"""An unfinished copy is deleted once its file has not been due to move for this long. A restart takes less."""
 
 log = get_logger("pool")
 
@@ -56,13 +60,38 @@ class Mover:
         self._drives, self._disks, self._limit = drives, disks, limit
         self._verifier = verifier
         self._failures: dict[_Misplaced, _Failure] = {}
+        self._bookmarks: dict[Path, Bookmark] = {}
+        self._wanted_at: dict[Path, float] = {}  # by file with a bookmark
 
     async def run(self) -> None:
         while True:
+            self._bookmarks = {}
+            with contextlib.suppress(OSError):  # Moves must also work without bookmarks.
+                await self._review_bookmarks()
             if (chosen := self._choose()) is None:
                 await asyncio.sleep(_LOOK_S)
             else:
                 await self._move(*chosen)
+
+    async def _review_bookmarks(self) -> None:
+        links, now, due = self._drives.links, time.monotonic(), {file.path for file in self._failures}
+        found = await in_thread(bookmarks.load, links)
+        self._wanted_at = {path: now if path in due else self._wanted_at.get(path, now) for path in found}
+        for path, bookmark in found.items():
+            target = next((drive for drive in self._drives.all if drive.folder == bookmark.target), None)
+            if target is None or not target.is_usable or now > self._wanted_at[path] + _UNWANTED_S:
+                await in_thread(bookmarks.remove, links, bookmark.token)
+            else:
+                self._bookmarks[path] = bookmark
+
+    def _target(self, file: _Misplaced, data_bytes: int) -> Drive | None:
+        """Prefer the drive of an unfinished copy, which needs space only for the rest."""
+        drives = self._drives
+        if (bookmark := self._bookmarks.get(file.path)) is not None:
+            begun = next(drive for drive in drives.all if drive.folder == bookmark.target)
+            if drives.move_target(file.source, file.drive_class, data_bytes - bookmark.copied_bytes, begun) is begun:
+                return begun
+        return drives.move_target(file.source, file.drive_class, data_bytes, file.beside)
 
     def _misplaced(self) -> Iterator[_Misplaced]:
         """Yield the volumes, largest first, and the snapshots.
@@ -104,10 +133,10 @@ class Mover:
     def _choose(self) -> tuple[_Misplaced, Drive] | None:
         now, chosen, stranded = time.monotonic(), None, {}
         self._failures = {file: self._failures.get(file, _Failure()) for file in self._misplaced()}
-        for file, failure in self._failures.items():
+        for file, failure in sorted(self._failures.items(), key=lambda item: item[1].retry_at):
             if (data_bytes := file.source.files.get(file.path)) is None:
                 continue  # It is too new to have been measured.
-            target = self._drives.move_target(file.source, file.drive_class, data_bytes, file.beside)
+            target = self._target(file, data_bytes)
             problem = failure.problem if failure.attempts >= _ATTEMPTS else ""
             if target is None:
                 kind = f"{file.drive_class} drive" if file.drive_class else "drive"
@@ -128,7 +157,7 @@ class Mover:
             async for copied_bytes in progress:
                 if not target.is_usable or file not in self._misplaced():
                     return  # The thread is not awaited, because a hung drive must not hold up the other moves.
-                percent = min(99, 100 * copied_bytes // max(1, data_bytes)) // _PERCENT_STEP * _PERCENT_STEP
+                percent = min(99, 100 * copied_bytes // max(1, data_bytes))
                 if file.disk:
                     self.moving = VolumeMove(
                         disk=file.disk, volume=file.volume, target=str(target.path), percent=percent
@@ -146,16 +175,17 @@ class Mover:
         await asyncio.sleep(_LOOK_S)  # The drives are measured again meanwhile.
 
     def _begin(self, file: _Misplaced, target: Drive) -> AsyncGenerator[int, None]:
+        bookmark = self._bookmarks.get(file.path)
         if file.disk:
-            return self._disks[file.disk].stream(_move_volume, file.volume, target.folder)
-        move = Move(self._drives.links, target.folder, self._limit)
+            return self._disks[file.disk].stream(_move_volume, file.volume, target.folder, bookmark)
+        move = Move(self._drives.links, target.folder, self._limit, bookmark)
         verifier = None if file.path.parent.name == "disks" else self._verifier  # Files set aside have no checksums.
         similar = similar_files(file.path, self._drives.snapshots)
         return _execute(move, lambda: move.stored_file(file.path, verifier, similar))
 
 
-def _move_volume(disk: Disk, name: str, folder: Path | None) -> AsyncGenerator[int, None]:
-    move, files = Move(disk.pool.files.drives.links, folder, disk.pool.limit), disk.replica.files
+def _move_volume(disk: Disk, name: str, folder: Path | None, bookmark: Bookmark | None) -> AsyncGenerator[int, None]:
+    move, files = Move(disk.pool.files.drives.links, folder, disk.pool.limit, bookmark), disk.replica.files
 
     def work() -> None:
         if (volume := files.group.volumes.get(name)) is not None:

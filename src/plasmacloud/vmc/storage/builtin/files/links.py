@@ -4,6 +4,7 @@
 
     DIR/disks/NAME.raw -> DRIVE/plasma-SERVER/disks/TOKEN/NAME.raw     and likewise in DIR/snapshots
     DIR/trash/TOKEN    -> a file that is unfinished, or no longer needed
+    DIR/moves/TOKEN       keeps that entry of the trash, because a move will continue with it
 
 Each file has its own folder with a random name, so a link can never reach an older file or the wrong drive. A new
 file's link begins in the trash, and one rename puts it into use. Another rename returns it there. After a crash at any
@@ -56,6 +57,7 @@ class Links:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._trash = directory / "trash"
+        self.bookmarks = directory / "moves"
         self._held: set[Path] = set()  # the entries of the trash that must not be emptied
 
     def scan(self) -> dict[Path, Path]:
@@ -76,7 +78,7 @@ class Links:
             for directory in {path.parent for path in in_use}:
                 sync_directory(directory)  # The previous process may have ended right after a rename.
             for entry in entries:
-                if not entry.is_symlink() or data_path(entry) in in_use.values():
+                if not (entry.is_symlink() or self._is_bookmarked(entry)) or data_path(entry) in in_use.values():
                     entry.unlink()
         self._held.difference_update(abandoned or ())
 
@@ -104,6 +106,11 @@ class Links:
             self.release(draft)
             raise
         return draft
+
+    def resume(self, parent: Path | None, token: str, name: str) -> Draft:
+        """Like `begin`, but return a draft that has a bookmark. Its file may be missing."""
+        self.hold(entry := self._trash / token)
+        return Draft(entry, entry if parent is None else parent / token / name)
 
     def release(self, draft: Draft) -> None:
         """Leave a draft to be deleted, unless it was published. This does not block."""
@@ -140,7 +147,7 @@ class Links:
     def empty_trash(self, parent: Path | None) -> None:
         """Delete the discarded files below a drive's folder ``parent``, or those in the data directory."""
         for entry in list(self._trash.glob("*")):
-            if entry.with_suffix("") in self._held:  # A draft may have temporary files beside it.
+            if self._is_bookmarked(entry) or entry.with_suffix("") in self._held:  # A draft may have further files.
                 continue
             file = data_path(entry)
             if file == entry and parent is None:
@@ -151,6 +158,9 @@ class Links:
                     shutil.rmtree(file.parent)
                 sync_directory(parent)  # This fails if the drive is not mounted, so the entry stays.
                 entry.unlink()
+
+    def _is_bookmarked(self, entry: Path) -> bool:
+        return (self.bookmarks / entry.stem).exists()
 
     def _new_entry(self) -> Path:
         create_directory_durably(self._trash)
