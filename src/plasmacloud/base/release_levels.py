@@ -28,6 +28,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "VmSpec.freeze": 6,
     "VmSpec.freeze_timeout_s": 6,
     "retired-standbys": 6,
+    "SiteLink.saves_unsent": 6,
     "SiteSettings.adopted_ns": 6,
     "stored-backup-secrets": 6,
     "JobSettings.vms": 6,

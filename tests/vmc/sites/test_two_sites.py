@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import signal
 import ssl
 import urllib.error
@@ -208,10 +209,16 @@ def test_a_promotion_fences_the_running_primary_until_it_is_demoted(sites):
     assert not b.spec()["running"]
     b.wait("the guest is off", lambda: b.record("/plasmacloud/vmc/v1/owners/db")["phase"] == "stopped")
     assert "writes that the other site lacks" in b.run("vm", "delete", "db").output
-    b.ok("vm", "clone", "db", "saved", "--stopped")
-    b.ok("vm", "delete", "saved")
+    pool = b.cloud.directory / b.primary() / "pool"
+    (volume,) = pool.glob("disks/db-????????.raw")
+    unsent = volume.read_bytes()
     b.ok("site", "demote", "--all", "--yes")
     a.wait_until_equal()
+    (snapshot,) = set(re.findall(r"unsent-\w+", b.ok("vm", "snapshot", "list", "db")))
+    assert unsent in [file.read_bytes() for file in pool.glob("snapshots/*/root.raw")]
+    b.ok("vm", "clone", "db", "saved", "--stopped", "--snapshot", snapshot)
+    b.ok("vm", "delete", "saved")
+    b.ok("vm", "snapshot", "delete", "db", snapshot)
 
 
 def test_a_source_that_is_added_again_continues_its_history_with_a_disk_that_has_become_smaller(sites):
@@ -239,8 +246,9 @@ def test_a_vm_that_stopped_with_its_cluster_runs_after_a_promotion_and_stays_off
     assert (result.exit_code, "has taken over db" in result.output) == (0, True), result.output
     assert set(a.reports()) <= earlier
     a.wait_for(role="fenced", other_role="primary")
-    a.ok("site", "demote", "--all", "--yes")
+    a.ok("site", "demote", "--all", "--yes", "--discard")
     b.wait_until_equal()
+    assert "unsent" not in a.ok("vm", "snapshot", "list", "db")
 
 
 def test_deleting_the_source_leaves_a_standby_that_can_be_promoted_without_a_pair(sites):

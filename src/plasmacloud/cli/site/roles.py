@@ -116,20 +116,24 @@ def withdraw(settings: CloudSettings, selection: object, *, yes: bool) -> None:
 
 
 @click.command(epilog=examples("plasma site demote db1"))
+@click.option("--discard", is_flag=True, help="Take no snapshot, so that the writes that only this site has are lost.")
 @YES
 @selecting_command
-def demote(settings: CloudSettings, selection: object, *, yes: bool) -> None:
-    """Release the data of fenced VMs, and make them standbys.
+def demote(settings: CloudSettings, selection: object, *, yes: bool, discard: bool = False) -> None:
+    """Make fenced VMs standbys of the other site.
 
-    Writes that only this site has are overwritten. To keep them, run `plasma vm clone` first. A VM that is not fenced
-    must be named.
+    Before the other site overwrites a VM, a snapshot named unsent-ID saves its data. Clone that snapshot to get at the
+    writes that only this site had, and delete it to release them. A VM that is not fenced must be named.
     """
     if names := _names(_change(settings, "demote", selection, dry_run=True)):
         if not yes:
             confirm(f"Overwrite {', '.join(names)} at this site with the data of the other site?")
-        _change(settings, "demote", {"vms": names})
+        _change(settings, "demote", {"vms": names}, discard=discard)
+    kept = "" if discard else "; any writes that it never sent are kept in a snapshot until you delete it"
     show(
-        settings, names, *([f"{name} is a standby of the other site" for name in names] or ["no selected VM is fenced"])
+        settings,
+        names,
+        *([f"{name} is a standby of the other site{kept}" for name in names] or ["no selected VM is fenced"]),
     )
 
 

@@ -148,9 +148,14 @@ class SiteRoutes(Controller):
         return await operations.withdraw(client, data, dry_run=dry_run)
 
     @post("/demote", status_code=202, summary="Release the data of fenced VMs", responses=_REFUSALS, opt=_ADMIN)
-    async def demote_site(self, data: SiteSelection, client: Client, dry_run: _DryRun = False) -> list[Replicated]:
-        """Let the other site overwrite the VMs. A VM that is not fenced must be named."""
-        return await operations.demote(client, data, dry_run=dry_run)
+    async def demote_site(
+        self, data: SiteSelection, client: Client, dry_run: _DryRun = False, discard: bool = False
+    ) -> list[Replicated]:
+        """Let the other site overwrite the VMs, after a snapshot unless ``discard`` is set.
+
+        A VM that is not fenced must be named.
+        """
+        return await operations.demote(client, data, dry_run=dry_run, discard=discard)
 
     @post("/compare", status_code=202, summary="Compare VMs with their standbys", responses=_REFUSALS, opt=_ADMIN)
     async def compare_sites(self, data: SiteSelection, client: Client, repair: bool = False) -> list[Replicated]:

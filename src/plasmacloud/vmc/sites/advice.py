@@ -13,8 +13,8 @@ class Advice(Enum):
     """A state in which both sites may be writing, or in which the VM waits for an operator."""
 
     RELEASE = (
-        "it is fenced, because the other site is in charge, and may have writes that the other site lacks; save them "
-        "with `plasma vm clone`, and release them with `plasma site demote {name}`"
+        "it is fenced, because the other site is in charge, and may have writes that the other site lacks; "
+        "`plasma site demote {name}` saves them in a snapshot, and makes it a standby"
     )
     COMPARE = (
         "it is fenced, and the records do not show which site has the newer data; inspect a `plasma vm clone`, and "

@@ -91,6 +91,9 @@ class _Follower:
             spec = await standbys.prepare_volumes(site.client, spec, offered.sizes)
             async with open_disk_channel(site.client, site.tls, spec, link) as standby:
                 committed = await call(standby, rounds.Describe(), rounds.Contents)
+                if link.saves_unsent:
+                    progress.activity = "saving its own data in a snapshot"
+                    spec = await standbys.save_unsent(site.client, spec, committed, site.tls)
                 progress.data_ns = max(progress.data_ns, committed.began_ns) if committed.sizes else 0
                 if gone := await standbys.replaced_volumes(site.client, spec, committed, offered):
                     sizes = {name: size for name, size in committed.sizes.items() if name not in gone}

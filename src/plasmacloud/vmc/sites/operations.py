@@ -290,13 +290,20 @@ def _can_withdraw(view: SiteView, spec: VmSpec, link: SiteLink) -> bool:
     return bool(link.withdraws_to) and link.is_confirmed_in(view.store_id) and not is_known
 
 
-async def demote(client: Client, selection: SiteSelection, *, dry_run: bool) -> list[Replicated]:
-    """Give up this site's data, so that the VMs become standbys of the other site."""
-    return await _when_ready(client, lambda view: _demote(client, view, selection, dry_run=dry_run))
+async def demote(client: Client, selection: SiteSelection, *, dry_run: bool, discard: bool = False) -> list[Replicated]:
+    """Make the VMs standbys of the other site. Unless told to ``discard`` it, a snapshot keeps this site's data."""
+    return await _when_ready(client, lambda view: _demote(client, view, selection, dry_run=dry_run, discard=discard))
 
 
-async def _demote(client: Client, view: SiteView, selection: SiteSelection, *, dry_run: bool) -> list[Replicated]:
+async def _demote(
+    client: Client, view: SiteView, selection: SiteSelection, *, dry_run: bool, discard: bool
+) -> list[Replicated]:
     def release(spec: VmSpec, link: SiteLink) -> SiteLink:
+        standby = as_standby(spec, link)
+        has_own_data = link.saves_unsent or (link.role, link.promotions) != (standby.role, standby.promotions)
+        return replace(standby, saves_unsent=has_own_data and not discard)
+
+    def as_standby(spec: VmSpec, link: SiteLink) -> SiteLink:
         other = view.other_link(spec)
         if view.state.observed.peer_problem and _can_withdraw(view, spec, link):
             refuse_if_protected(spec)

@@ -93,7 +93,7 @@ async def _wait_for_turn(site: Site, spec: VmSpec) -> None:
 def _as_primary(spec: VmSpec) -> VmSpec:
     """The guest gets a new VM generation ID, because it may have gone back in time."""
     assert spec.site is not None
-    link = after(spec.site, Event.SEALED, has_run=True, comparison="")
+    link = after(spec.site, Event.SEALED, has_run=True, saves_unsent=False, comparison="")
     return replace(standbys.with_link(spec, link), last_rollback=f"0:{link.promotions[-1]}")
 
 

@@ -13,6 +13,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import asdict, replace
 
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, Txn, mod_revision, put
 from plasmacloud.client.ops import Compare
@@ -27,12 +29,24 @@ from plasmacloud.vmc.model.invariant_alerts import refuse
 from plasmacloud.vmc.model.invariants import Grounds, judge
 from plasmacloud.vmc.model.lifecycle import has_powered_off
 from plasmacloud.vmc.model.network_names import network_of, stored
-from plasmacloud.vmc.model.records import COPIES, NO_IMAGE, SEEDS, VMS, Copies, Owner, VmSpec, Volume, encode_record
+from plasmacloud.vmc.model.records import (
+    COPIES,
+    NO_IMAGE,
+    OWNERS,
+    SEEDS,
+    VMS,
+    Copies,
+    Owner,
+    VmSpec,
+    Volume,
+    encode_record,
+)
 from plasmacloud.vmc.model.site_roles import JOURNAL, NicNetworks, Role, SiteLink
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.model.vm_definitions import VmDefinition
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.snapshots.copies import attached_to
+from plasmacloud.vmc.service.snapshots.operations import ensure_snapshot
 from plasmacloud.vmc.service.vms.checks import allocate_address
 from plasmacloud.vmc.sites.names import networks_here
 from plasmacloud.vmc.sites.records import SiteError, SiteSettings, decode, refusal_of_pool
@@ -158,6 +172,20 @@ async def create(client: Client, source: VmSpec, sizes: Mapping[str, int], setti
     link = SiteLink(role=Role.STANDBY, promotions=source.site.promotions, store_id=store_id, term=term)
     link = replace(link, inherits_protection=source.deletion_protection)
     return await vms.create(client, _with_volumes(spec, sizes, {}), exempt=True, site=link)
+
+
+async def save_unsent(client: Client, spec: VmSpec, committed: Contents, tls: TlsFiles | None) -> VmSpec:
+    """Take the snapshot that keeps a demoted VM's data, once its guest has ended. Raises `PlasmaError`."""
+    assert spec.site is not None
+    if (owner := decode((await client.get(OWNERS + spec.name)).first, Owner)) is not None and owner.host:
+        raise SiteError("the demoted VM is still stopping")
+    if committed.sizes:
+        try:
+            await ensure_snapshot(client, spec, f"unsent-{spec.site.term[:8]}", "the data before a demotion", tls)
+        except PlasmaError as error:
+            remedy = f"to continue without, run `plasma site demote --discard {spec.name}`"
+            raise SiteError(f"the standby's own data is not in a snapshot yet: {error}; {remedy}") from error
+    return await set_link(client, spec, replace(spec.site, saves_unsent=False))
 
 
 async def prepare_volumes(client: Client, spec: VmSpec, sizes: Mapping[str, int]) -> VmSpec:

@@ -165,6 +165,14 @@ async def create_snapshot(
                 await changed()
 
 
+async def ensure_snapshot(client: "Client", spec: VmSpec, name: str, purpose: str, tls: "TlsFiles | None") -> None:
+    """Take a snapshot that saves data from being overwritten, unless it exists. No quota or limit prevents it."""
+    try:
+        await find_snapshot(client, spec, name)
+    except NoSuchSnapshot:
+        await _take(client, spec, name, purpose, tls, no_progress)
+
+
 @contextlib.asynccontextmanager
 async def snapshot_or_now(
     client: "Client", spec: VmSpec, name: str, purpose: str, tls: "TlsFiles | None", progress: Progress
