@@ -4,7 +4,7 @@ import random
 from collections import Counter
 
 import pytest
-from tests.vmc.storage.test_replica_placement import Pool
+from placed_pool import Pool
 
 from plasmacloud.vmc.service.double_loss import DoubleLoss, double_loss
 from plasmacloud.vmc.storage.shared.disks.placement_rebalance import plan_rebalance

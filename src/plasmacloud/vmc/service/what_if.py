@@ -63,7 +63,9 @@ async def simulate_host_loss(client: "Client", host: str | None = None) -> Outlo
     if host is None:
         others = [risk for machine in losses.machines if machine not in hosts for risk in losses.risks(machine)]
         return msgspec.structs.replace(
-            _outlook(losses, hosts), others=others, double_loss=losses.disks and double_loss(losses.disks)
+            _outlook(losses, hosts),
+            others=others,
+            double_loss=None if losses.disks is None else double_loss(losses.disks),
         )
     if host not in hosts and host not in losses.machines:
         raise no_such_host(host, [*hosts, *losses.machines])
