@@ -121,7 +121,7 @@ async def take_recorded_backup(
         task.identify(backup.identity)
         task.result = f"took {backup.name}" + (", verified by a test restore" if backup.proven else "")
         if backup.failed:
-            task.fail(f"{backup.name} failed its test restore: {backup.problem}")
+            task.fail(backup.failure)
     return backup
 
 

@@ -55,6 +55,7 @@ async def verify_backup(
                 if not reader.damaged:
                     read_all_ns = backup.read_all_ns if recent and backup.layout != PAGED_LAYOUT else now_ns
                     if client is not None:
+                        reader.accept_bad_ranges()  # The backup is already marked as incomplete.
                         await subject.try_use(client, reader)
         else:
             assert isinstance(subject, FileVerifier)

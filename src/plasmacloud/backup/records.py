@@ -117,6 +117,12 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
         return self.incomplete
 
     @property
+    def failure(self) -> str:
+        """The error message of a run that has taken this backup, if it has `failed`."""
+        outcome = "is incomplete" if self.problem == self.incomplete else "failed its test restore"
+        return f"{self.name} {outcome}: {self.problem}"
+
+    @property
     def failed(self) -> bool:
         """Whether it is known that the backup cannot be restored completely."""
         return bool(self.problem)

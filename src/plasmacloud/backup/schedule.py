@@ -284,7 +284,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             if run.indexed_place and subject.below:
                 await note_listing(client, run.indexed_place, subject.below, await top.below(subject.below).backups())
         if newest.failed:
-            raise StorageError(f"{newest.name} failed its test restore: {newest.problem}")
+            raise StorageError(newest.failure)
         run.errors[subject.below] = ""
 
     def _is_due(self, own: Sequence[Backup]) -> bool:

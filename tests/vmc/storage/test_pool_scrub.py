@@ -9,7 +9,7 @@ from nbd_client import SECTOR, NbdClient
 from pool_rig import guest, replicated, serving
 from replica_rig import DATA, flip
 
-from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.vmc.model.records import Phase, Volume
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.service.snapshots import operations, rollback
@@ -18,6 +18,7 @@ from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 from support.wait import DEADLINE_S, wait_until_async
 
 pytestmark = pytest.mark.usefixtures("long_leases")
+BAD_AT = 2 * CHUNK_BYTES
 
 
 async def scrub(pool, *flags):
@@ -47,6 +48,29 @@ def intact(pool):
         return [path.read_bytes().startswith(DATA) for path in copies_on(pool)]
     except FileNotFoundError:  # A file is being replaced.
         return []
+
+
+async def check_bad_block_handling(first, second, tmp_path):
+    """Export, back up and resolve the data disk, whose block at `BAD_AT` is damaged differently on each replica."""
+
+    async def run(*words):
+        result = await asyncio.to_thread(first.cli, *words)
+        return result.exit_code, f"4096 bytes at offset {BAD_AT}" in result.stdout + result.stderr
+
+    assert await run("vm", "export-disk", "web", tmp_path / "out.raw", "--disk=data") == (ExitCode.STORAGE, True)
+    assert (tmp_path / "out.raw").read_bytes().startswith(DATA[:BAD_AT] + bytes(4096) + DATA[BAD_AT + 4096 :])
+    (place := tmp_path / "backups").mkdir()
+    for _ in range(2):  # The incremental backup lacks the block too.
+        assert await run("backup", "run", place, "--vms", "web") == (ExitCode.STORAGE, True)
+    listing = await asyncio.to_thread(first.cli, "pool", "bad-blocks", "-o", "json")
+    (found,) = json.loads(listing.stdout)["vms"]["web"]["ranges"]
+    assert (listing.exit_code, found["disk"], found["offset"]) == (ExitCode.STORAGE, "data", BAD_AT)
+    keep, chosen = ("pool", "bad-blocks", "web", "--keep", second.server_name()), copies_on(second)[0].read_bytes()
+    assert await run(*keep) == (ConfigError.exit_code, True)
+    assert copies_on(first)[0].read_bytes() != chosen
+    assert await run(*keep, "--accept-data-loss") == (0, False)
+    assert copies_on(first)[0].read_bytes() == chosen
+    assert await run("backup", "run", place, "--vms", "web") == (0, False)
 
 
 def test_volumes_snapshots_and_images_are_repaired_by_scrubs_and_when_they_are_used(store, tmp_path):
@@ -93,7 +117,7 @@ def test_volumes_snapshots_and_images_are_repaired_by_scrubs_and_when_they_are_u
 
             for pool, mask in ((first, 1), (second, 2)):
                 for path in copies_on(pool):
-                    flip(path, 2 * CHUNK_BYTES, mask)
+                    flip(path, BAD_AT + SECTOR, mask)
             assert await scrub(first) == (ExitCode.STORAGE, 0, {"disk", "snapshot", "image"})
             assert "(one of web)" in (await asyncio.to_thread(first.cli, "pool", "scrub", "--status")).stdout
             assert "3 chunks DAMAGED" in await asyncio.to_thread(first.cli.ok, "pool", "list")

@@ -13,6 +13,7 @@ import zstandard
 from plasmacloud.backup.chunks.chunk_set import ChunkSet, Masks
 from plasmacloud.backup.chunks.extents import Extent
 from plasmacloud.base.errors import StorageError
+from plasmacloud.vmc.model.bad_blocks import describe_bad_ranges
 
 LAYOUT: Final = "chunks-1"
 """The value of `Backup.layout` for a backup whose data file is a manifest."""
@@ -112,6 +113,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     quiesced: bool | None = None
     attempts: tuple[str, ...] = ()
     stored_bytes: int = 0
+    bad_ranges: dict[str, list[tuple[int, int]]] = {}
+    """By volume: the bad blocks of the disk, which this backup lacks and the next one reads again."""
 
     @property
     def used(self) -> ChunkSet:
@@ -135,6 +138,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def incomplete(self) -> str:
         """A summary of `unreadable` without the files' names, which an encrypted backup must not reveal."""
+        if self.bad_ranges:
+            return "; ".join(describe_bad_ranges(*each) for each in self.bad_ranges.items())
         reasons = "; ".join(sorted(set(self.unreadable.values()))[:3])
         return reasons and f"{len(self.unreadable)} of its items could not be read from the source: {reasons}"
 

@@ -55,6 +55,11 @@ class ChunkReader:
         self.damaged: dict[str, str] = {}
         self._cache: dict[str, bytes] = {}
 
+    def accept_bad_ranges(self) -> dict[str, list[Range]]:
+        """Read the bad blocks of the backed-up disks as zeros from now on, and return them."""
+        bad, self.manifest = self.manifest.bad_ranges, msgspec.structs.replace(self.manifest, bad_ranges={})
+        return bad
+
     async def page(self, region: Region) -> Page:
         return msgspec.msgpack.decode(await self._chunk(region.page), type=Page)
 
@@ -106,6 +111,10 @@ class ChunkReader:
                     if (position := position + sum(each[1] for each in batch)) > skip_bytes:
                         yield self._read_extents(chunk, batch, lost)
 
+        if lacking := [part for each in self.manifest.bad_ranges.get(name, ()) for part in only(*each)]:
+            with _reporting(lost, lacking):
+                hint = "choose an earlier backup, or restore the rest with `plasma backup restore-vm --allow-damaged`"
+                raise ChunkDamaged(f"the backup is incomplete: {self.manifest.incomplete}", hint=hint)
         async with overlapped(plan(), CHUNKS_AT_ONCE) as results:
             async for ranges, data in results:
                 if data:

@@ -57,6 +57,7 @@ class VolumeWriter:
         )
         saved_bytes = self._size_bytes if self._paging.saved_bytes is None else self._paging.saved_bytes
         self._tracked_bytes = min(saved_bytes, self._size_bytes) if is_tracked else 0
+        self._lacking = writer.previous.bad_ranges.get(volume, [])
         self._is_narrowed = False
         self._reading = asyncio.Lock()
 
@@ -67,7 +68,7 @@ class VolumeWriter:
 
     async def narrow(self) -> None:
         """Let the server give up the unchanged data, unless some of it is needed."""
-        self._is_narrowed = self._tracked_bytes == self._size_bytes and not self._has_damage
+        self._is_narrowed = self._tracked_bytes == self._size_bytes and not (self._has_damage or self._lacking)
         await self._disk.narrow(self.volume, 0, changed=self._is_narrowed)
 
     async def save(self, keep_progress: Callable[[StoredFile], Awaitable[None]]) -> StoredFile:
@@ -119,7 +120,8 @@ class VolumeWriter:
         step, tracked = self._paging.region_bytes, self._tracked_bytes
         for offset, length in split([(0, tracked), (tracked, self._size_bytes - tracked)], _LISTED_BYTES):
             is_tracked = offset < tracked
-            listed = split(await self._disk.extents(self.volume, changed=is_tracked, within=(offset, length)), step)
+            extents = await self._disk.extents(self.volume, changed=is_tracked, within=(offset, length))
+            listed = split(joined(sorted([*extents, *intersection(self._lacking, [(offset, length)])])), step)
             ranges = {number: joined(each) for number, each in itertools.groupby(listed, lambda it: it[0] // step)}
             for number in range(offset // step, -(-(offset + length) // step)):
                 if number in ranges or (number in self._regions and (self._has_damage or not is_tracked)):

@@ -33,6 +33,7 @@ from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.disk_reader import OpenDisk, find_copies, open_disk
 from plasmacloud.vmc.service.vms.associations import read_associations
+from plasmacloud.vmc.storage.shared.chunks import joined
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 
 _RETRY_PAUSES_S: Final = (1.0, 5.0)
@@ -105,7 +106,11 @@ class VmSource:
                 quiesced=disk.quiesced,
             )
             files = await save_volumes(disk, writer, head)
-        return await writer.finish(head, files)
+        if (
+            disk.bad_ranges and not writer.is_paged
+        ):  # Release 0.5.0 would carry the gaps into its next backup unnoticed.
+            head = replace(head, checkpoint="")
+        return await writer.finish(replace(head, bad_ranges=disk.bad_ranges), files)
 
     async def try_use(self, client: Client, reader: ChunkReader) -> None:
         SavedVm.of(reader.manifest)
@@ -161,10 +166,13 @@ def checkpoint_of(manifest: Manifest, spec: VmSpec) -> str:
 async def save_volumes(disk: OpenDisk, writer: ChunkWriter, head: Manifest) -> dict[str, StoredFile]:
     """Store a disk's volumes. Meanwhile its server keeps only the overwritten data that has yet to be read."""
     files: dict[str, StoredFile] = {}
+    disk.skips_bad = True
 
     async def keep_progress(volume: str, file: StoredFile) -> None:
         if writer.is_paged:
-            await writer.keep_progress(head, {**files, volume: file})
+            old, new = writer.previous.bad_ranges, disk.bad_ranges
+            lacking = {name: joined(sorted([*old.get(name, ()), *new.get(name, ())])) for name in old | new}
+            await writer.keep_progress(replace(head, bad_ranges=lacking), {**files, volume: file})
 
     for volume in disk.sizes.keys() & head.excluded:
         await disk.narrow(volume, disk.sizes[volume])

@@ -213,6 +213,7 @@ def fetch(
     """
     from plasmacloud.backup.export import export_item
     from plasmacloud.backup.reading import fetched, open_chunks
+    from plasmacloud.cli.storage.bad_blocks import check_exported
 
     of = of.strip("/")
     _, chosen, _ = found = _find_backup(place, of, name, **files)
@@ -220,8 +221,10 @@ def fetch(
     async def work() -> None:
         if chosen.layout:
             async with open_chunks(*found, of) as reader:
+                bad = reader.accept_bad_ranges().get("" if item == "root" else item, [])
                 with private_file(target) as output:
                     await export_item(reader, item, output)
+            check_exported(target, bad)
             return
         if item:
             raise ConfigError(f"{chosen.name} is a single file", hint="omit --item")

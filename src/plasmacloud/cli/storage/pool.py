@@ -14,6 +14,7 @@ from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.param_type import Parsed
 from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command, duration_option
 from plasmacloud.cli.storage.adopt import adopt
+from plasmacloud.cli.storage.bad_blocks import bad_blocks
 from plasmacloud.cli.storage.ceph import add, remove
 from plasmacloud.cli.storage.drive import drive
 from plasmacloud.cli.storage.promote import promote
@@ -62,7 +63,7 @@ class _Drives(Parsed["DriveSetting"]):
 @click.group(
     cls=LazyGroup,
     supervised="serve",
-    commands=[add, adopt, drive, promote, remove, resync_rate_command, scrub],
+    commands=[add, adopt, bad_blocks, drive, promote, remove, resync_rate_command, scrub],
     epilog=examples("plasma pool list", "plasma pool scrub default"),
 )
 def pool() -> None:

@@ -53,7 +53,7 @@ class ScrubReport:
     def check(self, *, must_be_complete: bool) -> None:
         """Raise `StorageError` if damage remains, and `Incomplete`."""
         if self.damage:
-            hint = "start any offline storage server and scrub again, or see docs/cluster/pools-and-drives.md"
+            hint = "start any offline storage server and scrub again, or run `plasma pool bad-blocks`"
             raise StorageError(f"the pool {self.pool} has damaged data that could not be repaired", hint=hint)
         if self.unchecked and must_be_complete:
             raise Incomplete("the scrub did not check all data", hint="remove the cause, and scrub again")

@@ -14,6 +14,7 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import print_result
 from plasmacloud.cli.common.settings import duration_option
+from plasmacloud.cli.storage.bad_blocks import check_exported
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm.options import vm_argument
 from plasmacloud.cli.vm.progress import follow_start
@@ -75,6 +76,7 @@ def export_disk(
     """Write a disk of a VM to FILE on this machine, as of one moment. The VM may keep running.
 
     Formats other than raw need qemu-img, and space for a temporary raw copy beside FILE. Ctrl-C leaves no file.
+    Bad blocks are written as zeros and listed, and the exit code is then 7.
     """
     from plasmacloud.vmc.service.snapshots.copies import export_volume
 
@@ -87,13 +89,14 @@ def export_disk(
     if file.exists() and not force:
         raise ConfigError(f"{file} already exists", hint="pass --force to overwrite it")
 
-    async def work(cloud: "Cloud") -> int:
+    async def work(cloud: "Cloud") -> tuple[int, list[tuple[int, int]]]:
         async with cloud.open_disk(vm, snapshot, disk) as (volumes, volume):
             await export_volume(volumes, volume, file, _FORMATS[kind], TransferProgress().tell)
-            return volumes.sizes[volume]
+            return volumes.sizes[volume], volumes.bad_ranges.get(volume, [])
 
     began_s = time.monotonic()
-    size_bytes = settings.run(work)
+    size_bytes, bad = settings.run(work)
     text = f"{file}: {kind}, a disk of {format_size(size_bytes)}, after {format_duration(time.monotonic() - began_s)}"
     result = {"vm": vm, "disk": disk, "file": str(file), "format": kind, "size_bytes": size_bytes}
-    print_result(result, settings.output, text)
+    print_result({**result, "bad_ranges": bad} if bad else result, settings.output, text)
+    check_exported(file, bad)

@@ -299,7 +299,7 @@ def _of_storage(snapshot: Snapshot) -> Iterator[Advice]:
             yield Advice(
                 subject=name,
                 says=f"has found damage that it cannot repair in the {damage.description}: {damage.problem.value}",
-                command=f"plasma pool scrub {quote(server.pool)} --status",
+                command="plasma pool bad-blocks",
                 runbook="damaged-data",
             )
         if server.problem:

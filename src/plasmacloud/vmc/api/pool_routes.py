@@ -10,9 +10,12 @@ from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import actor_of, lists, needs
 from plasmacloud.common.authorization.request_notes import current_notes
 from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, refusals
+from plasmacloud.vmc.api.pool_access import PoolAccess
+from plasmacloud.vmc.model.bad_blocks import BadBlocks, Resolution
 from plasmacloud.vmc.model.records import PoolRecord
 from plasmacloud.vmc.model.scrubs import ScrubRequest
 from plasmacloud.vmc.service.adoption import adopt_disk, list_orphans
+from plasmacloud.vmc.service.bad_blocks import ask_primary
 from plasmacloud.vmc.service.promotion import promote_replica
 from plasmacloud.vmc.service.requests import pool_requests
 from plasmacloud.vmc.service.requests.pool_requests import (
@@ -76,6 +79,32 @@ async def promote_vm_replica(name: str, data: PromotionRequest, client: Client) 
     """Make an outdated replica the primary, after all current ones were lost. Later writes are permanently lost."""
     current_notes().dry_run = not data.accept_data_loss
     return PromotionAnswer(await promote_replica(client, name, data.server, dry_run=not data.accept_data_loss))
+
+
+@get(
+    "/v1/vms/{name:str}/bad-blocks",
+    summary="List a VM's bad blocks",
+    responses=_REFUSALS,
+    opt=needs("cluster.read"),
+    tags=["pools"],
+)
+async def list_bad_blocks(name: str, client: Client, pools: PoolAccess) -> BadBlocks:
+    """Return the bad and the doubtful blocks that reads and scrubs have found in a VM's disks."""
+    return await ask_primary(client, name, pools.tls)
+
+
+@post(
+    "/v1/vms/{name:str}/bad-blocks",
+    status_code=200,
+    summary="Resolve a VM's bad blocks",
+    responses=_REFUSALS,
+    opt=needs("cluster.change"),
+    tags=["pools"],
+)
+async def resolve_bad_blocks(name: str, data: Resolution, client: Client, pools: PoolAccess) -> BadBlocks:
+    """Overwrite bad blocks on all replicas with zeros or with one replica's version, and return those that remain."""
+    current_notes().details = f"{data.action} {data.server}".strip()
+    return await ask_primary(client, name, pools.tls, data)
 
 
 @get(

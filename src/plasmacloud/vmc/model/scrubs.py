@@ -2,7 +2,7 @@
 
 import time
 from enum import Enum
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
@@ -53,6 +53,17 @@ class DataDamage(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def description(self) -> str:
         return f"{self.subject} ({self.label})" if self.label else str(self.subject)
+
+
+class WalkProgress(NamedTuple):
+    """The bytes that one step has read, and the findings since the walk began."""
+
+    region: int
+    read_bytes: int
+    repaired_chunks: int
+    damage: DataDamage | None
+    secondaries: int = 0
+    """The number of secondaries that take part."""
 
 
 class ScrubRun(msgspec.Struct, kw_only=True):

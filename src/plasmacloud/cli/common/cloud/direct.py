@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from plasmacloud.base.tls import TlsFiles
     from plasmacloud.client import Client
-    from plasmacloud.vmc.storage.shared.images.volume_io import VolumeSource
+    from plasmacloud.vmc.storage.shared.images.volume_io import ExportSource
 
 
 T = TypeVar("T")
@@ -86,15 +86,16 @@ class DirectCloud(Cloud):
         return await locate_vm(self._client, vm, last=last)
 
     @asynccontextmanager
-    async def open_disk(self, vm: str, snapshot: str, disk: str) -> "AsyncIterator[tuple[VolumeSource, str]]":
+    async def open_disk(self, vm: str, snapshot: str, disk: str) -> "AsyncIterator[tuple[ExportSource, str]]":
         from plasmacloud.operations.api.local_audit import audited
         from plasmacloud.vmc.service.snapshots.copies import open_volume
 
         async with (
             audited(self._client, f"vm.export {project_of(vm)}/{short_name(vm)}"),
-            open_volume(self._client, vm, self._tls, snapshot=snapshot, disk=disk) as opened,
+            open_volume(self._client, vm, self._tls, snapshot=snapshot, disk=disk) as (volumes, volume),
         ):
-            yield opened
+            volumes.skips_bad = True
+            yield volumes, volume
 
     async def open_socket(self, vm: str, place: VmLocation, what: str) -> "ClientConnection":
         from plasmacloud.vmc.service.host_connection import connect_to_host

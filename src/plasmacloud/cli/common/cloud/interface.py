@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from plasmacloud.operations.health.snapshot import Snapshot
     from plasmacloud.vmc.model.records import VmSpec
     from plasmacloud.vmc.service.console_location import VmLocation
-    from plasmacloud.vmc.storage.shared.images.volume_io import VolumeSource
+    from plasmacloud.vmc.storage.shared.images.volume_io import ExportSource
 
 
 class LiveState(Protocol):
@@ -97,7 +97,7 @@ class Cloud(VmOperations, SnapshotOperations, HostOperations, ClusterOperations,
     async def locate(self, vm: str, *, last: bool = False) -> "VmLocation": ...
 
     @abstractmethod
-    def open_disk(self, vm: str, snapshot: str, disk: str) -> "AbstractAsyncContextManager[tuple[VolumeSource, str]]":
+    def open_disk(self, vm: str, snapshot: str, disk: str) -> "AbstractAsyncContextManager[tuple[ExportSource, str]]":
         """Yield a source and the name of the disk in it. Its extents must be read once, in order."""
 
     @abstractmethod

@@ -5,26 +5,30 @@ import contextlib
 from collections.abc import AsyncIterator
 
 import aiohttp
+import msgspec
 from websockets.asyncio.client import ClientConnection
 
 from plasmacloud.cli.common.cloud.api_connection import ApiConnection
 from plasmacloud.cli.common.cloud.api_mirror import ApiHealth, ApiMirror
 from plasmacloud.cli.common.cloud.interface import Cloud, LiveHealth
-from plasmacloud.cli.common.cloud.transport import ANSWER_S, ApiRefused
+from plasmacloud.cli.common.cloud.transport import ANSWER_S, ApiRefused, Query
 from plasmacloud.client.errors import Unavailable
 from plasmacloud.common.authorization.api_paths import at
 from plasmacloud.operations.api.state import ConsoleLocation, Part
+from plasmacloud.vmc.model.bad_blocks import DISK_BYTES_HEADER
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
-from plasmacloud.vmc.storage.shared.images.volume_io import VolumeSource
+from plasmacloud.vmc.storage.shared.images.volume_io import ExportSource
 
 
 class _Download:
-    """A disk that arrives as one stream, in the form of a `VolumeSource` with the single volume ""."""
+    """A disk that arrives as one stream, in the form of an `ExportSource` with the single volume ""."""
 
     incremental: frozenset[str] = frozenset()
 
     def __init__(self, response: aiohttp.ClientResponse) -> None:
-        self.sizes = {"": response.content_length or 0}
+        self.sizes = {"": int(response.headers.get(DISK_BYTES_HEADER, response.content_length or 0))}
+        self.bad_ranges: dict[str, list[tuple[int, int]]] = {}
+        self._has_list = DISK_BYTES_HEADER in response.headers  # Release 0.5.0 sends none.
         self._content = response.content
         self._position = 0
 
@@ -36,7 +40,11 @@ class _Download:
         try:
             async with asyncio.timeout(ANSWER_S):
                 data = await self._content.readexactly(length)
-        except (TimeoutError, asyncio.IncompleteReadError, aiohttp.ClientError):
+                if self._has_list and offset + length == self.sizes[volume]:
+                    self.bad_ranges[volume] = msgspec.json.decode(
+                        await self._content.read(), type=list[tuple[int, int]]
+                    )
+        except (TimeoutError, asyncio.IncompleteReadError, aiohttp.ClientError, msgspec.MsgspecError):
             raise Unavailable("the download of the disk was interrupted", hint="run the command again") from None
         self._position += length
         return data
@@ -64,8 +72,9 @@ class RemoteCloud(Cloud):
         return VmLocation(location.host, address, location.over, location.screen, network=location.network)
 
     @contextlib.asynccontextmanager
-    async def open_disk(self, vm: str, snapshot: str, disk: str) -> AsyncIterator[tuple[VolumeSource, str]]:
-        async with self._api.stream(at("vms", vm, "disks", disk, "content"), {"snapshot": snapshot}) as response:
+    async def open_disk(self, vm: str, snapshot: str, disk: str) -> AsyncIterator[tuple[ExportSource, str]]:
+        query: Query = {"snapshot": snapshot, "skip_bad_blocks": True}
+        async with self._api.stream(at("vms", vm, "disks", disk, "content"), query) as response:
             yield _Download(response), ""
 
     async def open_socket(self, vm: str, place: VmLocation, what: str) -> ClientConnection:

@@ -14,6 +14,7 @@ from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.client.errors import after_commit
 from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.common.tasks.recorder import recording
+from plasmacloud.vmc.model.bad_blocks import describe_bad_ranges
 from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.devices import CD_PREFIX, ROOT_DISK, Devices
 from plasmacloud.vmc.model.origins import with_origins
@@ -173,6 +174,8 @@ async def open_volume(
         task.log(f"reading the disk {disk}")
         task.result = f"exported the disk {disk}"
         yield volumes, volume_named(volumes.sizes, disk, vm)
+        for each in volumes.bad_ranges.items():
+            task.fail(f"the export is incomplete: {describe_bad_ranges(*each)}")
 
 
 async def export_volume(volumes: VolumeSource, volume: str, target: Path, kind: str, progress: Progress) -> None:

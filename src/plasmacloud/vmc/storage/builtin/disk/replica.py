@@ -158,15 +158,17 @@ class Replica:
             spawn(sync)
 
     def tend_in_background(self) -> None:
-        """Start `Volume.tend` for the volumes that need it."""
+        """Start to check that the volumes exist, and to call `Volume.tend` for those that need it."""
 
         def tend() -> None:
             for volume in volumes:
                 with contextlib.suppress(OSError):  # `_on_fault` has been told.
-                    volume.tend()
+                    volume.check_present()
+                    if volume.needs_tending:
+                        volume.tend()
             self._is_tending = False
 
-        if not self._is_tending and (volumes := [it for it in self.files.group.volumes.values() if it.needs_tending]):
+        if not self._is_tending and (volumes := list(self.files.group.volumes.values())):
             self._is_tending = True
             spawn(tend)
 

@@ -23,7 +23,7 @@ from plasmacloud.vmc.storage.builtin.files.block_crcs import (
 )
 from plasmacloud.vmc.storage.builtin.files.checksum_file import UNKNOWN
 from plasmacloud.vmc.storage.builtin.files.damage_log import Doubt
-from plasmacloud.vmc.storage.builtin.files.drive_reads import evict, read_blocks
+from plasmacloud.vmc.storage.builtin.files.drive_reads import evict, read_blocks, read_uncached
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.chunks import (
     CHUNK_BYTES,
@@ -31,6 +31,7 @@ from plasmacloud.vmc.storage.shared.chunks import (
     chunk_range,
     digest,
     read_at,
+    runs,
 )
 from plasmacloud.vmc.storage.shared.nbd import wire
 
@@ -177,10 +178,16 @@ def read_chunk(volume: Volume, chunk: int, *, cached: bool = False) -> ChunkCopy
 
 def inspect(volume: Volume, chunks: range) -> Inspection:
     file, digests = volume.file(), {}
-    evict(file.fileno(), chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES)
-    for chunk in volume.data_chunks(chunks):
-        data = volume.read_intact(*chunk_range(chunk, volume.size_bytes))
-        digests[chunk] = UNKNOWN if data is None else digest(data)
-    evict(file.fileno(), chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES)
+    for offset, length in runs(volume.data_chunks(chunks), volume.size_bytes):
+        try:
+            run = volume.call(read_uncached, file.fileno(), offset, length)
+        except OSError:
+            run = b""
+        for start in range(0, length, CHUNK_BYTES):
+            data: bytes | None = run[start : start + CHUNK_BYTES]
+            if not data or not volume.checksums.accepts(offset + start, data):
+                evict(file.fileno(), offset + start, CHUNK_BYTES)  # An intact page in the cache would hide the damage.
+                data = volume.read_intact(offset + start, min(CHUNK_BYTES, length - start))
+            digests[(offset + start) // CHUNK_BYTES] = UNKNOWN if data is None else digest(data)
     suspects = {chunk for chunk in chunks if chunk in volume.damage.unrepaired or digests.get(chunk) == UNKNOWN}
     return Inspection(digests, suspects)

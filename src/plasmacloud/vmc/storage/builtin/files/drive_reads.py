@@ -1,5 +1,7 @@
 """Reads that show what the drive holds, and not what the page cache remembers."""
 
+import errno
+import mmap
 import os
 from typing import Final
 
@@ -23,6 +25,25 @@ def read_blocks(descriptor: int, offset: int, length: int) -> list[bytes | None]
             except OSError:
                 blocks.append(None)
     return blocks
+
+
+def read_uncached(descriptor: int, offset: int, length: int) -> bytes:
+    """Read from the drive at a block's offset, and leave the page cache as it is. Raises ``OSError``."""
+    try:
+        direct = os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY | os.O_DIRECT)
+        try:
+            buffer = mmap.mmap(-1, length + -length % BLOCK_BYTES, mmap.MAP_PRIVATE)
+            os.preadv(direct, (buffer,), offset)
+            return buffer[:length]
+        finally:
+            os.close(direct)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+    evict(descriptor, offset, length)  # This file system has no direct I/O.
+    data = read_at(descriptor, offset, length)
+    evict(descriptor, offset, length)
+    return data
 
 
 def evict(descriptor: int, offset: int, length: int) -> None:

@@ -27,7 +27,7 @@ class Peers:
         Raises the last server's `ImageRefused`, and `ClientError`.
         """
         refusal = ImageRefused("no server that has it is online")
-        for endpoint in await self._online():
+        for endpoint in await self.online():
             if not among or endpoint.server in among:
                 try:
                     return await copy(endpoint)
@@ -35,7 +35,7 @@ class Peers:
                     refusal = error
         raise refusal
 
-    async def _online(self) -> list[ImageEndpoint]:
+    async def online(self) -> list[ImageEndpoint]:
         endpoints = []
         for kv in await self._client.get(f"{IMAGE_SERVERS}{self._pool}/", prefix=True):
             with contextlib.suppress(msgspec.MsgspecError, TlsMissing):

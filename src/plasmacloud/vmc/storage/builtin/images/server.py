@@ -22,11 +22,14 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     ImageRefused,
     ImportImage,
     InspectImage,
+    IntegrityRequest,
+    ListBadBlocks,
     ListImages,
     ReadImage,
     ReceiveRounds,
     Request,
     SaveImage,
+    ScrubVolume,
     SendRounds,
     SiteRequest,
     SnapshotRequest,
@@ -39,6 +42,7 @@ from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, clone_
 _CONFLICT: Final = "the servers have different files of this name; import the right one with --replace"
 
 
+IntegrityHandler = Callable[[IntegrityRequest, Session], Awaitable[Answer]]
 SiteHandler = Callable[[SiteRequest, Session], Awaitable[None]]
 SnapshotHandler = Callable[[SnapshotRequest, Session], Awaitable[None]]
 """A handler does everything but send the last response. It raises `PlasmaError` and `OSError`."""
@@ -49,7 +53,15 @@ log = get_logger("pool")
 class ImageRequestHandler:
     """Answers requests from the pool's directory."""
 
-    def __init__(self, catalog: ImageCatalog, qemu: Qemu, snapshots: SnapshotHandler, sites: SiteHandler) -> None:
+    def __init__(
+        self,
+        catalog: ImageCatalog,
+        qemu: Qemu,
+        snapshots: SnapshotHandler,
+        sites: SiteHandler,
+        integrity: IntegrityHandler,
+    ) -> None:
+        self._integrity = integrity
         self._sites = sites
         self._catalog = catalog
         self._directory = catalog.directory
@@ -74,6 +86,8 @@ class ImageRequestHandler:
                 await session.serve_volumes(self._catalog.open(request))
             case ImportImage() | SaveImage():
                 return Answer(images=(await self._add(request, session),))
+            case ListBadBlocks() | ScrubVolume():
+                return await self._integrity(request, session)
             case SendRounds() | ReceiveRounds():
                 await self._sites(request, session)
             case _:

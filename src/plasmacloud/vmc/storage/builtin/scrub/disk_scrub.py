@@ -1,26 +1,14 @@
 """The parts of a scrub that run in the process of a disk. The functions raise ``OSError``."""
 
 from collections.abc import AsyncGenerator
-from typing import NamedTuple
 
-from plasmacloud.vmc.model.scrubs import DataDamage, ScrubSubject
+from plasmacloud.vmc.model.scrubs import ScrubSubject, WalkProgress
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.engine.link import Link
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog
 from plasmacloud.vmc.storage.builtin.scrub.walks import Walk, walk_volume
 from plasmacloud.vmc.storage.shared.workers import in_thread
-
-
-class WalkProgress(NamedTuple):
-    """The bytes that one step has read, and the findings since the walk began."""
-
-    region: int
-    read_bytes: int
-    repaired_chunks: int
-    damage: DataDamage | None
-    secondaries: int = 0
-    """The number of secondaries that take part."""
 
 
 async def follow_walk(
@@ -53,8 +41,12 @@ async def scrub_volume(disk: Disk, subject: ScrubSubject, region: int) -> AsyncG
         raise OSError("its replicas have not been compared since a crash")
     async for progress in follow_walk(subject, walk_volume(group, volume, links, region), volume.damage, region):
         yield progress._replace(secondaries=len(links))
+    await close_if_unused(disk)
+
+
+async def close_if_unused(disk: Disk) -> None:
     if not (disk.state().open or disk.replica.mirrors or disk.replica_state().incoming):
-        await in_thread(group.close)
+        await in_thread(disk.replica.files.group.close)
 
 
 def _find(disk: Disk, name: str) -> Volume:

@@ -1,6 +1,7 @@
 """Runs a storage server's scrubs, on request and on a schedule, and reports their progress and results.
 
-A server scrubs its own snapshots and images, and all in-sync replicas of the disks whose primary it is.
+A server scrubs its own snapshots and images, and all in-sync replicas of the disks whose primary it is. If a
+disk gets another primary meanwhile, this server continues there.
 
 A drive is therefore also read by the scrubs of other servers. A request does not restart a scrub that is in progress.
 """
@@ -30,23 +31,30 @@ from plasmacloud.vmc.model.scrubs import (
     ScrubRun,
     ScrubStatus,
     ScrubSubject,
+    WalkProgress,
 )
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.builtin.engine.pacing import pause_s
+from plasmacloud.vmc.storage.builtin.images.peers import Peers
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
-from plasmacloud.vmc.storage.builtin.scrub import disk_scrub
-from plasmacloud.vmc.storage.builtin.scrub.disk_scrub import WalkProgress, follow_walk
+from plasmacloud.vmc.storage.builtin.scrub import bad_blocks, disk_scrub
+from plasmacloud.vmc.storage.builtin.scrub.disk_scrub import follow_walk
 from plasmacloud.vmc.storage.builtin.scrub.state import load_state
 from plasmacloud.vmc.storage.builtin.scrub.walks import walk_file
 from plasmacloud.vmc.storage.builtin.settings import PoolSettings
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.shared.images.connection import Connection
+from plasmacloud.vmc.storage.shared.images.protocol import NOT_HERE, Answer, ImageRefused, IntegrityRequest, ScrubVolume
+from plasmacloud.vmc.storage.shared.images.session import Session
+from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress
+from plasmacloud.vmc.storage.shared.tls import PoolTls
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _LOOK_S: Final = 2.0
 _PROGRESS_S: Final = 3.0
-_SAVE_S: Final = 30.0
+_SAVE_S: Final = 10.0
 _SETTLE_S: Final = 30.0
 """How long to wait for a disk's secondaries to be connected, as after a restart."""
 _MAX_REPORTED: Final = 50
@@ -65,7 +73,9 @@ class Scrubber:
         disks: Mapping[str, DiskHandle],
         stored: StoredFiles,
         settings: PoolSettings,
+        tls: PoolTls,
     ) -> None:
+        self._peers = Peers(client, server.pool, server.name, tls)
         self._client = client
         self._server = server
         self._disks = disks
@@ -89,9 +99,11 @@ class Scrubber:
             self._progress, self._progress_at = copy.copy(state.running), time.monotonic()
         current = [each.summary(subject) for subject, each in self._stored.damage.copy().items()]
         current += [each for disk in self._disks.values() for each in disk.damage()]
-        damage = {
-            each.subject: each for each in sorted(filter(None, (*state.damage, *current)), key=lambda it: it.chunks)
+        primaries = {
+            name for name, disk in self._disks.items() if state.damage and not disk.file_status().metadata.copied
         }
+        saved = [each for each in state.damage if each.subject.kind != "disk" or each.subject.name in primaries]
+        damage = {each.subject: each for each in sorted(filter(None, (*saved, *current)), key=lambda it: it.chunks)}
         return ScrubStatus(
             request=state.request,
             running=self._progress,
@@ -110,6 +122,26 @@ class Scrubber:
             await self._follow_requests()
         finally:
             await self._interrupt()
+
+    async def answer(self, request: IntegrityRequest, session: Session) -> Answer:
+        """Answer a request about a disk whose primary this server is. Raises `PlasmaError` and ``OSError``."""
+        copies = await self._find_disk(ScrubSubject("disk", request.disk))
+        if copies.server != self._server.name or request.disk not in self._disks:
+            raise ImageRefused(NOT_HERE)
+        if isinstance(request, ScrubVolume):
+            subject = ScrubSubject("disk", request.disk, request.volume)
+            async with contextlib.aclosing(self._volume_steps(subject, request.region)) as steps:
+                async for step in steps:
+                    await session.respond(Answer(step=step._replace(damage=None)))  # This server reports the damage.
+                    await session.receive(ScrubVolume)
+            return Answer()
+        work = self._disks[request.disk].run(bad_blocks.examine, copies, request.resolution)
+        report, damage = await session.reporting(work, CopyProgress())
+        self._state.damage = [
+            each for each in self._state.damage if (each.subject.kind, each.subject.name) != ("disk", request.disk)
+        ] + damage
+        await self._save()
+        return Answer(bad_blocks=report)
 
     async def _follow_requests(self) -> None:
         while True:
@@ -162,8 +194,8 @@ class Scrubber:
                     await (self._scrub_volume if subject.kind == "disk" else self._scrub_file)(subject, run)
                 except FileNotFoundError:  # It was deleted meanwhile.
                     self._set_damage(subject, None)
-                except OSError as error:
-                    _skip(run, subject, error.strerror or str(error) or "timeout")
+                except (OSError, ImageRefused) as error:
+                    _skip(run, subject, getattr(error, "strerror", "") or str(error) or "timeout")
                 state.pending, state.region = state.pending[1:], 0
             await self._label_damage()
         except ClientError:
@@ -203,33 +235,50 @@ class Scrubber:
         return None if disk is None else disk.volumes().get(subject.volume)
 
     async def _scrub_volume(self, subject: ScrubSubject, run: ScrubRun) -> None:
-        deadline = time.monotonic() + _SETTLE_S
+        """Scrub a volume, and continue after restarts and takeovers until there is no progress for a while."""
+        wanted, deadline = len((await self._find_disk(subject)).synced), time.monotonic() + _SETTLE_S
         while True:
-            wanted, disk = len((await self._find_primary(subject)).synced), self._disks[subject.name]
+            region = self._state.region
+            try:
+                if (await self._walk(subject, self._volume_steps(subject, region), run)).secondaries < wanted:
+                    _skip(run, subject, "a secondary replica is not connected")
+                return
+            except (OSError, ImageRefused) as error:
+                if self._state.region > region:
+                    deadline = time.monotonic() + _SETTLE_S
+                elif isinstance(error, FileNotFoundError) or time.monotonic() > deadline:
+                    raise
+            await asyncio.sleep(_LOOK_S)
+
+    async def _volume_steps(self, subject: ScrubSubject, region: int) -> AsyncGenerator[WalkProgress, None]:
+        """Yield the steps of a walk on the disk's primary, once its secondaries are connected."""
+        deadline = time.monotonic() + _SETTLE_S
+        while (copies := await self._find_disk(subject)).server == self._server.name:
+            if self._volume_path(subject) is None:
+                raise OSError("its file is missing") if copies.size_bytes else FileNotFoundError()
+            disk, wanted = self._disks[subject.name], len(copies.synced)
             is_settled = disk.is_ready and await disk.run(disk_scrub.count_secondaries, subject.volume) >= wanted
             if is_settled or time.monotonic() > deadline:
-                break
+                async with disk.lock:
+                    await disk.run(disk_scrub.discard_invalid_checksums, subject.volume)
+                async with contextlib.aclosing(disk.stream(disk_scrub.scrub_volume, subject, region)) as steps:
+                    async for step in steps:
+                        yield step
+                return
             await asyncio.sleep(_LOOK_S)
-        async with disk.lock:
-            await disk.run(disk_scrub.discard_invalid_checksums, subject.volume)
-        try:
-            result = await self._walk(subject, disk.stream(disk_scrub.scrub_volume, subject, self._state.region), run)
-        except OSError:
-            await self._find_primary(subject)  # This raises a clearer error if the disk was deleted or has moved.
-            raise
-        if result.secondaries < wanted:
-            _skip(run, subject, "a secondary replica is not connected")
+        if (endpoint := {each.server: each for each in await self._peers.online()}.get(copies.server)) is None:
+            raise OSError(f"its primary has moved to {copies.server}, which is offline")
+        request = ScrubVolume(disk=subject.name, volume=subject.volume, region=region)
+        async with Connection(endpoint) as primary:
+            while remote_step := (await primary.ask(request)).step:
+                yield remote_step
 
-    async def _find_primary(self, subject: ScrubSubject) -> Copies:
-        """Return a disk's record. Raises ``OSError`` unless this server is the primary and has the volume."""
+    async def _find_disk(self, subject: ScrubSubject) -> Copies:
+        """Return a disk's record. Raises ``FileNotFoundError`` unless it has the volume."""
         stored = (await self._client.get(COPIES + subject.name)).first
         copies = None if stored is None else decode_record(stored.value, Copies)
         if copies is None or copies.deleted or subject.volume not in (ROOT, *copies.volumes):
             raise FileNotFoundError
-        if copies.server != self._server.name:
-            raise OSError(f"its primary has moved to {copies.server}")
-        if self._volume_path(subject) is None:
-            raise OSError("its file is missing") if copies.size_bytes else FileNotFoundError()
         return copies
 
     async def _scrub_file(self, subject: ScrubSubject, run: ScrubRun) -> None:
@@ -255,7 +304,7 @@ class Scrubber:
             async for step in steps:
                 run.done_bytes += step.read_bytes
                 run.repaired_chunks = earlier_repairs + step.repaired_chunks
-                if step.damage is None:
+                if step.damage is None or subject.kind == "disk":  # A volume keeps its own list of damage.
                     self._state.region = step.region
                 if began > self._saved_at + _SAVE_S:
                     await self._save()

@@ -20,7 +20,7 @@ class ScrubState(msgspec.Struct, kw_only=True):
     pending: list[ScrubSubject] | None = None
     """The files that the running scrub has not finished, or None before it has listed them."""
     region: int = 0
-    """The first pending file is undamaged before this region."""
+    """The scrub of the first pending file continues at this region."""
 
     def start(self, now_ns: int) -> None:
         self.running, self.pending, self.region, self.cancelled = ScrubRun(started_ns=now_ns), None, 0, False

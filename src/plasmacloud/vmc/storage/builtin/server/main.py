@@ -166,7 +166,9 @@ async def _serve(config: PoolConfig, client: Client, qemu: Qemu, spawner: Spawne
         own = msgspec.structs.replace(own, name=files.server_name(), tls=tls.required)
         server = PoolServer(client, own, files, qemu, listener, tls, config.settings, spawner)
         catalog = ImageCatalog(client, own.pool, files.images, Peers(client, own.pool, own.name, tls), server.stored)
-        handler = ImageRequestHandler(catalog, qemu, server.snapshots.handle, SiteSessions(client, server.disks).serve)
+        handler = ImageRequestHandler(
+            catalog, qemu, server.snapshots.handle, SiteSessions(client, server.disks).serve, server.scrubber.answer
+        )
         record = ImageServer(pool=own.pool, address="", server=own.name)
         async with serving_requests(
             client, record, handler.answer, listen=config.images, advertise=config.advertise_images, tls=server_tls

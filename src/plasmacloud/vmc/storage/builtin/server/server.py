@@ -140,7 +140,7 @@ class PoolServer:
         self._drives = DriveManager(self._pool, self._server, settings.drives, self._health, self.disks, self.stored)
         self._usage = UsageMeter(files.directory, self._health, files.drives, self.disks)
         self._rebalancer = Rebalancer(client, own.pool)
-        self._scrubber = Scrubber(client, own, files.directory, self.disks, self.stored, settings)
+        self.scrubber = Scrubber(client, own, files.directory, self.disks, self.stored, settings, tls)
         self._monitor = PeerMonitor(client, self._server, tls, self.disks, self._wake.set)
         self._registration = Registration(client, own, files.images, settings, self._describe)
         self._errors = ErrorThrottle("read the store")
@@ -196,7 +196,7 @@ class PoolServer:
                     tasks.create_task(job)
                 tasks.create_task(self._monitor.probes.run())
                 tasks.create_task(self.snapshots.follower.run())
-                tasks.create_task(self._scrubber.run())
+                tasks.create_task(self.scrubber.run())
                 tasks.create_task(Checksummer({}, self.stored, self._pool.checksum_limit).run())
                 tasks.create_task(self._serials.run())
                 tasks.create_task(self._drives.run())
@@ -227,7 +227,7 @@ class PoolServer:
             full=self._health.is_full,
             problem=self._health.problem,
             resyncs={disk: mirror.progress for disk, mirror in mirrors if mirror.progress is not None},
-            scrub=self._scrubber.status(),
+            scrub=self.scrubber.status(),
             links=self._monitor.peers.report(),
             file_systems=self._usage.report(),
             uncopied_snapshots=self.snapshots.follower.uncopied,

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, Self
 import msgspec
 
 from plasmacloud.base.address import parse_address
-from plasmacloud.vmc.storage.shared.chunks import digest, intersection, split_chunks
+from plasmacloud.vmc.storage.shared.chunks import digest, intersection, joined, split_chunks
 from plasmacloud.vmc.storage.shared.images.protocol import (
     LINE_BYTES,
     Answer,
@@ -160,6 +160,9 @@ class RemoteVolumes:
         self.checkpoint = opened.checkpoint
         self.bytes_read = 0
         self.damaged = frozenset(opened.damaged)
+        self.skips_bad = False
+        """Whether `read` and `read_many` return zeros for bad blocks, and note them in `bad_ranges`."""
+        self.bad_ranges: dict[str, list[Extent]] = {}
         self._narrows, self._batches = opened.narrows, opened.batches
         self._listings: dict[tuple[str, bool], list[Extent]] = {}
         self._connection = connection
@@ -186,21 +189,22 @@ class RemoteVolumes:
         """Return the joined bytes of some ranges, which must not exceed `READ_BYTES` in all."""
         if not self._batches:
             return b"".join([await self.read(volume, *each) for each in ranges])
+        return await self._read(volume, ranges)
+
+    async def _read(self, volume: str, ranges: Sequence[Extent]) -> bytes:
         (offset, length), total = ranges[0], sum(count for _, count in ranges)
         self.bytes_read += total
+        request = ReadRange(
+            volume=volume, offset=offset, length=length, further=(*ranges[1:],), skip_bad=self.skips_bad
+        )
         async with self._lock:
-            await self._connection.ask(ReadRange(volume=volume, offset=offset, length=length, further=(*ranges[1:],)))
+            if bad := (await self._connection.ask(request)).extents:
+                self.bad_ranges[volume] = joined(sorted([*self.bad_ranges.get(volume, ()), *bad]))
             return await self._connection.read(total)
 
     async def read(self, volume: str, offset: int, length: int) -> bytes:
         """Read a range that lies within the volume."""
-        parts = []
-        for start, size_bytes in split_extents([(offset, length)]):
-            async with self._lock:
-                await self._connection.ask(ReadRange(volume=volume, offset=start, length=size_bytes))
-                parts.append(await self._connection.read(size_bytes))
-        self.bytes_read += length
-        return b"".join(parts)
+        return b"".join([await self._read(volume, [each]) for each in split_extents([(offset, length)])])
 
     async def read_like(self, volume: str, offset: int, similar: bytes) -> bytes:
         """Read a range of at most `READ_BYTES`, and transfer only the chunks that differ from those of ``similar``."""

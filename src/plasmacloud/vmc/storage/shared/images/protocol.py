@@ -17,6 +17,8 @@ import msgspec
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.common.authorization.projects import PROJECT_PATTERN
+from plasmacloud.vmc.model.bad_blocks import BadBlocks, Resolution
+from plasmacloud.vmc.model.scrubs import WalkProgress
 
 PART_BYTES: Final = 1 << 20
 HOLE: Final = 1 << 31
@@ -43,6 +45,10 @@ class ImageOutcomeUnknown(ImageRefused):
     """A request has failed at a point where it may already have changed the pool."""
 
     exit_code = ExitCode.OUTCOME_UNKNOWN
+
+
+class BadBlock(OSError):
+    """A read needs a block of which no available copy is intact. The other blocks can still be read."""
 
 
 class ImportImage(msgspec.Struct, frozen=True, kw_only=True, tag="import"):
@@ -176,6 +182,21 @@ class SaveImage(msgspec.Struct, frozen=True, kw_only=True, tag="save-image"):
     cloud_init: bool | None = None
 
 
+class ListBadBlocks(msgspec.Struct, frozen=True, kw_only=True, tag="bad-blocks"):
+    """Ask the primary of a disk for its bad blocks, after it has applied the ``resolution``."""
+
+    disk: str
+    resolution: Resolution | None = None
+
+
+class ScrubVolume(msgspec.Struct, frozen=True, kw_only=True, tag="scrub-volume"):
+    """Continue a scrub on a disk's new primary. Each repetition takes one step, until a response has no ``step``."""
+
+    disk: str
+    volume: str
+    region: int
+
+
 class ListExtents(msgspec.Struct, frozen=True, kw_only=True, tag="extents"):
     """Ask for the changed extents of an open volume, or for those that may contain anything but zeros."""
 
@@ -198,6 +219,8 @@ class ReadRange(msgspec.Struct, frozen=True, kw_only=True, tag="read"):
     known: tuple[bytes, ...] = ()
     further: tuple[Extent, ...] = ()
     """With `Answer.batches`, the bytes of these ranges follow, up to `READ_BYTES` in all."""
+    skip_bad: bool = False
+    """Send zeros for bad blocks, and list them in `Answer.extents`. Release 0.5.0 refuses the read instead."""
 
 
 class Narrow(msgspec.Struct, frozen=True, kw_only=True, tag="narrow"):
@@ -217,7 +240,18 @@ GAVE_WAY: Final = "the disk was needed for a move or a failover meanwhile"
 NOT_HERE: Final = "no server can copy its disk now: the VM has never run, or its second copy is being made"
 SnapshotRequest = ReadSnapshot | ReadDisk | TakeSnapshot | ImportSnapshot | FindUpload | CheckRollback
 SiteRequest = SendRounds | ReceiveRounds
-Request = ImportImage | DeleteImage | ListImages | ReadImage | SaveImage | InspectImage | SnapshotRequest | SiteRequest
+IntegrityRequest = ListBadBlocks | ScrubVolume
+Request = (
+    ImportImage
+    | DeleteImage
+    | ListImages
+    | ReadImage
+    | SaveImage
+    | InspectImage
+    | SnapshotRequest
+    | SiteRequest
+    | IntegrityRequest
+)
 
 
 class ImageInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -244,6 +278,8 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     batches: bool = False  # it also accepts `ListExtents.within` and `ReadRange.further`
     damaged: tuple[str, ...] = ()  # the open volumes that are known to have lost data
     omitted: tuple[int, ...] = ()  # see `ReadRange`
+    bad_blocks: BadBlocks | None = None
+    step: WalkProgress | None = None
     upload: str = ""  # see `FindUpload`
     done_bytes: int = 0
     total_bytes: int = 0

@@ -14,6 +14,7 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     PART_BYTES,
     READ_BYTES,
     Answer,
+    BadBlock,
     Extent,
     ImageRefused,
     ListExtents,
@@ -26,6 +27,7 @@ from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, Volume
 IDLE_S: Final = 60.0
 _READER_IDLE_S: Final = 600.0
 """A backup may wait for its destination between two reads."""
+_BLOCK_BYTES: Final = 4096
 _REPORT_S: Final = 0.5
 _EXTENTS_PER_ANSWER: Final = 16384
 
@@ -128,9 +130,15 @@ class Session:
             total += length
             if not 0 <= offset < offset + length <= source.sizes[request.volume] or total > READ_BYTES:
                 raise ImageRefused(f"the bytes {offset} to {offset + length} cannot be read from this volume")
-        data = await (live.read_many(request.volume, ranges) if live else source.read(request.volume, *ranges[0]))
+        bad: list[Extent] = []
+        try:
+            data = await (live.read_many(request.volume, ranges) if live else source.read(request.volume, *ranges[0]))
+        except BadBlock:
+            if not request.skip_bad:
+                raise
+            data = await self.reporting(_read_around(source, request.volume, ranges, bad), CopyProgress())
         omitted, data = await asyncio.to_thread(_omit_known, data, request.known) if request.known else ((), data)
-        await self.respond(Answer(omitted=omitted))
+        await self.respond(Answer(omitted=omitted, extents=tuple(bad)))
         await self.send(data)
 
     async def _send_extents(self, source: VolumeSource, live: LiveSource | None, request: ListExtents) -> None:
@@ -141,6 +149,23 @@ class Session:
         for start in range(0, len(extents), _EXTENTS_PER_ANSWER):
             await self.respond(Answer(more=True, extents=tuple(extents[start : start + _EXTENTS_PER_ANSWER])))
         await self.respond(Answer())
+
+
+async def _read_around(source: VolumeSource, volume: str, ranges: Sequence[Extent], bad: list[Extent]) -> bytes:
+    """Read ranges with zeros in place of their bad blocks, which are found by bisection and added to ``bad``."""
+    parts = []
+    for offset, length in ranges:
+        try:
+            parts.append(await source.read(volume, offset, length))
+        except BadBlock:
+            first, last = offset // _BLOCK_BYTES, (offset + length - 1) // _BLOCK_BYTES
+            if first == last:
+                bad.append((offset, length))
+                parts.append(bytes(length))
+            else:
+                half = (first + last + 1) // 2 * _BLOCK_BYTES - offset
+                parts.append(await _read_around(source, volume, [(offset, half), (offset + half, length - half)], bad))
+    return b"".join(parts)
 
 
 def _omit_known(data: bytes, known: tuple[bytes, ...]) -> tuple[tuple[int, ...], bytes]:

@@ -42,6 +42,12 @@ class VolumeSource(Protocol):
     async def read(self, volume: str, offset: int, length: int) -> bytes: ...
 
 
+class ExportSource(VolumeSource, Protocol):
+    """Volumes whose bad blocks read as zeros. ``bad_ranges`` lists those blocks once the volume has been read."""
+
+    bad_ranges: dict[str, list[Extent]]
+
+
 class Verifier(Protocol):
     """Reads the files of snapshots and images, and repairs their damage. Methods block, and raise `OSError`."""
 

@@ -37,6 +37,12 @@ async def promote_needlessly(storm: Storm, step: Step) -> None:
     await send(storm, f"POST /v1/vms/{step.vm}/promote-replica", {"accept_data_loss": True})
 
 
+@operation("POST /v1/vms/{name}/bad-blocks")
+async def zero_bad_blocks(storm: Storm, step: Step) -> None:
+    """Ask to zero the bad blocks of a VM that has none, which must lose nothing."""
+    await send(storm, f"POST /v1/vms/{step.vm}/bad-blocks", {"action": "zero"})
+
+
 @operation("POST /v1/pools/{name}/scrub")
 async def scrub(storm: Storm, step: Step) -> None:
     await change(storm, "POST /v1/pools/default/scrub")

@@ -1,0 +1,137 @@
+"""A bad or doubtful block is a durable state of that block, which copies keep and only its readers notice."""
+
+import os
+from unittest import mock
+
+import pytest
+from replica_rig import BLOCK, DATA, BadSectors, Replicas, checksum, flip, write
+from volume_files import SIZE
+
+from plasmacloud.vmc.model.scrubs import Problem
+from plasmacloud.vmc.storage.builtin.engine import volume_checksums
+from plasmacloud.vmc.storage.builtin.engine.volume import Fault
+from plasmacloud.vmc.storage.builtin.engine.volume_repair import share_findings
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.shared.images.protocol import BadBlock
+from plasmacloud.vmc.storage.shared.page_cache import cached_pages
+
+SECTOR = 512
+
+
+@pytest.fixture
+def replicas(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fdatasync", int)
+    with Replicas(tmp_path) as rig:
+        checksum(*rig.volumes)
+        yield rig
+
+
+def crash(replicas, *witnesses):
+    """Reboot the primary just after a write to the first region, and let it settle that region alone."""
+    assert not write(replicas.group, CHUNK_BYTES, DATA[CHUNK_BYTES:][:BLOCK])
+    replicas.restart(0)
+    replicas.primary.name_witnesses(frozenset(witnesses))
+    with mock.patch.object(volume_checksums, "boot_id", return_value=os.urandom(8).hex()):
+        checksum(replicas.primary)
+
+
+def test_a_doubt_outlasts_copies_scrubs_and_a_second_crash_until_its_witness_returns(replicas):
+    flip(replicas.paths[0], 0)
+    crash(replicas, "1")
+    assert (replicas.primary.read_verified(0, SIZE), replicas.scrub()) == (replicas.paths[0].read_bytes(), {})
+    crash(replicas)
+    replicas.resync(1)
+    assert (replicas.intact(), replicas.primary.damage.doubts) == ([True] * 3, {})
+
+
+def test_a_doubt_is_replicated_and_its_witness_repairs_all_replicas_after_a_failover(replicas):
+    flip(replicas.paths[0], 0)
+    crash(replicas, "1")
+    replicas.resync(2)
+    share_findings(replicas.primary, *replicas.group.links(replicas.primary))
+    replicas.files.reverse()
+    replicas.restart(0)
+    replicas.link(2)
+    assert (replicas.scrub(), replicas.intact()) == ({}, [False, True, False])
+    replicas.resync(1)
+    assert replicas.intact() == [True] * 3
+
+
+@pytest.mark.parametrize("use", ["read", "partial write", "identical write"])
+def test_a_witness_does_not_change_a_doubtful_block_that_the_guest_has_used(replicas, use):
+    flip(replicas.paths[0], 0)
+    crash(replicas, "1")
+    if use == "read":
+        replicas.primary.read(0, SECTOR)
+    else:
+        assert not write(replicas.group, 0, b"new" if use == "partial write" else replicas.paths[0].read_bytes())
+    used = replicas.paths[0].read_bytes()
+    replicas.primary.sync_checksums()
+    crash(replicas)
+    replicas.resync(1)
+    assert replicas.intact(used) == [True, True, False]
+    assert replicas.primary.damage.unverified_blocks == (use != "identical write")
+
+
+def test_a_replica_that_had_left_before_the_crash_does_not_undo_a_flushed_write(replicas):
+    assert not write(replicas.group, 0, b"new")
+    replicas.primary.checksums.store(0, BLOCK, DATA[:BLOCK])
+    crash(replicas, "2")
+    replicas.resync(1)
+    assert replicas.intact(b"new" + DATA[3:]) == [True, True, False]
+
+
+def test_an_outdated_replica_repairs_a_block_beside_a_write_that_it_has_missed(replicas):
+    flip(replicas.paths[0], 0)
+    assert not write(replicas.group, BLOCK, b"new")
+    replicas.resync(1)
+    assert replicas.intact(DATA[:BLOCK] + b"new" + DATA[BLOCK + 3 :]) == [True, True, False]
+
+
+@pytest.mark.parametrize("problem", [Problem.CHECKSUM, Problem.UNREADABLE, Problem.CONFLICT])
+def test_a_guest_rewrites_a_bad_block_sector_by_sector_across_crashes(replicas, monkeypatch, problem):
+    if problem is Problem.CONFLICT:
+        replicas.volumes[1].write(0, 5, b"other")
+        replicas.link(1)
+    else:
+        (flip if problem is Problem.CHECKSUM else BadSectors(monkeypatch).add)(replicas.paths[0], 0)
+    assert replicas.scrub() == {0: problem}
+    for offset in range(0, BLOCK, SECTOR):
+        with pytest.raises(BadBlock):
+            replicas.primary.read(offset, SECTOR)
+        assert not write(replicas.group, offset, b"x" * SECTOR)
+        replicas.primary.sync()
+        crash(replicas)
+        assert replicas.primary.read(0, offset + SECTOR) == b"x" * (offset + SECTOR)
+    assert replicas.scrub() == {}
+
+
+def test_a_copied_bad_block_overwrites_neither_an_intact_one_nor_the_other_side_of_a_conflict(replicas):
+    replicas.volumes[1].write(0, 5, b"other")
+    replicas.link(1)
+    assert replicas.scrub() == {0: Problem.CONFLICT}
+    replicas.restart()
+    flip(replicas.paths[0], CHUNK_BYTES)
+    replicas.volumes[1].write_blocks(0, *replicas.primary.read_blocks(0, SIZE))
+    assert replicas.intact(b"other" + DATA[5:])[1]
+    with pytest.raises(BadBlock):
+        replicas.volumes[1].read(0, 1)
+
+
+@pytest.mark.parametrize("is_open", [True, False])
+def test_a_deleted_file_fails_its_replica(replicas, is_open):
+    if not is_open:
+        replicas.group.close()
+    replicas.primary.check_present()
+    replicas.paths[0].unlink()
+    replicas.primary.check_present()
+    assert replicas.faults == [Fault.READ]
+
+
+@pytest.mark.parametrize("is_cached", [True, False])
+def test_a_scrub_leaves_the_page_cache_as_it_is(replicas, is_cached):
+    os.fsync(descriptor := replicas.primary.file().fileno())
+    if not is_cached:
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+    before = cached_pages(descriptor, 0, SIZE)
+    assert (replicas.scrub(), cached_pages(descriptor, 0, SIZE)) == ({}, before)
