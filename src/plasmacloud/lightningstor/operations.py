@@ -5,13 +5,13 @@ import re
 import secrets
 import time
 from collections.abc import Callable
-from typing import Any
 
 import msgspec
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.client import Client, Mirror, Txn, delete, exists, missing, mod_revision, put
 from plasmacloud.common.authorization.records import USERS, User, check_name
+from plasmacloud.common.http_api.service_reports import ObjectsReport
 from plasmacloud.common.s3_protocol.access_keys import SERVICES
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.lightningstor import records
@@ -34,7 +34,7 @@ async def read_layout(client: Client) -> DiskLayout:
     return DiskLayout({kv.key.decode(): kv for kv in await client.get(records.CLUSTER, prefix=True)})
 
 
-def status_report(layout: DiskLayout) -> dict[str, Any]:
+def status_report(layout: DiskLayout) -> ObjectsReport:
     """Return the document ``status``, and the lines and table rows that present it."""
     health, replication = object_health(layout), summary_in(layout.view)
     disks = [msgspec.to_builtins(disk) | {"state": disk_state(layout, disk)} for disk in layout.disks.values()]

@@ -15,6 +15,7 @@ from plasmacloud.cli.common.options import EXISTING_FOLDER, FILE, FOLDER, option
 from plasmacloud.cli.common.output import emit, printable, table
 from plasmacloud.cli.common.server_options import run_service, server_options
 from plasmacloud.cli.common.settings import Settings, cluster_command, duration_option
+from plasmacloud.common.http_api.service_reports import MetricsReport
 from plasmacloud.operations.task_recording import recording_in_cloud
 
 if TYPE_CHECKING:
@@ -157,7 +158,7 @@ def status(settings: CloudSettings) -> None:
     The exit code is 0 only if FlareDB can survive the loss of any one machine, no rule is failing or late, and
     forwarding has no problem.
     """
-    report = settings.call("GET", "/v1/flaredb/status", dict[str, Any])
+    report = settings.call("GET", "/v1/flaredb/status", MetricsReport)
     health = report["status"]
     if settings.output == "table":
         click.echo(health["sentence"] + ("; but there are other problems:" if health["problems"] else ""))

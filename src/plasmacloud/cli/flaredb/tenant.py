@@ -15,6 +15,7 @@ from plasmacloud.cli.common.options import EXISTING_FILE, option
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.common.http_api.service_reports import MetricsReport
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -147,7 +148,7 @@ def list_tenants(settings: CloudSettings) -> None:
 
     from plasmacloud.flaredb.records import Tenant
 
-    report = settings.call("GET", "/v1/flaredb/status", dict[str, Any])
+    report = settings.call("GET", "/v1/flaredb/status", MetricsReport)
     if settings.output != "table":
         emit(report["status"]["tenants"], settings.output)
         return

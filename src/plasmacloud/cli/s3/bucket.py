@@ -1,7 +1,7 @@
 """`plasma s3 bucket`: bucket settings outside the S3 API: owners, quotas and replication."""
 
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import click
 
@@ -15,6 +15,7 @@ from plasmacloud.cli.common.settings import Settings, Size, cluster_command
 from plasmacloud.cli.s3.ceph import ceph_account, not_for_ceph, on_ceph
 from plasmacloud.cli.s3.store import on_metadata
 from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.common.http_api.service_reports import BucketRow
 
 _SITES = "plasmacloud.cli.s3.sites"
 _OWNER = "User who owns the bucket, for the `own` policy."
@@ -63,15 +64,17 @@ def list_buckets(settings: CloudSettings) -> None:
     """List buckets with their usage and replication backlog."""
     if ceph := ceph_account():
         lacking = {"project": "", "quota_objects": 0, "second_site": None, "behind": None}
-        found = [each._asdict() | lacking for each in on_ceph(ceph, lambda gateway: gateway.buckets())]
+        found = [
+            cast("BucketRow", each._asdict() | lacking) for each in on_ceph(ceph, lambda gateway: gateway.buckets())
+        ]
     else:
-        found = settings.call("GET", "/v1/s3/buckets", list[dict[str, Any]])
+        found = settings.call("GET", "/v1/s3/buckets", list[BucketRow])
     if settings.output != "table":
         emit(found, settings.output)
         return
     rows = [
         [
-            *(row[name] for name in ("name", "owner", "project")),
+            *(row["name"], row["owner"], row["project"]),
             str(row["versions"]) + (f" of {row['quota_objects']}" if row["quota_objects"] else ""),
             format_size(row["size_bytes"]) + (f" of {format_size(row['quota_bytes'])}" if row["quota_bytes"] else ""),
             f"{row['second_site']}, {row['behind']} behind" if row["second_site"] else "",

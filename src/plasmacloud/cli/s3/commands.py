@@ -18,6 +18,7 @@ from plasmacloud.cli.common.server_options import run_service, server_options
 from plasmacloud.cli.common.settings import Settings, Size, cluster_command, duration_option
 from plasmacloud.cli.s3.ceph import FILE_KEY, ceph_account, not_for_ceph, on_ceph
 from plasmacloud.cli.s3.store import connector
+from plasmacloud.common.http_api.service_reports import ObjectsReport
 
 
 @click.group(
@@ -172,7 +173,7 @@ def serve(
 def status(settings: CloudSettings) -> None:
     """Show disks and healing progress. Exit code 0 only if the loss of any one machine is tolerated."""
     if (ceph := ceph_account()) is None:
-        _show(settings.output, settings.call("GET", "/v1/s3/status", dict[str, Any]))
+        _show(settings.output, settings.call("GET", "/v1/s3/status", ObjectsReport))
         return
     sizes = [each.size_bytes for each in on_ceph(ceph, lambda gateway: gateway.buckets())]
     text = f"{ceph.endpoint} has {format_size(sum(sizes))} in {len(sizes)} buckets; run `ceph status` for its disks"
@@ -241,7 +242,7 @@ def remove(settings: CloudSettings, name: str, *, undo: bool) -> None:
         click.echo(f"{disk['path']} of {disk['server']} {'stays in service' if undo else 'is being drained'}")
 
 
-def _show(output: str, report: dict[str, Any]) -> None:
+def _show(output: str, report: ObjectsReport) -> None:
     if output == "table":
         click.echo("\n".join(report["summary"]))
         table(["DISK", "MACHINE", "PATH", "STATE", "SIZE", "FREE"], report["rows"])

@@ -16,6 +16,7 @@ from plasmacloud.cli.common.output import emit, print_listing, readable, table
 from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.cli.s3.ceph import not_for_ceph
 from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.common.http_api.service_reports import ReplicationRow
 
 _NAMES = click.argument("names", nargs=-1, required=True, metavar="NAME...")
 _LIMIT = option("--limit", type=click.IntRange(1), default=100, metavar="N", help="List at most N keys.")
@@ -118,10 +119,10 @@ def _refuse_ceph() -> None:
     not_for_ceph(f"`{click.get_current_context().info_name}`", "Ceph's multisite zones")
 
 
-def _read_statuses(settings: CloudSettings, name: str | None, limit: int = 1) -> list[dict[str, Any]]:
+def _read_statuses(settings: CloudSettings, name: str | None, limit: int = 1) -> list[ReplicationRow]:
     _refuse_ceph()
     query = {"limit": limit} if name is None else {"limit": limit, "bucket": name}
-    return settings.call("GET", "/v1/s3/replication", list[dict[str, Any]], query=query)
+    return settings.call("GET", "/v1/s3/replication", list[ReplicationRow], query=query)
 
 
 def _change_roles(
@@ -140,7 +141,7 @@ def _change_roles(
         emit(rows, settings.output)
 
 
-def _print_statuses(rows: list[dict[str, Any]]) -> None:
+def _print_statuses(rows: list[ReplicationRow]) -> None:
     columns = {name.upper(): itemgetter(name) for name in ("bucket", "role", "destination", "pending", "refused")}
     print_listing(rows, "table", {**columns, "LAG": _describe_lag})
     for row in rows:
@@ -156,7 +157,7 @@ def _print_statuses(rows: list[dict[str, Any]]) -> None:
             say(f"warning: objects that vanish from the destination go unnoticed: {row['unchecked']}", color="yellow")
 
 
-def _describe_lag(row: dict[str, Any]) -> str:
+def _describe_lag(row: ReplicationRow) -> str:
     if row["pending"]:
         return format_duration(row["lag_s"]) + (", scanning" if row["scanning"] else "")
     if row["blocked"] or row["destination"] is None:

@@ -2,7 +2,7 @@
 
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -17,6 +17,7 @@ from plasmacloud.cli.common.user_options import new_password
 from plasmacloud.cli.s3.ceph import ceph_account, not_for_ceph, on_ceph
 from plasmacloud.cli.s3.store import connector, on_metadata
 from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.common.http_api.service_reports import AccessKeyRow
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -101,12 +102,12 @@ def add(
 @store_first_command
 def list_users(settings: CloudSettings) -> None:
     """List all access keys, without their secrets."""
-    keys: list[dict[str, Any]]
+    keys: list[AccessKeyRow]
     if ceph := ceph_account():
         in_ceph = on_ceph(ceph, lambda gateway: gateway.keys())
         keys = [{"user": key.user, "access_key": key.access_key, "policies": [], "iam": False} for key in in_ceph]
     else:
-        keys = settings.call("GET", "/v1/s3/keys", list[dict[str, Any]])
+        keys = settings.call("GET", "/v1/s3/keys", list[AccessKeyRow])
     if settings.output != "table":
         emit(keys, settings.output)
         return

@@ -15,6 +15,7 @@ from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import actor_of
 from plasmacloud.common.authorization.records import EVERYWHERE
 from plasmacloud.common.authorization.request_notes import current_notes
+from plasmacloud.common.http_api.service_reports import ReplicationRow
 from plasmacloud.control.silence import RESUME_COMMAND, is_silent
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.operations import read_layout
@@ -63,7 +64,7 @@ class BucketSiteRoutes(Controller):
         scope: Scope,
         bucket: Annotated[str | None, QueryParameter(description="Default: all replicated buckets.")] = None,
         limit: Annotated[int, QueryParameter(ge=1, description="The most refused keys of each bucket.")] = 100,
-    ) -> list[dict[str, Any]]:
+    ) -> list[ReplicationRow]:
         """Return the role, the lag and the refused objects of each bucket."""
         actor_of(scope).require_in("s3.read", EVERYWHERE)
         async with open_metadata(client, pools) as store:
@@ -141,7 +142,7 @@ async def _read_role(catalog: Catalog, name: str) -> dict[str, str]:
     return {"bucket": name, "role": (await catalog.bucket(name)).site.role.value}
 
 
-async def _read_statuses(catalog: Catalog, name: str | None, limit: int) -> list[dict[str, Any]]:
+async def _read_statuses(catalog: Catalog, name: str | None, limit: int) -> list[ReplicationRow]:
     layout, rows = await read_layout(catalog.client), []
     stopped = HOLDS.get(layout.catalog.hold) if layout.servers else "no S3 server is running"
     for bucket in await catalog.buckets() if name is None else [await catalog.bucket(name)]:

@@ -14,6 +14,7 @@ from plasmacloud.base.extras import need_flaredb
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import actor_of
 from plasmacloud.common.authorization.request_notes import current_notes
+from plasmacloud.common.http_api.service_reports import MetricsReport
 from plasmacloud.flaredb import operations
 from plasmacloud.flaredb.health import judge_metrics, region_rows
 from plasmacloud.flaredb.records import DEFAULT_TENANT, DRAINED, Rollup, Tenant
@@ -69,7 +70,7 @@ class FlareDbRoutes(Controller):
     tags = ["flaredb"]  # noqa: RUF012 - Litestar's convention
 
     @get("/status", summary="Get FlareDB's health and tenants", **READ)
-    async def get_flaredb_status(self, client: Client) -> dict[str, Any]:
+    async def get_flaredb_status(self, client: Client) -> MetricsReport:
         """Return the stores and tenants, a table of the regions, and each tenant's number of active series."""
         now = await operations.read_map(client)
         facts = {"stores": list(now.stores.values()), "tenants": list(now.tenants.values())}

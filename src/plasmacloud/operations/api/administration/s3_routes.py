@@ -15,6 +15,7 @@ from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import actor_of
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE, check_name
 from plasmacloud.common.authorization.request_notes import current_notes
+from plasmacloud.common.http_api.service_reports import AccessKeyRow, BucketRow, ObjectsReport
 from plasmacloud.common.tasks.recorder import TaskRecorder
 from plasmacloud.lightningstor import operations
 from plasmacloud.lightningstor.health import object_health
@@ -74,7 +75,7 @@ class S3Routes(Controller):
     tags = ["s3"]  # noqa: RUF012 - Litestar's convention
 
     @get("/status", summary="Get the object store's health", **READ)
-    async def get_s3_status(self, client: Client) -> dict[str, Any]:
+    async def get_s3_status(self, client: Client) -> ObjectsReport:
         """Return the disks and the progress of healing."""
         return operations.status_report(await operations.read_layout(client))
 
@@ -103,7 +104,7 @@ class S3Routes(Controller):
     @post("/heal", summary="Heal all objects", **CHANGE)
     async def heal_objects(
         self, data: ObjectHealing, client: Client, pools: PoolAccess, request: LongRequest
-    ) -> dict[str, Any]:
+    ) -> ObjectsReport:
         """Wait for a complete healing pass, and return the status."""
         async with _following_servers("heal", data, client, pools, request) as (store, task, say):
             if data.accept_orphans:
@@ -128,7 +129,7 @@ class S3Routes(Controller):
         return dict(msgspec.to_builtins(report))
 
     @get("/buckets", summary="List buckets", **READ)
-    async def list_buckets(self, client: Client, pools: PoolAccess, scope: Scope) -> list[dict[str, Any]]:
+    async def list_buckets(self, client: Client, pools: PoolAccess, scope: Scope) -> list[BucketRow]:
         """Return all buckets with their usage and replication backlog."""
         actor_of(scope).require_in("s3.read", EVERYWHERE)
         async with open_metadata(client, pools) as store:
@@ -168,18 +169,15 @@ class S3Routes(Controller):
         return {"name": name}
 
     @get("/keys", summary="List access keys", **READ)
-    async def list_access_keys(self, client: Client, pools: PoolAccess, scope: Scope) -> list[dict[str, Any]]:
+    async def list_access_keys(self, client: Client, pools: PoolAccess, scope: Scope) -> list[AccessKeyRow]:
         """Return all access keys, without their secrets."""
         actor_of(scope).require_in("s3.admin", EVERYWHERE)
         async with open_metadata(client, pools) as store:
             return [
-                {
-                    "user": key.user,
-                    "access_key": key.id,
-                    "policies": [*key.policies],
-                    "iam": key.iam_since_s is not None,
-                }
-                | ({"services": list(key.services)} if key.services else {})
+                AccessKeyRow(
+                    user=key.user, access_key=key.id, policies=[*key.policies], iam=key.iam_since_s is not None
+                )
+                | (AccessKeyRow(services=list(key.services)) if key.services else AccessKeyRow())
                 for key in await operations.list_keys(store)
             ]
 
@@ -231,15 +229,23 @@ def _checked(settings: BucketSettings) -> dict[str, Any]:
     return given
 
 
-async def _bucket_rows(client: Client) -> list[dict[str, Any]]:
+async def _bucket_rows(client: Client) -> list[BucketRow]:
     rows = []
     for each in await _catalog(client).buckets():
         usage, remote = await _catalog(client).usage(each.name), each.remote
         waiting = (await client.get(outbox_key(each.name), prefix=True, count_only=True)).count
         rows.append(
-            {name: getattr(each, name) for name in ("name", "owner", "project", "quota_bytes", "quota_objects")}
-            | {"versions": usage.versions, "size_bytes": usage.size, "metadata_bytes": max(0, usage.metadata)}
-            | {"second_site": remote and f"{remote.account.endpoint}/{remote.bucket}/{remote.prefix}"}
-            | {"behind": remote and (waiting if remote.seeded else usage.versions)}
+            BucketRow(
+                name=each.name,
+                owner=each.owner,
+                project=each.project,
+                quota_bytes=each.quota_bytes,
+                quota_objects=each.quota_objects,
+                versions=usage.versions,
+                size_bytes=usage.size,
+                metadata_bytes=max(0, usage.metadata),
+                second_site=f"{remote.account.endpoint}/{remote.bucket}/{remote.prefix}" if remote else None,
+                behind=(waiting if remote.seeded else usage.versions) if remote else None,
+            )
         )
     return rows
