@@ -15,7 +15,9 @@ from plasmacloud.flaredb.storage import blocks, checkpoints
 from plasmacloud.lightningstor.data.entry_table import EntryTable
 from plasmacloud.lightningstor.data.piece_files import SMALL_BYTES, PieceFiles
 from plasmacloud.lightningstor.data.stripes import piece_checksum
-from plasmacloud.vmc.storage.builtin.files.checksum_file import ChecksumFile
+from plasmacloud.vmc.storage.builtin.files.crc_file import write_record
+from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums
+from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 
 
 def damaged(path, length=None):
@@ -47,11 +49,11 @@ def test_a_change_log_with_a_damaged_header_knows_no_checkpoint(tmp_path):
 
 
 def test_a_page_of_checksums_is_ignored_if_it_is_damaged_or_belongs_to_another_log(tmp_path):
-    (file := ChecksumFile(tmp_path / "disk.sums", b"identity")).create()
-    file.write(0, 4096, {0: hashlib.sha256().digest()})
-    assert {file.read(0) for _ in damaged(file.path)} == {None}
-    assert ChecksumFile(file.path, b"another").read(0) is None
-    assert file.read(0)
+    old = OldChecksums(tmp_path / "disk.sums", b"identity")
+    write_record(SharedFile(old.path, create=True), 0, 4096, [b"identity", 0, 4096, {0: hashlib.sha256().digest()}])
+    assert {len(old.data_chunks(range(1))) for _ in damaged(old.path)} == {0}
+    assert not OldChecksums(old.path, b"another").data_chunks(range(1))
+    assert old.data_chunks(range(1)) == {0}
 
 
 def test_a_damaged_piece_of_an_object_has_no_data(tmp_path):

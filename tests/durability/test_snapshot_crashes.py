@@ -11,16 +11,20 @@ from drive_rig import Server
 
 from plasmacloud.vmc.model.snapshots import new_snapshot_id
 from plasmacloud.vmc.service.snapshots import copies
+from plasmacloud.vmc.storage.builtin.files import sharing_copy
+from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
+from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.image_versions import read_versions
+from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, UploadState
 from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
+from plasmacloud.vmc.storage.builtin.images.fetching import fetch_volume
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
-from plasmacloud.vmc.storage.builtin.snapshots.follower import fetch_volume
 from plasmacloud.vmc.storage.builtin.snapshots.importing import _receive_volumes
-from plasmacloud.vmc.storage.shared.images import provisioning, volume_io
+from plasmacloud.vmc.storage.shared.images import provisioning
 from plasmacloud.vmc.storage.shared.images.importing import receive_file
 from plasmacloud.vmc.storage.shared.images.protocol import ImportImage
-from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource, clone_file
+from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource
 
 DATA = b"data" * 256
 SNAPSHOT = new_snapshot_id("0" * 32)
@@ -36,8 +40,17 @@ def read(path):
     return path.read_bytes() if path.exists() else None
 
 
+def read_checked(path):
+    """Return the data of a file, which must have sealed checksums if it exists."""
+    if data := read(path):
+        crcs = CrcFile(crc_path(path))
+        assert crcs.header().closed_ns
+        assert crcs.read(0, len(data)) == block_crcs(data)
+    return data
+
+
 async def fetch(path):
-    answers = {"extents.return_value": [(0, len(DATA))], "read_like.return_value": DATA}
+    answers = {"extents.return_value": [(0, len(DATA))], "read_blocks.return_value": (DATA, block_crcs(DATA))}
     await fetch_volume(AsyncMock(sizes={"": len(DATA)}, bytes_read=0, **answers), "", path, [], float)
 
 
@@ -47,29 +60,30 @@ async def receive(path):
     await _receive_volumes({"": path}, {"": len(DATA)}, session)
 
 
-@pytest.mark.parametrize(
-    ("drive", "method"), [("home", "copy"), ("home", "reflink"), ("a", "import"), ("home", "fetch")]
-)
-def test_a_snapshot_is_whole_from_its_publication_until_its_removal(crashes, monkeypatch, source, drive, method):
-    monkeypatch.setattr(volume_io, "reflink", shutil.copyfile if method == "reflink" else lambda *_: False)
+@pytest.mark.parametrize(("drive", "method"), [("home", "copy"), ("a", "import"), ("home", "fetch")])
+def test_a_snapshot_is_whole_from_its_publication_until_its_removal(crashes, source, drive, method):
     files = SnapshotFiles(crashes.root / "home", Server(crashes.root, drive).drives)
     remote = {"import": receive, "fetch": fetch}
     with crashes.recording([]):
         files.begin(SNAPSHOT, DISK)
         path = files.allocate(SNAPSHOT, DISK, {"": len(DATA)})[""]
-        asyncio.run(remote[method](path) if method in remote else clone_file(source, path, CopyProgress()))
+        asyncio.run(
+            remote[method](path)
+            if method in remote
+            else StoredFiles(crashes.root).clone(source, path, 0, CopyProgress())
+        )
         files.publish(SNAPSHOT)
         crashes.acknowledge([(DISK, DATA)])
         files.remove(SNAPSHOT)
         crashes.acknowledge([])
-    crashes.verify(lambda: [(disk, read(files.path(name, ""))) for name, (disk, _) in files.stored().items()])
+    crashes.verify(lambda: [(disk, read_checked(files.path(name, ""))) for name, (disk, _) in files.stored().items()])
 
 
 def test_a_repair_of_a_snapshot_survives(crashes):
     (path := SnapshotFiles(crashes.root).path(SNAPSHOT, "")).parent.mkdir(parents=True)
     path.write_bytes(b"damaged")
     with crashes.recording(b"damaged"), StoredFiles(crashes.root).open(path) as file:
-        file._rewrite(0, b"correct")
+        file._rewrite({0: b"correct"})
         crashes.acknowledge(b"correct")
     crashes.verify(path.read_bytes)
 
@@ -81,12 +95,21 @@ def test_a_new_volume_has_its_content_and_its_full_size(crashes, monkeypatch, so
 
     async def make():
         async with files.making("") as target:
-            await provisioning.make_disk(None, files.directory.images, image, 1 << 20, target, progress=str, lock=-1)
+            await provisioning.make_disk(
+                None,
+                files.directory.images,
+                image,
+                1 << 20,
+                target,
+                progress=str,
+                lock=-1,
+                verifier=StoredFiles(crashes.root),
+            )
 
     with crashes.recording():
         asyncio.run(make())
         crashes.acknowledge((DATA if image else b"").ljust(1 << 20, b"\0"))
-    crashes.verify(lambda: read(files.directory.path(DISK)))
+    crashes.verify(lambda: read_checked(files.directory.path(DISK)))
 
 
 def test_an_image_survives_with_its_version_and_stays_deleted(crashes, monkeypatch):
@@ -95,13 +118,15 @@ def test_an_image_survives_with_its_version_and_stays_deleted(crashes, monkeypat
     monkeypatch.setattr(f"{ImageCatalog.__module__}.publish_entry", AsyncMock())
     with crashes.recording((None, [])), catalog.draft("debian") as draft:
         session = AsyncMock(**{"receive_part.side_effect": [DATA, b""]})
-        asyncio.run(receive_file(draft, Mock(), None, ImportImage(name="debian", must_boot=False), session))
+        copy = SharingCopy(draft, 0)
+        asyncio.run(receive_file(draft, Mock(), None, ImportImage(name="debian", must_boot=False), session, copy.write))
+        copy.finish()
         asyncio.run(catalog.add("debian", draft, ".raw", "v1", replace=False))
         crashes.acknowledge((DATA, ["debian"]))
         asyncio.run(catalog.delete("debian"))
         crashes.acknowledge((None, []))
     crashes.verify(
-        lambda: (read(directory / "debian.raw"), list(read_versions(directory))),
+        lambda: (read_checked(directory / "debian.raw"), list(read_versions(directory))),
         accepts=lambda allowed, found: found in (*allowed, (allowed[-1][0], allowed[0][1])),  # The file changes first.
     )
 
@@ -121,7 +146,7 @@ def test_a_recorded_upload_survives_a_power_cut_and_a_restart_with_its_data(cras
     writes = [SimpleNamespace(volume="", extents=[(offset, len(DATA))]) for offset in (0, len(DATA))]
     session = AsyncMock(**{"receive.side_effect": [*writes, EOFError()], "receive_bytes.return_value": DATA})
     monkeypatch.setattr("plasmacloud.vmc.storage.builtin.snapshots.importing.SYNC_BYTES", 1)
-    monkeypatch.setattr(asyncio, "to_thread", AsyncMock(side_effect=lambda work, *arguments: work(*arguments)))
+    monkeypatch.setattr(asyncio, "to_thread", AsyncMock(side_effect=lambda work, *args, **more: work(*args, **more)))
 
     def record(done_bytes):
         files.record_upload(name, UploadState("token", sizes, done_bytes))
@@ -138,3 +163,30 @@ def test_a_recorded_upload_survives_a_power_cut_and_a_restart_with_its_data(cras
             asyncio.run(_receive_volumes(files.allocate(name, "", sizes), sizes, session, 0, record))
         crashes.acknowledge([DATA])
     crashes.verify(restart)
+
+
+def test_a_fetch_continues_after_a_power_cut_with_what_is_durable(crashes, monkeypatch):
+    monkeypatch.setattr(sharing_copy, "SYNC_BYTES", 1)
+    block, path, fetched = 4 * DATA, crashes.root / "root.raw", set()
+
+    def resume():
+        answers = {"extents.return_value": [(0, 4096), (4096, 4096)], "read_blocks.return_value": (block, b"")}
+        asyncio.run(fetch_volume(source := AsyncMock(sizes={"": 8192}, bytes_read=0, **answers), "", path, [], float))
+        fetched.add(source.read_blocks.call_count)
+        return read_checked(path)
+
+    with crashes.recording(2 * block):
+        resume()
+    crashes.verify(resume)
+    assert fetched == {0, 1, 2}
+
+
+def test_a_power_cut_during_the_conversion_leaves_the_old_checksums_or_the_new_ones(crashes):
+    (path := SnapshotFiles(crashes.root).path(SNAPSHOT, "")).parent.mkdir(parents=True)
+    path.write_bytes(DATA)
+    path.with_suffix(".sums").touch()
+    with crashes.recording(True), StoredFiles(crashes.root).open(path) as file:
+        list(file.convert())
+    crashes.verify(
+        lambda: read_checked(path) == DATA if crc_path(path).exists() else path.with_suffix(".sums").exists()
+    )

@@ -10,8 +10,7 @@ from disk_rig import DISK, SIZE, first_bytes, intercepted, open_files
 from replica_rig import BLOCK, OPEN, checksum, flip, write
 
 from plasmacloud.vmc.storage.builtin.disk.rollback import restore_volume
-from plasmacloud.vmc.storage.builtin.files.checksum_file import ChecksumFile
-from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, digest
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES
 
 
 @pytest.fixture
@@ -128,7 +127,7 @@ def test_the_change_log_lists_every_changed_chunk_and_no_write_looks_like_damage
             listed = {chunk for region in volume.regions(checkpoint) for chunk in volume.chunks(checkpoint, region)}
             assert listed >= {chunk for chunk in range(4) if then[chunk] != now[chunk]}
         assert volume.read(0, SIZE) == volume.path.read_bytes()
-        return bool(volume.checkpoints()) and not volume.checksums.incomplete
+        return bool(volume.checkpoints()) and not volume.checksums.unconverted
 
     assert any(crashes.verify(recover, accepts=lambda *_: True))
 
@@ -269,14 +268,3 @@ def test_a_write_is_not_damage_if_a_power_cut_takes_its_modification_time_and_th
         return bool(open_files(crashes.root).group.volumes[""].read(0, SIZE))
 
     crashes.verify(recover)
-
-
-def test_the_digests_that_a_clone_has_inherited_survive(crashes, tmp_path):
-    files = open_files(crashes.root)
-    files.directory.path(DISK).write_bytes(b"damaged".ljust(CHUNK_BYTES))
-    (origin := ChecksumFile(tmp_path / "origin.sums", b"origin")).create()
-    origin.write(0, CHUNK_BYTES, {0: digest(b"intact".ljust(CHUNK_BYTES))})
-    with crashes.recording(b"d"):
-        files.adopt("", origin)
-        crashes.acknowledge(None)
-    crashes.verify(lambda: open_files(crashes.root).group.volumes[""].read_intact(0, 1))

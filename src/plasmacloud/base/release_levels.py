@@ -33,6 +33,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "stored-backup-secrets": 6,
     "JobSettings.vms": 6,
     "VmSpec.balance": 6,
+    "checksum-conversion": 6,
     "paged-backups": 6,
     "snapshot-patches": 6,
     "overlapping-backup-runs": 6,

@@ -31,7 +31,7 @@ from plasmacloud.vmc.model.records import (
     encode_record,
 )
 from plasmacloud.vmc.storage.builtin.engine import change_log
-from plasmacloud.vmc.storage.builtin.files.checksum_file import read_record
+from plasmacloud.vmc.storage.builtin.files.crc_file import read_record
 from support.cli import PLASMA, Cli
 from support.wait import DEADLINE_S, wait_until, wait_until_async
 

@@ -15,10 +15,14 @@ from plasmacloud.vmc.storage.builtin.disk.receiver import Receiver
 from plasmacloud.vmc.storage.builtin.engine.link import Answer, Link, dial
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
+from plasmacloud.vmc.storage.builtin.files.crc_file import write_record
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.builtin.files.old_checksums import CONVERSION_MARKER
+from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.builtin.replication.resync import Progress, VolumeResync
 from plasmacloud.vmc.storage.builtin.scrub.checksummer import checksum_volume
 from plasmacloud.vmc.storage.builtin.scrub.walks import walk_volume
+from plasmacloud.vmc.storage.shared.chunks import digest, split_chunks
 from plasmacloud.vmc.storage.shared.nbd import wire
 
 DATA = random.Random(0).randbytes(SIZE)
@@ -43,11 +47,19 @@ def checksum(*volumes):
 
 
 def forget_checksums(*volumes):
-    """Leave volumes without checksums, as they are right after their creation from an image."""
+    """Leave volumes without checksums, as an earlier release may have."""
     for volume in volumes:
         volume.close()
         volume.checksums.path.unlink()
         volume.file()
+
+
+def write_old_digests(path, identity, period=0, size_bytes=SIZE):
+    """Describe `DATA` in the ``.sums`` file of release 0.5.0."""
+    digests = dict(enumerate(map(digest, split_chunks(DATA.ljust(min(size_bytes, 1 << 20), b"\0")))))
+    write_record(
+        SharedFile(path.with_suffix(".sums"), create=True), 0, 40 << 10, [identity, 0, size_bytes, digests, period]
+    )
 
 
 def flip(path, offset, mask=1):
@@ -98,6 +110,7 @@ class Replicas(contextlib.ExitStack):
         self.listener = self.enter_context(contextlib.closing(NbdListener(self.address)))
         for index in range(count):
             pool = self.enter_context(contextlib.closing(PoolDirectory(directory / str(index))))
+            (pool.directory / CONVERSION_MARKER).touch()
             files = DiskFiles(pool, METADATA, {}, lambda fault, _: self.faults.append(fault))
             files.create("", SIZE)
             assert not write(files.group, 0, DATA)

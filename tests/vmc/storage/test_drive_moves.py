@@ -354,7 +354,7 @@ def test_a_snapshot_is_stored_beside_its_volume_and_can_move(tmp_path):
     server.mover("b").stored_file(path := snapshots.path(snapshot_id, ""))
     assert server.drives_with_data() == ["a", "b"]
     assert path.read_bytes() == DATA
-    assert path.with_suffix(".sums").exists()
+    assert path.resolve().with_suffix(".crc").exists()
     snapshots.remove(snapshot_id)
     assert server.drives_with_data() == ["a"]
 
@@ -392,7 +392,9 @@ def test_a_volume_leaves_a_nearly_full_drive_only_for_a_clearly_emptier_one(tmp_
 
 def test_a_stored_file_is_moved_as_its_verifier_has_repaired_it(tmp_path):
     server = Server(tmp_path).fill()
-    server.mover("b").stored_file(server.volume.path, Mock(extents=lambda _: [(0, 6)], read=lambda *_: b"intact"))
+    server.mover("b").stored_file(
+        server.volume.path, Mock(extents=lambda _: [(0, 6)], read_blocks=lambda *_: (b"intact", b""))
+    )
     assert server.volume.path.read_bytes()[:6] == b"intact"
 
 

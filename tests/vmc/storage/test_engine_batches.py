@@ -150,7 +150,7 @@ def test_scattered_writes_share_log_syncs_and_other_data_keeps_its_checksums_thr
         assert volume.chunks(volume.checkpoints()[-1], busy[-1]) == [busy[-1] * REGION_CHUNKS]
     _, recovered = opened(tmp_path, size)
     assert recovered.regions(recovered.checkpoints()[-1]) == sorted(busy)
-    assert cold not in recovered.checksums.uncertain | recovered.checksums.incomplete
+    assert cold not in recovered.checksums.uncertain | recovered.checksums.unconverted
 
 
 def test_the_regions_of_a_period_that_ended_long_ago_are_not_stamped_again(tmp_path, monkeypatch):

@@ -8,6 +8,7 @@ from virtual_cloud import VirtualCloud
 
 from plasmacloud.vmc.model.image_catalog import IMAGES, next_entry
 from plasmacloud.vmc.storage.builtin.decisions.catalog_steps import Action, LocalImage, next_action
+from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
 from plasmacloud.vmc.storage.builtin.images.peers import Peers
 from plasmacloud.vmc.storage.shared.images.catalog import Content, publish_entry
@@ -47,9 +48,14 @@ def test_the_next_action_follows_from_the_local_file_and_the_catalog_entry(case,
     assert next_action(local, entry) is action, case
 
 
+def fill(draft, text):
+    (copy := SharingCopy(draft, 0)).write(0, text.encode())
+    copy.finish()
+
+
 async def add(catalog, version, *, replace=True):
     with catalog.draft("debian") as draft:
-        draft.write_text(version)
+        fill(draft, version)
         await catalog.add("debian", draft, ".raw", version, replace=replace)
 
 
@@ -73,14 +79,14 @@ async def test_the_later_of_two_concurrent_imports_replaces_nothing(images):
 @pytest.mark.parametrize("newest", ["fetched", "imported", "copied by hand"])
 @in_virtual_time
 async def test_a_fetched_image_does_not_replace_a_file_that_has_arrived_meanwhile(images, monkeypatch, newest):
-    async def copy_volume(_source, _volume, draft, _progress):
-        draft.write_text("fetched")
+    async def fetch_volume(_source, _volume, draft, *_):
+        fill(draft, "fetched")
         if newest == "imported":
             await add(catalog, newest)
         elif newest == "copied by hand":
             (images / "debian.raw").write_text(newest)
 
-    monkeypatch.setattr(f"{ImageCatalog.__module__}.copy_volume", copy_volume)
+    monkeypatch.setattr(f"{ImageCatalog.__module__}.fetch_volume", fetch_volume)
     cloud = VirtualCloud()
     catalog = ImageCatalog(cloud, "default", images, Peers(cloud, "default", "a", PoolTls()))
     await add(catalog, "old")

@@ -30,7 +30,7 @@ from plasmacloud.vmc.model.snapshots import SNAPSHOTS
 from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.snapshots import copies, operations, rollback
 from plasmacloud.vmc.service.vms import VmError
-from plasmacloud.vmc.storage.builtin.snapshots.follower import fetch_volume
+from plasmacloud.vmc.storage.builtin.images.fetching import fetch_volume
 from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import delete_abandoned, lease_of
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, open_volumes
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ReadSnapshot

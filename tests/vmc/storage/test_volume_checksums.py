@@ -12,7 +12,18 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from replica_rig import BLOCK, DATA, OPEN, BadSectors, Replicas, checksum, flip, forget_checksums, write
+from replica_rig import (
+    BLOCK,
+    DATA,
+    OPEN,
+    BadSectors,
+    Replicas,
+    checksum,
+    flip,
+    forget_checksums,
+    write,
+    write_old_digests,
+)
 from volume_files import SIZE
 
 from plasmacloud.base.files.sparse_files import copy_sparse
@@ -23,13 +34,15 @@ from plasmacloud.vmc.storage.builtin.engine import moment, queries, volume_check
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.link import Answer, Link, dial
 from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy
-from plasmacloud.vmc.storage.builtin.files import damage_log
-from plasmacloud.vmc.storage.builtin.files.checksum_file import ChecksumFile
+from plasmacloud.vmc.storage.builtin.engine.volume import Fault
+from plasmacloud.vmc.storage.builtin.files import damage_log, sharing_copy
+from plasmacloud.vmc.storage.builtin.files.old_checksums import CONVERSION_MARKER
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
-from plasmacloud.vmc.storage.builtin.integrity import stored_files
+from plasmacloud.vmc.storage.builtin.integrity import stored_file
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
-from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, allocated_units, digest
-from plasmacloud.vmc.storage.shared.images import provisioning, volume_io
+from plasmacloud.vmc.storage.shared import chunks
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, allocated_units
+from plasmacloud.vmc.storage.shared.images import provisioning
 from plasmacloud.vmc.storage.shared.nbd import wire
 
 SECTOR = 512
@@ -52,6 +65,7 @@ def reflinks(monkeypatch):
         return bool(os.pwrite(target, os.pread(source, length, offset), offset))
 
     monkeypatch.setattr(moment, "clone_range", clone)
+    monkeypatch.setattr(sharing_copy, "clone_range", clone)
 
 
 def pages_of(path):
@@ -148,7 +162,7 @@ class History:
         if self.flipped & self.recent:  # This is the one exception to the guarantee.
             self.scrub()
         for volume in rng.sample(replicas.volumes, rng.randint(0, len(self.everyone))):
-            with mock.patch.object(volume.checksums, "file", rng.choice((None, volume.checksums.file))):
+            with mock.patch.object(file := volume.checksums.file, "store", rng.choice((mock.Mock(), file.store))):
                 volume.write(offset, length, data)
         rng.shuffle(replicas.files)
         rebooted = [index for index in self.everyone if rng.random() < 0.6]
@@ -258,15 +272,25 @@ def test_checksums_survive_a_crash_unless_another_program_then_writes_to_the_fil
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO], ids=os.strerror)
-def test_an_error_of_the_checksum_file_fails_no_request_and_the_checksums_return(replicas, code):
+def test_an_error_of_the_checksum_file_is_one_of_the_replica_and_approves_no_damage(replicas, code):
     descriptor, pwrite = replicas.primary.checksums.file.fileno(), os.pwrite
     fail = mock.Mock(side_effect=OSError(code, "injected"))
+    flip(replicas.paths[0], CHUNK_BYTES)
     with mock.patch.object(os, "pwrite", lambda file, *rest: (fail if file == descriptor else pwrite)(file, *rest)):
-        assert not write(replicas.group, 0, b"new")
-    assert (replicas.primary.read(0, 3), replicas.faults) == (b"new", [])
-    checksum(replicas.primary, replicas.primary)
-    flip(replicas.paths[0], 0)
-    assert replicas.scrub() == {0: Problem.CHECKSUM}
+        assert write(replicas.group, 0, DATA[:BLOCK]) == code
+    assert replicas.faults == [Fault.READ] * (code == errno.EIO) + [Fault.WRITE]
+    replicas.link(1)
+    assert replicas.primary.read(0, SIZE) == DATA
+
+
+def test_a_replica_whose_checksums_are_unreadable_fails_and_is_resynced(replicas, monkeypatch):
+    volume, sectors, punch = replicas.volumes[1], BadSectors(monkeypatch), chunks.punch_hole
+    monkeypatch.setattr(chunks, "punch_hole", lambda *extent: (sectors.blocks.clear(), punch(*extent)))
+    sectors.add(volume.checksums.path, volume.checksums.path.stat().st_size - 1)
+    assert (volume.read_intact(0, 1), replicas.faults) == (None, [Fault.READ])
+    volume.reset()
+    replicas.resync(1)
+    assert volume.read_intact(0, SIZE) == DATA
 
 
 def test_a_hole_in_the_checksums_and_an_empty_replica_do_not_erase_intact_data(replicas):
@@ -298,7 +322,7 @@ def test_writes_of_the_previous_release_are_noticed_after_a_crash_between_saving
     replicas.primary.checksums.save(replicas.primary._log.end_period())
     replicas.restart(0)
     with mock.patch.object(volume_checksums.VolumeChecksums, "open"):
-        assert not write(replicas.group, 0, b"new")
+        assert not write(replicas.group, 0, b"new".ljust(BLOCK))
         replicas.group.close()
     assert replicas.primary.read(0, 3) == b"new"
 
@@ -327,23 +351,27 @@ def test_a_write_that_fails_halfway_is_not_damage(replicas):
     assert (replicas.primary.read(0, 3), replicas.scrub()) == (b"new", {})
 
 
-def test_the_checksums_of_an_old_pool_are_verified_against_its_digests(replicas):
-    volume = replicas.primary
-    old = ChecksumFile(volume.path.with_suffix(".sums"), volume._log.identity)
-    digests = {at // CHUNK_BYTES: digest(DATA[at : at + CHUNK_BYTES]) for at in range(0, SIZE, CHUNK_BYTES)}
-    period = volume._log.saved_below
+def test_an_old_volume_is_verified_against_its_digests_and_converted_only_when_allowed(replicas):
+    volume, old = replicas.primary, replicas.paths[0].with_suffix(".sums")
+    (marker := volume.path.parents[1] / CONVERSION_MARKER).unlink()
+    log = volume._log
     replicas.group.close()
-    old.create()
-    old.write(0, SIZE, digests, period)
+    write_old_digests(volume.path, log.identity, log.saved_below)
     volume.checksums.path.unlink()
     flip(volume.path, 0)
     assert not write(replicas.group, CHUNK_BYTES, b"new")
     checksum(volume)
-    assert (volume.damage.unrepaired, old.path.exists()) == ({0: Problem.CHECKSUM}, True)
-    replicas.compare(1)()
-    assert replicas.scrub() == {}
+    assert (volume.read_intact(0, 1), volume.checksums.unconverted, old.exists()) == (None, {0}, True)
+    marker.touch()
+    volume.close()
     checksum(volume)
-    assert (volume.read(0, CHUNK_BYTES + 3), old.path.exists()) == (DATA[:CHUNK_BYTES] + b"new", False)
+    assert (volume.damage.unrepaired, volume.checksums.unconverted, old.exists()) == (
+        {0: Problem.CHECKSUM},
+        set(),
+        False,
+    )
+    replicas.compare(1)()
+    assert (replicas.scrub(), volume.read(0, SIZE)) == ({}, DATA[:CHUNK_BYTES] + b"new" + DATA[CHUNK_BYTES + 3 :])
 
 
 def test_a_secondary_of_the_previous_release_supplies_a_block_that_has_the_expected_crc(replicas, monkeypatch):
@@ -379,23 +407,22 @@ def test_a_staged_resync_does_not_approve_damage_beside_a_write_of_the_guest(rep
     assert replicas.intact() == [True, True]
 
 
-def test_a_reflinked_snapshot_inherits_checksums_and_refuses_known_damage(replicas, reflinks, tmp_path, monkeypatch):
+@pytest.mark.parametrize("damage", ["unknown", "known", "overwritten"])
+@pytest.mark.parametrize("method", ["reflinks", "copies"])
+def test_a_snapshot_carries_a_bad_block_with_its_checksum(replicas, request, tmp_path, method, damage):
+    if method == "reflinks":
+        request.getfixturevalue("reflinks")
     flip(replicas.paths[0], 0)
-    stored, path = StoredFiles(tmp_path), tmp_path / "root.raw"
     with contextlib.closing(replicas.group.capture([""], "", 0)) as view:
-        view.save("", path)
-        assert replicas.scrub() == {0: Problem.CHECKSUM}
-        with pytest.raises(OSError, match=LOST):
-            view.save("", tmp_path / "refused.raw")
-    with stored.open(path) as file:
-        for _ in range(2):
-            assert file.read(CHUNK_BYTES, SIZE - CHUNK_BYTES) == DATA[CHUNK_BYTES:]
-            with pytest.raises(OSError, match="is damaged at offset 0"):
-                file.read(0, 1)
-            file.update(0)
-    monkeypatch.setattr(volume_io, "reflink", shutil.copy)
-    with pytest.raises(OSError, match="is damaged at offset 0"):
-        asyncio.run(volume_io.clone_file(path, tmp_path / "clone.raw", volume_io.CopyProgress(), stored))
+        assert damage == "unknown" or replicas.scrub()
+        assert damage != "overwritten" or not write(replicas.group, 0, bytes(BLOCK))
+        view.save("", path := tmp_path / "root.raw")
+    with StoredFiles(tmp_path).open(path) as file:
+        assert file.read(BLOCK, SIZE - BLOCK) == DATA[BLOCK:]
+        with pytest.raises(OSError, match="is damaged at offset 0"):
+            file.read(0, 1)
+        flip(path, 0)
+        assert file.read(0, SIZE) == DATA
 
 
 def test_a_backup_verifies_what_a_large_trim_has_made_it_keep_unread(replicas, reflinks):
@@ -558,13 +585,12 @@ def test_a_large_clone_is_made_unread_and_refuses_the_damage_of_its_source(repli
         with contextlib.closing(replicas.group.capture([""], "", 0)) as view:
             view.save("", path)
     else:
-        image, path = "own", shutil.copy(replicas.paths[0], directory.images / "own.raw")
-        with pool.stored.open(path) as file:
-            file.update(0)
+        image, path = "own", directory.images / "own.raw"
+        (copy := sharing_copy.SharingCopy(path, 0)).write(0, DATA)
+        copy.finish()
     flip(path, at := 4 * CHUNK_BYTES)
     monkeypatch.setattr(provisioning, "PART_BYTES", CHUNK_BYTES)
-    monkeypatch.setattr(stored_files, "_READ_BEFORE_CLONE_BYTES", 0)
-    monkeypatch.setattr(volume_io, "reflink", shutil.copy)
+    monkeypatch.setattr(stored_file, "_READ_BEFORE_CLONE_BYTES", 0)
     files.metadata = msgspec.structs.replace(files.metadata, tracked=False)  # as for a VM that has never run
     asyncio.run(pool.make_volume(files, "clone", image, 2 * SIZE, str))
     files.write_metadata()

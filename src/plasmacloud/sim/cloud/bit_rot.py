@@ -8,9 +8,8 @@ from typing import NamedTuple
 
 from plasmacloud.sim.cloud.cloud import Cloud
 from plasmacloud.sim.cloud.oracle import AREAS, BLOCK_BYTES
-from plasmacloud.sim.cloud.storage import DATA_DIR, StorageServer
+from plasmacloud.sim.cloud.storage import StorageServer
 from plasmacloud.sim.cloud.storage_steps import replicas
-from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 
 _AT_REST_S = 12.0
 _RECOVERY_S = 40.0
@@ -21,15 +20,10 @@ class _Flip(NamedTuple):
     disk: str
     block: int
     page: bytes
-    intact_crc: bytes
     at_s: float
 
     def is_on(self, server: StorageServer) -> bool:
         return (file := server.volume(self.disk)) is not None and file.cached.pages.get(self.block) == self.page
-
-    def has_checksum(self) -> bool:
-        file = self.server.machine.drive.find(f"{DATA_DIR}/disks/{self.disk}.crc")
-        return file is not None and any(self.intact_crc in page for page in file.durable.pages.values())
 
 
 class BitRot:
@@ -54,9 +48,7 @@ class BitRot:
             intact = file.cached.read(offset, BLOCK_BYTES) if file else b""
             if file and any(intact) and file.flip_bit(offset + rng.randrange(BLOCK_BYTES), rng.randrange(8)):
                 oracle.damaged.add(block)
-                self._flips.append(_Flip(server, disk, block, file.cached.pages[block], block_crcs(intact), now_s))
-                if not self._flips[-1].has_checksum():
-                    self._cloud.note("damage-without-checksum")
+                self._flips.append(_Flip(server, disk, block, file.cached.pages[block], now_s))
                 self.observe()
                 return f"block {block} of {oracle.name} on {server.name}"
         return "no block is at rest on two replicas"

@@ -17,8 +17,6 @@ class KnownFailure(NamedTuple):
 _APPROVED_DAMAGE = ("damage-detected", "damage-repaired", "redundancy-returns")  # "Copies differ" stops a resync.
 
 KNOWN_FAILURES: dict[str, KnownFailure] = {
-    # A volume that is made from an image computes its checksums later, from the drive.
-    "new-volume-approves-damage": KnownFailure(_APPROVED_DAMAGE, "damage-without-checksum"),
     # After a crash, a damaged block passes for an interrupted write, and is copied over the intact one.
     "crash-approves-damage": KnownFailure(_APPROVED_DAMAGE, "damage-and-crash"),
     # An outdated replica's intact block is refused if its chunk was written, and the bad block then stops the resync.

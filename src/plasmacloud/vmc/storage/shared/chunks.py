@@ -14,6 +14,7 @@ REGION_CHUNKS: Final = 1024
 REGION_BYTES: Final = CHUNK_BYTES * REGION_CHUNKS
 RUN_CHUNKS: Final = 16
 """The most chunks that are copied at once, which bounds how long a guest's write waits for a copy."""
+UNREADABLE_DIGEST: Final = b"?"
 
 _WRITE_BYTES: Final = 128 << 10
 """The most data in one system call. The page cache uses folios as large as a write, and on ext4 every later small write

@@ -29,10 +29,8 @@ from plasmacloud.vmc.model.vm_definitions import VmDefinition
 from plasmacloud.vmc.storage.builtin.decisions.volume_steps import recorded_sizes
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup, Writer
 from plasmacloud.vmc.storage.builtin.engine.volume import Fault, Volume
-from plasmacloud.vmc.storage.builtin.engine.volume_file import reset_tracking
-from plasmacloud.vmc.storage.builtin.files.checksum_file import ChecksumFile
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
-from plasmacloud.vmc.storage.builtin.files.links import Draft, data_path
+from plasmacloud.vmc.storage.builtin.files.links import Draft, data_path, remove_sidecars
 from plasmacloud.vmc.storage.builtin.replication.staged_resync import StagedResync
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
@@ -175,7 +173,7 @@ class DiskFiles:
             path = self.directory.path(self.name, volume)
         except ConfigError as error:
             raise OSError(errno.EINVAL, str(error)) from error
-        reset_tracking(path)
+        _forget(path)
         if (draft := self._begin_draft(volume)) is None:
             _create_sparse(path, size_bytes)
             self.group.activity.call(self.directory.sync)
@@ -188,22 +186,22 @@ class DiskFiles:
         return self.group.add(volume, path, size_bytes)
 
     @contextlib.asynccontextmanager
-    async def making(
-        self, volume: str, origin: Callable[[], ChecksumFile | None] = lambda: None
-    ) -> AsyncIterator[Path]:
-        """Yield the path at which the block must make a new volume durably, and then start to use that volume."""
+    async def making(self, volume: str) -> AsyncIterator[Path]:
+        """Yield the path at which the block must make a new volume and its checksums durably, and then use them."""
         draft = await in_thread(self._begin_draft, volume) if self._drives.all else None
+        if draft is None:
+            await in_thread(_forget, self.directory.path(self.name, volume))
         try:
             yield self.directory.path(self.name, volume) if draft is None else draft.file
         except BaseException:
             if draft is not None:
                 self._drives.links.release(draft)
             raise
-        await in_thread(self._finish_making, volume, draft, origin())
+        await in_thread(self._finish_making, volume, draft)
 
-    def _finish_making(self, volume: str, draft: Draft | None, origin: ChecksumFile | None) -> None:
+    def _finish_making(self, volume: str, draft: Draft | None) -> None:
         if draft is None:
-            self.adopt(volume, origin)
+            self.adopt(volume)
             return
         path = self.directory.path(self.name, volume)
         try:
@@ -212,8 +210,12 @@ class DiskFiles:
                     raise FileExistsError(errno.EEXIST, "the volume has appeared while it was being created")
                 if volume in self.linked:  # Its drive may return with the only copy of the earlier volume.
                     path.rename(_aside(path))
+                _forget(path)
+                if draft.file == draft.entry:
+                    draft.file.with_suffix(".crc").rename(path.with_suffix(".crc"))
+                    self.directory.sync()
                 self.group.activity.call(self.publish, volume, draft)
-                self.adopt(volume, origin)
+                self.adopt(volume)
         finally:
             self._drives.links.release(draft)
 
@@ -225,10 +227,9 @@ class DiskFiles:
         folder = self._drives.allocate(self._drives.request_of(self.name, volume), beside)
         return self._drives.links.begin(folder, self.directory.path(self.name, volume).name)
 
-    def adopt(self, volume: str, origin: ChecksumFile | None = None) -> None:
-        """Start to use a volume that was just made from an image. A clone inherits the checksums ``origin``."""
+    def adopt(self, volume: str) -> None:
+        """Start to use a volume that was just made from an image."""
         path = self.directory.path(self.name, volume)
-        reset_tracking(path, origin)
         self.directory.sync()
         self.group.add(volume, path, path.stat().st_size)
 
@@ -249,6 +250,7 @@ class DiskFiles:
                 return
             self.group.retire(volume)
             path.rename(aside)
+            _forget(path)
             self.locate(volume)
         if not keep_aside:
             self._drives.links.discard(aside)  # This can take seconds, so writes do not wait for it.
@@ -330,9 +332,8 @@ class DiskFiles:
                 return False
             unflushed = self.metadata.unflushed and ("", self.metadata.unflushed[1])
             self.write_metadata(unflushed=unflushed, boot_id=self.metadata.boot_id and _LOST_BOOT)
+            remove_sidecars(path, ".changes")
             if self.metadata.shared and self._serial_of(volume) < self.metadata.serial:
-                path.with_suffix(".changes").unlink(missing_ok=True)
-                self.directory.sync()
                 self.write_metadata(suspect=True)
             self.group.add(volume, path, path.stat().st_size)
         return True
@@ -356,6 +357,12 @@ def _first_serial() -> int:
 
 def _stamp(file: Path, serial: int) -> None:
     write_durably(file.with_name(_SERIAL), str(serial).encode())
+
+
+def _forget(path: Path) -> None:
+    """Delete what describes an earlier volume. On a further drive, that goes with the volume's folder."""
+    for suffix in (".changes", ".crc", ".sums"):
+        path.with_suffix(suffix).unlink(missing_ok=True)
 
 
 def _aside(path: Path) -> Path:

@@ -1,7 +1,6 @@
 """What the disks of a storage server share."""
 
 import asyncio
-import os
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,7 +12,6 @@ from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
 from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
-from plasmacloud.vmc.storage.builtin.files.checksum_file import ChecksumFile
 from plasmacloud.vmc.storage.builtin.files.directory import PoolDirectory
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
@@ -51,14 +49,7 @@ class Pool:
 
     async def make_volume(self, disk: DiskFiles, volume: str, image: str, size_bytes: int, progress: Progress) -> None:
         """Create a volume from an image or a snapshot of this pool. Raises `ImageError` and ``OSError``."""
-        origin: ChecksumFile | None = None
-
-        def inherit(source: Path, status: os.stat_result) -> bool:
-            nonlocal origin
-            origin = self.stored.checksums_for_clone(source, status) if self.stored else None
-            return origin is not None
-
-        async with disk.making(volume, lambda: origin) as target:
+        async with disk.making(volume) as target:
             await make_disk(
                 self.qemu,
                 self.files.images,
@@ -68,9 +59,6 @@ class Pool:
                 progress=progress,
                 lock=self.files.lock,
                 must_boot=volume == ROOT,
-                verifier=self.stored,
-                inherit=inherit,
+                verifier=self.stored or StoredFiles(self.files.directory),
                 await_snapshot=SnapshotFiles(self.files.directory).await_volume,
             )
-            if origin is not None:
-                await disk.update_metadata()  # The first update deletes the change log, on which these checksums rely.

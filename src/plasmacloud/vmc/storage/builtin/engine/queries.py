@@ -18,16 +18,17 @@ from plasmacloud.vmc.storage.builtin.files.block_crcs import (
     BLOCK_BYTES,
     CHUNK_BLOCKS,
     CONFLICT_CRC,
+    LOST_CRC,
     block_crcs,
     split,
 )
-from plasmacloud.vmc.storage.builtin.files.checksum_file import UNKNOWN
 from plasmacloud.vmc.storage.builtin.files.damage_log import Doubt
 from plasmacloud.vmc.storage.builtin.files.drive_reads import evict, read_blocks, read_uncached
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.chunks import (
     CHUNK_BYTES,
     REGION_CHUNKS,
+    UNREADABLE_DIGEST,
     chunk_range,
     digest,
     read_at,
@@ -163,17 +164,19 @@ def read_chunk(volume: Volume, chunk: int, *, cached: bool = False) -> ChunkCopy
     blocks: list[bytes | None] = []
     with contextlib.suppress(OSError):
         blocks += split(read_at(file.fileno(), offset, length), BLOCK_BYTES) if cached else ()
-    blocks, crcs, trust = blocks or read_blocks(file.fileno(), offset, length), checksums.expected(offset, length), []
+    blocks, expected = blocks or read_blocks(file.fileno(), offset, length), checksums.expected(offset, length)
+    crcs, trust = list[bytes | None](expected), []
     for index, block in enumerate(blocks):
         number = chunk * CHUNK_BLOCKS + index
-        trust.append(Trust.UNREADABLE if block is None else checksums.judge(number, block_crcs(block), crcs[index]))
-        if block is None and chunk // REGION_CHUNKS in checksums.uncertain and crcs[index] != CONFLICT_CRC:
+        trust.append(Trust.UNREADABLE if block is None else checksums.judge(number, block_crcs(block), expected[index]))
+        is_unknown = chunk // REGION_CHUNKS in checksums.uncertain or crcs[index] == LOST_CRC
+        if block is None and is_unknown and crcs[index] != CONFLICT_CRC:
             crcs[index] = None
         elif trust[-1] >= Trust.DAMAGED and (doubt := volume.damage.doubts.get(number)):
             crcs[index] = doubt.crc  # The stored CRC may be older than a flushed write.
     if cached and Trust.DAMAGED in trust:
         return read_chunk(volume, chunk)
-    return ChunkCopy(blocks, checksums.digests(range(chunk, chunk + 1)).get(chunk), crcs=crcs, trust=trust)
+    return ChunkCopy(blocks, crcs=crcs, trust=trust)
 
 
 def inspect(volume: Volume, chunks: range) -> Inspection:
@@ -188,6 +191,8 @@ def inspect(volume: Volume, chunks: range) -> Inspection:
             if not data or not volume.checksums.accepts(offset + start, data):
                 evict(file.fileno(), offset + start, CHUNK_BYTES)  # An intact page in the cache would hide the damage.
                 data = volume.read_intact(offset + start, min(CHUNK_BYTES, length - start))
-            digests[(offset + start) // CHUNK_BYTES] = UNKNOWN if data is None else digest(data)
-    suspects = {chunk for chunk in chunks if chunk in volume.damage.unrepaired or digests.get(chunk) == UNKNOWN}
+            digests[(offset + start) // CHUNK_BYTES] = UNREADABLE_DIGEST if data is None else digest(data)
+    suspects = {
+        chunk for chunk in chunks if chunk in volume.damage.unrepaired or digests.get(chunk) == UNREADABLE_DIGEST
+    }
     return Inspection(digests, suspects)

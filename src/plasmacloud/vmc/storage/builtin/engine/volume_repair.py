@@ -73,7 +73,7 @@ def share_findings(volume: Volume, link: Link) -> None:
     for start in range(0, len(blocks), _DOUBTS_PER_MESSAGE):
         with volume.lock:
             doubts = {
-                block: (doubt, volume.checksums.expected(block * BLOCK_BYTES, BLOCK_BYTES)[0] or LOST_CRC)
+                block: (doubt, volume.checksums.expected(block * BLOCK_BYTES, BLOCK_BYTES)[0])
                 for block in blocks[start : start + _DOUBTS_PER_MESSAGE]
                 if (doubt := volume.damage.doubts.get(block))
             }

@@ -38,8 +38,3 @@ def bad_blocks(offset: int, data: Buffer, crcs: bytes) -> list[int]:
 
 def split(data: bytes, size_bytes: int = CRC_BYTES) -> list[bytes]:
     return [data[at : at + size_bytes] for at in range(0, len(data), size_bytes)]
-
-
-def fold(crcs: bytes) -> bytes:
-    """Reduce the CRCs of a chunk to one. They are reversed, because errors would cancel out in a plain CRC of CRCs."""
-    return _pack(crc32c(crcs.ljust(CHUNK_BLOCKS * CRC_BYTES, b"\0")[::-1]))

@@ -13,12 +13,16 @@ from its CRC, so a copy of a bad block is bad too.
 import os
 import struct
 import zlib
+from pathlib import Path
 from typing import Final, TypeVar
 
 import msgspec
 
 from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, CRC_BYTES, split
+from plasmacloud.vmc.storage.builtin.files.damage_log import Doubt
+from plasmacloud.vmc.storage.builtin.files.drive_reads import read_blocks
+from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, allocated_units, read_at
 
@@ -62,6 +66,26 @@ class Header(msgspec.Struct, frozen=True, array_like=True):
     """The data's modification time if it was closed cleanly."""
     inode: int = 0
     """That of this file. It changes when the pool is copied, and then the modification time proves no edit."""
+    doubts: dict[int, Doubt] = {}
+    settled: set[int] = set()
+    """The regions that are in ``uncertain`` only because release 0.5.0 would take their ``doubts`` for damage."""
+    crash: Doubt | None = None
+    rewritten: dict[int, tuple[int, bytes]] = {}
+    unverified_blocks: int = 0
+
+
+class _Progress(msgspec.Struct, frozen=True):
+    """Takes the place of the header until the file is sealed."""
+
+    done_bytes: int
+    token: int
+
+
+def crc_path(path: Path) -> Path:
+    """Return the checksum file of an image, of a snapshot's volume or of a draft."""
+    if path.parent.name == "images":  # Operators put their own files into that directory.
+        return path.parents[1] / "image-checksums" / f"{path.name}.crc"
+    return data_path(path).with_suffix(".crc")
 
 
 def crc_position(offset: int) -> int:
@@ -73,8 +97,14 @@ class CrcFile(SharedFile):
     """An open checksum file. Offsets and sizes are those of the data, and ranges begin at a block."""
 
     def header(self) -> Header:
-        """Return the newer header, or an empty one."""
-        headers = (read_record(self.fileno(), at, _SLOT_BYTES, Header) or Header() for at in (0, _SLOT_BYTES))
+        """Return the newer header, or an empty one. One unreadable slot counts as torn."""
+        headers = []
+        for at in (0, _SLOT_BYTES):
+            try:
+                headers.append(read_record(self.fileno(), at, _SLOT_BYTES, Header) or Header())
+            except OSError:
+                if at and not headers:
+                    raise
         return max(headers, key=lambda each: each.sequence)
 
     def write_header(self, header: Header) -> Header:
@@ -83,6 +113,25 @@ class CrcFile(SharedFile):
         write_record(self, header.sequence % 2 * _SLOT_BYTES, _SLOT_BYTES, following)
         return following
 
+    def progress(self, token: int = 0) -> int:
+        """Return the offset that `record_progress` has recorded with this token, or 0."""
+        progress = read_record(self.fileno(), 0, _SLOT_BYTES, _Progress)
+        return progress.done_bytes if progress and progress.token == token else 0
+
+    def record_progress(self, done_bytes: int, token: int = 0) -> None:
+        """Sync the CRCs, and note that they are complete up to an offset."""
+        os.fdatasync(self.fileno())
+        write_record(self, 0, _SLOT_BYTES, _Progress(done_bytes, token))
+
+    def seal(self, data: os.stat_result, damage: dict[int, tuple[Problem, bytes]]) -> None:
+        """Record durably that the CRCs describe the synced file with this status, as for a cleanly closed volume."""
+        self.truncate(file_bytes := crc_position(data.st_size))
+        os.fdatasync(self.fileno())
+        inode = os.fstat(self.fileno()).st_ino
+        header = Header(file_bytes=file_bytes, damage=damage, closed_ns=data.st_mtime_ns, inode=inode)
+        self.write_header(self.write_header(header))  # Both slots get it, so that damage to one does no harm.
+        os.fdatasync(self.fileno())
+
     def read(self, offset: int, length: int) -> bytes:
         return read_at(self.fileno(), crc_position(offset), -(-length // BLOCK_BYTES) * CRC_BYTES)
 
@@ -90,9 +139,24 @@ class CrcFile(SharedFile):
         """Write the CRCs of a range. None stands for those of zeros."""
         self.write(crc_position(offset), -(-length // BLOCK_BYTES) * CRC_BYTES, crcs)
 
+    def copy_in(self, offset: int, crcs: bytes) -> None:
+        """Write CRCs, and leave those of a hole unallocated."""
+        self.write(crc_position(offset), len(crcs), crcs if crcs != bytes(len(crcs)) else None)
+
     def grow(self, size_bytes: int) -> None:
         if os.fstat(self.fileno()).st_size < crc_position(size_bytes):
             self.truncate(crc_position(size_bytes))
+
+    def discard_unreadable(self) -> None:
+        """Forget the cached pages, and turn those that the drive cannot read into holes, which can be written again."""
+        os.posix_fadvise(self.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        for offset, length in self.data_ranges(os.fstat(self.fileno()).st_size):
+            try:
+                read_at(self.fileno(), offset, length)
+            except OSError:
+                for index, page in enumerate(read_blocks(self.fileno(), offset, length)):
+                    if page is None:
+                        self.write(offset + index * BLOCK_BYTES, BLOCK_BYTES, None)
 
     def regions(self, size_bytes: int) -> set[int]:
         """Return the regions that should hold data."""

@@ -39,6 +39,19 @@ def data_path(path: Path) -> Path:
     return Path(target) if _TARGET.fullmatch(target) else path
 
 
+def sidecar(path: Path, suffix: str) -> Path:
+    """Return a file that describes a volume. It lies beside the data, unless an unconverted one is beside the link."""
+    return (path if path.with_suffix(suffix).exists() else data_path(path)).with_suffix(suffix)
+
+
+def remove_sidecars(path: Path, *suffixes: str) -> None:
+    """Delete such files durably. The one in use goes last, so that no stale one can take its place."""
+    for file in (each.with_suffix(suffix) for each in (data_path(path), path) for suffix in suffixes):
+        with contextlib.suppress(FileNotFoundError):
+            file.unlink()
+            sync_directory(file.parent)
+
+
 def drive_path(target: Path) -> Path:
     """Return the drive on which the target of a link lies."""
     return target.parents[3]

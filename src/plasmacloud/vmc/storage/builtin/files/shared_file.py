@@ -9,13 +9,13 @@ from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, Buffer, Range, al
 
 
 class SharedFile:
-    """A file that is open for reading and writing until the last reference to it is dropped. Raises ``OSError``.
+    """A file that is open until the last reference to it is dropped. Raises ``OSError``.
 
     An explicit close could let another file take the descriptor while a thread is about to write to it.
     """
 
-    def __init__(self, path: Path, *, create: bool = False) -> None:
-        self._descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0), 0o600)
+    def __init__(self, path: Path, *, create: bool = False, mode: int = os.O_RDWR) -> None:
+        self._descriptor = os.open(path, mode | os.O_CLOEXEC | (os.O_CREAT if create else 0), 0o600)
         self.journal: collections.deque[Range] | None = None
         """While the file is being copied, `write` appends its ranges here."""
 

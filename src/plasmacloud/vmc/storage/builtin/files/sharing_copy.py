@@ -1,4 +1,4 @@
-"""Writes a copy that shares its blocks with a similar file wherever the two are equal.
+"""Writes a new image, snapshot or clone with its checksums. It may share its blocks with a similar file.
 
 Each range is first made a reflink of the similar file, and then compared with the wanted data. Only the copy itself is
 compared, so the similar file may be damaged, or be written by a guest meanwhile.
@@ -11,31 +11,80 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory
 from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.base.files.sparse_files import clone_range
+from plasmacloud.vmc.model.scrubs import Problem
+from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, bad_blocks, block_crcs
+from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
-from plasmacloud.vmc.storage.shared.chunks import is_zero, read_at, write_at
+from plasmacloud.vmc.storage.shared.chunks import is_zero, read_at, sparse_parts, write_at
+from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES
+from plasmacloud.vmc.storage.shared.page_cache import DropBehind
 from plasmacloud.vmc.storage.shared.reserve import ReserveError
 
-_BLOCK_BYTES: Final = 4096
+_MAX_LISTED: Final = 100_000
 
 
 class SharingCopy:
-    """A new file, which the caller must sync. ``similar`` lists the best file first. Methods raise ``OSError``."""
+    """A new file, which `finish` completes. ``similar`` lists the best file first. Methods raise ``OSError``.
 
-    def __init__(self, path: Path, size_bytes: int, similar: Iterable[Path]) -> None:
-        self.file = SharedFile(path, create=True)
-        self.file.truncate(0)
-        self.file.truncate(size_bytes)
+    A copy that ``resumes`` keeps what an earlier one has made durable. `complete` must then get ascending ranges.
+    """
+
+    def __init__(self, path: Path, size_bytes: int, similar: Iterable[Path] = (), *, resumes: bool = False) -> None:
+        self._folder = crc_path(path).parent
+        if self._folder != path.parent:
+            create_directory_durably(self._folder)
+        self.file, self.crcs = SharedFile(path, create=True), CrcFile(crc_path(path), create=True)
+        self.done_bytes = self._unsynced_bytes = 0
+        if resumes and os.fstat(self.file.fileno()).st_size == size_bytes:
+            self.done_bytes = size_bytes if self.crcs.header().sequence else self.crcs.progress()
+        else:
+            self.file.truncate(0)
+            self.crcs.truncate(0)
+            self.file.truncate(size_bytes)
+        self._damage: dict[int, tuple[Problem, bytes]] = {}
+        self._caches = [DropBehind(self.file)]
         self._base: SharedFile | None = None
         for candidate in similar:
             with contextlib.suppress(OSError):
                 if candidate.stat().st_dev == os.fstat(self.file.fileno()).st_dev:
                     self._base = SharedFile(candidate)
+                    self._caches.append(DropBehind(self._base))
                     break
+
+    def write(self, offset: int, data: bytes, crcs: bytes = b"") -> None:
+        """Write data that has these CRCs. Data without CRCs is new to the pool, and need not be aligned."""
+        for start, length, part in sparse_parts(offset, data):
+            self.file.write(start, length, part)
+            if not crcs and part is None and not (start | length) % BLOCK_BYTES:
+                self.crcs.store(start, length, None)
+            elif not crcs:
+                head = read_at(self.file.fileno(), start - start % BLOCK_BYTES, start % BLOCK_BYTES)
+                tail = read_at(self.file.fileno(), start + length, -(start + length) % BLOCK_BYTES)
+                self.crcs.copy_in(start - len(head), block_crcs(head + (part or bytes(length)) + tail))
+        if crcs:
+            self.crcs.copy_in(offset, crcs)
+            for at in bad_blocks(offset, data, crcs) if len(self._damage) < _MAX_LISTED else ():
+                self._damage[at // BLOCK_BYTES] = Problem.CHECKSUM, block_crcs(data[at - offset :][:BLOCK_BYTES])
+            self._advance(offset, len(data))
+
+    def clone(self, source: int, offset: int, length: int, crcs: bytes) -> bool:
+        """Share a range of another file, which has these CRCs, and return whether that was possible."""
+        if is_shared := clone_range(source, self.file.fileno(), offset, length):
+            self.crcs.copy_in(offset, crcs)
+        return is_shared
+
+    def has(self, offset: int, data: bytes) -> bool:
+        with contextlib.suppress(OSError):
+            return read_at(self.file.fileno(), offset, len(data)) == data
+        return False
 
     def guess(self, offset: int, length: int) -> bytes:
         """Begin a range, and return the data that it probably should have."""
+        for cache in self._caches:
+            cache.visit(offset, length)
         if self._base is not None:
             is_shared = clone_range(self._base.fileno(), self.file.fileno(), offset, length)
             try:
@@ -44,19 +93,47 @@ class SharingCopy:
                 write_at(self.file.fileno(), offset, length, None)
         return bytes(length)
 
-    def complete(self, offset: int, data: bytes) -> None:
-        """Write the blocks of a range that differ from ``data``."""
+    def complete(self, offset: int, data: bytes, crcs: bytes) -> None:
+        """Write the blocks of a range that differ from ``data``. Release 0.5.0 sends no ``crcs``."""
         descriptor = self.file.fileno()
         present = read_at(descriptor, offset, len(data))
 
         def compare(start: int) -> tuple[bool, bool]:
-            block = data[start : start + _BLOCK_BYTES]
+            block = data[start : start + BLOCK_BYTES]
             return present.startswith(block, start), is_zero(block)
 
-        for (is_equal, is_empty), group in itertools.groupby(range(0, len(data), _BLOCK_BYTES), compare):
+        for (is_equal, is_empty), group in itertools.groupby(range(0, len(data), BLOCK_BYTES), compare):
             if not is_equal:
                 starts = list(group)
-                part = data[starts[0] : starts[-1] + _BLOCK_BYTES]
+                part = data[starts[0] : starts[-1] + BLOCK_BYTES]
                 if len(part) > measure(descriptor).until(Fullness.BACKFILLFULL):
                     raise ReserveError
                 write_at(descriptor, offset + starts[0], len(part), None if is_empty else part)
+        self.crcs.copy_in(offset, crcs or block_crcs(data))
+        self._advance(offset, len(data))
+
+    def _advance(self, offset: int, length: int) -> None:
+        self._unsynced_bytes += length
+        if self._unsynced_bytes >= SYNC_BYTES:
+            self._unsynced_bytes = 0
+            self.sync(offset + length)
+
+    def rewind(self) -> None:
+        """Discard what an interrupted copy has left after `done_bytes`, which may be a wrong guess."""
+        size_bytes = os.fstat(self.file.fileno()).st_size
+        self.file.truncate(self.done_bytes)
+        self.file.truncate(size_bytes)
+
+    def sync(self, done_bytes: int = 0) -> None:
+        os.fdatasync(self.file.fileno())
+        self.crcs.record_progress(done_bytes)
+
+    def finish(self, size_bytes: int = 0) -> None:
+        """Extend the file to at least this size, and make it durable with its checksums."""
+        if size_bytes > os.fstat(self.file.fileno()).st_size:
+            self.file.truncate(size_bytes)
+        os.fsync(self.file.fileno())
+        self.crcs.seal(os.fstat(self.file.fileno()), self._damage)
+        sync_directory(self._folder)
+        for cache in self._caches:
+            cache.close()

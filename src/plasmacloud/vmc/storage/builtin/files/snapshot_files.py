@@ -5,8 +5,8 @@
     DIR/snapshots/ID/disk               the name of the disk that it was taken of
     DIR/snapshots/ID/root.raw           the root volume
     DIR/snapshots/ID/volume-NAME.raw    each other volume
-    DIR/snapshots/ID/*.sums             the checksums of each volume
-    DIR/snapshots/ID.new/upload         the `UploadState` of a draft that a client may continue
+    DIR/snapshots/ID/*.crc              the checksums of each volume, unless they are with it on a further drive
+    DIR/snapshots/ID.new/upload         the `UploadState` of a draft that a client or a fetch may continue
 
 A snapshot is written to the directory ``ID.new``, which is renamed when all of it is on stable storage.
 A volume on a further drive is a symbolic link; see `drives.links`.
@@ -14,10 +14,11 @@ A volume on a further drive is a symbolic link; see `drives.links`.
 
 import asyncio
 import contextlib
+import math
 import re
 import shutil
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -27,13 +28,16 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
 from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.vmc.model.snapshots import SNAPSHOT_ID, Snapshot
-from plasmacloud.vmc.storage.builtin.files.checksum_file import SNAPSHOT_IDENTITY, SUFFIX, ChecksumFile
+from plasmacloud.vmc.storage.builtin.files.crc_file import crc_path
 from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet, VolumeRequest
 from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.shared.images.formats import ImageError
 
 _ARRIVE_S: Final = 20.0
 """The time within which this server starts to fetch the snapshot of a clone."""
+_STALLED_S: Final = 150.0
+FETCH: Final = "fetch"
+"""The `UploadState.token` of a copy from another server."""
 _POLL_S: Final = 0.2
 _UPLOAD_KEPT_S: Final = 24 * 3600.0
 
@@ -78,10 +82,10 @@ class SnapshotFiles:
         return self._directory_of(snapshot_id, draft=draft) / (f"volume-{volume}.raw" if volume else "root.raw")
 
     async def await_volume(self, snapshot_id: str, volume: str, progress: Callable[[str], None]) -> Path:
-        """Return a volume of a snapshot, once this server has it. A transfer that stalls ends by its own deadline."""
+        """Return a volume of a snapshot, once this server has it. Only a lack of progress ends the wait."""
         path, deadline = self.path(snapshot_id, volume), time.monotonic() + _ARRIVE_S
         while not path.exists():
-            if self.is_arriving(snapshot_id):
+            if self._idle_s(snapshot_id) < _STALLED_S:
                 deadline = time.monotonic() + _ARRIVE_S
             elif time.monotonic() > deadline:
                 raise ImageError(
@@ -94,6 +98,13 @@ class SnapshotFiles:
     def is_arriving(self, snapshot_id: str) -> bool:
         """Return whether the snapshot is being written."""
         return self._directory_of(snapshot_id, draft=True).exists()
+
+    def _idle_s(self, snapshot_id: str) -> float:
+        """Return the time since a draft was last written."""
+        with contextlib.suppress(OSError, ValueError):
+            files = self._directory_of(snapshot_id, draft=True).iterdir()
+            return abs(time.time() - max(path.stat().st_mtime for path in files if path.exists()))
+        return math.inf
 
     def stored(self, sizes: Mapping[str, Mapping[str, int]] | None = None) -> dict[str, tuple[str, frozenset[str]]]:
         """Return, by ID, the disk of each snapshot and the volumes whose files are not shorter than ``sizes``."""
@@ -138,13 +149,6 @@ class SnapshotFiles:
     def publish(self, snapshot_id: str) -> None:
         """Make a draft, whose files must be synced, the snapshot. It replaces what is left of a damaged copy."""
         draft, final = self._directory_of(snapshot_id, draft=True), self._directory_of(snapshot_id)
-        for path in draft.glob("*.raw"):
-            if (target := data_path(path)) != path:
-                checksums = ChecksumFile(target.with_suffix(SUFFIX), SNAPSHOT_IDENTITY)
-                if checksums.path.exists():  # They belong beside the link.
-                    checksums.copy_to(ChecksumFile(path.with_suffix(SUFFIX), SNAPSHOT_IDENTITY))
-                    checksums.path.unlink()
-                sync_directory(target.parent)
         (draft / "upload").unlink(missing_ok=True)
         sync_directory(draft)
         self._delete(final)
@@ -166,17 +170,22 @@ class SnapshotFiles:
             with contextlib.suppress(OSError, ConfigError, msgspec.MsgspecError):
                 name, state = marker.parent.stem, msgspec.json.decode(marker.read_bytes(), type=UploadState)
                 sizes = {self.path(name, volume, draft=True): size for volume, size in state.sizes.items()}
-                if abs(time.time() - marker.stat().st_mtime) < _UPLOAD_KEPT_S and all(
-                    self._size_of(path) == size and measure(path).level() < Fullness.BACKFILLFULL
+                if self._idle_s(name) < _UPLOAD_KEPT_S and all(
+                    self._size_of(path) == size
+                    and crc_path(path).exists()
+                    and measure(path).level() < Fullness.BACKFILLFULL
                     for path, size in sizes.items()
                 ):
                     uploads[name] = state
         return uploads
 
-    def drafts(self) -> list[str]:
-        """Return the IDs of the snapshots that have a draft, except the `uploads`."""
+    def drafts(self, recorded: Collection[str] | None = None) -> list[str]:
+        """Return the IDs of the snapshots that have a draft, except the `uploads`. A fetch must be ``recorded``."""
         names = {draft.stem for draft in self.directory.glob("*.new") if SNAPSHOT_ID.fullmatch(draft.stem)}
-        return sorted(names.difference(self.uploads() if names else ()))
+        uploads = self.uploads() if names else {}
+        return sorted(
+            names - {it for it in uploads if uploads[it].token != FETCH or recorded is None or it in recorded}
+        )
 
     def discard_drafts(self) -> None:
         for snapshot_id in self.drafts():

@@ -44,4 +44,5 @@ class Peers:
                     endpoints.append(
                         ImageEndpoint(peer.address, self._tls.context() if peer.tls else None, peer.server)
                     )
-        return endpoints
+        # Each server begins with its successor, so that they do not all ask the same one.
+        return sorted(endpoints, key=lambda each: (each.server < self._server, each.server))

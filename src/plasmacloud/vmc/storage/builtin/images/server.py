@@ -1,6 +1,7 @@
 """Answers the requests of `protocol` for a built-in pool's images and snapshots."""
 
 import asyncio
+import contextlib
 import secrets
 from collections.abc import Awaitable, Callable
 from typing import Final
@@ -9,6 +10,7 @@ from msgspec.structs import replace
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
 from plasmacloud.vmc.storage.builtin.images.scanner import ImageScanner
@@ -37,9 +39,11 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
 )
 from plasmacloud.vmc.storage.shared.images.provisioning import is_built_in
 from plasmacloud.vmc.storage.shared.images.session import Session
-from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, clone_file
+from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress
 
 _CONFLICT: Final = "the servers have different files of this name; import the right one with --replace"
+_COPIES_AT_ONCE: Final = 2
+"""Further servers are refused, and turn to those that have finished. So the sources triple with each round."""
 
 
 IntegrityHandler = Callable[[IntegrityRequest, Session], Awaitable[Answer]]
@@ -69,6 +73,7 @@ class ImageRequestHandler:
         self._scanner = ImageScanner(catalog.directory)
         self._scanning = asyncio.Lock()
         self._snapshots = snapshots
+        self._sending = asyncio.Semaphore(_COPIES_AT_ONCE)
 
     async def answer(self, request: Request, session: Session) -> Answer:
         match request:
@@ -83,7 +88,7 @@ class ImageRequestHandler:
                 raise ImageRefused("only a pool in Ceph can adopt an RBD image", hint="choose one with --pool")
             case ReadImage(name=name):
                 check_image_name(name)
-                await session.serve_volumes(self._catalog.open(request))
+                await self._send(request, session)
             case ImportImage() | SaveImage():
                 return Answer(images=(await self._add(request, session),))
             case ListBadBlocks() | ScrubVolume():
@@ -94,13 +99,22 @@ class ImageRequestHandler:
                 await self._snapshots(request, session)
         return Answer()
 
+    async def _send(self, request: ReadImage, session: Session) -> None:
+        if request.can_wait and self._sending.locked():
+            raise ImageRefused("the servers that have it are busy with other copies")
+        async with self._sending if request.can_wait else contextlib.nullcontext():
+            with self._catalog.open(request).uncached() as source:
+                await session.serve_volumes(source)
+
     async def _add(self, request: ImportImage | SaveImage, session: Session) -> ImageInfo:
         catalog, name = self._catalog, request.name
         catalog.check_free(name, replace=request.replace)
         if isinstance(request, ImportImage):
             allowance, counts = await catalog.allowance(name), not request.temporary
             with catalog.draft(name, VOLUME_ENDING if request.raw else "") as draft:
-                image, version = await receive_file(draft, allowance, self._qemu, request, session)
+                copy = await asyncio.to_thread(SharingCopy, draft, 0)
+                image, version = await receive_file(draft, allowance, self._qemu, request, session, copy.write)
+                await asyncio.to_thread(copy.finish)
                 await catalog.add(
                     name,
                     draft,
@@ -113,7 +127,7 @@ class ImageRequestHandler:
         else:
             source, progress = SnapshotFiles(self._directory.parent).path(request.id, request.volume), CopyProgress()
             with catalog.draft(name) as draft:
-                await session.reporting(clone_file(source, draft, progress, catalog.verifier), progress)
+                await session.reporting(catalog.verifier.clone(source, draft, 0, progress), progress)
                 await catalog.add(
                     name,
                     draft,

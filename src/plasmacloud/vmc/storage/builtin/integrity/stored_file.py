@@ -1,53 +1,92 @@
-"""Verifies and repairs one file that never changes: an image, or a volume of a snapshot."""
+"""Verifies and repairs one file that never changes: an image, or a volume of a snapshot.
 
+A bad block is replaced by any copy that has its CRC. The CRC itself may be damaged, so the verified copies decide
+otherwise. Verified copies differ only if the data was damaged before it got checksums, and then their majority decides.
+"""
+
+import collections
 import contextlib
 import errno
 import fcntl
 import os
-from collections.abc import Callable, Iterable
-from typing import Final, TypeVar
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Final
 
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory
 from plasmacloud.vmc.model.scrubs import Problem, ScrubSubject
 from plasmacloud.vmc.storage.builtin.engine.link import ask_option
-from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy, correct_content
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CRC_BYTES
-from plasmacloud.vmc.storage.builtin.files.checksum_file import ChecksumFile, hash_chunks, mismatches, suspects
+from plasmacloud.vmc.storage.builtin.files.block_crcs import (
+    BLOCK_BYTES,
+    CHUNK_BLOCKS,
+    CRC_BYTES,
+    bad_blocks,
+    block_crcs,
+    split,
+)
+from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog
-from plasmacloud.vmc.storage.builtin.files.drive_reads import evict, read_blocks
+from plasmacloud.vmc.storage.builtin.files.drive_reads import read_blocks, read_uncached
+from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums, matches
+from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.shared.chunks import (
     CHUNK_BYTES,
     REGION_BYTES,
     REGION_CHUNKS,
     AllocationScan,
-    allocated_chunks,
+    Range,
     allocated_units,
     chunk_range,
     chunks_of,
-    digest,
     read_at,
     region_chunks,
+    runs,
     write_at,
 )
+from plasmacloud.vmc.storage.shared.images.protocol import BadBlock
+from plasmacloud.vmc.storage.shared.images.volume_io import check_space
 from plasmacloud.vmc.storage.shared.nbd import wire
+from plasmacloud.vmc.storage.shared.page_cache import DropBehind
 from plasmacloud.vmc.storage.shared.tls import PoolTls, parse_server
 
 _ANSWER_S: Final = 30.0
 _MAX_OTHER_COPIES: Final = 3
-
-T = TypeVar("T")
+_READ_BEFORE_CLONE_BYTES: Final = 4 << 30
+"""A file with less data is read before it is cloned, because other servers can then still repair it."""
 
 
 class Question(msgspec.Struct, frozen=True):
-    """Asks for the `ChunkCopy` of ``chunk``, or else for the checksums of ``region``."""
+    """Asks for the CRCs of ``extent``, which release 0.5.0 ignores, or else for the blocks of ``chunk``."""
 
     subject: ScrubSubject
     version: str
     size_bytes: int
     chunk: int | None = None
-    region: int = 0
+    extent: Range | None = None
+
+
+class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A bad block is None. Release 0.5.0 sends bad blocks too, with the ``checksum`` that their chunk should have."""
+
+    blocks: list[bytes | None] = []
+    checksum: bytes | None = None
+    crcs: bytes = b""
+
+    @property
+    def is_verified(self) -> bool:
+        return self.checksum is None or matches(b"".join(filter(None, self.blocks)), self.checksum)
+
+
+def correct_block(block: bytes | None, crc: bytes, others: list[bytes], verified: list[bytes]) -> bytes | None:
+    """Return what a block with this CRC should contain, given all other copies and the verified ones, or else None."""
+    if block and block_crcs(block) == crc:
+        verified = [block, *verified]
+    elif matching := [each for each in others if block_crcs(each) == crc]:
+        return matching[0]
+    return next((each for each, votes in collections.Counter(verified).items() if 2 * votes > len(verified)), None)
 
 
 class StoredFile:
@@ -58,7 +97,7 @@ class StoredFile:
         identity: Question,
         descriptor: int,
         status: os.stat_result,
-        checksums: ChecksumFile,
+        path: Path,
         damage: DamageLog,
         peers: Callable[[], Iterable[str]],
         tls: PoolTls,
@@ -68,14 +107,24 @@ class StoredFile:
         self._descriptor = descriptor
         self._scan = AllocationScan()
         self._status = status
-        self._checksums = checksums
+        self._crc_path, is_image = crc_path(path), identity.subject.kind == "image"
+        old_identity = f"{status.st_ino} {status.st_mtime_ns}".encode() if is_image else b"snapshot"
+        self._old = OldChecksums((self._crc_path if is_image else path).with_suffix(".sums"), old_identity)
+        self._crcs: CrcFile | None = None
+        with contextlib.suppress(FileNotFoundError):
+            header = (crcs := CrcFile(self._crc_path, mode=os.O_RDONLY)).header()
+            if header.sequence and (header.closed_ns == status.st_mtime_ns or not is_image):
+                self._crcs = crcs
         self._peers, self._tls = peers, tls
         self._without_copy: set[str] = set()
         self._damage = damage
 
+    def fileno(self) -> int:
+        return self._descriptor
+
     def regions(self) -> list[int]:
         """Return the regions that hold data, or that should."""
-        described = (region for region in self._checksums.regions() if region * REGION_BYTES < self.size_bytes)
+        described = self._crcs.regions(self.size_bytes) if self._crcs else self._old.regions()
         return sorted({*allocated_units(self._descriptor, 0, self.size_bytes, REGION_BYTES), *described})
 
     def data_chunks(self, region: int) -> list[int]:
@@ -83,107 +132,166 @@ class StoredFile:
         chunks = region_chunks(region, self.size_bytes)
         if len(allocated := self._scan.chunks(self._descriptor, chunks)) == len(chunks):
             return allocated
-        nonzero = (chunk for chunk, checksum in self.checksums(chunks).items() if checksum)
-        return sorted({*allocated, *nonzero})
+        return sorted((self._crcs or self._old).data_chunks(chunks).union(allocated))
 
-    def checksums(self, chunks: range) -> dict[int, bytes]:
-        """Return the checksums that are known for these chunks."""
-        known: dict[int, bytes] = {}
-        for region in range(chunks.start // REGION_CHUNKS, -(-chunks.stop // REGION_CHUNKS)):
-            page = self._checksums.read(region)
-            if page is not None and page.size_bytes == self.size_bytes:
-                described = region_chunks(region, self.size_bytes)
-                known |= page.known(range(max(chunks.start, described.start), min(chunks.stop, described.stop)))
-        return known
+    def extents(self) -> Iterator[Range]:
+        for region in self.regions():
+            yield from runs(self.data_chunks(region), self.size_bytes)
 
-    def update(self, region: int) -> int:
-        """Compute the missing checksums of a region, and return the number of bytes read."""
-        chunks = region_chunks(region, self.size_bytes)
-        known = self.checksums(chunks)
-        folded = [chunk for chunk, checksum in known.items() if len(checksum) == CRC_BYTES]
-        if len(known) == len(chunks) and not folded:
-            return 0
-        missing = folded + [chunk for chunk in allocated_chunks(self._descriptor, chunks) if chunk not in known]
-        digests = hash_chunks(self._descriptor, missing, self.size_bytes, known)
-        with open(f"/proc/self/fd/{self._descriptor}", "rb", buffering=0) as file:
-            fcntl.flock(file, fcntl.LOCK_SH)  # This excludes `_rewrite`.
-            self._check_unchanged()
-            self._checksums.create()
-            final = {chunk: each for chunk, each in self.checksums(chunks).items() if len(each) != CRC_BYTES}
-            self._checksums.write(region, self.size_bytes, digests | final)
-        return len(missing) * CHUNK_BYTES
+    def crcs(self, offset: int, length: int) -> bytes:
+        return self._crcs.read(offset, length) if self._crcs else self._old.crcs(self._descriptor, offset, length)
+
+    def read_blocks(self, offset: int, length: int) -> tuple[bytes, bytes]:
+        """Return whole blocks, with zeros past the end, and their CRCs. Those that nothing repairs stay bad."""
+        return self._read_intact(offset, length) or self._read_repaired(offset, length)
 
     def read(self, offset: int, length: int) -> bytes:
-        """Return a verified range, with zeros past the end. Damage is repaired, or else it is an error."""
-        start = offset // CHUNK_BYTES * CHUNK_BYTES
-        end = min(chunks_of(offset, length).stop * CHUNK_BYTES, self.size_bytes)
-        if end <= start:
-            return bytes(length)
-        chunks, data = chunks_of(start, end - start), None
-        with contextlib.suppress(OSError):
-            data = read_at(self._descriptor, start, end - start)
-        if data is None or mismatches(start, data, self.checksums(chunks)):
-            data = b"".join(map(self._recover, chunks))
-        return data[offset - start :][:length].ljust(length, b"\0")
+        """Return any range. A bad block in it is an error."""
+        start, count = offset - offset % BLOCK_BYTES, offset % BLOCK_BYTES + length + -(offset + length) % BLOCK_BYTES
+        if (result := self._read_intact(start, count)) is None:
+            for bad in bad_blocks(start, *(result := self._read_repaired(start, count))):
+                where = f"the {self._identity.subject} is damaged at offset {bad}"
+                raise BadBlock(errno.EIO, f"{where}, and no online server has an intact copy")
+        return result[0][offset - start :][:length]
 
-    def read_chunk(self, chunk: int) -> ChunkCopy:
-        blocks = read_blocks(self._descriptor, *chunk_range(chunk, self.size_bytes))
-        return ChunkCopy(blocks, self.checksums(range(chunk, chunk + 1)).get(chunk))
+    def _read_intact(
+        self, offset: int, length: int, read: Callable[[int, int, int], bytes] = read_at
+    ) -> tuple[bytes, bytes] | None:
+        with contextlib.suppress(OSError):
+            if block_crcs(data := read(self._descriptor, offset, length)) == (crcs := self.crcs(offset, length)):
+                return data, crcs
+        return None
+
+    def _read_repaired(self, offset: int, length: int) -> tuple[bytes, bytes]:
+        chunks = (
+            self._read_intact(it * CHUNK_BYTES, CHUNK_BYTES) or self._repair(it) for it in chunks_of(offset, length)
+        )
+        (data, crcs), skipped = map(b"".join, zip(*chunks, strict=True)), offset % CHUNK_BYTES
+        return data[skipped:][:length], crcs[skipped // BLOCK_BYTES * CRC_BYTES :][
+            : -(-length // BLOCK_BYTES) * CRC_BYTES
+        ]
+
+    def answer(self, question: Question) -> Reply:
+        if question.extent is not None:
+            return Reply(crcs=self.crcs(question.extent[0], min(question.extent[1], REGION_BYTES)))
+        if question.chunk is None:  # Release 0.5.0 asks for digests, and takes this for an empty set of them.
+            return Reply()
+        pairs = self._read_chunk(question.chunk)
+        return Reply([block if block and block_crcs(block) == crc else None for block, crc in pairs])
 
     def scrub(self, chunks: range) -> int:
         """Check chunks of one region against the checksums of all copies, and return the number of bytes read."""
-        region = chunks.start // REGION_CHUNKS
-        with contextlib.suppress(OSError):  # A full drive is scrubbed with the checksums that it has.
-            self.update(region)
-        evict(self._descriptor, chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES)
-        digests = hash_chunks(self._descriptor, allocated_chunks(self._descriptor, chunks), self.size_bytes, {})
-        evict(self._descriptor, chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES)
-        doubtful = suspects(digests, self.checksums(chunks))
-        for theirs in self._ask_peers(dict[int, bytes], region=region) if digests else ():
-            doubtful |= suspects(digests, {chunk: theirs[chunk] for chunk in chunks if chunk in theirs})
-        for chunk in sorted(doubtful):
-            self._repair(chunk, self.read_chunk(chunk))
-        return len(digests) * CHUNK_BYTES
+        extent, width = (chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES), CHUNK_BLOCKS * CRC_BYTES
+        with_data = [chunk for chunk in self.data_chunks(chunks.start // REGION_CHUNKS) if chunk in chunks]
+        suspects = {it for it in with_data if not self._read_intact(it * CHUNK_BYTES, CHUNK_BYTES, read_uncached)}
+        for reply in self._ask_peers(extent=extent) if with_data else ():
+            versions = zip(chunks, split(self.crcs(*extent), width), split(reply.crcs, width), strict=False)
+            suspects.update(chunk for chunk, own, theirs in versions if own != theirs)
+        for chunk in sorted(suspects):
+            self._repair(chunk)
+        return len(with_data) * CHUNK_BYTES
 
-    def _recover(self, chunk: int) -> bytes:
-        local = self.read_chunk(chunk)
-        data = local.data if local.problem is None else self._repair(chunk, local)
-        if data is None:
-            where = f"the {self._identity.subject} is damaged at offset {chunk * CHUNK_BYTES}"
-            raise OSError(errno.EIO, f"{where}, and no online server has an intact copy")
-        return data
+    def clone(self, target: Path, size_bytes: int, *, strict: bool) -> Iterator[tuple[int, int]]:
+        """Make a durable copy, and yield the bytes of each step and of all. With ``strict``, refuse bad blocks."""
+        copy, total_bytes = SharingCopy(target, self.size_bytes), sum(length for _, length in self.extents())
+        left_bytes, is_trusted = total_bytes, self._crcs is not None and total_bytes > _READ_BEFORE_CLONE_BYTES
+        listed = (block // CHUNK_BLOCKS for block in (self._crcs.header().damage if self._crcs else ()))
+        damaged = {chunk // REGION_CHUNKS for chunk in (*listed, *self._damage.unrepaired.copy())}
+        for region in self.regions():
+            whole = region * REGION_BYTES, min(REGION_BYTES, self.size_bytes - region * REGION_BYTES)
+            extents = list(runs(self.data_chunks(region), self.size_bytes))
+            if is_trusted and region not in damaged and copy.clone(self._descriptor, *whole, self.crcs(*whole)):
+                yield sum(length for _, length in extents), total_bytes
+                left_bytes = 0  # The rest takes no space either.
+                continue
+            for offset, length in extents:
+                if (intact := self._read_intact(offset, length)) is None and strict:
+                    self.read(offset, length)
+                if intact and copy.clone(self._descriptor, offset, length, intact[1]):
+                    left_bytes = 0
+                else:
+                    check_space(target.parent, max(length, left_bytes if intact else 0))
+                    copy.write(offset, *(intact or self._read_repaired(offset, length)))
+                    left_bytes -= length
+                yield length, total_bytes
+        if strict:
+            self._check_unchanged()
+        copy.finish(size_bytes)
 
-    def _repair(self, chunk: int, local: ChunkCopy) -> bytes | None:
-        problem = local.problem or Problem.CONFLICT
-        correct = correct_content(local, self._ask_peers(ChunkCopy, chunk=chunk))
+    def convert(self) -> Iterator[int]:
+        """Replace the checksums of an earlier release, and yield the bytes of each step. An interruption loses one."""
+        if self._crcs is None and self._identity.version:
+            if self._identity.subject.kind == "image":
+                create_directory_durably(self._crc_path.parent)
+            draft, token = self._crc_path.with_suffix(".converting"), self._status.st_mtime_ns
+            crcs, cache = CrcFile(draft, create=True), DropBehind(self)
+            if not (done_bytes := crcs.progress(token)):
+                crcs.truncate(0)
+            for region in (each for each in self.regions() if each * REGION_BYTES >= done_bytes):
+                check_space(draft.parent, 1)
+                for run in runs(chunks := self.data_chunks(region), self.size_bytes):
+                    cache.visit(*run)
+                    self.read_blocks(*run)  # This repairs what other servers can.
+                    crcs.copy_in(run[0], self._old.crcs(self._descriptor, *run, strict=True))
+                crcs.record_progress((region + 1) * REGION_BYTES, token)
+                yield len(chunks) * CHUNK_BYTES
+            cache.close()
+            crcs.seal(self._status, {})
+            self._check_unchanged()
+            self._crcs = CrcFile(draft.rename(self._crc_path))
+        if self._crcs is not None and self._old.path.exists():
+            sync_directory(self._crc_path.parent)
+            self._old.path.unlink()
+
+    def _read_chunk(self, chunk: int) -> list[tuple[bytes | None, bytes]]:
+        """Return each block as the drive has it, or None if it is unreadable, with its CRC."""
+        extent = chunk_range(chunk, self.size_bytes)
+        return list(zip(read_blocks(self._descriptor, *extent), split(self.crcs(*extent)), strict=True))
+
+    def _repair(self, chunk: int) -> tuple[bytes, bytes]:
+        """Repair a chunk as far as possible, and return its data and CRCs."""
+        pairs = self._read_chunk(chunk)
+        replies = [(it.blocks, it.is_verified) for it in self._ask_peers(chunk=chunk) if len(it.blocks) == len(pairs)]
+        repairs, repaired, remaining = {}, Problem.CHECKSUM, None
+        for index, (block, crc) in enumerate(pairs):
+            others = [(each, is_verified) for blocks, is_verified in replies if (each := blocks[index])]
+            correct = correct_block(block, crc, [it for it, _ in others], [it for it, is_good in others if is_good])
+            problem = Problem.CONFLICT if block_crcs(block or b"") == crc else Problem.CHECKSUM
+            problem = problem if block else Problem.UNREADABLE
+            if correct is None:
+                remaining = problem
+            elif (correct, block_crcs(correct)) != (block, crc):
+                pairs[index], repaired = (correct, block_crcs(correct)), problem
+                repairs[chunk * CHUNK_BYTES + index * BLOCK_BYTES] = correct
         try:
-            if correct is not None and correct != local.data:
-                self._rewrite(chunk, correct)
-                self._damage.record_repair(chunk, problem)
+            if repairs:
+                self._rewrite(repairs)
+                self._damage.record_repair(chunk, repaired)
         except OSError:
             self._check_unchanged()
-            self._damage.record_state(chunk, problem)  # The drive is full or failing.
+            self._damage.record_state(chunk, repaired)  # The drive is full or failing.
             raise
-        self._damage.record_state(chunk, problem if correct is None else None)
-        return correct
+        self._damage.record_state(chunk, remaining)
+        data, crcs = b"".join(it or bytes(BLOCK_BYTES) for it, _ in pairs), b"".join(crc for _, crc in pairs)
+        return data.ljust(CHUNK_BYTES, b"\0"), crcs.ljust(CHUNK_BLOCKS * CRC_BYTES, b"\0")
 
-    def _ask_peers(self, kind: type[T], *, chunk: int | None = None, region: int = 0) -> list[T]:
+    def _ask_peers(self, *, chunk: int = 0, extent: Range | None = None) -> list[Reply]:
         """Return the answers of the servers that respond and have the same file."""
-        question = msgspec.structs.replace(self._identity, chunk=chunk, region=region)
-        answers: list[T] = []
+        question = msgspec.structs.replace(self._identity, chunk=chunk, extent=extent)
+        answers: list[Reply] = []
         for peer in sorted(set(self._peers()) - self._without_copy):
             try:
                 address, is_secure = parse_server(peer)
                 context = self._tls.context() if is_secure else None
                 reply = ask_option(address, context, wire.OPT_STORED_FILE, wire.encode(question), _ANSWER_S)
-                answers.append(msgspec.msgpack.decode(reply, type=kind))
+                answers.append(msgspec.msgpack.decode(reply, type=Reply))
             except (OSError, ConfigError, msgspec.MsgspecError):
                 self._without_copy.add(peer)
             if len(answers) == _MAX_OTHER_COPIES:
                 break
         return answers
 
-    def _rewrite(self, chunk: int, data: bytes) -> None:
+    def _rewrite(self, blocks: dict[int, bytes]) -> None:
         with open(f"/proc/self/fd/{self._descriptor}", "r+b", buffering=0) as file:
             fcntl.flock(file, fcntl.LOCK_EX)  # Other threads and workers may repair the same file.
             self._check_unchanged()
@@ -191,15 +299,18 @@ class StoredFile:
             times_ns = self._status.st_atime_ns, self._status.st_mtime_ns
             os.utime(file.fileno(), ns=times_ns)
             try:
-                write_at(file.fileno(), chunk * CHUNK_BYTES, len(data), data)
+                for offset, data in blocks.items():
+                    write_at(file.fileno(), offset, len(data), data)
             finally:
                 os.utime(file.fileno(), ns=times_ns)
             os.fsync(file.fileno())
-            page = self._checksums.read(chunk // REGION_CHUNKS)
-            if page is not None and page.known([chunk]).get(chunk) not in (None, digest(data)):
-                self._checksums.write(page.region, page.size_bytes, page.digests | page.folded | {chunk: digest(data)})
-        if self.read_chunk(chunk).data != data:
-            raise OSError(errno.EIO, "the drive does not return repaired data")
+        for offset, data in blocks.items():
+            if read_blocks(self._descriptor, offset, len(data)) != [data]:
+                raise OSError(errno.EIO, "the drive does not return repaired data")
+            if self._crcs is not None and self._crcs.read(offset, len(data)) != block_crcs(data):
+                crcs = CrcFile(Path(f"/proc/self/fd/{self._crcs.fileno()}"))
+                crcs.store(offset, len(data), block_crcs(data))
+                os.fdatasync(crcs.fileno())
 
     def _check_unchanged(self) -> None:
         now = os.fstat(self._descriptor)

@@ -9,7 +9,7 @@ from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata
 from plasmacloud.vmc.storage.builtin.replication import hangs
-from plasmacloud.vmc.storage.builtin.scrub.checksummer import Checksummer
+from plasmacloud.vmc.storage.builtin.scrub.checksummer import checksum_disks
 
 _FLUSH_S: Final = 5.0
 _CHECKPOINT_S: Final = 300.0
@@ -38,7 +38,7 @@ class LocalDisks:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._watch())
             tasks.create_task(self._record_checkpoints())
-            tasks.create_task(Checksummer(self.disks, None, self._pool.checksum_limit).run())
+            tasks.create_task(checksum_disks(self.disks, self._pool.files.directory, self._pool.checksum_limit))
 
     async def _watch(self) -> None:
         """Look for hung replicas, and sync the local ones periodically."""

@@ -1,79 +1,87 @@
-"""Computes the checksums that no write has supplied: those of images, of old or cloned data, and after a crash."""
+"""Settles the checksums of volumes after a crash, and converts what earlier releases have stored.
+
+The conversion begins once the release level has risen. It gives CRCs to the data that has none, deletes the ``.sums``
+files, and moves each volume's ``.crc`` and ``.changes`` to its drive. The files record its progress, region by region.
+"""
 
 import asyncio
 import contextlib
+import os
 import time
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Final
 
-from plasmacloud.vmc.model.scrubs import ScrubSubject
+from plasmacloud.base.release_levels import FEATURE_LEVELS
+from plasmacloud.client import Client, ClientError
+from plasmacloud.control.cluster_level import read_level
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
+from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit, pause_s
+from plasmacloud.vmc.storage.builtin.engine.sidecar_copy import SidecarCopy
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
+from plasmacloud.vmc.storage.builtin.files.links import data_path
+from plasmacloud.vmc.storage.builtin.files.old_checksums import CONVERSION_MARKER
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
-_REGIONS_PER_TURN: Final = 256
 _LOOK_S: Final = 2.0
+_RETRY_S: Final = 600.0
 
 
-class Checksummer:
-    """Reads the ``disks`` and ``stored`` files within ``limit``. Files take turns, so a large one delays no other."""
-
-    def __init__(self, disks: Mapping[str, Disk], stored: StoredFiles | None, limit: RateLimit) -> None:
-        self._disks = disks
-        self._stored = stored
-        self._limit = limit
-        self._files: set[tuple[ScrubSubject, int, int]] = set()  # with their inodes and modification times
-        self._scanned_at = 0.0
-        self._jobs: dict[Volume | ScrubSubject, Iterator[int]] = {}
-        self._errors = ErrorThrottle("compute checksums")
-
-    async def run(self) -> None:
-        while True:
-            self._find_volumes()
-            if self._stored is not None and time.monotonic() >= self._scanned_at + _LOOK_S:
-                await self._find_files(self._stored)
-            for key in list(self._jobs):
-                await self._advance(key)
-            if not self._jobs:
-                await asyncio.sleep(_LOOK_S)
-
-    def _find_volumes(self) -> None:
-        for disk in self._disks.values():
-            files = disk.replica.files
-            for volume in files.group.volumes.values() if files.metadata.tracked and not files.metadata.failed else ():
-                if volume.is_open and volume.checksums.pending and volume not in self._jobs:
-                    self._jobs[volume] = checksum_volume(volume, disk)
-
-    async def _find_files(self, stored: StoredFiles) -> None:
-        self._scanned_at = time.monotonic()
+async def convert_pool(client: Client, pool: Pool) -> None:
+    """Allow the conversion when the level has risen, and convert the snapshots and images, until cancelled."""
+    stored, limit = pool.stored or StoredFiles(pool.files.directory), pool.checksum_limit
+    marker, errors = pool.files.directory / CONVERSION_MARKER, ErrorThrottle("convert checksums")
+    while not await in_thread(os.path.exists, marker):
+        with contextlib.suppress(ClientError, OSError):
+            if await read_level(client) >= FEATURE_LEVELS["checksum-conversion"]:
+                await in_thread(marker.touch)
+                continue
+        await asyncio.sleep(_LOOK_S)
+    while True:  # A drive may be away or full.
         with contextlib.suppress(OSError):  # `DiskHealth` reports a failing drive.
-            scanned = await in_thread(stored.scan)
-            files = {(subject, status.st_ino, status.st_mtime_ns) for subject, status in scanned.items()}
-            self._jobs.update((subject, self._checksum_file(stored, subject)) for subject, _, _ in files - self._files)
-            self._files = files
+            for subject in await in_thread(stored.scan):
+                job = stored.convert(subject)
+                while await _advance(job, limit, errors):
+                    pass
+        await asyncio.sleep(_RETRY_S)
 
-    def _checksum_file(self, stored: StoredFiles, subject: ScrubSubject) -> Iterator[int]:
-        with stored.open(stored.path(subject)) as file:
-            for count, region in enumerate(file.regions(), 1):
-                if (read_bytes := file.update(region)) or count % _REGIONS_PER_TURN == 0:
-                    yield read_bytes
 
-    async def _advance(self, key: Volume | ScrubSubject) -> None:
-        job, began, read_bytes = self._jobs[key], time.monotonic(), None
-        try:
-            read_bytes = await in_thread(lambda: next(job, None))
-            self._errors.succeeded()
-        except OSError as error:  # A volume is tried again. The next scrub completes the checksums of other files.
-            if not isinstance(error, FileNotFoundError):
-                self._errors.failed(str(error))
-        if read_bytes is None:
-            del self._jobs[key]
-        else:
-            await asyncio.sleep(max(pause_s(began), self._limit.charge(read_bytes)))
+async def checksum_disks(disks: Mapping[str, Disk], directory: Path, limit: RateLimit) -> None:
+    """Settle and convert the open volumes until cancelled. They take turns, so a large one delays no other."""
+    jobs, errors, converts = dict[Volume, Iterator[int]](), ErrorThrottle("verify checksums"), False
+    while True:
+        if is_due := not converts and await in_thread(os.path.exists, directory / CONVERSION_MARKER):
+            converts = True
+        for disk in disks.values():
+            files = disk.replica.files
+            for name, volume in files.group.volumes.items():
+                if is_due:
+                    volume.checksums.pending |= volume.checksums.unconverted
+                if volume.is_open and files.metadata.tracked and not files.metadata.failed and volume not in jobs:
+                    if volume.checksums.pending:
+                        jobs[volume] = checksum_volume(volume, disk)
+                    elif converts and name in files.linked and volume.checksums.path.parent == volume.path.parent:
+                        jobs[volume] = move_sidecars(volume)
+        jobs = {volume: job for volume, job in jobs.items() if await _advance(job, limit, errors)}
+        if not jobs:
+            await asyncio.sleep(_LOOK_S)
+
+
+async def _advance(job: Iterator[int], limit: RateLimit, errors: ErrorThrottle) -> bool:
+    """Take one step and rest, and return whether the job continues."""
+    began, read_bytes = time.monotonic(), None
+    try:
+        read_bytes = await in_thread(lambda: next(job, None))
+        errors.succeeded()
+    except OSError as error:
+        if not isinstance(error, FileNotFoundError):
+            errors.failed(str(error))
+    await asyncio.sleep(max(pause_s(began), limit.charge(read_bytes or 0)))
+    return read_bytes is not None
 
 
 def checksum_volume(volume: Volume, disk: Disk | None = None) -> Iterator[int]:
@@ -81,5 +89,23 @@ def checksum_volume(volume: Volume, disk: Disk | None = None) -> Iterator[int]:
     for region in sorted(volume.checksums.pending):
         if not volume.is_open or not (disk is None or disk.may_settle):
             return
-        reserve.require(volume.path.parent, 0)
+        reserve.require(volume.checksums.path.parent, 0)
         yield volume.settle(region)
+
+
+def move_sidecars(volume: Volume) -> Iterator[int]:
+    """Move the checksums and the change log from the data directory to the volume's drive. Raises ``OSError``."""
+
+    def is_free() -> bool:
+        return volume.is_open and not (volume.observers or volume.stage or volume.shadow)
+
+    if is_free():
+        target, size_bytes = data_path(volume.path), volume.checksums.path.stat().st_blocks * 512
+        reserve.require(target, 2 * size_bytes)
+        with contextlib.closing(SidecarCopy(volume, target, target)) as sidecars:
+            sidecars.copy()
+            with volume.lock:
+                if is_free() and sidecars.is_current and target == data_path(volume.path):
+                    volume.replace_file(volume.file(), lambda: sidecars.publish(bool))
+                    volume.file()
+        yield size_bytes

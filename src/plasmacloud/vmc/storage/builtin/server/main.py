@@ -165,7 +165,8 @@ async def _serve(config: PoolConfig, client: Client, qemu: Qemu, spawner: Spawne
             listener.serve_local_guests(config.settings.host_data_dir, str(config.advertise))
         own = msgspec.structs.replace(own, name=files.server_name(), tls=tls.required)
         server = PoolServer(client, own, files, qemu, listener, tls, config.settings, spawner)
-        catalog = ImageCatalog(client, own.pool, files.images, Peers(client, own.pool, own.name, tls), server.stored)
+        peers = Peers(client, own.pool, own.name, tls)
+        catalog = ImageCatalog(client, own.pool, files.images, peers, server.stored, server.snapshots.follower.limit)
         handler = ImageRequestHandler(
             catalog, qemu, server.snapshots.handle, SiteSessions(client, server.disks).serve, server.scrubber.answer
         )

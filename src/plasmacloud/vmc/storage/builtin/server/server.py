@@ -61,7 +61,7 @@ from plasmacloud.vmc.storage.builtin.processes.local_disks import LocalDisks
 from plasmacloud.vmc.storage.builtin.processes.messages import DriveView, ServerView
 from plasmacloud.vmc.storage.builtin.processes.spawner import Spawner
 from plasmacloud.vmc.storage.builtin.processes.worker_pool import WorkerPool
-from plasmacloud.vmc.storage.builtin.scrub.checksummer import Checksummer
+from plasmacloud.vmc.storage.builtin.scrub.checksummer import convert_pool
 from plasmacloud.vmc.storage.builtin.scrub.scrubber import Scrubber
 from plasmacloud.vmc.storage.builtin.server.definitions import Definitions
 from plasmacloud.vmc.storage.builtin.server.grant_server import GrantServer
@@ -197,7 +197,7 @@ class PoolServer:
                 tasks.create_task(self._monitor.probes.run())
                 tasks.create_task(self.snapshots.follower.run())
                 tasks.create_task(self.scrubber.run())
-                tasks.create_task(Checksummer({}, self.stored, self._pool.checksum_limit).run())
+                tasks.create_task(convert_pool(self._client, self._pool))
                 tasks.create_task(self._serials.run())
                 tasks.create_task(self._drives.run())
                 tasks.create_task(self._usage.run())

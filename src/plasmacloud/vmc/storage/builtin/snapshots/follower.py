@@ -6,7 +6,7 @@ import contextlib
 import errno
 import os
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -19,9 +19,17 @@ from plasmacloud.client import Client, ClientError, KeyValue
 from plasmacloud.control.record_rewrite import swap_record
 from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, Copies, VmSpec
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, is_rollback_pending
-from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
+from plasmacloud.vmc.storage.builtin.engine.pacing import Pacer, RateLimit
+from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
-from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, similar_files, volume_path
+from plasmacloud.vmc.storage.builtin.files.snapshot_files import (
+    FETCH,
+    SnapshotFiles,
+    UploadState,
+    similar_files,
+    volume_path,
+)
+from plasmacloud.vmc.storage.builtin.images.fetching import fetch_volume
 from plasmacloud.vmc.storage.builtin.images.peers import Peers
 from plasmacloud.vmc.storage.shared.disks.record_view import Record, decoded
 from plasmacloud.vmc.storage.shared.disks.snapshot_steps import (
@@ -35,9 +43,8 @@ from plasmacloud.vmc.storage.shared.disks.snapshot_steps import (
 )
 from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import delete_abandoned
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
-from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, RemoteVolumes, open_volumes
+from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, open_volumes
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ReadSnapshot
-from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES, split_extents, sync_path
 
 _LOOK_S: Final = 2.0
 _PAUSE_S: Final = 0.05
@@ -63,7 +70,7 @@ class SnapshotFollower:
         limit: RateLimit | None = None,
     ) -> None:
         self.uncopied: tuple[str, ...] = ()
-        self._limit = limit or RateLimit(0)
+        self.limit = limit or RateLimit(0)
         self._urgent: set[str] = set()  # the IDs of the snapshots for which a rollback or a clone waits
         self._client = client
         self._pool = pool
@@ -133,7 +140,9 @@ class SnapshotFollower:
                 if bool(snapshots) != while_any:
                     return
                 try:
-                    self._sweep(await asyncio.to_thread(self._files.drafts))
+                    self._sweep(
+                        await asyncio.to_thread(self._files.drafts, {it.id for it in snapshots if not it.deleted})
+                    )
                     stored = await asyncio.to_thread(self._files.stored, {each.id: each.sizes for each in snapshots})
                 except OSError as error:
                     log.warning("cannot list the snapshots", problem=str(error))
@@ -249,37 +258,35 @@ class SnapshotFollower:
             async with open_volumes(endpoint, ReadSnapshot(id=snapshot.id)) as source:
                 if source.sizes != snapshot.sizes:
                     raise ImageRefused(f"the files on {endpoint.server} are incomplete")
-                for volume, path in paths.items():
+                for volume, path in (await asyncio.to_thread(self._open_draft, snapshot)).items():
                     similar = similar_files(self._files.path(snapshot.id, volume), self._files.drives.snapshots)
                     await fetch_volume(source, volume, path, similar, rest_s)
 
         def rest_s(size_bytes: int) -> float:
-            return 0.0 if snapshot.id in self._urgent else self._limit.charge(size_bytes)
+            return 0.0 if snapshot.id in self._urgent else pacer.pause_s(size_bytes)
 
         if not snapshot.holders:
             raise ImageRefused("no server has it any more")
-        async with self.writing(snapshot.id, snapshot.disk):
-            live = {name: volume_path(self._files.directory.parent, snapshot.disk, name) for name in snapshot.sizes}
-            live = await asyncio.to_thread(lambda: {name: path for name, path in live.items() if os.path.lexists(path)})
-            paths = await asyncio.to_thread(self._files.allocate, snapshot.id, snapshot.disk, snapshot.sizes, live)
-            await self._peers.fetch(copy, among=snapshot.holders)
+        pacer = Pacer(self.limit)
+        async with self.writing(snapshot.id, snapshot.disk, resumes=True):
+            try:
+                await self._peers.fetch(copy, among=snapshot.holders)
+            except OSError:  # The drive is full or failing.
+                await asyncio.to_thread(self._files.discard, snapshot.id)
+                raise
         log.info("copied a snapshot from another server", disk=snapshot.disk, snapshot=snapshot.name)
 
-
-async def fetch_volume(
-    source: RemoteVolumes, volume: str, path: Path, similar: Sequence[Path], rest_s: Callable[[int], float]
-) -> None:
-    """Copy a volume durably, transferring only what differs from a similar file. ``rest_s`` gets the bytes received."""
-    copy, unsynced_bytes = await asyncio.to_thread(SharingCopy, path, source.sizes[volume], similar), 0
-    for offset, length in split_extents(await source.extents(volume)):
-        received_before = source.bytes_read
-        data = await source.read_like(volume, offset, await asyncio.to_thread(copy.guess, offset, length))
-        await asyncio.to_thread(copy.complete, offset, data)
-        if (unsynced_bytes := unsynced_bytes + length) >= SYNC_BYTES:
-            await asyncio.to_thread(sync_path, path)
-            unsynced_bytes = 0
-        await asyncio.sleep(rest_s(source.bytes_read - received_before))
-    await asyncio.to_thread(sync_path, path)
+    def _open_draft(self, snapshot: Snapshot) -> dict[str, Path]:
+        """Return the files of an interrupted fetch, or else new ones."""
+        files, state = self._files, UploadState(FETCH, dict(snapshot.sizes), 0)
+        if files.uploads().get(snapshot.id) != state:
+            files.begin(snapshot.id, snapshot.disk)
+            live = {name: volume_path(files.directory.parent, snapshot.disk, name) for name in snapshot.sizes}
+            live = {name: path for name, path in live.items() if os.path.lexists(path)}
+            for name, path in files.allocate(snapshot.id, snapshot.disk, snapshot.sizes, live).items():
+                SharingCopy(path, snapshot.sizes[name]).sync()
+            files.record_upload(snapshot.id, state)
+        return {name: data_path(files.path(snapshot.id, name, draft=True)) for name in snapshot.sizes}
 
 
 def _records(view: Mapping[str, KeyValue], prefix: str, kind: type[Record]) -> list[Record]:

@@ -5,19 +5,19 @@ the connection and the server's process for a while, so that the client can cont
 """
 
 import asyncio
-import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.files.links import data_path
+from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, UploadState
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.shared.images.importing import UPLOAD_IDLE_S, Parts, receive_writes
 from plasmacloud.vmc.storage.shared.images.protocol import Answer, ImageRefused, ImportSnapshot, WriteExtents
 from plasmacloud.vmc.storage.shared.images.session import Session
-from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES, check_space, sync_path
+from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES, check_space
 
 
 async def find_upload(follower: SnapshotFollower, files: SnapshotFiles, token: str) -> str:
@@ -84,14 +84,11 @@ async def _receive_volumes(
     record: Callable[[int], None] = lambda _: None,
 ) -> None:
     def sync(written_bytes: int) -> None:
-        for path in paths.values():
-            sync_path(path)
-        if written_bytes:
-            record(written_bytes)
+        for copy in copies.values():
+            copy.sync()
+        record(written_bytes)
 
-    for volume, path in paths.items():
-        await asyncio.to_thread(path.touch)
-        await asyncio.to_thread(os.truncate, path, sizes[volume])
+    copies = {it: await asyncio.to_thread(SharingCopy, paths[it], sizes[it], resumes=bool(done_bytes)) for it in paths}
     writing = syncing = asyncio.create_task(asyncio.sleep(0))
     synced_bytes = done_bytes
     try:
@@ -101,16 +98,15 @@ async def _receive_volumes(
                 await syncing
                 syncing = asyncio.create_task(asyncio.to_thread(sync, synced_bytes := done_bytes))
             check_space(paths[volume].parent, size_bytes)
-            writing = asyncio.create_task(asyncio.to_thread(_write, paths[volume], parts))
+            writing = asyncio.create_task(asyncio.to_thread(_write, copies[volume], parts))
             done_bytes += size_bytes
     finally:
         await asyncio.gather(writing, syncing, return_exceptions=True)
     await asyncio.gather(writing, syncing)
-    await asyncio.to_thread(sync, 0)
+    for copy in copies.values():
+        await asyncio.to_thread(copy.finish)
 
 
-def _write(path: Path, parts: Parts) -> None:
-    with path.open("r+b") as file:
-        for offset, data in parts:
-            file.seek(offset)
-            file.write(data)
+def _write(copy: SharingCopy, parts: Parts) -> None:
+    for offset, data in parts:
+        copy.write(offset, data)

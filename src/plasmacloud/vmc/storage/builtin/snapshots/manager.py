@@ -9,7 +9,6 @@ A replica keeps its snapshots while it is out of sync.
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -38,7 +37,6 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     NOT_HERE,
     Answer,
     CheckRollback,
-    Extent,
     FindUpload,
     ImageRefused,
     ImportSnapshot,
@@ -51,8 +49,6 @@ from plasmacloud.vmc.storage.shared.images.session import Session
 from plasmacloud.vmc.storage.shared.images.snapshot_reservation import reserve_snapshot
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource, reflink
 
-_VERIFY_S: Final = 60.0
-"""How long the check of a rollback reads the snapshot. The client waits for twice as long."""
 _ATTEMPTS: Final = 10
 
 log = get_logger("pool")
@@ -107,7 +103,8 @@ class SnapshotManager:
             case ReadSnapshot():
                 with self.follower.in_use(request.id):
                     paths = self._paths(await self._find(request.id))
-                    await session.serve_volumes(FileSource(paths, self._verifier))
+                    with FileSource(paths, self._verifier).uncached() as saved:
+                        await session.serve_volumes(saved)
             case ReadDisk():
                 async with contextlib.aclosing(await self._capture(request.disk, since=request.since)) as source:
                     await source.find_changes()
@@ -176,8 +173,6 @@ class SnapshotManager:
     async def _rollback_bytes(self, snapshot_id: str) -> int:
         snapshot = await self._find(snapshot_id)
         saved, needed = FileSource(self._paths(snapshot)), 0
-        deadline = time.monotonic() + _VERIFY_S
-        to_copy: dict[str, list[Extent]] = {}
         reflinks = await asyncio.to_thread(self._has_reflinks, snapshot_id)
         async with contextlib.aclosing(await self._capture(snapshot.disk, since=snapshot.checkpoint)) as live:
             await live.find_changes()
@@ -189,8 +184,6 @@ class SnapshotManager:
                 changed = None if snapshot.is_patch else changed
                 allocated = [] if reflinks or snapshot.is_patch else await live.extents(volume)
                 needed += rollback_bytes(data, allocated, changed, reflinks=reflinks)
-                to_copy[volume] = data if changed is None else changed
-        await _verify(FileSource(self._paths(snapshot), self._verifier), to_copy, deadline)
         return needed
 
     def _has_reflinks(self, snapshot_id: str) -> bool:
@@ -228,15 +221,3 @@ class SnapshotManager:
         if self._files.drives.all and (self._files.directory.parent / "disks" / f"{disk}.raw").is_symlink():
             return True  # Its drive need not be available.
         return any(path.is_symlink() or path.exists() for path in self._volumes_of(disk).values())
-
-
-async def _verify(saved: FileSource, extents: Mapping[str, list[Extent]], deadline: float) -> None:
-    """Refuse a rollback to damaged data before the VM is stopped. The rollback itself verifies whatever is left."""
-    for volume, ranges in extents.items():
-        for offset, length in ranges:
-            if offset >= saved.sizes[volume] or time.monotonic() > deadline:
-                break
-            try:
-                await saved.read(volume, offset, min(length, saved.sizes[volume] - offset))
-            except OSError as error:
-                raise ImageRefused(error.strerror or str(error), hint="roll back to another snapshot") from error

@@ -207,17 +207,23 @@ class RemoteVolumes:
         return b"".join([await self._read(volume, [each]) for each in split_extents([(offset, length)])])
 
     async def read_like(self, volume: str, offset: int, similar: bytes) -> bytes:
-        """Read a range of at most `READ_BYTES`, and transfer only the chunks that differ from those of ``similar``."""
+        """Return the data of `read_blocks`. A bad block is an error."""
+        return (await self.read_blocks(volume, offset, similar, with_crcs=False))[0]
+
+    async def read_blocks(
+        self, volume: str, offset: int, similar: bytes, *, with_crcs: bool = True
+    ) -> tuple[bytes, bytes]:
+        """Read at most `READ_BYTES` with their CRCs, and transfer only the chunks that differ from ``similar``."""
         chunks = split_chunks(similar)
         known = await asyncio.to_thread(lambda: tuple(map(digest, chunks)))
-        request = ReadRange(volume=volume, offset=offset, length=len(similar), known=known)
+        request = ReadRange(volume=volume, offset=offset, length=len(similar), known=known, with_crcs=with_crcs)
         async with self._lock:
-            omitted = (await self._connection.ask(request)).omitted
+            answer = await self._connection.ask(request)
             for index, chunk in enumerate(chunks):
-                if index not in omitted:
+                if index not in answer.omitted:
                     chunks[index] = await self._connection.read(len(chunk))
                     self.bytes_read += len(chunk)
-        return b"".join(chunks)
+        return b"".join(chunks), answer.crcs
 
     async def narrow(self, volume: str, start: int = 0, *, changed: bool = False) -> None:
         """Tell the server which data will not be read any more; see `Narrow`."""

@@ -7,9 +7,10 @@ An import is refused unless every online server has space for the image's data.
 """
 
 import asyncio
+import functools
 import hashlib
 import io
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -36,18 +37,24 @@ Parts = list[tuple[int, bytes]]
 
 
 async def receive_file(
-    draft: Path, allowance: ImageAllowance, qemu: Qemu, request: ImportImage, session: Session
+    draft: Path,
+    allowance: ImageAllowance,
+    qemu: Qemu,
+    request: ImportImage,
+    session: Session,
+    write: Callable[[int, bytes], None] | None = None,
 ) -> tuple[Image, str]:
     """Receive an image into a new sparse file, sync it and validate it. Return the image and its SHA-256."""
     announced_bytes = 0 if request.raw else request.size_bytes  # A volume may consist mostly of holes.
     check_space(draft.parent, announced_bytes, "the image")
     counts = int(not request.temporary)
     allowance.check(request.size_bytes * counts)
-    await asyncio.to_thread(draft.touch, exist_ok=False)
+    await asyncio.to_thread(draft.touch, exist_ok=write is not None)
+    store = write or functools.partial(write_sparse, draft)
     digest, size_bytes = hashlib.sha256(), 0
 
     def append(data: bytes) -> None:
-        write_sparse(draft, size_bytes, data)
+        store(size_bytes, data)
         digest.update(data)
         if size_bytes % SYNC_BYTES + len(data) >= SYNC_BYTES:
             sync_path(draft)

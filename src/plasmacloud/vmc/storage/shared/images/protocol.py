@@ -89,6 +89,8 @@ class ReadImage(msgspec.Struct, frozen=True, kw_only=True, tag="read-image"):
 
     name: str
     version: str = ""
+    can_wait: bool = False
+    """Whether a server that is already sending other copies should refuse this one."""
 
 
 class ReadSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="read-snapshot"):
@@ -221,6 +223,8 @@ class ReadRange(msgspec.Struct, frozen=True, kw_only=True, tag="read"):
     """With `Answer.batches`, the bytes of these ranges follow, up to `READ_BYTES` in all."""
     skip_bad: bool = False
     """Send zeros for bad blocks, and list them in `Answer.extents`. Release 0.5.0 refuses the read instead."""
+    with_crcs: bool = False
+    """Ask for `Answer.crcs` of an image or a snapshot. A bad block is then sent as it is, and is not an error."""
 
 
 class Narrow(msgspec.Struct, frozen=True, kw_only=True, tag="narrow"):
@@ -280,6 +284,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     omitted: tuple[int, ...] = ()  # see `ReadRange`
     bad_blocks: BadBlocks | None = None
     step: WalkProgress | None = None
+    crcs: bytes = b""  # see `ReadRange`
     upload: str = ""  # see `FindUpload`
     done_bytes: int = 0
     total_bytes: int = 0

@@ -32,9 +32,9 @@ from plasmacloud.vmc.storage.shared.images.protocol import IMAGE_NAME, PART_BYTE
 from plasmacloud.vmc.storage.shared.images.qemu_img import convert_to_raw, disk_size
 from plasmacloud.vmc.storage.shared.images.volume_io import (
     CopyProgress,
-    Inherit,
+    FileSource,
     Verifier,
-    clone_file,
+    copy_volume,
     finish_file,
     verify_file,
 )
@@ -79,7 +79,6 @@ async def make_disk(
     lock: int,
     must_boot: bool = True,
     verifier: Verifier | None = None,
-    inherit: Inherit | None = None,
     await_snapshot: Callable[[str, str, Progress], Awaitable[Path]] | None = None,
 ) -> None:
     """Create the disk ``target`` from an image, durably. If ``size_bytes`` is 0, it is as large as the image.
@@ -87,17 +86,23 @@ async def make_disk(
     The file gets its final name only when it is complete. Child processes that write to it inherit ``lock``. With
     ``must_boot``, an image that cannot boot is refused. Raises `ImageError`.
     """
-    draft = target.with_suffix(".new")
+    draft, is_finished = target.with_suffix(".new"), False
 
-    async def copy(image: Image, origin: str) -> None:
+    async def copy(image: Image, origin: str) -> bool:
+        """Copy an image, and return whether the draft is finished and has its checksums."""
+
         def report(percent: int) -> None:
             progress(f"creating the disk from {origin}: {percent // 10 * 10} %")
 
         report(0)
-        if image.format == "raw":
-            await clone_file(image.path, draft, CopyProgress(lambda copied: report(copied.percent)), verifier, inherit)
-        else:
+        copying = CopyProgress(lambda copied: report(copied.percent))
+        if image.format != "raw":
             await convert_to_raw(qemu, image, draft, report, lock)
+        elif verifier is None:
+            await copy_volume(FileSource({"": image.path}), "", draft, copying)
+        else:
+            await verifier.clone(image.path, draft, size_bytes, copying)
+        return image.format == "raw" and verifier is not None
 
     try:
         if not name or (name != linux.IMAGE and is_built_in(directory, name)):
@@ -106,7 +111,7 @@ async def make_disk(
         elif await_snapshot and (cloned := parse_snapshot_image(name)) is not None:
             source = await await_snapshot(*cloned, progress)
             size_bytes = volume_size(name, source.stat().st_size, size_bytes)
-            await copy(Image(source, "raw", None), "a snapshot")
+            is_finished = await copy(Image(source, "raw", None), "a snapshot")
         elif is_built_in(directory, name):
             source = await obtain_linux_image(progress)
             size_bytes = volume_size(name, source.stat().st_size, size_bytes)
@@ -117,8 +122,11 @@ async def make_disk(
             size_bytes = volume_size(name, await asyncio.to_thread(disk_size, qemu, image), size_bytes)
             if must_boot and image.ending != VOLUME_ENDING:  # A restored disk is wanted even if it cannot boot.
                 await asyncio.to_thread(check_bootable, qemu, image)
-            await copy(image, f"the image {image.path.name}")
-        await asyncio.to_thread(finish_file, draft, size_bytes)
+            is_finished = await copy(image, f"the image {image.path.name}")
+        if not is_finished:
+            await asyncio.to_thread(finish_file, draft, size_bytes)
+            if verifier is not None:
+                await verifier.admit(draft)
         draft.rename(target)
     except UnbootableImageError as error:  # Only the message reaches the VM's status.
         raise UnbootableImageError(f"{error}; {error.hint}") from error

@@ -22,7 +22,7 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     ReadRange,
     read_line,
 )
-from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, VolumeSource
+from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource, VolumeSource
 
 IDLE_S: Final = 60.0
 _READER_IDLE_S: Final = 600.0
@@ -131,14 +131,20 @@ class Session:
             if not 0 <= offset < offset + length <= source.sizes[request.volume] or total > READ_BYTES:
                 raise ImageRefused(f"the bytes {offset} to {offset + length} cannot be read from this volume")
         bad: list[Extent] = []
+        crcs = b""
         try:
-            data = await (live.read_many(request.volume, ranges) if live else source.read(request.volume, *ranges[0]))
+            if request.with_crcs and isinstance(source, FileSource):
+                data, crcs = await source.read_blocks(request.volume, *ranges[0])
+            else:
+                data = await (
+                    live.read_many(request.volume, ranges) if live else source.read(request.volume, *ranges[0])
+                )
         except BadBlock:
             if not request.skip_bad:
                 raise
             data = await self.reporting(_read_around(source, request.volume, ranges, bad), CopyProgress())
         omitted, data = await asyncio.to_thread(_omit_known, data, request.known) if request.known else ((), data)
-        await self.respond(Answer(omitted=omitted, extents=tuple(bad)))
+        await self.respond(Answer(omitted=omitted, crcs=crcs, extents=tuple(bad)))
         await self.send(data)
 
     async def _send_extents(self, source: VolumeSource, live: LiveSource | None, request: ListExtents) -> None:

@@ -5,25 +5,25 @@ number that has been reused for another file.
 """
 
 import asyncio
+import contextlib
 import errno
 import fcntl
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final, Protocol, Self
 
 from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.base.units import format_size
+from plasmacloud.vmc.storage.shared.chunks import joined
 from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES, READ_BYTES, Extent, ImageRefused
+from plasmacloud.vmc.storage.shared.page_cache import DropBehind
 
 SYNC_BYTES: Final = 64 << 20
 """A copy syncs this often, because syncing gigabytes at once would stall the guests."""
 _BLOCK_BYTES: Final = 64 << 10
 _FICLONE: Final = 0x40049409
 _NO_REFLINKS: Final = (errno.EOPNOTSUPP, errno.ENOTTY, errno.EXDEV, errno.EINVAL, errno.ENOSYS)
-
-Inherit = Callable[[Path, os.stat_result], bool]
-"""Returns whether the reflink of a file that had this status takes over its checksums, and so need not be read."""
 
 
 class VolumeSource(Protocol):
@@ -49,9 +49,12 @@ class ExportSource(VolumeSource, Protocol):
 
 
 class Verifier(Protocol):
-    """Reads the files of snapshots and images, and repairs their damage. Methods block, and raise `OSError`."""
+    """Reads the files of snapshots and images, and repairs their damage. `StoredFiles` implements this."""
 
-    def extents(self, path: Path) -> list[Extent]: ...
+    async def clone(self, path: Path, target: Path, size_bytes: int, progress: "CopyProgress") -> None: ...
+    async def admit(self, path: Path) -> None: ...
+    def extents(self, path: Path) -> Iterator[Extent]: ...
+    def read_blocks(self, path: Path, offset: int, length: int) -> tuple[bytes, bytes]: ...
     def read(self, path: Path, offset: int, length: int) -> bytes: ...
 
 
@@ -65,18 +68,36 @@ class FileSource:
         self._inodes = {volume: status.st_ino for volume, status in statuses.items()}
         self._paths = paths
         self._verifier = verifier
+        self._caches: dict[str, DropBehind] = {}
+
+    @contextlib.contextmanager
+    def uncached(self) -> Iterator[Self]:
+        """Keep what the block reads from filling the page cache."""
+        with contextlib.ExitStack() as stack:
+            for volume, path in self._paths.items():
+                self._caches[volume] = DropBehind(stack.enter_context(path.open("rb", buffering=0)))
+                stack.callback(self._caches[volume].close)
+            yield self
 
     async def extents(self, volume: str, *, changed: bool = False) -> list[Extent]:
         if self._verifier is not None:
-            return await asyncio.to_thread(self._verifier.extents, self._paths[volume])
+            return await asyncio.to_thread(joined, self._verifier.extents(self._paths[volume]))
         return await asyncio.to_thread(data_extents, self._paths[volume], self.sizes[volume])
 
     async def read(self, volume: str, offset: int, length: int) -> bytes:
-        return await asyncio.to_thread(self._read, volume, offset, length)
+        return (await asyncio.to_thread(self._read, volume, offset, length, False))[0]
 
-    def _read(self, volume: str, offset: int, length: int) -> bytes:
-        path = self._paths[volume]
-        if self._verifier is not None:
+    async def read_blocks(self, volume: str, offset: int, length: int) -> tuple[bytes, bytes]:
+        """Return blocks with their CRCs, even if they are bad."""
+        return await asyncio.to_thread(self._read, volume, offset, length, True)
+
+    def _read(self, volume: str, offset: int, length: int, with_crcs: bool) -> tuple[bytes, bytes]:
+        path, crcs = self._paths[volume], b""
+        if cache := self._caches.get(volume):
+            cache.visit(offset, length)
+        if self._verifier is not None and with_crcs:
+            data, crcs = self._verifier.read_blocks(path, offset, length)
+        elif self._verifier is not None:
             data = self._verifier.read(path, offset, length)
         else:
             with path.open("rb") as file:
@@ -85,7 +106,7 @@ class FileSource:
         status = path.stat()
         if len(data) != length or status.st_size < offset + length or status.st_ino != self._inodes[volume]:
             raise OSError(errno.ESTALE, "the file was replaced while it was being read")
-        return data
+        return data, crcs
 
 
 class CopyProgress:
@@ -149,22 +170,8 @@ def check_space(directory: Path, size_bytes: int, subject: str = "the copy") -> 
 async def verify_file(path: Path, verifier: Verifier | None) -> None:
     """Read and repair a whole file before the kernel or another program copies it. Raises `OSError`."""
     if verifier is not None:
-        for offset, length in await asyncio.to_thread(verifier.extents, path):
+        for offset, length in split_extents(await FileSource({"": path}, verifier).extents(""), PART_BYTES):
             await asyncio.to_thread(verifier.read, path, offset, length)
-
-
-async def clone_file(
-    source: Path, target: Path, progress: CopyProgress, verifier: Verifier | None = None, inherit: Inherit | None = None
-) -> None:
-    """Copy a file by reflink, or else block by block, and sync it. Raises `OSError` and `ImageRefused`."""
-    status = await asyncio.to_thread(source.stat)
-    if not await asyncio.to_thread(reflink, source, target):
-        await copy_volume(FileSource({"": source}, verifier), "", target, progress)
-        return
-    if verifier is not None and (inherit is None or not await asyncio.to_thread(inherit, source, status)):
-        await verify_file(source, verifier)
-        await asyncio.to_thread(reflink, source, target)  # The first one lacks any repairs.
-    await asyncio.to_thread(sync_path, target)
 
 
 async def copy_volume(

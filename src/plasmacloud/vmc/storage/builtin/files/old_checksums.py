@@ -1,0 +1,95 @@
+"""Derives the CRCs of unconverted data. No other code computes a checksum from data at rest.
+
+Releases before 0.6.0 kept a ``.sums`` file for snapshots, images and new clones. It has a slot for each region, with a
+SHA-256 or a folded CRC for each chunk. Data that contradicts them gets CRCs that it cannot match, so it stays bad.
+"""
+
+import contextlib
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from awscrt.checksums import crc32c
+
+from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, CRC_BYTES, LOST_CRC, block_crcs
+from plasmacloud.vmc.storage.builtin.files.crc_file import read_record
+from plasmacloud.vmc.storage.builtin.files.drive_reads import read_blocks
+from plasmacloud.vmc.storage.shared.chunks import (
+    CHUNK_BYTES,
+    REGION_CHUNKS,
+    allocated_units,
+    chunk_range,
+    chunks_of,
+    digest,
+    read_at,
+    region_chunks,
+)
+
+CONVERSION_MARKER: Final = "checksum-conversion"
+"""A data directory gets this file once the release level rules out a return to 0.5.0."""
+_SLOT_BYTES: Final = 40 << 10
+
+
+class _Page(msgspec.Struct, frozen=True, array_like=True):
+    identity: bytes
+    region: int
+    size_bytes: int
+    digests: dict[int, bytes]  # Chunks of zeros are left out, and "?" stands for an unknown digest.
+    period: int = 0
+    folded: dict[int, bytes] = {}
+
+
+def matches(chunk: bytes, checksum: bytes) -> bool:
+    if len(checksum) != CRC_BYTES:
+        return checksum == digest(chunk)
+    return int.from_bytes(checksum, "little") == crc32c(block_crcs(chunk).ljust(CHUNK_BLOCKS * CRC_BYTES, b"\0")[::-1])
+
+
+class OldChecksums:
+    """The pages in ``path`` with this ``identity``. ``stamps`` returns when a region's chunks were last written."""
+
+    def __init__(self, path: Path, identity: bytes, stamps: Callable[[int], Sequence[int]] | None = None) -> None:
+        self.path, self._identity, self._stamps = path, identity, stamps
+
+    def regions(self) -> set[int]:
+        with contextlib.suppress(FileNotFoundError), self.path.open("rb", buffering=0) as file:
+            return set(allocated_units(file.fileno(), 0, self.path.stat().st_size, _SLOT_BYTES))
+        return set()
+
+    def data_chunks(self, chunks: range) -> set[int]:
+        """Return the chunks that should hold data."""
+        return {chunk for chunk, (_, checksum) in self._digests(chunks).items() if checksum}
+
+    def crcs(self, descriptor: int, offset: int, length: int, *, strict: bool = False) -> bytes:
+        """Return the CRCs of a range. An unreadable block is bad or, if the result is to be stored, an ``OSError``."""
+        digests, crcs = self._digests(chunks_of(offset, length)), []
+        for chunk in chunks_of(offset, length):
+            try:
+                data = read_at(descriptor, chunk * CHUNK_BYTES, CHUNK_BYTES)
+            except OSError:
+                if strict:
+                    raise
+                blocks = read_blocks(descriptor, chunk * CHUNK_BYTES, CHUNK_BYTES)
+                crcs += [block_crcs(block) if block else LOST_CRC for block in blocks]
+            else:
+                is_bad = chunk in digests and not matches(data[: digests[chunk][0]], digests[chunk][1])
+                crcs.append(LOST_CRC * CHUNK_BLOCKS if is_bad else block_crcs(data))
+        return b"".join(crcs)[offset % CHUNK_BYTES // BLOCK_BYTES * CRC_BYTES :][
+            : -(-length // BLOCK_BYTES) * CRC_BYTES
+        ]
+
+    def _digests(self, chunks: range) -> dict[int, tuple[int, bytes]]:
+        """Return the length and the checksum of each chunk that has a valid one."""
+        digests = {}
+        for region in range(chunks.start // REGION_CHUNKS, -(-chunks.stop // REGION_CHUNKS)):
+            page = None
+            with contextlib.suppress(OSError), self.path.open("rb", buffering=0) as file:
+                page = read_record(file.fileno(), region * _SLOT_BYTES, _SLOT_BYTES, _Page)
+            if page is not None and (page.identity, page.region) == (self._identity, region):
+                stamps = self._stamps(region) if self._stamps else None
+                for chunk in filter(chunks.__contains__, region_chunks(region, page.size_bytes)):
+                    checksum = page.folded.get(chunk) or page.digests.get(chunk, b"")
+                    if checksum != b"?" and (stamps is None or stamps[chunk % REGION_CHUNKS] < page.period):
+                        digests[chunk] = chunk_range(chunk, page.size_bytes)[1], checksum
+        return digests
