@@ -25,6 +25,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "Devices.disconnected_nics": 6,
     "vm-reset": 6,
     "resync-rate": 6,
+    "rollback-marks": 6,
     "VmSpec.freeze": 6,
     "VmSpec.freeze_timeout_s": 6,
     "retired-standbys": 6,

@@ -29,6 +29,7 @@ from plasmacloud.client.errors import (
     NotExecuted,
     OutcomeUnknown,
     RequestRefused,
+    RolledBack,
     Unavailable,
     still_unknown,
 )
@@ -150,6 +151,7 @@ __all__ = [
     "Relation",
     "RequestRefused",
     "RetryPolicy",
+    "RolledBack",
     "SnapshotChunk",
     "SortBy",
     "Status",

@@ -37,6 +37,7 @@ from plasmacloud.client.errors import (
 from plasmacloud.client.link import Link, LinkStream
 from plasmacloud.client.login import NO_USER, NOT_KNOWN, Login
 from plasmacloud.client.outcome import Effect, Verdict, judge
+from plasmacloud.client.timeline import Timeline
 from plasmacloud.rpc.status import Execution, Metadata, RpcError, StatusCode
 
 REQUIRE_LEADER: Metadata = (("hasleader", "true"),)
@@ -109,6 +110,7 @@ class Caller:
     ) -> None:
         """If ``endpoints`` were read from ``file``, that file is reloaded when it changes."""
         self.policy = policy
+        self.timeline = Timeline()
         self._rng = rng
         self._tls = tls
         self._links: dict[Endpoint, Link] = {}

@@ -31,6 +31,7 @@ from plasmacloud.client.login import Login
 from plasmacloud.client.mirror import Mirror
 from plasmacloud.client.ops import Order, SortBy, Txn
 from plasmacloud.client.outcome import Effect
+from plasmacloud.client.shared_watch import PartialMirror, SharedWatch
 from plasmacloud.client.watch import Watch
 from plasmacloud.rpc.proto import admin_pb2, health_pb2, rpc_pb2
 
@@ -111,6 +112,8 @@ class Client:
         found = file.read() if file is not None else tuple(dict.fromkeys(self._parse(text) for text in texts))
         self._timeout = timeout
         self._caller = Caller(found, retry or RetryPolicy(), rng or random.Random(), tls, file)
+        self.timeline = self._caller.timeline
+        self._shared: SharedWatch | None = None
         self.auth = Auth(self._caller, timeout)
         """User, role and permission management."""
         if user is not None:
@@ -316,7 +319,13 @@ class Client:
 
     def mirror(self, prefixes: Sequence[Key]) -> Mirror:
         """Return a `Mirror`: an in-memory copy of the keys under ``prefixes``, kept current inside ``async with``."""
+        if self._shared is not None and self._shared.covers(prefixes):
+            return PartialMirror(self, prefixes, self._shared)
         return Mirror(self, prefixes)
+
+    def share_watch(self, prefixes: Sequence[Key]) -> None:
+        """Let all later mirrors within ``prefixes`` use one watch, so that the client receives each change once."""
+        self._shared = SharedWatch(self, prefixes, self._timeout)
 
     def election(self, name: Key) -> Election:
         """Return the election called ``name``, compatible with `etcdctl elect NAME`. See `Election.lead`."""

@@ -84,6 +84,10 @@ class Compacted(RequestRefused):
     revision = 0
 
 
+class RolledBack(Compacted):
+    """The store has gone back to an earlier state, so a watch cannot continue. Read the data again."""
+
+
 class LeaseNotFound(RequestRefused):
     """The lease has expired, was revoked, or never existed."""
 

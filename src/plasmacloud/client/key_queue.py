@@ -156,6 +156,7 @@ class KeyQueue:
                 if not answer.kvs:
                     return
                 async with self._client.watch(key, start_revision=answer.header.revision) as watch:
+                    watch.continue_from(answer.header.revision, answer.first)
                     async for batch in watch:
                         if any(event.kind is EventKind.DELETE for event in batch.events):
                             return

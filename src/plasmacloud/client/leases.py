@@ -81,11 +81,13 @@ class Lease:
         self.id, self.ttl_s = granted.id, granted.ttl_s
         self._valid_until_s = sent_s + granted.ttl_s
         self._spawn(self._keep_alive(sent_s))
+        self._caller.timeline.listeners.append(self._abandon)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._caller.timeline.listeners.remove(self._abandon)
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -103,6 +105,11 @@ class Lease:
             log.warning("giving up lease", lease=f"{self.id:x}", why=why)
             self.lost_because = why
             self.lost.set()
+
+    def _abandon(self) -> None:
+        """Give up without a revocation, because the store may have granted this ID to another client."""
+        self._ended, self._valid_until_s = True, min(self._valid_until_s, boottime_s())
+        self.give_up("the store has gone back in time")
 
     async def during(self, work: Coroutine[Any, Any, T]) -> T | None:
         """Run ``work`` and return its result. If the lease is lost first, cancel it and return None."""

@@ -4,6 +4,9 @@ When a member dies, loses its leader or stops responding, the watch resumes at a
 revision. It requests that revision again and discards it, because etcd before 3.5.18 drops a deletion at exactly the
 compaction revision. This way, any compaction that may have removed an event raises `Compacted`.
 
+Before it resumes, the watch reads the key of its last event at the last delivered revision. If the store lacks that
+revision, or has another version of the key, it has gone back in time, and the watch raises `RolledBack`.
+
 A frozen member keeps its connections open, so an idle stream is probed: the member must answer a small call on the same
 connection and must know a leader. Other responses on the connection, such as lease renewals, postpone the probe.
 A member whose disk has stalled passes that test, but shows committed entries that it does not apply, and is left too.
@@ -13,8 +16,10 @@ ordered with the events since etcd 3.4.25 and 3.5.8; from older versions they co
 """
 
 import asyncio
+import contextlib
 import re
 from collections import deque
+from collections.abc import Callable
 from itertools import groupby
 from types import TracebackType
 from typing import Final, Self
@@ -30,8 +35,10 @@ from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.status import Execution, RpcError, StatusCode
 
 _WATCH = "/etcdserverpb.Watch/Watch"
+_RANGE = "/etcdserverpb.KV/Range"
 _STATUS = "/etcdserverpb.Maintenance/Status"
 
+FUTURE_REVISION: Final = "required revision is a future revision"
 SILENCE_S: Final = 0.5
 """The idle time after which the member is probed."""
 ANSWER_S: Final = 1.0
@@ -73,6 +80,11 @@ class Watch:
         """The revision up to which all events have been delivered."""
         self.heard_at = 0.0
         """The loop time of the last response from the member that serves the watch."""
+        self.on_resume: Callable[[], None] = lambda: None
+        """Called after each reconnection, before any further event is delivered."""
+        self._seen = 0  # the latest revision that the store is known to have had
+        self._witness: types.Event | None = None  # the last change in the range up to that revision
+        self._rollbacks = caller.timeline.rollbacks
         self._caller = caller
         self._range = (start, end)
         self._start_revision = start_revision
@@ -91,6 +103,17 @@ class Watch:
         self._closed = False
         self._log_ins = 0  # logins since the watch was last established
         self._loop: asyncio.AbstractEventLoop | None = None
+
+    def continue_from(self, revision: int, newest: types.KeyValue | None) -> None:
+        """Tell a new watch the revision and the newest key of the preceding read, so that it notices their loss."""
+        self._seen, self._witness = revision, newest and types.Event(types.EventKind.PUT, newest)
+
+    async def request_progress(self) -> bool:
+        """Ask the member for its current revision, and return whether a batch with that revision can be expected."""
+        if (stream := self._stream) is not None:
+            with contextlib.suppress(RpcError):  # The reader of the stream handles its failure.
+                await (stream.send(_PROGRESS_ASKED) if self._version else self._probe(stream))
+        return answers_in_order(self._version)
 
     def __aiter__(self) -> Self:
         return self
@@ -125,7 +148,8 @@ class Watch:
                 except RpcError as error:
                     self._interrupted(error)
             batch = self._ready.popleft()
-            self.revision = batch.revision
+            self.revision = self._seen = batch.revision
+            self._witness = batch.events[-1] if batch.events else self._witness
             if batch.events or self._progress:
                 return batch
 
@@ -148,6 +172,8 @@ class Watch:
                         raise refusal(error, tuple(attempts)) from error
                 else:
                     self._caller.pool.record_success(endpoint)
+                    if self._watching:
+                        self.on_resume()
                     self._watching = True
                     return
             if not self._watching and self._loop.time() >= deadline_s:
@@ -177,13 +203,33 @@ class Watch:
             if answer.canceled:
                 raise self._ended(answer)
             self._log_ins = 0
+            if self._seen and (self._watching or answer.header.revision < self._seen):
+                await self._check_history(stream, answer_s)
         except BaseException as error:
             stream.close(silent=isinstance(error, RpcError) and error.code is StatusCode.DEADLINE_EXCEEDED)
             raise
         if not self.revision and not self._start_revision:
-            self.revision = answer.header.revision  # "from now on" starts after this revision
+            self.revision = self._seen = answer.header.revision  # "from now on" starts after this revision
         self._stream, self._endpoint = stream, endpoint
         self.heard_at = stream.heard_at
+
+    async def _check_history(self, stream: LinkStream, answer_s: float) -> None:
+        """Raise `RolledBack` if the store has lost what this watch has seen. A member that merely lags passes."""
+        witness = self._witness
+        key = witness.kv.key if witness else self._range[0]
+        request = rpc_pb2.RangeRequest(key=key, revision=self._seen, count_only=witness is None).SerializeToString()
+        credentials = await self._caller.credentials(answer_s)
+        try:
+            body = await stream.ask(_RANGE, request, within=answer_s, metadata=credentials)
+        except RpcError as error:
+            if not _refused(error):
+                raise
+            is_intact = not error.message.endswith(FUTURE_REVISION)  # The stream itself reports a compaction.
+        else:
+            stored = types.range_result(rpc_pb2.RangeResponse.FromString(body)).first
+            is_intact = witness is None or stored == (witness.kv if witness.kind is types.EventKind.PUT else None)
+        if not is_intact:
+            raise self._caller.timeline.report(self._rollbacks, self._seen)
 
     def _interrupted(self, error: RpcError) -> None:
         """Close a failed stream. Raise if every other member would refuse the watch too."""
@@ -198,7 +244,7 @@ class Watch:
 
     def _leave(self, *, silent: bool = False) -> None:
         stream, self._stream = self._stream, None
-        self._fragments = []
+        self._fragments, self._version = [], ""
         self._stalled_probes = 0
         if stream is not None:
             stream.close(silent=silent)
@@ -235,7 +281,7 @@ class Watch:
             self._stalled_probes += 1
         if self._stalled_probes >= _STALLED_PROBES:
             raise RpcError(StatusCode.UNAVAILABLE, "the member does not apply its log")
-        self._version = status.version
+        self._version = status.version if stream is self._stream else ""
         await stream.send(_PROGRESS_ASKED)
 
     def _take(self, answer: rpc_pb2.WatchResponse) -> None:

@@ -10,6 +10,7 @@ from virtual_cloud import Guarded, servers, write
 from vm_cluster import Cluster
 
 from plasmacloud.base.boot_id import boot_id
+from plasmacloud.client.timeline import Timeline
 from plasmacloud.vmc.model.records import (
     COPIES,
     EXPORTS,
@@ -48,13 +49,13 @@ class Server(PoolServer):
         cluster.settle()
         cluster.put(COPIES + DISK, Copies(vm="web", uuid=UUID, pool="default", epoch=1, server="a"))
         self.store, self._server, self._records = cluster.store, "b", RecordView(self, grants and grants.before_write)
-        self.store.transactions = 0
+        self.store.transactions, self.timeline = 0, Timeline()
         self.disk = SimpleNamespace(name=DISK, incarnation="1", confirm=AsyncMock(return_value=True), run=AsyncMock())
         self.rewrite(EXPORTS + "web")
 
     def rewrite(self, key):
         self.store.put(key, self.store.view[key].value)
-        self._records.mirror = AsyncMock(current=self.store.view, revision=self.store.revision)
+        self._records.mirror = AsyncMock(current=self.store.view, revision=self.store.revision, rollbacks=0)
         return True
 
     async def txn(self, txn):

@@ -80,8 +80,8 @@ class RangeQuery:
 
     __slots__ = (
         "_after", "_blobs", "_chunk", "_count", "_current", "_descending", "_end", "_field", "_filter", "_keys_only",
-        "_left", "_limit", "_matched", "_merged", "_pending", "_phase", "_pinned", "_revision", "_runs", "_start",
-        "_store", "_undo_before", "_undo_left", "_undone", "_whole_walk",
+        "_left", "_limit", "_matched", "_merged", "_oldest", "_pending", "_phase", "_pinned", "_revision", "_runs",
+        "_start", "_store", "_undo_before", "_undo_left", "_undone", "_whole_walk",
     )  # fmt: skip
 
     def __init__(self, store: "MvccStore", request: RangeRequest, current: int) -> None:
@@ -104,6 +104,7 @@ class RangeQuery:
         self._limit = max(0, request.limit)
         self._keys_only = request.keys_only
         self._filter = _record_filter(request)
+        self._oldest: int = request.min_mod_revision
         order, target = request.sort_order, request.sort_target
         by_key = target == _KEY
         self._descending = order == _DESCEND
@@ -273,6 +274,9 @@ class RangeQuery:
             self._left -= len(ids)
         if keep is None and field is None:
             return self._emit(self._store.records.get_many(ids)) if ids else 0
+        if self._oldest > 0:  # Mirrors ask what has changed in large ranges, and the IDs tell that without the records.
+            first = bound(self._oldest - 1)
+            ids = [identity for identity in ids if identity >= first]
         records = self._store.records.get_many(ids)
         cost = len(ids) + self._weigh(len(records), sum(map(len, records)))
         parsed = list(map(kv_pb2.KeyValue.FromString, records))

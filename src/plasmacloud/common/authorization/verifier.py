@@ -93,7 +93,7 @@ class Verifier:
         view = self._copy.view
         if view is not self._view:
             # Every real change also writes `CHANGES`. Skip the rebuild when only the `SERVED` heartbeat is new.
-            if self._view is None or _revision(view) != _revision(self._view):
+            if self._view is None or view.get(records.CHANGES) != self._view.get(records.CHANGES):
                 self._directory = read_directory({key: kv.value for key, kv in view.items()})
             served = view.get(records.SERVED)
             served_s = read_served(served.value if served is not None else None)

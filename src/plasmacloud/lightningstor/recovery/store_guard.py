@@ -91,6 +91,7 @@ class StoreGuard:
         self._client, self._peers, self._installation, self._share = client, peers, installation, share
         self._checked_s = -_TRUSTED_S
         self._revision = self._member = 0
+        self._rollbacks = client.timeline.rollbacks
         self._limit_bytes = 0
 
     async def confirm(self) -> CatalogState:
@@ -108,7 +109,8 @@ class StoreGuard:
         keys = records.INSTALLATION.decode(), records.EPOCH, records.STORE, records.CATALOG
         answer = await self._client.txn(Txn().then(*map(get, keys), get(records.MARKS, prefix=True)))
         installation, epoch, moved, stored, own = cast(tuple[RangeResult, ...], answer.responses)
-        if answer.header.revision < revision or moved.kvs or not epoch.kvs or not self._is_ours(installation.first):
+        is_rolled_back = answer.header.revision < revision or self._client.timeline.rollbacks != self._rollbacks
+        if is_rolled_back or moved.kvs or not epoch.kvs or not self._is_ours(installation.first):
             self.replaced.set()
         if self.replaced.is_set():  # It stays set, because further writes let a restored store pass the old revision.
             self._checked_s = -_TRUSTED_S

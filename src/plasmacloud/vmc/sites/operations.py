@@ -17,6 +17,9 @@ from plasmacloud.vmc.model.invariants import Grounds
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
 from plasmacloud.vmc.model.records import ALIVE, OWNERS, REPORTS, VMS, VmSpec
 from plasmacloud.vmc.model.site_roles import ACTIVE, FORMER, PASSIVE, SOURCES, TOMBSTONES, Event, Role, SiteLink
+from plasmacloud.vmc.model.store_identity import (
+    read_store_id,
+)
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.vms.errors import no_such_vm, refuse_if_protected
 from plasmacloud.vmc.service.vms.reads import read_keys
@@ -98,7 +101,7 @@ class SiteView(NamedTuple):
 async def read_view(client: Client) -> SiteView:
     stored = await client.get(records.PREFIX, prefix=True)
     state = SiteState.of({kv.key.decode(): kv for kv in stored})
-    return SiteView(await vms.read_inventory(client), state, stored.header.cluster_id)
+    return SiteView(await vms.read_inventory(client), state, await read_store_id(client))
 
 
 async def read_report(client: Client, reader: InventoryReader, starting: Collection[str] = ()) -> SiteReport:
@@ -106,8 +109,8 @@ async def read_report(client: Client, reader: InventoryReader, starting: Collect
 
     With ``starting``, capacity is judged only for the standbys whose UUIDs begin with these eight digits.
     """
-    store_id = (await client.get(records.SETTINGS)).header.cluster_id
     view = await read_keys(client, VMS, OWNERS, REPORTS, ALIVE, TOMBSTONES, records.PREFIX)
+    store_id = await read_store_id(client)
     inventory, state = reader.read(view), SiteState.of(view)
     live, progress = live_hosts(inventory), state.observed.progress
     reported = {

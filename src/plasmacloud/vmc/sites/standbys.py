@@ -43,6 +43,9 @@ from plasmacloud.vmc.model.records import (
 )
 from plasmacloud.vmc.model.site_roles import JOURNAL, NicNetworks, Role, SiteLink
 from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.store_identity import (
+    read_store_id,
+)
 from plasmacloud.vmc.model.vm_definitions import VmDefinition
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.snapshots.copies import attached_to
@@ -166,9 +169,9 @@ async def create(client: Client, source: VmSpec, sizes: Mapping[str, int], setti
         deletion_protection=source.deletion_protection,
         created_ns=time.time_ns(),
     )
-    if (earlier := await client.get(COPIES + spec.disk)).first is not None:
+    if (await client.get(COPIES + spec.disk)).first is not None:
         raise SiteError(f"the disk of an earlier {spec.name} is still being deleted at the second site")
-    store_id, term = f"{earlier.header.cluster_id:x}", secrets.token_hex(8)
+    store_id, term = f"{await read_store_id(client):x}", secrets.token_hex(8)
     link = SiteLink(role=Role.STANDBY, promotions=source.site.promotions, store_id=store_id, term=term)
     link = replace(link, inherits_protection=source.deletion_protection)
     return await vms.create(client, _with_volumes(spec, sizes, {}), exempt=True, site=link)

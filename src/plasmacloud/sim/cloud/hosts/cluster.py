@@ -249,7 +249,6 @@ class HostCloud(ServerCloud):
     async def _put_store_back(self, rng: random.Random) -> str:
         revision = self.store.mvcc.revision
         self.store.put_back(self._old_backup(rng, "store-put-back"))
-        self.store_delay_s = 0.05  # A server with a stale mirror repeats its failing transaction without a pause.
         return f"by {revision - self.store.mvcc.revision} revisions"
 
     # Checks

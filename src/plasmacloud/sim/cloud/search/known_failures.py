@@ -21,8 +21,6 @@ KNOWN_FAILURES: dict[str, KnownFailure] = {
     "crash-approves-damage": KnownFailure(_APPROVED_DAMAGE, "damage-and-crash"),
     # An outdated replica's intact block is refused if its chunk was written, and the bad block then stops the resync.
     "intact-copy-refused": KnownFailure(("redundancy-returns",), "damage-on-last-replica"),
-    # Watches resume at a revision that a reverted store has not reached, so mirrors and elections miss its changes.
-    "store-put-back": KnownFailure(("safe-to-lose", "vm-runs", "redundancy-returns", "disk-usable"), "store-put-back"),
 }
 
 

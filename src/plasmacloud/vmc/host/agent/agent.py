@@ -37,6 +37,10 @@ from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.progress.watch import ProgressWatch
 from plasmacloud.vmc.host.qemu.capabilities import InstalledQemu
 from plasmacloud.vmc.host.usage.sampler import UsageSampler
+from plasmacloud.vmc.model.records import PREFIX
+from plasmacloud.vmc.model.store_identity import (
+    RollbackMarker,
+)
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.shared.tls import PoolTls
 from plasmacloud.vmc.tasks.tracker import track_tasks
@@ -57,6 +61,7 @@ async def run_agent(config: AgentConfig) -> None:
         config.host.store.connect() as client,
         KeeperClient(data_dir.socket_path("keeper.sock"), changed) as keeper,
     ):
+        client.share_watch([PREFIX])
         listener = socket.socket(fileno=config.console_fd)
         files = config.host.store.tls_files
         tls = ServerTls(files, require_client=True, protocols=("http/1.1",)) if config.host.tls else None
@@ -103,6 +108,7 @@ async def run_agent(config: AgentConfig) -> None:
             "heartbeat": lambda: registration.then(registration.heartbeat.run),
             "health checks": lambda: registration.then(checks.run),
             "release level": lambda: registration.then(lambda: keep_level(client)),
+            "store rollbacks": RollbackMarker(client).run,
             "store outages": outages.run,
             "storage reachability": reach.run,
             "guests": look_after_guests,

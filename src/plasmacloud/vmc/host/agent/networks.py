@@ -89,7 +89,6 @@ class Networks:
         self._plugged = plugged
         self._config = switch_config(config, tunnel_address(listen, client) or "127.0.0.1")
         self._switch = SwitchClient(self._config, data_dir)
-        self._said: Switch | None = None  # last published in the store
 
     async def run(self) -> None:
         """Run until cancelled. Raises `ClientError` if the initial read of the store fails."""
@@ -156,9 +155,12 @@ class Networks:
             address=str(Address(self._config.address, answer.port)),
             tls=self._config.tls,
         )
-        lease = view.get(ALIVE + self._host)
-        if here != self._said and lease is not None:
-            write = put(SWITCHES + self._host, records.encode_record(here))
+        lease, stored, value = (
+            view.get(ALIVE + self._host),
+            view.get(SWITCHES + self._host),
+            records.encode_record(here),
+        )
+        if lease is not None and (stored is None or stored.value != value):
             compare = mod_revision(lease.key) == lease.mod_revision
-            if (await self._client.txn(Txn().when(compare).then(write))).succeeded:
-                self._said = here
+            if records.decode_record(lease.value, records.HostLease).incarnation == self._incarnation:
+                await self._client.txn(Txn().when(compare).then(put(SWITCHES + self._host, value)))

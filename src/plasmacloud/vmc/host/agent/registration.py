@@ -58,12 +58,13 @@ class Registration:
         self._stop_announced = asyncio.Event()
 
     async def run(self) -> None:
-        """Publish the record until cancelled. Raises `ClientError` or `LevelError`."""
+        """Publish the record until the store goes back in time. Raises `ClientError` or `LevelError`."""
         if not self._release_fits.is_set():
             await check_release(self._client)
             self._release_fits.set()
         said: HostRecord | None = None
-        while True:
+        rollbacks = self._client.timeline.rollbacks
+        while rollbacks == self._client.timeline.rollbacks:
             self._reach.changed.clear()
             record = self._record()
             if record != said and await self._say(record):

@@ -21,6 +21,9 @@ from plasmacloud.base.tls import ServerTls
 from plasmacloud.client import Client
 from plasmacloud.vmc.host.config import AgentConfig, HostConfig
 from plasmacloud.vmc.model.ceph_pools import CEPH_CANDIDATES, CEPH_CHECKS, CephPool
+from plasmacloud.vmc.model.store_identity import (
+    read_identity,
+)
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.rbd.access_check import check_access, check_qemu
 from plasmacloud.vmc.storage.rbd.main import serve
@@ -41,7 +44,9 @@ async def run(host: HostConfig, client: Client, key: str, listen: str) -> None:
         await client.put(f"{CEPH_CHECKS}{key.removeprefix(CEPH_CANDIDATES)}/{host.name}", problem, lease=stored.lease)
         return
     write_config(pool_directory(Path(host.data_dir), config.name), config)
-    registration = Registration(client, config, stored.mod_revision, answer.header.cluster_id, host.name, host.console)
+    registration = Registration(
+        client, config, stored.mod_revision, await read_identity(client), host.name, host.console
+    )
     connect = functools.partial(_connect, host, client, config, registration.view.name, listen)
     data_dir = os.open(host.data_dir, os.O_PATH)  # The full path may be too long for a socket.
     try:

@@ -22,6 +22,9 @@ from plasmacloud.vmc.model.admission import BLANK
 from plasmacloud.vmc.model.inventory import InventoryReader, View, Vm
 from plasmacloud.vmc.model.records import EXPORTS, OWNERS, VMS, VmSpec, disk_name
 from plasmacloud.vmc.model.snapshots import is_copy
+from plasmacloud.vmc.model.store_identity import (
+    read_store_id,
+)
 from plasmacloud.vmc.model.transactions import unchanged
 from plasmacloud.vmc.model.vm_definitions import ORPHANS
 from plasmacloud.vmc.service import vms
@@ -123,7 +126,7 @@ class _Move:
         if (source := plan.idle_disk(placement, vm)) is None:
             self._wait(f"the disk of {name} is not ready: {plan.describe_disk(placement, vm)}", _SOURCE_S)
             return False
-        fingerprint = source.fingerprint((await self._client.get(VMS + name)).header.cluster_id)
+        fingerprint = source.fingerprint(await read_store_id(self._client))
         current = [each for each in stagings if (each.pool, each.staging) == (self._pool, fingerprint)][:1]
         await discard(self._client, self._tls, view, inventory, [each for each in stagings if each not in current])
         if self._has_had_copy and not current:

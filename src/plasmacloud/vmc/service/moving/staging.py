@@ -10,6 +10,9 @@ from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, View, Vm
 from plasmacloud.vmc.model.records import VMS, VmSpec
 from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.store_identity import (
+    read_store_id,
+)
 from plasmacloud.vmc.model.transactions import unchanged
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.disk_reader import open_disk
@@ -45,7 +48,7 @@ async def discard(
                 hint=f"see `plasma vm show {name}`; `plasma vm delete {staging.name}` deletes the copy regardless",
             )
         key = VMS + staging.name
-        if plan.predates_restore(staging, (await client.get(key)).header.cluster_id):
+        if plan.predates_restore(staging, await read_store_id(client)):
             # A pool that has not reported since the restore has the same records as one whose copy was never used.
             raise vms.VmError(
                 f"the store was restored during the move of {name}, so {staging.name} may have newer data and is kept",

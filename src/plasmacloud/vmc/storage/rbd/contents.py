@@ -19,6 +19,9 @@ from plasmacloud.control.record_rewrite import swap_record
 from plasmacloud.vmc.model.ceph_pools import FULL_POOL_REMEDY
 from plasmacloud.vmc.model.records import VMS, ImageServer, PoolRecord, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
+from plasmacloud.vmc.model.store_identity import (
+    read_store_id,
+)
 from plasmacloud.vmc.storage.rbd.data.disk_cleanup import DiskCleanup
 from plasmacloud.vmc.storage.rbd.data.image_requests import ImageRequests
 from plasmacloud.vmc.storage.rbd.data.library import Library
@@ -76,7 +79,7 @@ class PoolContents:
         async with disk.writer() as ceph:
             volumes = VolumeWriter(self._pool, self._usage, disk, ceph, progress)
             while (answer := await client.get(key)).first is not None:
-                spec, self._store_id = decode_record(answer.first.value, VmSpec), answer.header.cluster_id
+                spec, self._store_id = decode_record(answer.first.value, VmSpec), await read_store_id(client)
                 if spec.deleted or (spec.disk, spec.pool) != (disk.name, self._pool.config.name):
                     return
                 match next_step(spec, disk.record, self._store_id):
@@ -142,7 +145,7 @@ class PoolContents:
 
     async def _refresh(self) -> None:
         self._refresh_at = time.monotonic() + _REFRESH_S
-        self._store_id = (await self._pool.client.get(SNAPSHOTS)).header.cluster_id
+        self._store_id = await read_store_id(self._pool.client)
         await self._library.reconcile_catalog()
         if any(draft.image_name for draft in self._library.record.drafts.values()):
             self._refresh_at = 0.0  # No record of the store changes when a draft becomes an image.

@@ -36,7 +36,7 @@ async def serve(connect: Callable[[], RbdPool], registration: Registration, data
         log.info("serving disks in Ceph", pool=pool.config.name, client=pool.ceph.address)
         server = RbdServer(pool, contents, registration)
         guests = await serve_guests(pool.ceph, pool.directory, f"{data_dir}/{socket_name(pool.config.name)}")
-        grants = Grants(pool.ceph, registration.store_id, server.disk_of)
+        grants = Grants(pool.ceph, registration.store.store_id, server.disk_of)
         keeper = await asyncio.start_unix_server(grants.answer, f"{data_dir}/{socket_name(pool.config.name, 'grants')}")
         with contextlib.closing(pool.ceph), contextlib.closing(guests), contextlib.closing(keeper):
             await run_until_first_ends(server.run(), contents.run(), _watch_health(pool.ceph, registration))
@@ -52,7 +52,7 @@ async def _connect(connect: Callable[[], RbdPool], registration: Registration) -
             if pool is None:
                 connected: RbdPool = await in_thread(connect)
                 pool = connected
-            await in_thread(check_owner, pool.ceph, registration.store_id, claim=True)
+            await in_thread(check_owner, pool.ceph, registration.store.cluster_id, claim=True)
             return pool
         except PlasmaError as error:
             errors.failed(error)
@@ -68,7 +68,7 @@ async def _watch_health(ceph: Ceph, registration: Registration) -> None:
             registration.health, has_failed = await probe(ceph), False
             errors.succeeded()
             with ignoring(errno.ETIMEDOUT):  # One unavailable object must not stop the whole pool.
-                await in_thread(check_owner, ceph, registration.store_id, claim=False)
+                await in_thread(check_owner, ceph, registration.store.cluster_id, claim=False)
         except CephError as error:
             if error.errno == errno.ESHUTDOWN:
                 raise  # Only a new process gets a new client address.

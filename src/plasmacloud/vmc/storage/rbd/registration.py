@@ -18,6 +18,12 @@ from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS, CephPool
 from plasmacloud.vmc.model.records import POOLS, SERVERS, DiskServer, PoolRecord, encode_record
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.model.storage_records import OPTIONAL_FEATURES
+from plasmacloud.vmc.model.store_identity import (
+    ROLLBACK_MARK,
+    StoreIdentity,
+    mark_of,
+    read_identity,
+)
 from plasmacloud.vmc.storage.rbd.health import CephHealth
 from plasmacloud.vmc.storage.rbd.steps import BACKEND, ServerView
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
@@ -29,17 +35,19 @@ _UPDATE_S: Final = 0.5
 class Registration:
     """Maintains the records for as long as the pool's definition has the given ``revision``."""
 
-    def __init__(self, client: Client, config: CephPool, revision: int, store_id: int, host: str, address: str) -> None:
+    def __init__(
+        self, client: Client, config: CephPool, revision: int, store: StoreIdentity, host: str, address: str
+    ) -> None:
         name = f"{config.name}.{host}"
         self.view = ServerView(
             name=name,
             pool=config.name,
             ceph_pool=config.ceph_pool,
             address=address,
-            store_id=store_id,
+            store_id=store.store_id,
             shared_user=config.user if config.shared_key else "",
         )
-        self.store_id = store_id
+        self.store = store
         self.health: CephHealth | None = None
         """Nothing is registered before the first result."""
         self.describe: Callable[[PoolRecord], PoolRecord] = lambda record: record
@@ -55,11 +63,11 @@ class Registration:
         while True:
             try:
                 async with (
-                    self._client.mirror([POOLS, self._prefix]) as mirror,
+                    self._client.mirror([POOLS, ROLLBACK_MARK, self._prefix]) as mirror,
                     self._client.lease(failure_timeout_s(_LEASE_S)) as lease,
                 ):
                     errors.succeeded()
-                    if (await self._client.get(self._prefix)).header.cluster_id != self.store_id:
+                    if await read_identity(self._client) != self.store:
                         return  # The store was restored, so the server must start again.
                     await self._keep(mirror, lease)
             except ClientError as error:
@@ -69,7 +77,7 @@ class Registration:
 
     async def _keep(self, mirror: Mirror, lease: Lease) -> None:
         settled_at = time.monotonic() + failure_timeout_s(_LEASE_S)
-        while not lease.lost.is_set():
+        while not lease.lost.is_set() and mark_of(mirror.current.get(ROLLBACK_MARK)) == self.store.mark:
             revision, servers = mirror.revision, replica_status_in(mirror.view).servers
             healthy = {server.host: name for name, server in servers.items() if not server.problem}
             view = replace(self.view, healthy=healthy, settled=time.monotonic() >= settled_at)

@@ -3,12 +3,17 @@
 While a replica is being written, its server raises a serial number in its metadata every few seconds, and then reports
 that number to the store. A replica that starts with a lower number than the reported one has lost writes. A restored
 store has lower numbers than the replicas, so it never accuses one.
+
+Conversely, the server keeps a *receipt* with the revision of its last report. Only this server writes that key, so an
+older revision of it shows that the store has gone back in time while the server was down.
 """
 
 import asyncio
 import contextlib
+import os
 import time
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -16,6 +21,11 @@ import msgspec
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError
 from plasmacloud.vmc.model.replica_status import read_replica_status
+from plasmacloud.vmc.model.store_identity import (
+    StoreIdentity,
+    mark_rollback,
+    read_identity,
+)
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.shared.workers import in_thread
@@ -23,6 +33,7 @@ from plasmacloud.vmc.storage.shared.workers import in_thread
 SERIALS: Final = "/plasmacloud/vmc/serials/v1/"
 """The prefix of each server's serial numbers, by disk."""
 _INTERVAL_S: Final = 10.0
+_RECEIPT_BYTES: Final = 128
 _STAMP_S: Final = 2.0
 """How long a replica, whose drive may hang, can delay the numbers of the others."""
 
@@ -32,7 +43,11 @@ log = get_logger("pool")
 class Serials:
     """The serial numbers of the ``disks`` of one server."""
 
-    def __init__(self, client: Client, server: str, disks: Mapping[str, DiskHandle]) -> None:
+    def __init__(
+        self, client: Client, server: str, disks: Mapping[str, DiskHandle], receipt: Path | None = None
+    ) -> None:
+        self._receipt = receipt
+        self._saving: asyncio.Task[None] | None = None
         self._client, self._key, self._disks = client, SERIALS + server, disks
         self._reported: dict[str, int] | None = None
         self._modified_ns: dict[str, int] = {}
@@ -47,9 +62,24 @@ class Serials:
         stored, reported = (await self._client.get(self._key)).first, dict[str, int]()
         with contextlib.suppress(msgspec.MsgspecError):
             reported = msgspec.json.decode(stored.value if stored else b"{}", type=dict[str, int])
+        await self._check_receipt(stored.mod_revision if stored else 0)
         self.unchecked = dict(reported)
         await self._check_loaded()
         self._reported = reported
+
+    async def _check_receipt(self, stored_revision: int) -> None:
+        try:
+            content = await in_thread(self._receipt.read_bytes) if self._receipt else b""
+            identity, revision = msgspec.json.decode(content, type=tuple[StoreIdentity, int])
+        except (OSError, msgspec.MsgspecError):
+            return
+        if stored_revision < revision:
+            log.warning("the store has lost records since this server last ran")
+            await mark_rollback(self._client, identity)
+
+    async def _save_receipt(self, path: Path, revision: int) -> None:
+        with contextlib.suppress(ClientError, OSError):  # An older receipt is still true.
+            await in_thread(_overwrite, path, msgspec.json.encode((await read_identity(self._client), revision)))
 
     async def _check_loaded(self) -> None:
         loading = {name for name, disk in self._disks.items() if not disk.incarnation}
@@ -86,8 +116,11 @@ class Serials:
                     task.result()
         if (serials := self._local() | self.unchecked) != self._reported:
             with contextlib.suppress(ClientError):  # The next call reports them.
-                await self._client.put(self._key, msgspec.json.encode(serials))
+                done = await self._client.put(self._key, msgspec.json.encode(serials))
                 self._reported = serials
+                if self._receipt and (self._saving is None or self._saving.done()):
+                    self._saving = asyncio.create_task(self._save_receipt(self._receipt, done.header.revision))
+                    await asyncio.wait({self._saving}, timeout=_STAMP_S)
 
     async def _advance_disk(self, name: str, disk: DiskHandle, serial: int) -> None:
         try:
@@ -99,6 +132,15 @@ class Serials:
     def _local(self) -> dict[str, int]:
         serials = {name: disk.file_status().metadata.serial for name, disk in self._disks.items() if not disk.is_blank}
         return {name: serial for name, serial in serials.items() if serial}
+
+
+def _overwrite(path: Path, content: bytes) -> None:
+    """Replace a receipt within one sector, so that a power cut leaves the old or the new one."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
+    try:
+        os.pwrite(descriptor, content.ljust(_RECEIPT_BYTES), 0)
+    finally:
+        os.close(descriptor)
 
 
 async def _stamp(disk: Disk, serial: int, stamped_ns: int) -> int:

@@ -40,6 +40,12 @@ from plasmacloud.vmc.model.records import (
 )
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.model.storage_records import REPLICA_HOLD, STORAGE_STOPS
+from plasmacloud.vmc.model.store_identity import (
+    ROLLBACK_MARK,
+    RollbackMarker,
+    StoreIdentity,
+    mark_of,
+)
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.builtin.decisions.primary_steps import hand_over_unloaded
 from plasmacloud.vmc.storage.builtin.decisions.state import Commit, PoolView, Step, StepDown
@@ -91,14 +97,13 @@ _PREFIXES: Final = (
     FAILOVER,
     HOSTS,
     REPLICA_HOLD,
+    ROLLBACK_MARK,
     STORAGE_STOPS,
 )
 _VM_PREFIXES: Final = (COPIES, EXPORTS, OWNERS, REPORTS, VMS)
 _RECHECK_S: Final = 1.0
 _PAUSE_WITHIN_S: Final = 2.0
 _STOP_S: Final = 20.0
-_AWAIT_PEERS_S: Final = 600.0
-"""How long a disk waits for its other replicas after a restore of the store."""
 
 log = get_logger("pool")
 
@@ -149,7 +154,8 @@ class PoolServer:
         self._pool.captured, self._pool.snapshot_source = self.snapshots.keep, self.snapshots.source
         self._grants = GrantServer(client, self._server, None if files.shared else files.directory / "grants")
         self._records = RecordView(client, self._grants.before_write)
-        self._serials = Serials(client, self._server, self.disks)
+        self._serials = Serials(client, self._server, self.disks, files.directory / "store-receipt")
+        self._rollbacks = RollbackMarker(client)
         self._definitions = Definitions(client, self._server, self.disks, lambda: (self._watched, self._placement))
         self._working: dict[str, asyncio.Task[None]] = {}  # by VM
         self._giving_up: dict[str, asyncio.Task[None]] = {}  # by VM: see `_give_up_if_hung`
@@ -163,7 +169,6 @@ class PoolServer:
         self._needs_all_records = True  # whether a placement decision of this server depends on foreign disks
         self._pool_view = PoolView(name=self._server, pool=own.pool, address=own.address, tls=tls.required)
         self._quarantine = Quarantine(files.directory / "quarantine", time.monotonic())
-        self._await_until: dict[str, float] = {}  # by disk: when its wait for `Copies.awaited` ends
         self._repairs, self._moves = RepairQueue(), MoveQueue(own.pool)
         self._moving: dict[str, float] = {}  # by disk that may move: when to do so even if its guest has not paused
         self._recheck_at = 0.0  # when to check all its own VMs again
@@ -274,6 +279,7 @@ class PoolServer:
                     self._grants.follow(mirror)
                     self._errors.succeeded()
                     while True:
+                        await self._rollbacks.update(mirror)
                         self._wake.clear()
                         revision = mirror.revision
                         self._dispatch()
@@ -391,7 +397,7 @@ class PoolServer:
             holds=REPLICA_HOLD in self._watched,
             settled=self._registration.held_s >= SETTLE_S,
             starting=self._registration.age_s < SETTLE_S,
-            store_id=self._registration.store_id,
+            store_id=StoreIdentity(self._registration.store_id, mark_of(self._watched.get(ROLLBACK_MARK))).store_id,
         )
         view = self._monitor.survey(view, has_store=self._registration.held.is_set())
         if view != self._pool_view:
@@ -432,7 +438,7 @@ class PoolServer:
 
     def _next(self, vm: Vm) -> Step | None:
         disk = self._disk(vm)
-        if disk is None or not disk.is_ready or disk.name in self._serials.unchecked:
+        if disk is None or not disk.is_ready or disk.name in self._serials.unchecked or self._rollbacks.is_pending:
             return None
         return self._choose_step(vm, disk)
 
@@ -453,7 +459,6 @@ class PoolServer:
             wanted=wanted,
             failing=view.failing | self._drives.failing_servers(disk),
             order=self._placement.order(vm.name) if needs_order else (),
-            awaits_peers=self._awaits_peers(disk.name, copies),
             may_move=vm.disk in self._moving,
             guest_is_idle=self._placement.is_still(vm.name) or time.monotonic() > self._moving.get(disk.name, 0.0),
         )
@@ -475,12 +480,6 @@ class PoolServer:
         """Return whether the disk may be about to move here, so that the outdated replica would save a full copy."""
         is_placed = self._server in self._placement.places.servers
         return not is_placed or self._server in self._placement.order(copies.vm)[: self._placement.wanted(copies.vm)]
-
-    def _awaits_peers(self, disk: str, copies: Copies | None) -> bool:
-        if copies is None or not copies.awaited:
-            self._await_until.pop(disk, None)
-            return True
-        return time.monotonic() < self._await_until.setdefault(disk, time.monotonic() + _AWAIT_PEERS_S)
 
     async def _work(self, name: str) -> None:
         """Execute steps until nothing is left to do for this VM."""

@@ -3,7 +3,7 @@
 import asyncio
 import functools
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -36,6 +36,12 @@ Written = Export | Copies | VmSpec | None
 BeforeWrite = Callable[[str, object, Iterable[Compare]], Awaitable[None]]
 
 
+class _OwnWrite(NamedTuple):
+    rollbacks: int
+    revision: int
+    record: Written
+
+
 class RecordView:
     """Reads from ``mirror``, which the server sets whenever it has begun to watch the store."""
 
@@ -43,7 +49,7 @@ class RecordView:
         self._before_write = before_write
         self.mirror: Mirror | None = None
         self._client = client
-        self._written: dict[str, tuple[int, Written]] = {}  # by key: the revision and the record
+        self._written: dict[str, _OwnWrite] = {}  # by key
         self._deleted: dict[str, list[str]] = {}  # by VM: keys of deleted disks that still have replicas
         self._renamed: dict[str, list[str]] = {}  # by original name: the present names
 
@@ -81,10 +87,9 @@ class RecordView:
 
     def as_seen(self, key: str) -> Compare:
         """Return a compare that holds while the record is the one that `vms` returns."""
-        revision, written = self._written.get(key, (0, None))
-        if self.mirror is None or revision > self.mirror.revision:
-            return mod_revision(key) == (0 if written is None else revision)
-        stored = self.mirror.current.get(key)
+        if (own := self._undelivered(key)) is not None:
+            return mod_revision(key) == (0 if own.record is None else own.revision)
+        stored = self.mirror.current.get(key) if self.mirror else None
         return mod_revision(key) == (0 if stored is None else stored.mod_revision)
 
     async def put(self, key: str, record: Written, *seen: Compare) -> bool:
@@ -94,28 +99,36 @@ class RecordView:
         write = delete(key) if record is None else put(key, rewrite(stored, record))
         if self._before_write is not None:
             await self._before_write(key, record, seen)
+        earlier = self._written.get(key)
         try:
             answer = await self._client.txn(Txn().when(*seen).then(write))
+            if earlier is not None and answer.header.revision < earlier.revision:
+                self._client.timeline.report(earlier.rollbacks, earlier.revision)  # The watch may not have seen it.
             if not answer.succeeded and self.mirror is not None:
                 await self.mirror.reached(answer.header.revision, _CATCH_UP_S)
         except ClientError as error:
             log.warning("cannot write a record to the store; retrying", key=key, problem=str(error))
             await asyncio.sleep(RETRY_S)
             return False
-        if answer.succeeded and answer.header.revision > self._written.get(key, (0, None))[0]:
-            self._written[key] = (answer.header.revision, record)
+        own = _OwnWrite(self._client.timeline.rollbacks, answer.header.revision, record)
+        if answer.succeeded and (key not in self._written or own[:2] > self._written[key][:2]):
+            self._written[key] = own
         return answer.succeeded
+
+    def _undelivered(self, key: str) -> _OwnWrite | None:
+        """Return this server's last write of a key if it is newer than the mirror."""
+        own, mirror = self._written.get(key), self.mirror
+        return own if own and (mirror is None or own[:2] > (mirror.rollbacks, mirror.revision)) else None
 
     def _read(self, key: str, kind: type[Record]) -> Record | None:
         """Return a record, including this server's own write if the watch has not delivered it yet.
 
         An undecodable record is None, so that nothing is done for its VM.
         """
-        revision, written = self._written.get(key, (0, None))
-        if self.mirror is None or revision > self.mirror.revision:
-            assert written is None or isinstance(written, kind)
-            return written
-        return decoded(self.mirror.current.get(key), kind)
+        if (own := self._undelivered(key)) is not None:
+            assert own.record is None or isinstance(own.record, kind)
+            return own.record
+        return decoded(self.mirror.current.get(key), kind) if self.mirror else None
 
 
 def decoded(stored: KeyValue | None, kind: type[Record]) -> Record | None:

@@ -1,0 +1,60 @@
+"""A store that has gone back in time gets one new ID, and a storage server forgets the writes that it has lost."""
+
+import asyncio
+
+import pytest
+
+from plasmacloud.sim.cloud.store_client import StoreClient
+from plasmacloud.vmc.model.records import COPIES, Copies
+from plasmacloud.vmc.model.store_identity import ROLLBACK_MARK, RollbackMarker, read_store_id
+from plasmacloud.vmc.storage.builtin.server.serials import Serials
+from plasmacloud.vmc.storage.shared.disks.record_view import RecordView
+from support.memory_store import VirtualClient
+from support.virtual_time import in_virtual_time, running
+
+
+@in_virtual_time
+async def test_each_rollback_is_marked_once_however_many_clients_notice_it():
+    client = VirtualClient()
+    copy, ids = client.store.backup(), {await read_store_id(client)}
+    async with running(RollbackMarker(client).run()), running(RollbackMarker(StoreClient(client.store)).run()):
+        for _ in range(2):
+            client.write("lost", b"")
+            await asyncio.sleep(10)
+            client.store.put_back(copy)
+            await asyncio.sleep(10)
+            assert (await client.get(ROLLBACK_MARK)).first.version == 1
+            ids.add(await read_store_id(client))
+    assert len(ids) == 3
+
+
+@pytest.mark.parametrize("is_put_back", [False, True])
+@in_virtual_time
+async def test_a_server_notices_a_rollback_that_happened_while_it_was_down(tmp_path, monkeypatch, is_put_back):
+    monkeypatch.setattr(f"{Serials.__module__}.in_thread", asyncio.to_thread)
+    client = VirtualClient()
+    copy, before = client.store.backup(), await read_store_id(client)
+    serials = Serials(client, "a", {}, tmp_path / "receipt")
+    await serials.check()
+    serials._local = lambda: {"disk": 1}
+    await serials.advance()
+    if is_put_back:
+        client.store.put_back(copy)
+    for _ in range(5):
+        client.write("other", b"")
+    await Serials(client, "a", {}, tmp_path / "receipt").check()
+    assert (await read_store_id(client) != before) == is_put_back
+
+
+@in_virtual_time
+async def test_a_lost_write_does_not_outrank_the_reloaded_mirror():
+    key, (old, lost) = COPIES + "db-1", (Copies(vm="db", uuid="1", pool="p", epoch=n, server="a") for n in (1, 2))
+    client = VirtualClient({key: old})
+    copy, records = client.store.backup(), RecordView(client, None)
+    async with client.mirror([COPIES]) as records.mirror:
+        assert await records.put(key, lost, records.as_seen(key))
+        await asyncio.sleep(1)
+        client.store.put_back(copy)
+        await asyncio.sleep(1)
+        assert records.copies(key) == old
+        assert await records.put(key, lost, records.as_seen(key))
