@@ -16,15 +16,16 @@ SYNONYMS = {
     *("ls", "get", "describe", "info", "new", "make", "launch", "put", "update", "edit", "change", "modify"),
     *("del", "rm", "destroy", "drop", "forget", "revoke", "unset"),
 }
-MEMBERSHIPS = {"vm nic", "vm key", "vm password", "pool", "host", "cluster zone", "s3", "site"}
+MEMBERSHIPS = {"vm nic", "vm key", "vm password", "pool", "host", "cluster zone", "cluster store", "s3", "site"}
 """The groups in which something joins or leaves, and no data is deleted."""
 WITHOUT_ROUTE = {
     "servers": r".*serve|server|up|notify|host (run|agent|switch|gateway|take-over)",
     "clients of an API that audits them": r"log(in|out)|whoami|(token|iam|audit|ha) .*",
-    "readers": r"(kv|chainfire).* (get|watch|list|show|status|members)|s3 webhook list|flaredb (query|sql|export)",
+    "readers": r"(kv|chainfire|cluster store).* (get|watch|list|show|status|members)|"
+    r"s3 webhook list|flaredb (query|sql|export)",
     "holders of a lease": r"lock|kv lease keep-alive",
     "writers of files": r"backup (key|fetch)|flaredb salvage|chainfire (snapshot \w+|recover)|pki .*|disk replaced",
-    "steps during which the store may be down": r"cluster (init|join|set-address|shutdown|start)|upgrade",
+    "steps during which the store may be down": r"cluster (init|join|set-address|shutdown|start|upgrade)|upgrade",
     "tools": r"(lab|sim) .*|election schema|completion|version|vm destroy",
 }
 """The commands that have neither ``--api`` nor an entry in the tables of `auditing`."""

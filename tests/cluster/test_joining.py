@@ -157,6 +157,22 @@ def test_only_three_of_several_concurrent_joiners_get_the_store_role(store: Chai
     asyncio.run(story())
 
 
+def test_a_join_that_has_waited_too_long_in_the_queue_asks_again(store, tmp_path, monkeypatch):
+    limits_s = [DEADLINE_S, 0]
+
+    async def set_next_limit(_asked):
+        monkeypatch.setattr("plasmacloud.cluster.join.server._QUEUE_S", limits_s.pop())
+
+    async def story():
+        async with a_cluster(store, tmp_path) as cluster:
+            await ask_to_join(await cluster.token(), newcomer(tmp_path))
+
+    monkeypatch.setattr("plasmacloud.cluster.join.server.call_back", set_next_limit)
+    monkeypatch.setattr(joining, "_RETRY_S", 0)
+    asyncio.run(story())
+    assert limits_s == []
+
+
 def test_a_refused_join_leaves_no_files_or_records(store: ChainFire, tmp_path: Path) -> None:
     async def story() -> None:
         async with a_cluster(store, tmp_path) as cluster:

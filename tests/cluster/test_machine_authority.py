@@ -68,7 +68,7 @@ async def test_a_join_is_refused_if_its_token_its_name_or_the_level_changes_befo
 ):
     namesake = records.encode(records.MachineRecord(name="n2", address="", key="other", roles=()))
     rivals = {
-        "already used": lambda: service.admit(join_request(tmp_path, "n3"), 0),
+        "already used": lambda: JoinService(client, tmp_path, insecure=False).admit(join_request(tmp_path, "n3"), 0),
         "has expired": lambda: client.delete(records.TOKENS, prefix=True),
         "already exists": lambda: client.put(records.MACHINES + "n2", namesake),
         "release level": lambda: advance(client),
@@ -101,6 +101,34 @@ async def test_a_machine_gets_a_certificate_only_for_its_own_name_and_key_and_on
     await forget(client, "n2")
     with pytest.raises(Refused):
         await service.renew(own.request.encode(), "n2")
+
+
+@asynchronous
+async def test_48_simultaneous_joins_all_succeed_without_a_conflict(client, service, tmp_path):
+    requests, commits, txn = [], [], client.txn
+    for number in range(2, 50):
+        secret = number.to_bytes(16)
+        await client.put(records.TOKENS + name_of(secret), records.encode(records.TokenRecord()))
+        requests.append(replace(join_request(tmp_path, f"n{number}"), secret=secret.hex(), address=f"127.0.0.{number}"))
+
+    async def interleaved(request):
+        await asyncio.sleep(0)
+        commits.append(result := await txn(request))
+        return result
+
+    client.txn = interleaved
+    answers = await asyncio.gather(*(service.admit(request, 0) for request in requests))
+    assert sum(bool(answer.authority_key) for answer in answers) == 3
+    assert all(result.succeeded for result in commits)
+
+
+def test_a_wrong_key_does_not_replace_the_ca_key(service, tmp_path):
+    pki.request_certificate(tmp_path, "n2")
+    before = (tmp_path / "ca.key").read_bytes()
+    for wrong in (b"text", (tmp_path / "n2.key").read_bytes()):
+        with pytest.raises(ConfigError):
+            pki.install_authority_key(tmp_path, wrong)
+    assert (tmp_path / "ca.key").read_bytes() == before
 
 
 def test_a_received_ca_key_and_the_own_key_are_private(service, tmp_path):

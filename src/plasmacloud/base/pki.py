@@ -228,9 +228,15 @@ def install(directory: Path, name: str, certificate: bytes) -> Certificate:
 
 def install_authority_key(directory: Path, key: bytes) -> None:
     """Store the CA's PEM key next to its certificate, so that this machine can sign. Raises `ConfigError`."""
+    certificate_file, key_file = _files(directory, AUTHORITY)
+    try:
+        offered = serialization.load_pem_private_key(key, password=None).public_key()
+    except (ValueError, TypeError) as error:
+        raise ConfigError("the data is not an unencrypted PEM key") from error
+    if offered != _load_certificate(certificate_file).public_key():
+        raise ConfigError(f"the received key is not the key of {certificate_file}")
     with _writing(directory):
-        _write(_files(directory, AUTHORITY)[1], key, secret=True)
-    _load_authority(directory)
+        _write(key_file, key, secret=True)
 
 
 def fingerprint(certificate: bytes) -> bytes:

@@ -26,6 +26,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "vm-reset": 6,
     "resync-rate": 6,
     "rollback-marks": 6,
+    "store-assignments": 6,
     "VmSpec.freeze": 6,
     "VmSpec.freeze_timeout_s": 6,
     "retired-standbys": 6,

@@ -10,10 +10,12 @@ import contextlib
 import time
 from typing import Any, cast
 
+import msgspec
 from litestar import Request, Response, get, post, put
 from litestar.handlers import BaseRouteHandler
 from litestar.types import Scope
 
+from plasmacloud.base import pki
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
@@ -23,7 +25,7 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster.acceptance.messages import FLUSH_ROUTE
 from plasmacloud.cluster.conditions import MachineChecks
 from plasmacloud.cluster.join.admission import JoinAnswer, JoinRequest, Refused
-from plasmacloud.cluster.join.server import JoinService
+from plasmacloud.cluster.join.server import Busy, JoinService
 from plasmacloud.cluster.machine_metrics import collect
 from plasmacloud.cluster.member_routes import MEMBER_ROUTES, MEMBERS_ONLY, LazyAcceptance, calling_member
 from plasmacloud.cluster.members import list_machines
@@ -37,6 +39,7 @@ from plasmacloud.cluster.registration import (
     keep_release_level,
     keep_releasing_replicas,
     keep_roster,
+    keep_store_members,
 )
 from plasmacloud.cluster.supervisor.halt import Halt, read_halt, write_halt
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state
@@ -52,6 +55,7 @@ from plasmacloud.common.http_api.problems import (
     CONFLICT,
     FORBIDDEN,
     NOT_FOUND,
+    OUTCOME_UNKNOWN,
     UNAUTHENTICATED,
     Problem,
     answer_refusals,
@@ -63,6 +67,10 @@ from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 _MAX_BODY_BYTES = 64 * 1024
 
 log = get_logger("cluster")
+
+
+class AuthorityKey(msgspec.Struct, frozen=True):
+    pem: str
 
 
 @get("/livez", summary="Liveness of the process", media_type="text/plain", sync_to_thread=False, opt=OPEN)
@@ -100,15 +108,25 @@ def get_authority(machine: Machine) -> bytes:
 
 
 @post("/v1/join", summary="Join the cluster", status_code=200, opt=OPEN)
-async def join(data: JoinRequest, gate: JoinService) -> JoinAnswer:
+async def join(data: JoinRequest, gate: JoinService, machine: Machine) -> JoinAnswer:
     """Admit a machine. The request is idempotent for the same machine."""
+    _require_authority(machine)
     return await gate.admit(data, time.time())
 
 
 @post("/v1/certificate", summary="Renew a machine's certificate", media_type="application/x-pem-file")
-async def renew(request: Request[Any, Any, Any], gate: JoinService) -> bytes:
+async def renew(request: Request[Any, Any, Any], gate: JoinService, machine: Machine) -> bytes:
     """Sign the PEM signing request in the body. The caller authenticates with its current certificate."""
+    _require_authority(machine)
     return await gate.renew(await request.body(), _caller(request), client_certificate(request.scope))
+
+
+@put("/v1/authority/key", summary="Store the CA key", status_code=204)
+async def put_authority_key(request: Request[Any, Any, Any], data: AuthorityKey, machine: Machine) -> None:
+    """Receive the CA key from `plasma cluster store add`. Any other key is refused."""
+    _caller(request)
+    assert machine.pki is not None
+    await asyncio.to_thread(pki.install_authority_key, machine.pki, data.pem.encode())
 
 
 @get("/v1/roles", summary="Get the state of all roles", sync_to_thread=False)
@@ -126,6 +144,11 @@ async def put_halt(request: Request[Any, Any, Any], data: Halt, machine: Machine
         if not known and caller not in [each.name for each in await list_machines(client)]:
             raise Problem(UNAUTHENTICATED, f"{caller} is not a machine of the cluster", hint="run the command on one")
     await asyncio.to_thread(write_halt, machine.run_dir, data, _state(machine).supervisor)
+
+
+def _require_authority(machine: Machine) -> None:
+    if not machine.admits:
+        raise Problem(NOT_FOUND, f"{machine.name} does not have the CA key")
 
 
 def _state(machine: Machine) -> MachineState:
@@ -173,7 +196,7 @@ def make_app(
         refuse_web_pages(connection, only_here=only_here)
         _admit(connection, handler, machine, verifier)
 
-    gate = () if machine.pki is None or not machine.admits else (join, renew)
+    gate = () if machine.pki is None else (join, renew, put_authority_key)
     only_here = is_loopback(access.listen.host)
     app = make_application(
         title="PlasmaCloud machine",
@@ -189,6 +212,7 @@ def make_app(
         guards=[guard],
         refusals={
             Refused: answer_refusals({Refused: CONFLICT}),
+            Busy: answer_refusals({Busy: OUTCOME_UNKNOWN}),
             ConfigError: answer_refusals({}),
             ClientError: answer_store_problem,
         },
@@ -219,6 +243,7 @@ async def serve(client: Client, machine: Machine, access: Access, *, insecure: b
             asyncio.create_task(keep_leader_off_witness(client, machine)),
             asyncio.create_task(keep_link_peers(client, machine)),
             asyncio.create_task(keep_release_level(client)),
+            asyncio.create_task(keep_store_members(client, machine)),
             asyncio.create_task(keep_roster(client, machine)),
             asyncio.create_task(keep_releasing_replicas(client, machine)),
             asyncio.create_task(keep_certificate(client, machine)),

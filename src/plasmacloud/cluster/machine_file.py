@@ -1,5 +1,8 @@
-"""Writing of the `plasma server` configuration file for `plasma cluster init` and `join`."""
+"""Writing of the `plasma server` configuration file for the `plasma cluster` commands."""
 
+import contextlib
+import re
+import tomllib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -26,6 +29,22 @@ def render(machine: MachineConfig, roles: Mapping[str, Mapping[str, Any]]) -> st
     ]
     tables = [f"\n[{name}]\n{_lines(flags.items())}" for name, flags in roles.items()]
     return _HEAD + "\n" + _lines(facts) + "".join(tables)
+
+
+def with_tables(text: str, *, add: Mapping[str, Mapping[str, Any]], remove: str = "") -> str:
+    """Add the missing tables to a valid file and remove one, keeping the comment lines. Raises `ConfigError`."""
+    before, kept, table = tomllib.loads(text), [], None
+    for line in text.split("\n"):
+        if header := re.match(r"""\s*\[\s*["']?([\w-]+)["']?\s*\]""", line):
+            table = header[1]
+        if table != remove or line.lstrip().startswith("#"):
+            kept.append(line)
+    tables = (f"\n[{name}]\n{_lines(flags.items())}" for name, flags in add.items() if name not in before)
+    edited = "\n".join(kept).rstrip() + "\n" + "".join(tables)
+    with contextlib.suppress(tomllib.TOMLDecodeError):
+        if tomllib.loads(edited) == {key: value for key, value in {**add, **before}.items() if key != remove}:
+            return edited
+    raise ConfigError(f"the role {remove} is not written as a [{remove}] table; delete it from the configuration file")
 
 
 def write_machine(file: Path, text: str) -> None:

@@ -11,6 +11,7 @@
 Values are JSON, and readers ignore unknown fields. Times are wall-clock nanoseconds, for display.
 """
 
+from enum import StrEnum
 from typing import TypeVar
 
 import msgspec
@@ -34,6 +35,30 @@ CLOSED = PREFIX + "closed"
 """Exists if every port needs credentials; see `closing`. Clusters that 0.2.0 created lack it until they are closed."""
 SHUTDOWN = PREFIX + "shutdown"
 """Exists from `plasma cluster shutdown` until `start`, and holds the names of the VMs to start again, in order."""
+AUTO_MEMBERS = PREFIX + "auto-members"
+"""Exists if the cluster chooses store members by itself; see `membership.policy`."""
+
+
+class Seat(StrEnum):
+    """Whether a machine should run a store member, and who has decided that."""
+
+    ADDED = "added"  # by the operator
+    REMOVED = "removed"  # by the operator, so the cluster never chooses it
+    CHOSEN = "chosen"  # by the cluster
+    RELEASED = "released"  # by the cluster, which may choose it again
+    FAILED = "failed"  # It was chosen, but its member did not join.
+
+    @property
+    def is_member(self) -> bool:
+        return self in (Seat.ADDED, Seat.CHOSEN)
+
+
+class StoreAssignment(msgspec.Struct, frozen=True):
+    """The latest change to a machine's store role. The machine sets ``done`` once it has made the change."""
+
+    seat: Seat
+    since_ns: int
+    done: bool = False
 
 
 class MachineRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -45,12 +70,22 @@ class MachineRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     key: str
     """The machine's `base.pki.Requested.key`, which distinguishes it from another machine of the same name."""
     roles: tuple[str, ...]
-    """The roles with which the machine was admitted."""
+    """The roles with which the machine was admitted. The store role follows ``store``."""
     since_ns: int = 0
     witness: bool = False
     """Whether its store member only breaks ties; see `witness`."""
     second_address: str = ""
     storage_address: str = ""
+    store: StoreAssignment | None = None
+
+    @property
+    def seat(self) -> Seat | None:
+        return None if self.store is None else self.store.seat
+
+    @property
+    def is_permanent_member(self) -> bool:
+        """Whether the machine has the store role from its join or from the operator, so that the cluster keeps it."""
+        return "store" in self.roles and self.seat is not Seat.CHOSEN
 
     @property
     def addresses(self) -> dict[Network, str]:

@@ -26,6 +26,8 @@ from plasmacloud.cluster import records
 from plasmacloud.cluster.certificate_renewal import renew_if_due
 from plasmacloud.cluster.closing import SIGN_IN_ROLES, follow_roster
 from plasmacloud.cluster.links.service import LinkService
+from plasmacloud.cluster.membership.assignments import adjust_members
+from plasmacloud.cluster.membership.local_member import follow_assignment
 from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.cluster.replica_hold import release_when_back
 from plasmacloud.cluster.store_discovery import StoreDiscovery
@@ -155,6 +157,21 @@ async def keep_leader_off_witness(client: Client, machine: Machine) -> None:
     """Take the store's leadership whenever a witness has it needlessly, until cancelled."""
     await _persist(
         "cannot check whether a witness leads the store", LeadershipReturn(client, machine.name).check, CHECK_S
+    )
+
+
+async def keep_store_members(client: Client, machine: Machine) -> None:
+    """Follow this machine's store assignment, and make the assignments while it leads the store, until cancelled."""
+
+    async def adjust() -> None:
+        if (state := read_state(machine.run_dir)) is not None and any(role.name == "store" for role in state.roles):
+            await adjust_members(client, machine.name)
+
+    await asyncio.gather(
+        _persist("cannot adjust the store's membership", adjust, CHECK_S),
+        _persist(
+            "cannot change the store role", lambda: follow_assignment(client, machine.name, machine.run_dir), _LOOK_S
+        ),
     )
 
 

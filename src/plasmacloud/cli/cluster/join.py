@@ -49,7 +49,8 @@ def join(*, token: str, witness: bool, **flags: Any) -> None:
     The first three machines run the store; later ones run guests and store disks. If a join is interrupted, run the
     same command again to finish it. A rejected join leaves nothing behind.
 
-    With zones, the store runs on the first machine in each of the first three zones.
+    With zones, the store runs on the first machine in each of the first three zones. The cluster may add members
+    later; see `plasma cluster store`.
     """
     from plasmacloud.base import pki
 
@@ -113,7 +114,7 @@ def _configure(given: MachineOptions, known: JoinToken, *, witness: bool) -> Non
     answer, found = asyncio.run(ask_to_join(known, newcomer))
     machine = given.new_machine(own, found, answer.endpoints, **settings | {"insecure": answer.insecure})
     if zone and not wanted and STORE not in answer.roles:
-        say(f"{own} runs no store member: the store gets one in each of {STORES} zones, unless you pass --roles")
+        say(f"{own} joins without the store role, which goes to the first machine in each of {STORES} zones")
     joins = {"store": {"join": answer.endpoints}}
     if files:
         write_files(given.config, files, authority=False)

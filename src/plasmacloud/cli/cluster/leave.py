@@ -146,7 +146,7 @@ async def _remove_lost(client: "Client", name: str) -> None:
     await _forget_roles(client, name)
     await forget(client, name)
     if await leave_store(client, name) and not found[name].witness:
-        say(f"{name} has a copy of the CA's key, which can sign certificates for any user: wipe its disks")
+        say(f"{name} may have a copy of the CA's key, which can sign certificates for any user: wipe its disks")
     places = await read_replica_status(client)
     for disk, copies in sorted(places.copies.items()):
         if copies.server not in places.servers and not (copies.in_sync or copies.backend):

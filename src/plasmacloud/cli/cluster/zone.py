@@ -28,7 +28,7 @@ def set_zone(settings: CloudSettings, name: str, machines: tuple[str, ...]) -> N
     """Put machines into a zone.
 
     Nothing restarts. Replicas of disks, objects, metrics and OVN's databases move in the background until they are
-    spread across the zones. Store members stay where they are, and so do VMs without automatic repair.
+    spread across the zones. Store members move only if the cluster chose them, and VMs only with automatic repair.
 
     Erasure coding cannot survive a zone that has more than two of its six shards. Where that would happen, new objects
     get three copies instead, which take twice the space.

@@ -18,6 +18,7 @@ IN_CLUSTER: Final = "cluster://"
 AUDITED: Final = {
     "backup": "attach-disk prune restore-all restore-bucket restore-vm run verify",
     "cluster": "close leave monitoring token",
+    "cluster store": "add remove set",
     "flaredb": "delete import",
     "flaredb tenant": "forward",
     "pool": "add",

@@ -19,6 +19,8 @@ from plasmacloud.cluster.records import MachineRecord, TokenRecord
 from plasmacloud.control.level_census import UNSTATED_LEVEL
 
 PROTOCOL = 3
+BUSY = "other joins or a slow store have delayed this join"
+"""The answer after which a joining machine asks the same server again."""
 MAX_CLOCK_S = 60.0
 """The maximum clock skew of a joining machine. Certificates are backdated by five minutes."""
 _MAX_PORTS = 20
@@ -154,6 +156,7 @@ def decide(
         roles=roles,
         since_ns=since_ns,
         witness=witness,
+        store=before.store if before else None,
         second_address=asked.second_address,
         storage_address=asked.storage_address,
     )
@@ -178,5 +181,5 @@ def check_witness_roles(roles: Sequence[str]) -> None:
 
 def _usual(machines: Mapping[str, MachineRecord], zone: str, zones: Mapping[str, str]) -> tuple[str, ...]:
     """Return the default roles. A zone gets one store member, because two of three would be the quorum."""
-    occupied = [zones.get(name, "") for name, machine in machines.items() if STORE in machine.roles]
+    occupied = [zones.get(name, "") for name, machine in machines.items() if machine.is_permanent_member]
     return ALL_ROLES if len(occupied) < STORES and not crowding(zone, occupied) else USUAL_ROLES

@@ -23,8 +23,10 @@ from plasmacloud.base.address import Address, parse_address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.release_levels import LEVEL
 from plasmacloud.base.tls import TlsFiles
+from plasmacloud.base.waiting import Polling
 from plasmacloud.cluster.closing import save_roster
 from plasmacloud.cluster.join.admission import (
+    BUSY,
     PROTOCOL,
     JoinAnswer,
     JoinRequest,
@@ -36,6 +38,8 @@ from plasmacloud.common.http_api.http_client import Answer, HttpFailed, fetch, p
 
 _ASK_S: Final = 5.0
 _JOIN_S: Final = 20.0
+_BUSY_S: Final = 300.0
+_RETRY_S: Final = 2.0
 
 
 class JoiningMachine(NamedTuple):
@@ -109,8 +113,13 @@ async def _ask(place: str, token: JoinToken, newcomer: JoiningMachine) -> JoinAn
         storage_address=newcomer.storage_address,
     )
     async with _answering(asked.call_backs, proof):
-        url, body = parse_url(f"https://{place}/v1/join"), msgspec.json.encode(asked)
-        answer = await fetch("POST", url, body=body, timeout_s=_JOIN_S, tls=trusted)
+        async for _ in Polling(_BUSY_S, _RETRY_S):
+            body = msgspec.json.encode(msgspec.structs.replace(asked, now_s=time.time()))
+            answer = await fetch(
+                "POST", parse_url(f"https://{place}/v1/join"), body=body, timeout_s=_JOIN_S, tls=trusted
+            )
+            if answer.status != 503 or answer.json().get("detail") != BUSY:
+                break
     if answer.status == 200:
         return msgspec.json.decode(answer.body, type=JoinAnswer)
     raise _refusal(answer, place, token)

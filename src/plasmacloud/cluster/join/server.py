@@ -11,22 +11,28 @@ import msgspec
 
 from plasmacloud.base import pki
 from plasmacloud.base.address import Address
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.zones import check_zone_name
 from plasmacloud.client import Client, RangeResult, Txn, get, put
 from plasmacloud.client.ops import mod_revision
 from plasmacloud.cluster import records
-from plasmacloud.cluster.join.admission import STORE, JoinAnswer, JoinRequest, Refused, decide
+from plasmacloud.cluster.join.admission import BUSY, JoinAnswer, JoinRequest, Refused, decide
 from plasmacloud.cluster.join.token import name_of
 from plasmacloud.cluster.records import MachineRecord, TokenRecord
 from plasmacloud.cluster.store_discovery import contacts_of, endpoints_of
 from plasmacloud.control.cluster_level import LEVEL_KEY, read_level
-from plasmacloud.control.zone_records import ZONES, encode_zone, read_zones
+from plasmacloud.control.zone_records import ZONES, decode_zones, encode_zone
 
 CALL_BACK_S: Final = 3.0
-_ATTEMPTS: Final = 20
+_QUEUE_S: Final = 15.0
+"""How long a join may wait for others. The client waits a little longer, and then asks again."""
 
 log = get_logger("cluster")
+
+
+class Busy(PlasmaError):
+    """A join did not finish in time. Asking again is safe."""
 
 
 class JoinService:
@@ -40,58 +46,72 @@ class JoinService:
         self._client = client
         self._directory = directory
         self._insecure = insecure
+        self._queue = asyncio.Lock()
 
     async def admit(self, asked: JoinRequest, now_s: float) -> JoinAnswer:
-        """Admit a machine to the cluster. Raises `Refused`, `ConfigError` and `ClientError`."""
-        request = asked.request.encode()
-        requested = pki.read_request(request)
-        if requested.name != asked.name:
-            raise Refused(f"the certificate signing request is for {requested.name!r}, not for {asked.name!r}")
+        """Admit a machine to the cluster. Raises `Refused`, `Busy`, `ConfigError` and `ClientError`.
+
+        Each decision depends on all earlier joins, so this server commits one at a time. A request enters the queue
+        only with a valid token and a working address, so that nobody else can hold the queue up.
+        """
+        if (name := pki.read_request(asked.request.encode()).name) != asked.name:
+            raise Refused(f"the certificate signing request is for {name!r}, not for {asked.name!r}")
         if asked.zone:
             check_zone_name(asked.zone)
-        token_key = records.TOKENS + name_of(bytes.fromhex(asked.secret))
+        await self._prepare(asked, now_s)
+        await call_back(asked)
+        try:
+            async with asyncio.timeout(_QUEUE_S), self._queue:
+                while True:  # A conflict means that another server has made progress.
+                    registration, answer = await self._prepare(asked, now_s)
+                    if (await self._client.txn(registration)).succeeded:
+                        break
+        except TimeoutError:
+            raise Busy(BUSY) from None
+        log.info("machine joined", machine=asked.name, address=asked.address, roles=",".join(answer.roles))
+        return answer
+
+    async def _prepare(self, asked: JoinRequest, now_s: float) -> tuple[Txn, JoinAnswer]:
+        """Return the transaction that registers a machine, and the answer to send if it succeeds."""
+        request, token_key = asked.request.encode(), records.TOKENS + name_of(bytes.fromhex(asked.secret))
         members = (await self._client.member_list()).members
-        closed = (await self._client.get(records.CLOSED)).first is not None
-        called_back = False
-        for _ in range(_ATTEMPTS):
-            answer = await self._client.txn(Txn().then(get(token_key), get(records.MACHINES, prefix=True)))
-            token, machines = (kvs for kvs in answer.responses if isinstance(kvs, RangeResult))
-            known = {each.name: each for each in (records.decode(kv.value, MachineRecord) for kv in machines)}
-            found = None if token.first is None else records.decode(token.first.value, TokenRecord)
-            machine = decide(
-                asked,
-                key=requested.key,
-                token=found,
-                machines=known,
-                members=[member.name for member in members],
-                now_s=now_s,
-                closed=closed,
-                level=await read_level(self._client),
-                zones=await read_zones(self._client),
-            )
-            if not called_back:
-                await call_back(asked)
-                called_back = True
-            certificate = pki.sign_request(self._directory, request, hosts_of(machine))
-            assert token.first is not None, "decide() rejects a missing token"
-            unchanged = (
-                mod_revision(token_key) == token.first.mod_revision,
-                mod_revision(records.MACHINES, prefix=True) < answer.header.revision + 1,
-                mod_revision(LEVEL_KEY) < answer.header.revision + 1,
-            )
-            used = records.encode(TokenRecord(name=machine.name, key=machine.key))
-            written = (
-                put(token_key, used, ignore_lease=True),
-                put(records.MACHINES + machine.name, records.encode(machine)),
-                *([put(ZONES + machine.name, encode_zone(asked.zone))] if asked.zone else []),
-            )
-            if (await self._client.txn(Txn().when(*unchanged).then(*written))).succeeded:
-                log.info("machine joined", machine=machine.name, address=machine.address, roles=",".join(machine.roles))
-                roster = {each.key: each.name for each in (*known.values(), machine)} if closed else None
-                witnesses = [each.name for each in known.values() if each.witness]
-                accepted = self._answer(machine, certificate, endpoints_of(members, witnesses), roster)
-                return msgspec.structs.replace(accepted, contacts=contacts_of(members, (*known.values(), machine)))
-        raise Refused("the join conflicted with concurrent joins", hint="try again")
+        reads = get(token_key), get(records.MACHINES, prefix=True), get(records.CLOSED), get(ZONES, prefix=True)
+        read = await self._client.txn(Txn().then(*reads))
+        token, machines, closed, zones = (kvs for kvs in read.responses if isinstance(kvs, RangeResult))
+        known = {each.name: each for each in (records.decode(kv.value, MachineRecord) for kv in machines)}
+        machine = decide(
+            asked,
+            key=pki.read_request(request).key,
+            token=None if token.first is None else records.decode(token.first.value, TokenRecord),
+            machines=known,
+            members=[member.name for member in members],
+            now_s=now_s,
+            closed=closed.first is not None,
+            level=await read_level(self._client),
+            zones=decode_zones(zones),
+        )
+        assert token.first is not None, "decide() rejects a missing token"
+        unchanged = (
+            mod_revision(token_key) == token.first.mod_revision,
+            mod_revision(records.MACHINES, prefix=True) < read.header.revision + 1,
+            mod_revision(LEVEL_KEY) < read.header.revision + 1,
+        )
+        written = (
+            put(token_key, records.encode(TokenRecord(name=machine.name, key=machine.key)), ignore_lease=True),
+            put(records.MACHINES + machine.name, records.encode(machine)),
+            *([put(ZONES + machine.name, encode_zone(asked.zone))] if asked.zone else []),
+        )
+        everyone, gets_key = (*known.values(), machine), machine.is_permanent_member and not machine.witness
+        return Txn().when(*unchanged).then(*written), JoinAnswer(
+            certificate=pki.sign_request(self._directory, request, hosts_of(machine)).decode(),
+            authority=(self._directory / "ca.crt").read_text(),
+            authority_key=(self._directory / "ca.key").read_text() if gets_key else "",
+            endpoints=endpoints_of(members, [each.name for each in known.values() if each.witness]),
+            roles=machine.roles,
+            insecure=self._insecure,
+            roster=None if closed.first is None else {each.key: each.name for each in everyone},
+            contacts=contacts_of(members, everyone),
+        )
 
     async def renew(self, request: bytes, name: str, replaces: bytes | None = None) -> bytes:
         """Sign a new certificate for a machine that authenticated with the DER certificate ``replaces``.
@@ -105,21 +125,6 @@ class JoinService:
         if (announced := (await self._client.get(records.NEW_ADDRESSES + name)).first) is not None:
             hosts += msgspec.json.decode(announced.value, type=list[str])
         return pki.sign_request(self._directory, request, hosts, replaces=replaces)
-
-    def _answer(
-        self, machine: MachineRecord, certificate: bytes, endpoints: tuple[str, ...], roster: dict[str, str] | None
-    ) -> JoinAnswer:
-        authority = self._directory / "ca.crt"
-        key = self._directory / "ca.key"
-        return JoinAnswer(
-            certificate=certificate.decode(),
-            authority=authority.read_text(),
-            authority_key=key.read_text() if STORE in machine.roles and not machine.witness else "",
-            endpoints=endpoints,
-            roles=machine.roles,
-            insecure=self._insecure,
-            roster=roster,
-        )
 
 
 def hosts_of(machine: MachineRecord) -> list[str]:

@@ -45,6 +45,8 @@ class MachineState(msgspec.Struct, frozen=True, kw_only=True):
     """Whether its host is stopping, and waits for guests to migrate or shut down."""
     program: str = ""
     """The version of the supervisor itself."""
+    config: str = ""
+    """The path of its configuration file."""
 
     @property
     def problems(self) -> list[str]:

@@ -31,7 +31,7 @@ class ReleaseSwitch:
 
     def __init__(self, run_dir: Path, config: Path, flags: Sequence[str] = ()) -> None:
         self._run_dir = run_dir
-        self._config = config
+        self.config = config.absolute()
         self._flags = flags
         self._trial: tuple[Release, bool] | None = None
 
@@ -58,14 +58,14 @@ class ReleaseSwitch:
             return
         try:
             if not release.on_trial:
-                check_release(release, self._config)
+                check_release(release, self.config)
             self.execute(release)
         except ConfigError as error:
             log.error("the supervisor cannot switch releases; only its roles do", reason=str(error))
 
     def execute(self, release: Release) -> NoReturn:
         """Replace this process with the release's `plasma server`. Raises `ConfigError`."""
-        argv = [release.python, "-m", "plasmacloud", "server", "--config", str(self._config), *self._flags]
+        argv = [release.python, "-m", "plasmacloud", "server", "--config", str(self.config), *self._flags]
         reload = signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # It would be fatal until the release handles it.
         try:
             os.execve(release.python, argv, {**os.environ, ORIGINAL_PYTHON: Release().python})

@@ -437,6 +437,7 @@ class Supervisor:
             stopping=self._ending,
             waits_for_slow_guests=self._stop_extended,
             program=__version__,
+            config="" if self._switch is None else str(self._switch.config),
             roles=tuple(
                 RoleReport(
                     name=name,

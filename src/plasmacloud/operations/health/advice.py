@@ -369,7 +369,9 @@ def _of_store(snapshot: Snapshot) -> Iterator[Advice]:
     if len(store.members) < 3 and not store.alarms:
         says = f"has {len(store.members)} of the 3 members needed to survive the loss of one"
         command = "plasma chainfire member add NAME HOST:2380"
-        if snapshot.machines:
+        if snapshot.machines > len(store.members):
+            says, command = f"{says}: give another machine the store role", "plasma cluster store add NAME"
+        elif snapshot.machines:
             says, command = f"{says}: join another machine", _ADD_MACHINE
         yield Advice(subject="the store", says=says, command=command, runbook="store-member-missing")
 

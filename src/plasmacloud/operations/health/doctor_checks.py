@@ -212,6 +212,12 @@ def _of_machines(facts: DoctorInputs) -> Iterator[Advice]:
     for name in facts.silent:
         says = "belongs to this cluster but is not reporting: start it, or remove it"
         yield Advice(subject=name, says=says, command=f"plasma cluster leave {name}", runbook="machine-not-reporting")
+    holders = [machine.name for machine in facts.machines if machine.admits]
+    if len(holders) == 1 and sum(role.name == "store" for it in facts.machines for role in it.roles) > 2:
+        says = "is the only running machine with the CA key, which renews all certificates: copy it from there"
+        yield Advice(
+            subject=holders[0], says=says, command="plasma cluster store add NAME", runbook="store-member-missing"
+        )
     for machine in facts.machines:
         for role in machine.roles:
             if role.restarts >= RESTARTS and not role.is_stable:
