@@ -7,6 +7,7 @@ import pytest
 from stories import Story, store
 
 from plasmacloud import __version__
+from plasmacloud.cluster.records import REJECTED, RejectedRelease, encode
 from plasmacloud.cluster.supervisor.machine_state import OWN_LOCK, MachineState, write_state
 from plasmacloud.cluster.supervisor.releases import Release
 from plasmacloud.cluster.supervisor.supervisor_locks import hold
@@ -35,8 +36,10 @@ def site(story, tmp_path, monkeypatch):
         yield Site(SimpleNamespace(name="h1", run_dir=tmp_path), MemoryClient(), cloud, print)
 
 
-def upgrade(site, *, back=False):
-    return Upgrade(site, Release("/releases/next"), __version__, within_s=0, steady_s=0, again=False, back=back)
+def upgrade(site, *, back=False, wave=()):
+    return Upgrade(
+        site, Release("/releases/next"), __version__, within_s=0, steady_s=0, again=False, back=back, wave=wave
+    )
 
 
 @pytest.mark.parametrize("danger", ["stale replica", "silent member", "stale view", "no room"])
@@ -70,3 +73,15 @@ async def test_a_drill_needs_its_turn_and_stops_only_the_confirmed_vms(site):
         await drill.run_drill(site, ["another"], 0, 0)
     with pytest.raises(NotNow, match="--max-vms"):
         await drill.check_drill(site, 0)
+
+
+@asynchronous
+async def test_a_machine_checks_its_wave_and_ignores_only_the_unfinished_trials_of_that_wave(site):
+    await advance(site.client)
+    with pytest.raises(NotNow, match="more than one of them is a store member"):
+        await upgrade(site, wave=("h1", "h2")).check()
+    for problem in ("it crashed", "its trial has not finished"):
+        await site.client.put(f"{REJECTED}next/h4", encode(RejectedRelease(machine="h4", problem=problem)))
+        with pytest.raises(NotNow, match="failed on h4"):
+            await upgrade(site, wave=("h1", "h4" if problem == "it crashed" else "h5")).check()
+    await upgrade(site, wave=("h1", "h4")).check()

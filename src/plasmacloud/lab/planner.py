@@ -31,8 +31,8 @@ _OTHER_MACHINE = "run the lab on a machine that allows this, such as Linux 5.9 o
 
 def make_plans(request: RunRequest) -> tuple[list[ScenarioPlan], Coverage]:
     """Return the plans in order, and what they leave out. Raises `ConfigError` if the request cannot be run."""
-    is_cluster_storm = request.scenarios in (("cluster-storm",), ("cluster-storm-rbd",))
-    if (request.nodes < 3 or request.nodes % 2 == 0) and not is_cluster_storm:
+    checks_own_size = request.scenarios in (("cluster-storm",), ("cluster-storm-rbd",), ("cluster-scale",))
+    if (request.nodes < 3 or request.nodes % 2 == 0) and not checks_own_size:
         raise ConfigError(f"cannot test a cluster of {request.nodes} nodes", hint="use 3, 5 or 7 nodes")
     _check_thresholds(request.thresholds)
     own = {suite.target for suite in SUITES.values()}

@@ -15,6 +15,7 @@ from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
         "token": Lazy("plasmacloud.cli.cluster.token:token", "Create a single-use join token."),
         "members": Lazy("plasmacloud.cli.cluster.members:members", "List the machines and their roles."),
         "store": Lazy("plasmacloud.cli.cluster.store:store", "Choose the machines that run the store."),
+        "upgrade": Lazy("plasmacloud.cli.cluster.upgrade:upgrade", "Upgrade all machines to a new release."),
         "level": Lazy("plasmacloud.cli.cluster.level:level", "Show the release level, or hold it back."),
         "links": Lazy("plasmacloud.cli.cluster.links:links", "List the machines' networks and their faults."),
         "set-address": Lazy("plasmacloud.cli.cluster.set_address:set_address", "Change this machine's addresses."),

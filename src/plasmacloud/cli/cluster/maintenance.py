@@ -14,7 +14,7 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.confirmation import confirm_at_terminal
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.local_endpoints import config_option
-from plasmacloud.cli.common.options import option
+from plasmacloud.cli.common.options import option, options
 from plasmacloud.cli.common.output import safe
 from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.cluster.machine_config import DEFAULT_DATA, MachineConfig, read_machine
@@ -24,6 +24,13 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 CONFIG = config_option(help="Configuration file of `plasma server`.")
+TRIAL_OPTIONS = options(
+    duration_option(
+        "--within", default="10m", help="Roll back if the machine is unhealthy, and no resync advances, for this long."
+    ),
+    duration_option("--steady", default="15s", help="How long the machine must stay healthy."),
+    option("--again", is_flag=True, help="Retry a release that has failed on a machine."),
+)
 
 
 @click.command(
@@ -43,20 +50,25 @@ CONFIG = config_option(help="Configuration file of `plasma server`.")
 )
 @option("--back", is_flag=True, help="Return to the release that this machine ran before its last upgrade.")
 @option("--dry-run", is_flag=True, help="Install and check the release, and print the plan without switching.")
-@duration_option(
-    "--within", default="10m", help="Roll back if the machine is unhealthy, and no resync advances, for this long."
-)
-@duration_option("--steady", default="15s", help="How long the machine must stay healthy.")
-@option("--again", is_flag=True, help="Retry a release that has failed on a machine.")
+@TRIAL_OPTIONS
+@click.option("--wave", multiple=True, hidden=True, help="Each machine that `plasma cluster upgrade` is starting now.")
 @CONFIG
 def upgrade(
-    source: Path | None, back: bool, dry_run: bool, within: float, steady: float, again: bool, config: Path
+    *,
+    source: Path | None,
+    back: bool,
+    dry_run: bool,
+    within: float,
+    steady: float,
+    again: bool,
+    config: Path,
+    wave: tuple[str, ...] = (),
 ) -> None:
     """Upgrade this machine: drain its VMs, start the new release on trial, and move the VMs back.
 
-    Run it on every machine. You can start them all at once: they upgrade one at a time. If a machine does not become
-    healthy in time, the release is rolled back and no other machine tries it. It is also rolled back if this command is
-    interrupted or killed.
+    `plasma cluster upgrade` does this for all machines. Without SSH, run this command on each: they take turns. If a
+    machine does not become healthy in time, the release is rolled back and no other machine tries it. It is also rolled
+    back if this command is interrupted or killed.
 
     A machine can go back to the previous release until the release level rises, which it does after the last machine's
     upgrade. For a trial period, run `plasma cluster level --hold` before that.
@@ -84,7 +96,7 @@ def upgrade(
     back = back or level_of(version) < LEVEL
 
     async def work(site: "Site") -> None:
-        job = Upgrade(site, release, version, within_s=within, steady_s=steady, again=again, back=back)
+        job = Upgrade(site, release, version, within_s=within, steady_s=steady, again=again, back=back, wave=wave)
         if not dry_run:
             await job.run()
         if job.done:

@@ -89,6 +89,7 @@ COMPONENTS: Final = (
             "cluster-upgrade",
             "cluster-upgrade-previous",
             "cluster-links",
+            "cluster-scale",
             "cluster-acceptance",
             "cluster-storm",
             "cluster-year",

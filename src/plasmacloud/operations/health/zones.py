@@ -71,6 +71,20 @@ def judge_zones(snapshot: Snapshot) -> tuple[ZoneOutlook, ...]:
     return tuple(outlooks)
 
 
+def service_problems(snapshot: Snapshot, lost: Set[str]) -> list[str]:
+    """Return why objects, metrics or networks need some of these machines, given that any one of them may die."""
+    problems = [*_metrics_problems(snapshot.metrics, lost), *_network_problems(snapshot.networks, lost)]
+    storing, zones = {disk.server for disk in snapshot.objects.disks.values()} & set(lost), snapshot.inventory.zones
+    if len(storing) > 1:
+        zone = zones.get(min(storing), "")
+        whole = {machine for machine in zones if zones[machine] == zone}
+        if storing <= whole:  # The copies of objects are counted only by zone.
+            problems += _object_problems(snapshot.objects, zone, whole)
+        else:
+            problems.append(f"{join_names(sorted(storing))} may hold copies of the same objects")
+    return problems
+
+
 def working_machines(snapshot: Snapshot) -> set[str]:
     """Return the machines that run VMs, hold data or vote now."""
     return {

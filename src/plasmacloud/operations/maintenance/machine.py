@@ -3,11 +3,12 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from typing import Final
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
-from plasmacloud.client import Client, LockHeld
+from plasmacloud.base.waiting import Polling
+from plasmacloud.client import Client, ClientError, LockHeld
 from plasmacloud.client.key_queue import Turn
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.records import MAINTENANCE
@@ -26,6 +27,8 @@ LAPSE_S: Final = 30.0
 _LOOK_S: Final = 0.1
 _STALE_S: Final = 10.0
 _LOCK_S: Final = 30
+_GATHER_S: Final = 120.0
+_QUEUE_POLL_S: Final = 0.5
 
 
 class NotNow(PlasmaError):
@@ -120,6 +123,7 @@ class Site:
         good_since_s = time.monotonic()
         deadline_s, resyncs, migrations = good_since_s + within_s, ResyncWatch(), MigrationWatch()
         while True:
+            began_s = time.monotonic()
             problem, now_s = why_not(), time.monotonic()
             if while_resyncing and problem and resyncs.has_advanced(self.cloud.current().disks.servers.values()):
                 deadline_s = now_s + within_s
@@ -129,7 +133,7 @@ class Site:
                 good_since_s = now_s
             if now_s >= (deadline_s if problem else good_since_s + steady_s):
                 return problem
-            await asyncio.sleep(every_s)
+            await asyncio.sleep(max(every_s, now_s - began_s))  # A slow check gets at most half a core.
 
     @contextlib.asynccontextmanager
     async def turn(self, what: str, wait_s: float, *, ttl_s: int = _LOCK_S) -> AsyncIterator[Turn]:
@@ -144,6 +148,28 @@ class Site:
                 yield turn
         except LockHeld:
             raise NotNow(f"{other} is in progress", hint="retry when it has finished") from None
+
+    @contextlib.asynccontextmanager
+    async def shared_turn(self, wave: Collection[str]) -> AsyncIterator[Turn]:
+        """Hold the maintenance lock together with the other machines of a wave. Raises `NotNow` and `ClientError`.
+
+        Each machine has its own key in the lock's queue, so the lock is held until the last one has finished. The turn
+        begins when the wave's keys are the oldest, so no machine starts alone or beside other maintenance.
+        """
+        value = f"the upgrade of {', '.join(sorted(wave))}".encode()
+        async with self.client.lease(_LOCK_S) as lease:
+            key = f"{MAINTENANCE}/{lease.id:x}".encode()
+            await self.client.put(key, value, lease=lease.id)
+            async for _ in Polling(_GATHER_S, _QUEUE_POLL_S):
+                with contextlib.suppress(ClientError):
+                    queue = await self.client.get(f"{MAINTENANCE}/", prefix=True)
+                    oldest = sorted(queue, key=lambda kv: kv.create_revision)[: len(wave)]
+                    tokens = {kv.key: kv.create_revision for kv in oldest if kv.value == value}
+                    if key in tokens and len(tokens) == len(wave):
+                        break
+            else:
+                raise NotNow("other maintenance is in progress, or a machine of this group has not started")
+            yield Turn(lease, key, tokens[key], queue.header.revision)
 
 
 def _missing_copy(now: Snapshot) -> str:

@@ -10,13 +10,13 @@ cannot rise while the lock is held.
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
 from typing import Final, TypeVar
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.waiting import Polling
-from plasmacloud.client import ClientError, Txn, put
+from plasmacloud.client import ClientError, Txn, delete, put
 from plasmacloud.client.key_queue import Turn
 from plasmacloud.cluster import records
 from plasmacloud.cluster.records import RejectedRelease
@@ -25,21 +25,24 @@ from plasmacloud.cluster.supervisor.releases import Release, accept, accepted_re
 from plasmacloud.cluster.supervisor.supervisor_locks import TRIAL, hold
 from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.maintenance.machine import LAPSE_S, NotNow, Site
+from plasmacloud.operations.maintenance.rollout.waves import Waves
 from plasmacloud.operations.maintenance.upgrade_path import require_path
 from plasmacloud.vmc.controller.drain import DrainWait, progress
 from plasmacloud.vmc.controller.migration import MIGRATIONS_PER_HOST
 from plasmacloud.vmc.service import hosts
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.convergence import NotConverging, has_moved, has_stayed
+from plasmacloud.vmc.service.drain_forecast import forecast_drain
 from plasmacloud.vmc.service.evacuated_vms import read_evacuated_vms
 from plasmacloud.vmc.service.protection import join_names
 
 REASON: Final = "plasma upgrade"
 """The reason recorded for an upgrade's drain. A drain with any other reason is the operator's, and is kept."""
-_TURN_S: Final = 24 * 3600.0
+TURN_S: Final = 24 * 3600.0
 """How long to wait for each machine that may be ahead in the queue."""
 _STALL_S: Final = 3600.0
 """How long to wait for VMs while no migration advances."""
+_ON_TRIAL: Final = "its trial has not finished"
 _RESTART_S: Final = 120.0
 _SETTLE_S: Final = 2.0
 _RETRY_S: Final = 1.0
@@ -62,10 +65,20 @@ class Upgrade:
 
     The release must become healthy within ``within_s`` and stay healthy for ``steady_s``. ``again`` retries a release
     that was rejected before. ``version`` is the release's version, and ``back`` means that the machine returns to it.
+    ``wave`` names all machines that are upgraded together, if there are several.
     """
 
     def __init__(
-        self, site: Site, release: Release, version: str, *, within_s: float, steady_s: float, again: bool, back: bool
+        self,
+        site: Site,
+        release: Release,
+        version: str,
+        *,
+        within_s: float,
+        steady_s: float,
+        again: bool,
+        back: bool,
+        wave: Collection[str] = (),
     ) -> None:
         self._version = version
         self._back = back
@@ -75,6 +88,9 @@ class Upgrade:
         self._steady_s = steady_s
         self._again = again
         self.name = Path(release.environment).name
+        self._wave = frozenset(wave)
+        self._rejections = records.REJECTED + self.name
+        self._own_rejection = f"{self._rejections}/{site.name}" if wave else self._rejections
 
     @property
     def done(self) -> bool:
@@ -85,13 +101,20 @@ class Upgrade:
         """Raise `NotNow` if the release may not run here, or if the machine cannot be taken down now."""
         site = self._site
         await _insist(lambda: require_path(site.client, self._version))
-        found = (await _insist(lambda: site.client.get(records.REJECTED + self.name))).first
-        if found is not None and not (self._again or self._back):
-            why = records.decode(found.value, RejectedRelease)
-            raise NotNow(f"{self.name} failed on {why.machine}: {why.problem}", hint="use --again to retry it")
-        # A role that is not ready may be the very reason for going back.
-        if problem := await site.outwait(site.why_degraded if self._back else site.why_needed):
+        for kv in (
+            () if self._again or self._back else await _insist(lambda: site.client.get(self._rejections, prefix=True))
+        ):
+            why = records.decode(kv.value, RejectedRelease)
+            is_this_release = f"{kv.key.decode()}/".startswith(f"{self._rejections}/")
+            if is_this_release and not (why.machine in self._wave and why.problem == _ON_TRIAL):
+                raise NotNow(f"{self.name} failed on {why.machine}: {why.problem}", hint="use --again to retry it")
+        # A role that is not ready may be the very reason for going back. In a wave, the others may already be down.
+        why_not = site.why_degraded if self._back else self._why_not_together if self._wave else site.why_needed
+        if problem := await site.outwait(why_not):
             raise NotNow(f"{site.name} cannot be taken down now: {problem}", hint="plasma status")
+
+    def _why_not_together(self) -> str:
+        return Waves(self._site.cloud.current()).obstacle(self._wave) if self._wave else ""
 
     async def run(self) -> None:
         """Run or resume the upgrade. Raises `NotNow`, `RolledBack`, `Unfinished` or `ClientError`."""
@@ -105,21 +128,29 @@ class Upgrade:
 
     async def _run_in_turn(self) -> None:
         site = self._site
-        async with site.turn("upgrade", _TURN_S * max(1, len(site.cloud.current().inventory.hosts))) as turn:
+        wait_s = TURN_S * max(1, len(site.cloud.current().inventory.hosts))
+        async with site.shared_turn(self._wave) if self._wave else site.turn("upgrade", wait_s) as turn:
             problem = ""
             if not self.done:
                 await self.check()
-                problem = await self._drain() or await (self._go_back(turn) if self._back else self._try(turn))
+                problem = await self._drain() or await self._await_safety()
+                problem = problem or await (self._go_back(turn) if self._back else self._try(turn))
             if unhealthy := await site.wait(
                 site.why_unhealthy, max(self._within_s, _RESTART_S), _SETTLE_S, while_resyncing=True
             ):
                 hint = f"check its log; once it is healthy, run: plasma host undrain {site.name} --bring-back"
                 raise Unfinished(f"{site.name} is unhealthy: {unhealthy}", hint=hint)
             if not problem:
-                await _insist(lambda: site.client.delete(records.REJECTED + self.name))
+                await self._clear_rejections()
             await self._undrain()
         if problem:
             raise RolledBack(f"{site.name} stays on its previous release: {problem}")
+
+    async def _clear_rejections(self) -> None:
+        """Withdraw this machine's rejection. Only a retry withdraws those of a wave's other machines."""
+        own = delete(self._rejections), delete(f"{self._rejections}/{self._site.name}")
+        others = [delete(f"{self._rejections}/", prefix=True)] * self._again
+        await _insist(lambda: self._site.client.txn(Txn().then(*own, *others)))
 
     async def _drain(self) -> str:
         """Drain the host. Return why that failed, or ""."""
@@ -127,6 +158,8 @@ class Upgrade:
         host = site.cloud.current().inventory.hosts.get(site.name)
         if host is None:
             return ""
+        for vm in forecast_drain(site.cloud.current().inventory, site.name).restarts:
+            site.say(f"{vm} will be restarted, because it cannot migrate")
         if not host.drained:
             await _insist(lambda: hosts.drain(site.client, site.name, reason=REASON, disks=False))
         site.say(f"draining: {join_names(vms) or 'no VMs'}")
@@ -143,13 +176,18 @@ class Upgrade:
         for vm in end.restarted:
             site.say(f"{vm} could not migrate, and was {'powered off and ' if vm in end.powered_off else ''}restarted")
         stuck = "; ".join(f"{vm}: {why}" for vm, why in (end.staying | end.down).items())
+        return late or stuck
+
+    async def _await_safety(self) -> str:
+        """Return why the machine cannot restart now, or "". Replicas may have failed or moved during the drain."""
+        site = self._site
         why_not = site.why_degraded if self._back else site.why_unhealthy
-        return late or stuck or await site.wait(why_not, self._within_s, while_resyncing=True)
+        return await site.wait(lambda: why_not() or self._why_not_together(), self._within_s, while_resyncing=True)
 
     async def _try(self, turn: Turn) -> str:
         """Run the release on trial. Return why it was rolled back, or "" if it was accepted."""
         site, before = self._site, self._current_release()
-        await self._reject(turn, "its trial has not finished")
+        await self._reject(turn, _ON_TRIAL)
         site.say(f"starting {self.name} on trial")
         with hold(site.run_dir, TRIAL, self._release.environment):
             if not (problem := await self._why_failed()):
@@ -198,7 +236,7 @@ class Upgrade:
 
     async def _reject(self, turn: Turn, problem: str) -> None:
         note = records.encode(RejectedRelease(machine=self._site.name, problem=problem))
-        await self._commit(turn, Txn().then(put(records.REJECTED + self.name, note)))
+        await self._commit(turn, Txn().then(put(self._own_rejection, note)))
 
     async def _commit(self, turn: Turn, txn: Txn) -> None:
         if not (await _insist(lambda: self._site.client.txn(txn.when(turn.fence)))).succeeded:

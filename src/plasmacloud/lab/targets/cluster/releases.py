@@ -1,6 +1,7 @@
 """Virtual environments with the previous and the current release, between which `plasma upgrade` switches."""
 
 import io
+import shutil
 import site
 import subprocess
 import tarfile
@@ -13,6 +14,7 @@ from plasmacloud.base.errors import ConfigError
 
 PREVIOUS_RELEASE: Final = "0.5.0"
 _COMMIT: Final = "3e519a2dbb30bc738a7f48fa65058f9765c8e0b3"
+PACKAGED_RELEASE: Final = f"{plasmacloud.__version__}-lab"
 _SOURCE: Final = Path(plasmacloud.__file__).parent.parent
 
 
@@ -28,6 +30,20 @@ def why_no_history() -> str | None:
 def current_environment(folder: Path) -> Path:
     """Create an environment that runs this program."""
     return _environment(folder, _SOURCE)
+
+
+def why_no_package() -> str | None:
+    return None if shutil.which("dpkg-deb") else "it needs dpkg-deb"
+
+
+def current_package(folder: Path) -> Path:
+    """Build a small Debian package, whose release `PACKAGED_RELEASE` runs this program."""
+    (current_environment(folder / "usr/lib/plasmacloud") / "release-name").write_text(PACKAGED_RELEASE)
+    (folder / "DEBIAN").mkdir()
+    (folder / "DEBIAN/control").write_text(f"Package: plasmacloud\nVersion: {PACKAGED_RELEASE}\nArchitecture: all\n")
+    package = folder.with_suffix(".deb")
+    subprocess.run(["dpkg-deb", "--nocheck", "--build", folder, package], check=True, capture_output=True, timeout=60)
+    return package
 
 
 def previous_environment(folder: Path) -> Path:

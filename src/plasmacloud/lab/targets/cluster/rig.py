@@ -1,7 +1,8 @@
-"""Three machines in namespaces, on which the lab enters an operator's commands."""
+"""Machines in namespaces, on which the lab enters an operator's commands."""
 
 import asyncio
 import re
+import shlex
 import shutil
 import sys
 from collections.abc import Mapping, Sequence
@@ -15,6 +16,7 @@ from plasmacloud.base.process import ManagedProcess
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.status_poller import WaitTimeout
+from plasmacloud.lab.targets.cluster import remote_shell
 from plasmacloud.lab.targets.cluster.operator_rig import OperatorRig
 from plasmacloud.sandbox.cloud.local_cloud import CloudError, LocalCloud
 from plasmacloud.sandbox.cloud.plan import LONG_TIMERS, CloudPlan, MachinePlan, roles
@@ -32,23 +34,27 @@ class ClusterRig(OperatorRig):
     def __init__(self, plan: ScenarioPlan, data: Path, recorder: Recorder, role_names: Sequence[str]) -> None:
         super().__init__(plan, data, recorder)
         self.roles_flag = ("--roles", ",".join(role_names))
-        self.machines = Machines(NAMES, self._logs)
-        settings = LONG_TIMERS if plan.untimed else {}
+        self.names = tuple(f"h{number + 1}" for number in range(plan.nodes))
+        self.machines = Machines(self.names, self._logs)
+        settings = LONG_TIMERS if plan.untimed or plan.nodes > len(NAMES) else {}
         machines = tuple(
             MachinePlan(
                 name, self.machines.address(name), data.absolute() / name, roles(*role_names), environment=settings
             )
-            for name in NAMES
+            for name in self.names
         )
         self._cloud = LocalCloud(CloudPlan(machines), self._logs, self.machines, timeout_s=2 * plan.recovery_deadline_s)
         self._servers = self._cloud.servers
         self._boots = 1
+        self._shells: dict[str, ManagedProcess] = {}
 
     def _close(self) -> None:
         try:
             self._keep_logs()
             self.machines.close()
         finally:
+            for shell in self._shells.values():
+                shell.kill()
             self._cloud.close()
 
     # -- commands -------------------------------------------------------------------------------------------------
@@ -86,6 +92,44 @@ class ClusterRig(OperatorRig):
             raise WaitTimeout(f"plasma {' '.join(map(str, words[:2]))} exited with {status}: {output.strip()[-500:]}")
         return output
 
+    async def start_upgrade(self, host: str, package: Path, *flags: str, log: str) -> ManagedProcess:
+        """Start this release's `plasma cluster upgrade` on a machine. It reaches the others through `remote_shell`."""
+        folder = self.data.absolute()
+        sockets = {name: folder / self.machines.address(name) for name in self.names}
+        for name, socket in sockets.items():
+            if name not in self._shells or not self._shells[name].running:
+                socket.unlink(missing_ok=True)
+                self._shells[name] = self.module(name, remote_shell.__name__, folder, socket.name, log="shells.log")
+                self._shells[name].start()
+        await self.until(
+            "all machines accept logins", lambda: asyncio.to_thread(all, map(Path.exists, sockets.values()))
+        )
+        ssh = shlex.join([sys.executable, "-I", remote_shell.__file__, str(folder)])
+        process = self.module(
+            host, "plasmacloud", "cluster", "upgrade", package, "--ssh", ssh, "--steady=3s", *flags, log=log
+        )
+        process.start()
+        self.progress.doing = "upgrading the cluster"
+        return process
+
+    async def finish_upgrade(self, process: ManagedProcess) -> str:
+        """Wait for a command of `start_upgrade`, which must succeed, and return its output."""
+        status = await process.wait_async(self.plan.recovery_deadline_s * (len(self.names) + 1))
+        output = process.log_path.read_text(errors="replace")
+        if status:
+            raise WaitTimeout(f"plasma cluster upgrade exited with {status}: {output.strip()[-800:]}")
+        return output
+
+    async def expect_release(self, host: str, environment: Path) -> None:
+        """Check that all processes of a machine run a release, and use that release for its later commands."""
+        self.use_python(host, python := environment / "bin" / "python")
+        state = msgspec.json.decode((self.server(host).plan.run_dir / "state.json").read_bytes())
+        processes = {role["name"]: role["pid"] for role in state["roles"]} | {"supervisor": state["supervisor"]}
+        for name, pid in processes.items():
+            program = (await self.machines.shell(host, f"cat /proc/{pid}/cmdline")).partition("\0")[0]
+            text = f"{name} on {host} runs the {Path(program).parent.parent.name} release"
+            self.observe("upgraded", text, ok=program == str(python))
+
     async def ask(self, host: str, *words: str) -> Any:
         return msgspec.json.decode(await self.plasma(host, "-o", "json", *words))
 
@@ -98,9 +142,9 @@ class ClusterRig(OperatorRig):
 
     # -- machines -------------------------------------------------------------------------------------------------
 
-    def track_writes(self, *role_names: str, hosts: Sequence[str] = NAMES) -> None:
+    def track_writes(self, *role_names: str, hosts: Sequence[str] = ()) -> None:
         """Make power cuts drop the unsynced writes of these roles. Call this before the cluster starts."""
-        for host in hosts:
+        for host in hosts or self.names:
             for role in role_names:
                 self._cloud.track_writes(host, role)
 
@@ -122,13 +166,17 @@ class ClusterRig(OperatorRig):
 
         ``own`` has further flags for each machine.
         """
-        own = own or dict.fromkeys(NAMES, ())
+        own = own or dict.fromkeys(self.names, ())
         self._servers["h1"].start("cluster", "init", *self._identity("h1"), *everywhere, *own["h1"], *first)
-        tokens = re.findall(r"plasma cluster join (\S+)", await self._until_logged("h1", "nothing is protected"))
-        for host, token in zip(NAMES[1:], tokens, strict=True):
+        tokens = re.findall(
+            r"plasma cluster join (\S+)", await self.until_logged(self._servers["h1"].process, "nothing is protected")
+        )
+        for _ in self.names[len(NAMES) :]:
+            tokens.append((await self.ask("h1", "cluster", "token"))["token"])
+        for host, token in zip(self.names[1:], tokens, strict=True):
             self._servers[host].start("cluster", "join", token, *self._identity(host), *everywhere, *own[host])
-        for host in NAMES[1:]:
-            await self._until_logged(host, f"{host} at {self.machines.address(host)} ")
+        for host in self.names[1:]:
+            await self.until_logged(self._servers[host].process, f"{host} at {self.machines.address(host)} ")
 
     async def terminate_all(self) -> None:
         """Send SIGTERM to every `plasma server` at once, as an orderly power-off does, and wait for them to exit."""
@@ -139,13 +187,13 @@ class ClusterRig(OperatorRig):
 
     async def power_cycle(self, *, wipe: bool = False) -> None:
         """Cut the power of all machines, and boot them with nothing running. ``wipe`` also empties their disks."""
-        for proof in await self._cloud.power_off(*NAMES):
+        for proof in await self._cloud.power_off(*self.names):
             if not wipe:
                 self.record_dropped(proof.host, proof.dropped)
-        self.record(FaultInjected, fault="destroy" if wipe else "reboot", nodes=tuple(NAMES))
+        self.record(FaultInjected, fault="destroy" if wipe else "reboot", nodes=self.names)
         self._keep_logs()
         self._boots += 1
-        for host in NAMES:
+        for host in self.names:
             if wipe:
                 await asyncio.to_thread(shutil.rmtree, self.data / host)
             await self.machines.power_on(host)
@@ -165,7 +213,7 @@ class ClusterRig(OperatorRig):
 
     async def boot_services(self) -> None:
         """Start `plasma server` everywhere, as systemd would, and wait for the store."""
-        for host in NAMES:
+        for host in self.names:
             self._servers[host].start()
 
         async def answers() -> bool:
@@ -181,7 +229,7 @@ class ClusterRig(OperatorRig):
 
     def replicas(self, vm: str) -> list[Path]:
         """Return the files of a VM's root volume."""
-        files = self.data.glob(f"h?/pool/disks/{vm}-*.raw")
+        files = self.data.glob(f"h*/pool/disks/{vm}-*.raw")
         return sorted(file for file in files if file.name.count(".") == 1)
 
     async def current_replicas(self, vm: str) -> list[Path]:
@@ -197,23 +245,23 @@ class ClusterRig(OperatorRig):
 
     def consoles(self, vm: str) -> list[bytes]:
         """Return what a VM has printed on each host."""
-        return [file.read_bytes() for file in sorted(self.data.glob(f"h?/host/vms/{vm}-*.console"))]
+        return [file.read_bytes() for file in sorted(self.data.glob(f"h*/host/vms/{vm}-*.console"))]
 
     def _identity(self, host: str) -> list[str | Path]:
         return ["--name", host, "--data-dir", self._servers[host].plan.directory]
 
-    async def _until_logged(self, host: str, text: str) -> str:
-        server = self._servers[host].process
+    async def until_logged(self, server: ManagedProcess, text: str) -> str:
+        """Wait until a running process has printed a text, and return all its output."""
 
         async def logged() -> bool:
             output = server.log_path.read_text(errors="replace")
             if not server.running:
-                raise WaitTimeout(f"{host} exited: {output.strip()[-500:]}")
+                raise WaitTimeout(f"{server.name} exited: {output.strip()[-500:]}")
             return text in output
 
-        await self.until(f"{host} says {text!r}", logged)
+        await self.until(f"{server.name} says {text!r}", logged)
         return server.log_path.read_text(errors="replace")
 
     def _keep_logs(self) -> None:
-        for log in self.data.glob("h?/server/log/*.log"):
+        for log in self.data.glob("h*/server/log/*.log"):
             shutil.copyfile(log, self._logs / f"{log.parents[2].name}-{log.stem}-boot-{self._boots}.log")

@@ -17,8 +17,9 @@ from plasmacloud.lab.targets.chainfire.target import ChainFire
 from plasmacloud.lab.targets.cluster.link_steps import drive_links
 from plasmacloud.lab.targets.cluster.operator_rig import MEASUREMENTS, Measurements
 from plasmacloud.lab.targets.cluster.recovery_steps import drive_recovery
-from plasmacloud.lab.targets.cluster.releases import PREVIOUS_RELEASE, why_no_history
+from plasmacloud.lab.targets.cluster.releases import PREVIOUS_RELEASE, why_no_history, why_no_package
 from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
+from plasmacloud.lab.targets.cluster.scale_steps import drive_scale
 from plasmacloud.lab.targets.cluster.shutdown_steps import drive_shutdown
 from plasmacloud.lab.targets.cluster.upgrade.steps import drive_plain_upgrade, drive_upgrade
 from plasmacloud.lab.targets.vmc.scenarios import find_qemu
@@ -147,7 +148,7 @@ class ClusterUpgrade(_ClusterSuite):
     roles = DisasterRecovery.roles
 
     def missing(self) -> str | None:
-        return DisasterRecovery().missing() or why_no_history()
+        return DisasterRecovery().missing() or why_no_history() or why_no_package()
 
     async def steps(self, rig: ClusterRig) -> None:
         await drive_upgrade(rig)
@@ -173,7 +174,36 @@ class ClusterLinks(_ClusterSuite):
         await drive_links(rig)
 
 
-CLUSTER_SUITES = (ClusterShutdown(), DisasterRecovery(), ClusterUpgrade(), ClusterUpgradeFromPrevious(), ClusterLinks())
+class ClusterScale(_ClusterSuite):
+    name = "cluster-scale"
+    must_hold = (
+        "twelve machines (--nodes) join at once, replace a lost store member, boot together after a power cut, and are "
+        "upgraded with one command: nothing is lost, and the upgrade restarts no guest"
+    )
+    checks = ("members", "data", "upgraded", "no-restart")
+    when_asked = True
+
+    def missing(self) -> str | None:
+        return super().missing() or why_no_package()
+
+    def plan(self, request: "RunRequest") -> ScenarioPlan:
+        nodes = request.nodes if request.nodes > len(NAMES) else 12  # The option's default is three.
+        if nodes > 30:
+            raise ConfigError(f"{self.name} runs 4 to 30 machines")
+        return msgspec.structs.replace(super().plan(request), nodes=nodes, recovery_deadline_s=2 * _DEADLINE_S)
+
+    async def steps(self, rig: ClusterRig) -> None:
+        await drive_scale(rig)
+
+
+CLUSTER_SUITES = (
+    ClusterShutdown(),
+    DisasterRecovery(),
+    ClusterUpgrade(),
+    ClusterUpgradeFromPrevious(),
+    ClusterLinks(),
+    ClusterScale(),
+)
 
 
 def _measurements(directory: Path) -> Measurements:

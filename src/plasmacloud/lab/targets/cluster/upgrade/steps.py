@@ -1,7 +1,7 @@
 """The steps that take three machines from the previous release to this one under load.
 
-As with the Debian package, each machine's `plasma` command is that of its accepted release. The previous release's
-command and supervisor therefore direct every upgrade.
+As with the Debian package, each machine's `plasma` command is that of its accepted release. Only
+`plasma cluster upgrade` comes from the new package.
 """
 
 import asyncio
@@ -10,12 +10,15 @@ import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import msgspec
-
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL
 from plasmacloud.guests import linux
-from plasmacloud.lab.targets.cluster.releases import current_environment, previous_environment
+from plasmacloud.lab.targets.cluster.releases import (
+    PACKAGED_RELEASE,
+    current_environment,
+    current_package,
+    previous_environment,
+)
 from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
 from plasmacloud.lab.targets.cluster.upgrade.workload import Workload
 
@@ -30,13 +33,18 @@ async def drive_plain_upgrade(rig: ClusterRig) -> None:
 
 
 async def drive_upgrade(rig: ClusterRig) -> None:
-    """Upgrade with a trial period, in which an upgraded machine loses power and then goes back."""
+    """Upgrade with one command and a trial period. The command is killed, and a machine loses power and goes back."""
     rig.track_writes("store", "pool", "objects", "metrics", hosts=("h2",))
+    package = await asyncio.to_thread(current_package, rig.data.resolve() / "package")
     async with _previous_cluster(rig) as load:
-        for host in ("h1", "h2"):
-            await _switch(rig, load, host, "new")
-        await _expect_level(rig, PREVIOUS_LEVEL, "before h3 is upgraded")
         await rig.plasma("h1", "cluster", "level", "--hold")
+        command = await rig.start_upgrade("h3", package, log="upgrade-killed.log")
+        for line in ("upgrading h1", "upgrading h2", "h2: draining"):
+            await rig.until_logged(command, line)
+        command.kill()
+        log = rig.server("h2").plan.run_dir / "upgrade.log"
+        await rig.until("h2 finishes by itself", lambda: asyncio.to_thread(lambda: "h2 runs" in log.read_text()))
+        await _expect_level(rig, PREVIOUS_LEVEL, "before h3 is upgraded")
 
         await rig.until_protected()
         victims = await load.guests_on("h2")
@@ -44,14 +52,14 @@ async def drive_upgrade(rig: ClusterRig) -> None:
         await rig.cut_power("h2")
         await load.until_writing()
         await rig.boot("h2")
-        await _switch(rig, load, "h3", "new")
+        await _resume(rig, load, package, "h3")
         await _expect_level(rig, PREVIOUS_LEVEL, "while it is held")
 
         await rig.plasma("h1", "vm", "migrate", "db2", "--to", "h2", "--within", "3m")
         await _switch(rig, load, "h2", "old")
         await rig.plasma("h1", "cluster", "level", "--release")
         await _expect_level(rig, PREVIOUS_LEVEL, "after h2 has gone back")
-        await _switch(rig, load, "h2", "new")
+        await _resume(rig, load, package, "h2")
         await _finish(rig, load)
         await load.audit(restarted=victims)
 
@@ -81,13 +89,20 @@ async def _switch(rig: ClusterRig, load: Workload, host: str, release: str) -> N
     rig.progress.doing, began_s = f"taking {host} to the {release} release", time.monotonic()
     await rig.plasma(host, "upgrade", *(("--to", environment) if release == "new" else ("--back",)), "--steady", "3s")
     rig.measure("upgrade_ms", began_s)
-    rig.use_python(host, python := environment / "bin" / "python")
-    state = msgspec.json.decode((rig.server(host).plan.run_dir / "state.json").read_bytes())
-    processes = {role["name"]: role["pid"] for role in state["roles"]} | {"supervisor": state["supervisor"]}
-    for name, pid in processes.items():
-        program = (await rig.machines.shell(host, f"cat /proc/{pid}/cmdline")).partition("\0")[0]
-        text = f"{name} on {host} runs the {Path(program).parent.parent.name} release"
-        rig.observe("upgraded", text, ok=program == str(python))
+    await rig.expect_release(host, environment)
+    await load.until_writing()
+
+
+async def _resume(rig: ClusterRig, load: Workload, package: Path, remaining: str) -> None:
+    """Repeat `plasma cluster upgrade`, which must take only the remaining machine down."""
+    await rig.until_protected()
+    began_s = time.monotonic()
+    output = await rig.finish_upgrade(await rig.start_upgrade("h3", package, log=f"upgrade-{remaining}.log"))
+    rig.measure("upgrade_ms", began_s)
+    taken = [host for host in NAMES if f"upgrading {host}" in output]
+    rig.observe("upgraded", f"the repeated command upgrades {', '.join(taken)}", ok=taken == [remaining])
+    for host in NAMES:
+        await rig.expect_release(host, rig.data.resolve() / host / "releases" / PACKAGED_RELEASE)
     await load.until_writing()
 
 

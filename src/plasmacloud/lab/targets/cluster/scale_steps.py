@@ -1,0 +1,102 @@
+"""The steps of ``cluster-scale``: many machines join at once, lose a store member and their power, and upgrade."""
+
+import asyncio
+import re
+import time
+
+from plasmacloud.guests.ticker import find_flaws, read_disk
+from plasmacloud.lab.targets.cluster.releases import PACKAGED_RELEASE, current_package
+from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
+from plasmacloud.lab.targets.cluster.workloads import printed_ticks, until_ticking
+
+_LOST = "h3"
+_ZONES = 3
+_ASK_S = 3.0
+
+
+async def drive_scale(rig: ClusterRig) -> None:
+    rig.track_writes("store", "pool")
+    zones = {host: f"rack-{index % _ZONES + 1}" for index, host in enumerate(rig.names)}
+    flags = {host: ("--zone", zone, *(() if host in NAMES else ("--roles=pool,host",))) for host, zone in zones.items()}
+    await rig.init_and_join((), own=flags)
+    await _expect_members(rig, zones, "after the joins")
+    vms = [f"vm{number}" for number in range(len(rig.names) // 2)]
+    for vm in vms:
+        await rig.plasma("h1", "vm", "launch", "ticker", vm, "--within", "3m")
+    await _until_running(rig, vms)
+
+    await rig.cut_power(_LOST)
+    rig.names = tuple(host for host in rig.names if host != _LOST)
+
+    async def is_removed() -> bool:  # The command refuses until the machine's VMs have failed over.
+        await asyncio.sleep(_ASK_S)
+        return (await rig.run("h1", "cluster", "leave", _LOST))[0] == 0
+
+    await rig.until(f"{_LOST} is removed", is_removed)
+    chosen = await _expect_members(rig, zones, f"after the loss of {_LOST}")
+    _expect_keys(rig, {"h1", "h2"})
+    await rig.plasma("h1", "cluster", "store", "add", chosen[0])
+    _expect_keys(rig, {"h1", "h2", chosen[0]})
+    await _until_running(rig, vms)
+
+    await rig.power_cycle()
+    began_s = time.monotonic()
+    await rig.boot_services()
+    for vm in vms:
+        await until_ticking(rig, vm)
+    rig.measure("rto_ms", began_s)
+    await rig.until_protected()
+
+    await _upgrade(rig, vms)
+    for vm in vms:
+        await rig.plasma("h1", "vm", "stop", vm)
+        printed = printed_ticks(rig, vm)
+        for file in await rig.current_replicas(vm):
+            rig.count_writes(f"ticks of {vm}", len(printed), len(find_flaws(read_disk(file), printed)))
+
+
+async def _upgrade(rig: ClusterRig, vms: list[str]) -> None:
+    package = await asyncio.to_thread(current_package, rig.data.resolve() / "package")
+    boots, began_s = _boots(rig, vms), time.monotonic()
+    output = await rig.finish_upgrade(
+        await rig.start_upgrade(rig.names[-1], package, "--parallel=3", log="upgrade.log")
+    )
+    rig.measure("upgrade_ms", began_s)
+    waves = re.findall(r"(?m)^upgrading (.*) \(", output)
+    may_be_serial = len(rig.names) < 2 * _ZONES  # Any two of so few machines may share a disk or the store.
+    rig.observe("upgraded", f"the order was: {'; '.join(waves)}", ok=may_be_serial or 0 < len(waves) < len(rig.names))
+    for host in rig.names:
+        await rig.expect_release(host, rig.data.resolve() / host / "releases" / PACKAGED_RELEASE)
+    await _until_running(rig, vms)
+    after = _boots(rig, vms)
+    rig.observe("no-restart", f"the guests booted {boots} times before, {after - boots} since", ok=0 < boots == after)
+
+
+async def _expect_members(rig: ClusterRig, zones: dict[str, str], when: str) -> list[str]:
+    """Wait until the store has the right size and spread, and return the members that the cluster has chosen."""
+    size, store = 5 if len(rig.names) >= 7 else 3, dict[str, list[str]]()
+
+    async def has_settled() -> bool:
+        await asyncio.sleep(_ASK_S)
+        store.update(await rig.ask("h1", "cluster", "store", "show"))
+        spread = [sum(zones[member] == zones[host] for member in store["members"]) for host in rig.names]
+        return len(store["members"]) == size and not store["catching_up"] and max(spread) - min(spread) <= 1
+
+    await rig.until(f"the store has {size} members across the zones", has_settled)
+    rig.observe("members", f"{when}: {', '.join(store['members'])}", ok=set(store["members"]) <= set(rig.names))
+    return store["chosen_automatically"]
+
+
+def _expect_keys(rig: ClusterRig, expected: set[str]) -> None:
+    holders = {host for host in rig.names if (rig.config(host).parent / "pki/ca.key").exists()}
+    rig.observe("members", f"the CA key is on {', '.join(sorted(holders))}", ok=holders == expected)
+
+
+async def _until_running(rig: ClusterRig, vms: list[str]) -> None:
+    for vm in vms:
+        await until_ticking(rig, vm)
+    await rig.until_protected()
+
+
+def _boots(rig: ClusterRig, vms: list[str]) -> int:
+    return sum(len(re.findall(rb"(?m)^boot", console)) for vm in vms for console in rig.consoles(vm))
