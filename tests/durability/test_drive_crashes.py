@@ -6,7 +6,12 @@ from drive_rig import Server
 from replica_rig import write
 
 from plasmacloud.vmc.storage.builtin.drives import bookmarks
-from plasmacloud.vmc.storage.builtin.files.links import Links, data_path
+from plasmacloud.vmc.storage.builtin.engine.sidecar_copy import SidecarCopy
+from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
+from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile
+from plasmacloud.vmc.storage.builtin.files.links import Links, data_path, sidecar
+from plasmacloud.vmc.storage.builtin.files.old_checksums import CONVERSION_MARKER
+from plasmacloud.vmc.storage.builtin.scrub.checksummer import move_sidecars
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 
 
@@ -145,7 +150,8 @@ def test_a_staged_resync_leaves_the_old_disk_or_the_new_one(crashes, drive, name
 def test_a_drive_that_returns_with_older_data_loses_its_change_log_permanently(crashes):
     server = server_with_volume(crashes.root, "a")
     server.files.write_metadata(shared=True, serial=server.files.metadata.serial + 1)
-    log = server.volume.path.with_suffix(".changes")
+    log = data_path(server.volume.path).with_suffix(".changes")
+    assert log.exists()
     (crashes.root / "a").rename(crashes.root / "away")
     files = open_files(crashes.root / "home")
     (crashes.root / "away").rename(crashes.root / "a")
@@ -153,3 +159,23 @@ def test_a_drive_that_returns_with_older_data_loses_its_change_log_permanently(c
         assert files.reattach("")
         crashes.acknowledge(False)
     crashes.verify(log.exists)
+
+
+@pytest.mark.parametrize(("source", "target"), [("home", "a"), ("a", "b"), ("a", "home"), ("a", "a")])
+def test_checksums_follow_their_volume_through_a_move_or_the_conversion(crashes, monkeypatch, source, target):
+    server, copy = server_with_volume(crashes.root, source), SidecarCopy.copy
+    volume, marker = server.volume, crashes.root / "home" / CONVERSION_MARKER
+    volume.begin_checkpoint(7, pinned=False)()
+    for suffix in (".crc", ".changes") if source == target else ():  # This is where release 0.5.0 keeps them.
+        sidecar(volume.path, suffix).rename(volume.path.with_suffix(suffix))
+    volume.close()
+    volume.file()
+    marker.touch()
+    monkeypatch.setattr(SidecarCopy, "copy", lambda self: (copy(self), volume.write(CHUNK_BYTES, 1, b"b")))
+    with crashes.recording(True):
+        list(move_sidecars(volume)) if source == target else server.move(target)
+        crashes.acknowledge(True)
+    assert {sidecar(volume.path, it).parent for it in (".crc", ".changes")} == {data_path(volume.path).parent}
+    assert volume.certain_crcs(CHUNK_BYTES, 1) == block_crcs(b"b")
+    assert (volume.checkpoints(), volume.chunks(7, 0)) == ([7], [1])
+    crashes.verify(lambda: CrcFile(sidecar(volume.path, ".crc")).read(0, 1) == block_crcs(b"a"))

@@ -57,6 +57,12 @@ def bind_to_inode(log, volume):
         file.write(struct.pack("<II", zlib.crc32(body), len(body)) + body)
 
 
+def is_converted(cloud):
+    """Return whether the disk and the snapshot of `db` have only checksums of this release, on their own drives."""
+    files = [*cloud.data.glob("pool-*/snapshots/*/*.raw"), *cloud.data.glob("pool-*/disks/db-*.raw")]
+    return all(it.resolve().with_suffix(".crc").exists() and not it.with_suffix(".sums").exists() for it in files)
+
+
 def make(cloud):
     cloud.store(cloud.folder / "store")
     servers, api = start_servers(cloud), vms.start_vms(cloud, [], cloud.folder / "h1")
@@ -130,5 +136,9 @@ def check(cloud, expected):
             vms.describe_disk(wait_for(f"{name} is readable", lambda name=name: volumes.read(cloud, name))),
             (name, "root"),
         )
+    wait_for("the checksums are converted", lambda: is_converted(cloud))
+    same(
+        sha(OLD), sha(volumes.read(cloud, "db", "--disk", "data", "--snapshot", "before")), ("the converted snapshot",)
+    )
     cloud.shut_down()
     return "the newer replica wins over a restored store, damage is repaired, and a later VM is adopted"

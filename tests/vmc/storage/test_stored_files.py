@@ -1,0 +1,136 @@
+"""Snapshots and images keep their checksums through copies, interruptions and the conversion of an old pool."""
+
+import asyncio
+import contextlib
+import errno
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, MagicMock, Mock
+
+import msgspec
+import pytest
+from replica_rig import BLOCK, DATA, BadSectors, flip, write_old_digests
+from volume_files import SIZE
+
+from plasmacloud.vmc.storage.builtin.engine.verdict import Trust
+from plasmacloud.vmc.storage.builtin.files import sharing_copy
+from plasmacloud.vmc.storage.builtin.files.block_crcs import bad_blocks, block_crcs
+from plasmacloud.vmc.storage.builtin.files.crc_file import crc_path
+from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
+from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
+from plasmacloud.vmc.storage.builtin.images.server import ImageRequestHandler
+from plasmacloud.vmc.storage.builtin.integrity import stored_file
+from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
+from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES
+from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ReadImage, ReadSnapshot
+from plasmacloud.vmc.storage.shared.images.session import Session
+from plasmacloud.vmc.storage.shared.images.volume_io import FileSource
+from support.virtual_time import in_virtual_time, running
+
+ID = "0" * 16
+
+
+def snapshot(directory, offsets=(0,), *, is_old=False):
+    (path := SnapshotFiles(directory).path(ID, "")).parent.mkdir(parents=True)
+    copy = SharingCopy(path, offsets[-1] + SIZE)
+    for offset in offsets:
+        copy.write(offset + 700, DATA[700:])  # An upload need not be aligned.
+        copy.write(offset, DATA[:700])
+    copy.finish()
+    if is_old:
+        crc_path(path).unlink()
+        write_old_digests(path, b"snapshot", size_bytes=path.stat().st_size)
+    return path
+
+
+@pytest.fixture
+def with_peer(tmp_path, monkeypatch):
+    """The files in ``a``, whose server can ask that of ``b``."""
+    monkeypatch.setattr(stored_file, "ask_option", lambda *call: StoredFiles(tmp_path / "b").respond(call[3]))
+    return StoredFiles(tmp_path / "a", peers=lambda: ["127.0.0.1:1"])
+
+
+def test_two_damaged_copies_of_a_chunk_repair_each_other_and_a_damaged_checksum_too(tmp_path, with_peer):
+    flip(path := snapshot(tmp_path / "a"), 0)
+    flip(snapshot(tmp_path / "b"), BLOCK)
+    for offset in (9, crc_path(path).stat().st_size - 1):  # One is in a header.
+        flip(crc_path(path), offset)
+    assert with_peer.read(path, 0, SIZE) == StoredFiles(tmp_path / "a").read(path, 0, SIZE) == DATA
+
+
+def test_a_scrub_reports_verified_copies_that_differ_and_overwrites_neither(tmp_path, with_peer):
+    path = snapshot(tmp_path / "a")
+    SharingCopy(snapshot(tmp_path / "b"), SIZE, resumes=True).write(0, b"other")
+    with with_peer.open(path) as file:
+        file.scrub(range(2))
+    assert [list(each.unrepaired) for each in with_peer.damage.values()] == [[0]]
+    assert path.read_bytes() == DATA
+
+
+def test_the_conversion_resumes_and_neither_approves_damage_nor_invents_it(tmp_path, with_peer, monkeypatch):
+    offsets, stored = (0, REGION_BYTES, 2 * REGION_BYTES), StoredFiles(tmp_path / "a")
+    flip(path := snapshot(tmp_path / "a", offsets, is_old=True), 0)
+    (subject,), unreadable = stored.scan(), BadSectors(monkeypatch).blocks
+    unreadable.add((path.stat().st_ino, offsets[2]))
+    with pytest.raises(OSError, match="Input/output error"):
+        list(stored.convert(subject))
+    unreadable.clear()
+    for steps in (1, 0):
+        assert bad_blocks(0, *stored.read_blocks(path, 0, SIZE)) == list(range(0, CHUNK_BYTES, BLOCK))
+        assert len(list(stored.convert(subject))) == steps
+    assert sorted(each.suffix for each in path.parent.iterdir()) == [".crc", ".raw"]
+    assert stored.read(path, offsets[2], SIZE) == DATA
+    snapshot(tmp_path / "b", offsets, is_old=True)
+    assert with_peer.read(path, 0, SIZE) == DATA
+
+
+def test_a_block_for_which_the_previous_release_has_no_checksum_is_doubtful():
+    assert msgspec.msgpack.decode(b"\1", type=Trust) is Trust.DOUBTFUL
+
+
+def test_a_fetch_survives_a_restart_sends_each_range_once_and_carries_a_bad_block(tmp_path, monkeypatch):
+    monkeypatch.setattr(sharing_copy, "SYNC_BYTES", 1)
+    offsets, stored, sent = (0, 1 << 30, 1 << 40), StoredFiles(tmp_path / "a"), []
+    flip(path := snapshot(tmp_path / "a", offsets), 0)
+    record = SimpleNamespace(id=ID, disk="web-1", name="one", holders=("a",), sizes={"": path.stat().st_size})
+    files = SnapshotFiles(tmp_path / "b")
+
+    def read_blocks(path, offset, length):
+        sent.append(offset)
+        if len(sent) == 3:
+            raise OSError(errno.EIO, "injected")
+        return stored.read_blocks(path, offset, length)
+
+    async def serve(reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(EOFError, OSError):
+            await (session := Session(reader, writer)).receive(ReadSnapshot)
+            await session.serve_volumes(FileSource({"": path}, Mock(extents=stored.extents, read_blocks=read_blocks)))
+
+    async def fetch():
+        files.discard_drafts()
+        async with await asyncio.start_server(serve, "127.0.0.1") as server:
+            endpoint = ImageEndpoint(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+            peers = SimpleNamespace(fetch=lambda copy, among: copy(endpoint))
+            await SnapshotFollower(None, "default", "b", files, peers, bool)._fetch(record)
+
+    with pytest.raises(ImageRefused):
+        asyncio.run(fetch())
+    assert (files.drafts([ID]), files.drafts([])) == ([], [ID])
+    asyncio.run(fetch())
+    assert sent == [*offsets, offsets[-1]]
+    for offset in offsets:
+        data, crcs = StoredFiles(tmp_path / "b").read_blocks(files.path(ID, ""), offset, SIZE)
+        assert (crcs, bad_blocks(0, data, crcs)) == (block_crcs(DATA), [] if offset else [0])
+
+
+@in_virtual_time
+async def test_a_server_sends_an_image_to_two_servers_at_once_and_to_any_number_of_clients():
+    handler, request = ImageRequestHandler(MagicMock(), None, None, None, None), ReadImage(name="a", can_wait=True)
+    slow = Mock(serve_volumes=lambda _: asyncio.sleep(60))
+    async with running(handler.answer(request, slow)), running(handler.answer(request, slow)):
+        await asyncio.sleep(1)
+        with pytest.raises(ImageRefused, match="busy"):
+            await handler.answer(request, AsyncMock())
+        await handler.answer(ReadImage(name="a"), AsyncMock())
+    await handler.answer(request, AsyncMock())
