@@ -87,6 +87,12 @@ class Pool:
             for port, log in self.logs.items()
         }
 
+    def add_drives(self) -> None:
+        """Give each server a drive of the class ``second``, and its data directory the class ``first``."""
+        for server in self.servers.values():
+            (drive := server.log_path.with_suffix(".drive").absolute()).mkdir()
+            server.argv += ["--drive", f"first:{drive.with_suffix('')}", "--drive", f"second:{drive}"]
+
     @contextlib.contextmanager
     def running(self) -> Iterator["Pool"]:
         with contextlib.ExitStack() as stack:
@@ -101,9 +107,9 @@ class Pool:
 
         self._until(have_registered)
 
-    def create(self, name: str, size_bytes: int) -> Export:
+    def create(self, name: str, size_bytes: int, drive_class: str = "") -> Export:
         """Create a blank disk as the controller would, and return its export once all replicas are in sync."""
-        spec = VmSpec(name=name, uuid=UUID, image=BLANK, disk_bytes=size_bytes)
+        spec = VmSpec(name=name, uuid=UUID, image=BLANK, disk_bytes=size_bytes, disk_class=drive_class)
         owner = Owner(uuid=UUID, generation=1, phase=Phase.RUNNING, host="bench")
 
         async def put(client: Client) -> bool:
@@ -114,7 +120,7 @@ class Pool:
         self._until(put)
         return self.wait(name, lambda copies: len(copies.complete) == len(self.servers))
 
-    def wait(self, name: str, condition: Callable[[Copies], bool]) -> Export:
+    def wait(self, name: str, condition: Callable[[Copies], bool], within_s: float = _WITHIN_S) -> Export:
         """Wait for a state of a disk's replicas, and return its export."""
         exports: list[Export] = []
 
@@ -124,12 +130,12 @@ class Pool:
             exports[:] = [] if export is None else [decode_record(export.value, Export)]
             return bool(copies and exports and exports[0].name and condition(decode_record(copies.value, Copies)))
 
-        self._until(look)
+        self._until(look, within_s)
         return exports[0]
 
-    def _until(self, attempt: Callable[[Client], Coroutine[None, None, bool]]) -> None:
+    def _until(self, attempt: Callable[[Client], Coroutine[None, None, bool]], within_s: float = _WITHIN_S) -> None:
         async def repeat() -> None:
-            deadline = time.monotonic() + _WITHIN_S
+            deadline = time.monotonic() + within_s
             async with Client([self.endpoint], tls=self._tls) as client:
                 while time.monotonic() < deadline:
                     with contextlib.suppress(ClientError):

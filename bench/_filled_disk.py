@@ -58,10 +58,15 @@ def measure(*argv: object) -> Cost:
 
 
 class FilledDisk:
-    def __init__(self, directory: Path, pool: Pool, size_bytes: int) -> None:
+    """A disk whose first ``size_bytes`` hold data."""
+
+    def __init__(
+        self, directory: Path, pool: Pool, size_bytes: int, virtual_bytes: int = 0, drive_class: str = ""
+    ) -> None:
+        self.virtual_bytes = max(size_bytes, virtual_bytes)
         self.directory, self.pool, self.size_bytes = directory, pool, size_bytes
         self.copy, self.backups, self.key = directory / "copy.raw", directory / "backups", directory / "key"
-        self._export, self._random = pool.create(VM, size_bytes), random.Random(1)
+        self._export, self._random = pool.create(VM, self.virtual_bytes, drive_class), random.Random(1)
         make_key(self.key)
         self.copy.touch()
         self._write(range(0, size_bytes, MIB), MIB, copied=True)
@@ -133,3 +138,14 @@ class FilledDisk:
 def filled_disk(parent: Path | None, size_mib: int, replicas: int = 1) -> Iterator[FilledDisk]:
     with tempfile.TemporaryDirectory(dir=parent) as directory, Pool(Path(directory), replicas).running() as pool:
         yield FilledDisk(Path(directory), pool, size_mib * MIB)
+
+
+@contextlib.contextmanager
+def replicated_disk(parent: Path | None, size_mib: int, virtual_gib: int) -> Iterator[FilledDisk]:
+    """Yield a sparse disk on two servers that have two drives each, and no rate limits."""
+    with tempfile.TemporaryDirectory(dir=parent) as directory:
+        pool = Pool(Path(directory), 2, "--resync-rate", "0", "--scrub-rate", "0", "--overcommit", "100000")
+        pool.add_drives()
+        with pool.running():
+            pool.wait_for_servers()
+            yield FilledDisk(Path(directory), pool, size_mib * MIB, virtual_gib << 30, "first")

@@ -1,26 +1,28 @@
-"""Growth: what the same changes cost on a full disk, and on one with ten times the data.
+"""Growth: what each long operation costs with more data, on a larger sparse disk, and after a longer outage.
 
-The figures of each row should be about equal. The changes are pages of 4 KiB, scattered over the whole disk. To measure
-another operation, add a function to `OPERATIONS`, which gets a new disk of each size.
+The first of --sizes, --virtual-sizes and --outages make the base case, and each further value makes one more case. A
+guest writes scattered pages of 4 KiB meanwhile. `backup` instead changes a fixed number of pages between its steps.
+
+The targets: redundancy returns within 2 times the outage after a reboot and 3 times after a power cut, a resync sends
+at most 1.5 bytes for each byte missed, and a rebuild reaches 0.7 times the rate of nbdcopy.
 """
 
 import argparse
 import asyncio
+import sys
 import time
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
 from bench._backup_year import REFERENCE_SHARE, worst_overhead
-from bench._filled_disk import MIB, VM, FilledDisk, filled_disk
+from bench._filled_disk import MIB, VM, FilledDisk, filled_disk, replicated_disk
+from bench._pool_growth import Figures, PoolOperations
 from bench.harness import busy_machine
 from plasmacloud.backup.destinations import FolderDestination
 from plasmacloud.backup.retention import Retention
 from plasmacloud.client import Client
 from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.snapshots.operations import read_spec
-
-Figures = Iterator[tuple[str, float]]
 
 
 async def fix_moment(client: Client, since: str = "") -> tuple[str, float]:
@@ -50,8 +52,62 @@ def backup(disk: FilledDisk, pages: int) -> Figures:
     yield "restore: peak memory (MiB)", disk.restore_as("new")[0].peak_mib
 
 
-OPERATIONS: Final[dict[str, tuple[Callable[[FilledDisk, int], Figures], int]]] = {"backup": (backup, 1)}
-"""Each operation's function, which gets a disk and the number of pages to change, and the replicas that it needs."""
+POOL_OPERATIONS: Final = {
+    "rebuild": PoolOperations.rebuild,
+    "scrub": PoolOperations.scrub,
+    "drive-move": PoolOperations.drive_move,
+    "full-backup": PoolOperations.full_backup,
+    "reboot": PoolOperations.reboot,
+    "power-cut": PoolOperations.power_cut,
+    "snapshot": PoolOperations.snapshot,
+}
+"""They share one disk, in this order, because an outage scatters data over it, and a snapshot would be copied too."""
+_OUTAGES: Final = ("reboot", "power-cut")
+
+
+def measure_pool(arguments: argparse.Namespace) -> None:
+    (size, *sizes), (virtual, *virtuals), (outage, *outages) = (
+        arguments.sizes,
+        arguments.virtual_sizes,
+        arguments.outages,
+    )
+    cases = {"base": (size, virtual, outage)}
+    cases |= {f"{each} MiB of data": (each, virtual, outage) for each in sizes}
+    cases |= {f"{each} GiB disk": (size, each, outage) for each in virtuals}
+    cases |= {f"{each:g} s outage": (size, virtual, each) for each in outages}
+    rows: dict[str, dict[str, dict[str, float]]] = {
+        name: {} for name in POOL_OPERATIONS if name in arguments.operations
+    }
+    for case, (size_mib, virtual_gib, outage_s) in cases.items():
+        if names := [name for name in rows if outage_s == outage or name in _OUTAGES]:
+            with replicated_disk(arguments.directory, size_mib, virtual_gib) as disk:
+                operations = PoolOperations(disk, outage_s)
+                for name in names:
+                    print(f"measuring {name}, {case}", file=sys.stderr)
+                    rows[name][case] = dict(POOL_OPERATIONS[name](operations))
+    if rows:
+        print(f"The base case has {size} MiB of data on a {virtual} GiB disk, and a {outage:g} s outage.")
+        print_table({f"{name}, {case}": row for name in rows for case, row in rows[name].items()})
+
+
+def measure_backups(arguments: argparse.Namespace) -> None:
+    rows: dict[str, dict[str, float]] = {}
+    for size_mib in arguments.sizes:
+        with filled_disk(arguments.directory, size_mib) as disk:
+            for name, value in backup(disk, arguments.changes):
+                rows.setdefault(name, {})[f"{size_mib} MiB of data"] = value
+    print_table(rows)
+
+
+def print_table(rows: dict[str, dict[str, float]]) -> None:
+    """Print a Markdown table that is also aligned in a terminal."""
+    heads = list(dict.fromkeys(head for row in rows.values() for head in row))
+    lines = [["operation", *heads]]
+    for name, row in rows.items():
+        lines.append([name, *(f"{row[it]:.{2 if row[it] < 10 else 0}f}" if it in row else "" for it in heads)])
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    first, *others = ("|" + " |".join(map(str.ljust, line, widths)) + "|" for line in lines)
+    print("", first, "|---" * len(widths) + "|", *others, "", sep="\n", flush=True)
 
 
 def simulate_year() -> None:
@@ -65,22 +121,19 @@ def simulate_year() -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--sizes", type=int, nargs="+", default=[256, 2560], metavar="MIB")
+    parser.add_argument("--sizes", type=int, nargs="+", default=[100, 1000], metavar="MIB")
     parser.add_argument("--changes", type=int, default=200, metavar="PAGES")
-    parser.add_argument("--operations", nargs="+", choices=OPERATIONS, default=[*OPERATIONS])
+    parser.add_argument("--virtual-sizes", type=int, nargs="+", default=[4, 4096], metavar="GIB")
+    parser.add_argument("--outages", type=float, nargs="+", default=[3, 30], metavar="SECONDS")
+    parser.add_argument("--operations", nargs="+", choices=(names := [*POOL_OPERATIONS, "backup"]), default=names)
     parser.add_argument("--year", action="store_true", help="simulate the space that a year of backups takes instead")
-    parser.add_argument("--directory", type=Path, help="where to put the data; it needs five times the largest size")
+    parser.add_argument("--directory", type=Path, help="where to put the data; it needs eight times the largest size")
     arguments = parser.parse_args()
     if arguments.year:
         simulate_year()
         return
     if warning := busy_machine():
         print(warning)
-    print(f"{'data (MiB)':<38}", *(f"{size:>8}" for size in arguments.sizes))
-    for operation, replicas in (OPERATIONS[name] for name in arguments.operations):
-        columns = []
-        for size_mib in arguments.sizes:
-            with filled_disk(arguments.directory, size_mib, replicas) as disk:
-                columns.append(dict(operation(disk, arguments.changes)))
-        for row in columns[0]:
-            print(f"{row:<38}", *(f"{column[row]:8.1f}" for column in columns), flush=True)
+    measure_pool(arguments)
+    if "backup" in arguments.operations:
+        measure_backups(arguments)
