@@ -13,7 +13,7 @@ from volume_files import SIZE
 
 from plasmacloud.vmc.storage.builtin.engine.verdict import Trust
 from plasmacloud.vmc.storage.builtin.files import sharing_copy
-from plasmacloud.vmc.storage.builtin.files.block_crcs import bad_blocks, block_crcs
+from plasmacloud.vmc.storage.builtin.files.block_crcs import bad_blocks, block_crcs, split
 from plasmacloud.vmc.storage.builtin.files.crc_file import crc_path
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
@@ -21,7 +21,7 @@ from plasmacloud.vmc.storage.builtin.images.server import ImageRequestHandler
 from plasmacloud.vmc.storage.builtin.integrity import stored_file
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
-from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, digest
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ReadImage, ReadSnapshot
 from plasmacloud.vmc.storage.shared.images.session import Session
@@ -83,6 +83,18 @@ def test_the_conversion_resumes_and_neither_approves_damage_nor_invents_it(tmp_p
     assert stored.read(path, offsets[2], SIZE) == DATA
     snapshot(tmp_path / "b", offsets, is_old=True)
     assert with_peer.read(path, 0, SIZE) == DATA
+
+
+@pytest.mark.parametrize("is_intact", [True, False])
+def test_a_server_of_the_previous_release_supplies_only_what_matches_its_digest(
+    tmp_path, with_peer, monkeypatch, is_intact
+):
+    flip(path := snapshot(tmp_path / "a", is_old=True), 0)
+    blocks = split(DATA[not is_intact :][:CHUNK_BYTES], BLOCK)
+    reply = {"blocks": blocks, "checksum": digest(DATA[:CHUNK_BYTES]), "is_current": True, "crcs": [], "trust": []}
+    monkeypatch.setattr(stored_file, "ask_option", lambda *_: msgspec.msgpack.encode(reply))
+    assert bool(bad_blocks(0, *with_peer.read_blocks(path, 0, SIZE))) != is_intact
+    assert path.read_bytes()[1:] == DATA[1:]
 
 
 def test_a_block_for_which_the_previous_release_has_no_checksum_is_doubtful():

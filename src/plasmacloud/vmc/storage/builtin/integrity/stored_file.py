@@ -73,7 +73,7 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
 
     blocks: list[bytes | None] = []
     checksum: bytes | None = None
-    crcs: bytes = b""
+    extent_crcs: bytes = b""
 
     @property
     def is_verified(self) -> bool:
@@ -173,7 +173,7 @@ class StoredFile:
 
     def answer(self, question: Question) -> Reply:
         if question.extent is not None:
-            return Reply(crcs=self.crcs(question.extent[0], min(question.extent[1], REGION_BYTES)))
+            return Reply(extent_crcs=self.crcs(question.extent[0], min(question.extent[1], REGION_BYTES)))
         if question.chunk is None:  # Release 0.5.0 asks for digests, and takes this for an empty set of them.
             return Reply()
         pairs = self._read_chunk(question.chunk)
@@ -185,7 +185,7 @@ class StoredFile:
         with_data = [chunk for chunk in self.data_chunks(chunks.start // REGION_CHUNKS) if chunk in chunks]
         suspects = {it for it in with_data if not self._read_intact(it * CHUNK_BYTES, CHUNK_BYTES, read_uncached)}
         for reply in self._ask_peers(extent=extent) if with_data else ():
-            versions = zip(chunks, split(self.crcs(*extent), width), split(reply.crcs, width), strict=False)
+            versions = zip(chunks, split(self.crcs(*extent), width), split(reply.extent_crcs, width), strict=False)
             suspects.update(chunk for chunk, own, theirs in versions if own != theirs)
         for chunk in sorted(suspects):
             self._repair(chunk)
