@@ -78,9 +78,9 @@ def test_only_differences_are_sent_after_restarts_of_either_server_or_both(store
                 for pool in (primary, other):
                     pool.process.start()
                 await first.copies("web", lambda copies: copies.in_sync)
-                assert last_resync(other)[1] == "64.0 KiB"
+                assert last_resync(other)[1] == "4.0 KiB"
                 assert same(first, second)
-            assert last_resync(first)[0] == "64.0 KiB", "after a clean stop, nothing else is even read"
+            assert last_resync(first)[0] == "4.0 KiB", "after a clean stop, nothing else is even read"
 
     asyncio.run(main())
 

@@ -121,7 +121,8 @@ def test_a_stage_shrinks_as_it_is_applied_and_survives_a_crash_meanwhile(tmp_pat
     for offset in range(0, SIZE, 2 * CHUNK_BYTES):
         assert not write(group, offset, b"new")
         expected[offset : offset + 3] = b"new"
-    set_free(CHUNK_BYTES)
+    set_free(4096)
+    monkeypatch.setattr(staged_resync, "batches", lambda ranges: ([each] for each in ranges))
     free = staged_resync.write_at
 
     def free_and_crash(*arguments):

@@ -296,9 +296,8 @@ def test_a_replica_whose_checksums_are_unreadable_fails_and_is_resynced(replicas
 def test_a_hole_in_the_checksums_and_an_empty_replica_do_not_erase_intact_data(replicas):
     replicas.volumes[1].write(0, SIZE, None)
     replicas.primary.checksums.store(0, BLOCK, None)
-    with pytest.raises(OSError, match=LOST):
-        replicas.resync(1)
-    assert replicas.intact() == [True, False]
+    replicas.resync(1)
+    assert (replicas.intact(), replicas.volumes[1].read_intact(0, BLOCK)) == ([True, True], None)
 
 
 @pytest.mark.parametrize("crc", ["stale", "unknown"])
@@ -382,12 +381,11 @@ def test_a_secondary_of_the_previous_release_supplies_a_block_that_has_the_expec
     assert replicas.primary.read(0, SIZE) == DATA
 
 
-def test_a_resync_fails_instead_of_copying_damage(replicas):
+def test_a_resync_copies_a_bad_block_as_a_bad_one(replicas):
     assert not write(replicas.group, 0, b"new")
     flip(replicas.paths[0], 0)
-    with pytest.raises(OSError, match=LOST):
-        replicas.resync(1)
-    assert replicas.intact() == [False, True]
+    replicas.resync(1)
+    assert [replicas.volumes[1].read_intact(at, BLOCK) for at in (0, BLOCK)] == [None, DATA[BLOCK : 2 * BLOCK]]
 
 
 def test_a_staged_resync_does_not_approve_damage_beside_a_write_of_the_guest(replicas):
@@ -396,8 +394,8 @@ def test_a_staged_resync_does_not_approve_damage_beside_a_write_of_the_guest(rep
     flip(replicas.paths[1], 0)
     (staged := replicas.files[1].staged).begin()
     replicas.resync(1)
-    assert not write(replicas.group, BLOCK, DATA[BLOCK : 2 * BLOCK])
-    with pytest.raises(OSError, match=LOST):
+    assert not write(replicas.group, 512, DATA[512:1024])
+    with pytest.raises(OSError, match="no intact data at offset 0"):
         staged.apply(OPEN)
     staged.recover()
     replicas.restart()

@@ -14,6 +14,7 @@ from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.builtin.engine import channel, pacing
 from plasmacloud.vmc.storage.builtin.engine.connection import Connection
 from plasmacloud.vmc.storage.builtin.images import scanner
+from plasmacloud.vmc.storage.builtin.replication import resync, staged_resync, survey
 from plasmacloud.vmc.storage.builtin.server import main
 from plasmacloud.vmc.storage.builtin.settings import PoolSettings
 from plasmacloud.vmc.storage.shared import reserve, workers
@@ -81,5 +82,9 @@ def _separate_processes(kernel: Kernel) -> None:
     kernel.per_process(pacing.GUEST_LOAD, "__dict__", lambda: vars(pacing.GuestLoad()))
     for kind in (channel.Channel, Connection):
         kernel.hash_in_order(kind)
+    # The disks are tiny, so these limits shrink until they take the paths of large disks too.
+    kernel.patch(survey, "DEFERRED_REGIONS", 1)
+    kernel.patch(resync, "LEG_BLOCKS", 16)
+    kernel.patch(staged_resync, "LISTED_BLOCKS", 32)
     for module in (main, scanner):
         kernel.patch(module, "find_qemu", lambda: _QEMU)

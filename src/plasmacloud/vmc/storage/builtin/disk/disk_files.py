@@ -263,6 +263,7 @@ class DiskFiles:
                 self.group.retire(volume)
         with self._saving, self._writing:
             self.directory.remove(self.name)
+            self.staged.abandon_kept()  # An open file would keep its space.
             self.history = ()
             self.linked = {}
             self.record = self._saved_record = self.definition = None

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import functools
 import time
-from collections.abc import Awaitable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -34,7 +34,8 @@ from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.disk.receiver import Receiver
 from plasmacloud.vmc.storage.builtin.engine.moment import Moment
-from plasmacloud.vmc.storage.builtin.engine.volume import Fault
+from plasmacloud.vmc.storage.builtin.engine.recent_writes import Knowledge, history_tag, new_point
+from plasmacloud.vmc.storage.builtin.engine.volume import Fault, Volume
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata
 from plasmacloud.vmc.storage.builtin.replication.hangs import HUNG_S, LOCAL, SLOW_S, HangDetector
 from plasmacloud.vmc.storage.builtin.replication.mirrors import Mirror
@@ -44,6 +45,8 @@ from plasmacloud.vmc.storage.shared.workers import in_thread, spawn
 _PAUSE_S: Final = 1.0
 _LONGEST_PAUSE_S: Final = 15.0
 _FORGIVE_S: Final = 600.0
+_ABSENCE_S: Final = 3600.0
+"""For how long an absent replica's sync points are kept while another secondary is in sync."""
 _REFUSAL_S = 2.0
 """The host of a paused guest repeats its write within this time."""
 
@@ -70,6 +73,7 @@ class Replica:
         self._detector = HangDetector()
         self._term: int | None = None
         self._synced = 0  # the number of in-sync secondaries in this primary's last commit
+        self._keeps_points_until = 0.0
         self._fresh: dict[str, int] = {}
         self._failures: dict[str, tuple[int, float]] = {}  # by server: failures in a row, and when to try it again
         self._retry_at = 0.0
@@ -105,6 +109,9 @@ class Replica:
     def committed(self, before: Copies | None, copies: Copies) -> None:
         """Record that this server has committed ``copies``, in which it is the primary."""
         self._synced = len(copies.synced)
+        self._keeps_points_until = time.monotonic() + _ABSENCE_S * (len(copies.holders) > len(copies.complete))
+        for name in self.mirrors.keys() & copies.synced:
+            self.mirrors[name].is_recorded = True
         if before is None or copies.term != before.term:
             self._term, self._fresh = copies.term, {}
             # A record from a store that went back in time may list replicas that have since missed writes.
@@ -163,14 +170,41 @@ class Replica:
         def tend() -> None:
             for volume in volumes:
                 with contextlib.suppress(OSError):  # `_on_fault` has been told.
-                    volume.check_present()
-                    if volume.needs_tending:
-                        volume.tend()
+                    self._tend(volume)
             self._is_tending = False
 
         if not self._is_tending and (volumes := list(self.files.group.volumes.values())):
             self._is_tending = True
             spawn(tend)
+
+    def _tend(self, volume: Volume) -> None:
+        volume.check_present()
+        if volume.needs_tending:
+            self._sync_point(volume, volume.tend)
+        if (changes := volume.changes) is not None:
+            changes.recent.compact()
+            has_peer = any(link.identical and link.knows_blocks for link in self.files.group.links(volume))
+            if has_peer and not changes.stored_point.endswith(history_tag(self.files.history)):
+                self._sync_point(volume)
+
+    def _sync_point(self, volume: Volume, sync: Callable[[], None] | None = None) -> None:
+        point, keeps_oldest = new_point(self.files.history), time.monotonic() < self._keeps_points_until
+        self.files.group.sync_point(volume, point, sync or volume.sync_checksums, keeps_oldest=keeps_oldest)
+
+    async def stop_deferring(self) -> None:
+        """Let no replica be in sync before its deferred comparison, which a task on the volumes cannot wait for."""
+        await in_thread(self._disown, Knowledge.ACKNOWLEDGED)
+        for mirror in self.mirrors.values():
+            if mirror.defers:
+                mirror.break_off("the volumes change before its comparison has ended")
+
+    def _disown(self, up_to: Knowledge) -> None:
+        with self.files.group.lock:
+            for volume in self.files.group.volumes.values():
+                with contextlib.suppress(OSError):  # A failed volume loses its log before it is used again.
+                    volume.file()
+                if (changes := volume.changes) is not None:
+                    changes.recent.disown(up_to)
 
     @property
     def awaits_comparison(self) -> bool:
@@ -293,7 +327,14 @@ class Replica:
             await self.use_again()
         pool = self._pool
         self.mirrors[step.replica] = Mirror(
-            self.files.name, self.files.group, step, pool.tls, pool.limit, self._changed, lambda: self._synced
+            self.files.name,
+            self.files.group,
+            step,
+            pool.tls,
+            pool.limit,
+            self._changed,
+            lambda: self._synced,
+            self._sync_point,
         )
 
     async def _detach(self, server: str) -> None:
@@ -316,9 +357,9 @@ class Replica:
 
     def _recover_quietly(self) -> None:
         with contextlib.suppress(OSError):  # It is repeated before the replica is used.
-            self.files.staged.recover(unless=lambda: bool(self._incoming))
+            self.files.staged.recover(unless=lambda: bool(self._incoming), keeps=True)
 
-    def _check(self) -> None:
+    def _check(self, *, keeps_stages: bool = False) -> None:
         """Complete an interrupted resync, and sync. A failed sync marks the replica as failed."""
         self.files.write_metadata()
         self.files.notice_missing()
@@ -327,7 +368,7 @@ class Replica:
         with contextlib.suppress(OSError):
             self.files.group.sync()
         if not self._failed:
-            self.files.staged.recover()
+            self.files.staged.recover(keeps=keeps_stages)
 
     async def _adopt(self, step: Adopt) -> None:
         await self._close_incoming(step.epochs)
@@ -338,6 +379,8 @@ class Replica:
             self.forget_faults()
         if self._failed or ROOT not in self.files.sizes:
             return  # The disk is handed back, or waits for the operator.
+        if step.forced:
+            await in_thread(self._disown, Knowledge.ALL)
         unflushed = ("", step.lost_generation) if step.lost_generation else None
         role = {"epoch": step.epoch, "boot_id": "", "copied": False, "unflushed": unflushed}
         await in_thread(self.files.write_history, step.record, failed=False, suspect=False, **role)
@@ -348,7 +391,7 @@ class Replica:
         unavailable = files.unavailable  # An in-sync replica does not need these, or it would have left.
         if files.linked and not step.in_sync:
             await in_thread(files.prepare_rebuild)
-        await in_thread(self._check)
+        await in_thread(self._check, keeps_stages=True)
         if step.in_sync and (self._failed or ROOT not in files.sizes or files.unavailable - unavailable):
             return  # It now leaves the in-sync set.
         metadata, exists = files.metadata, ROOT in files.sizes and not files.unavailable
@@ -358,6 +401,8 @@ class Replica:
             await in_thread(files.staged.recover)
         staged = step.keep_usable and exists and not metadata.partial
         staged = staged and not await in_thread(files.staged.choose_in_place)
+        if not staged:
+            await in_thread(files.staged.recover)
         await files.update_metadata(
             epoch=step.epoch,
             boot_id=metadata.boot_id if step.in_sync and not intact else boot_id(),

@@ -78,6 +78,7 @@ class VolumeTasks:
         group = self._files.group
         try:
             await self._files.update_metadata()
+            await self._replica.stop_deferring()
             match step:
                 case MakeVolume():
                     await self._make(step, run)

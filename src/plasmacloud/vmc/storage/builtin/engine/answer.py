@@ -1,10 +1,14 @@
 """The outcomes of a storage server's own requests to a secondary. Their base classes cannot be compiled."""
 
 import concurrent.futures
-from typing import Final
+from typing import Final, TypeVar
+
+import msgspec
 
 ANSWER_S: Final = 600.0
 """The deadline of a request that no guest waits for, such as hashing a region."""
+
+T = TypeVar("T")
 
 
 class NoSuchExport(ConnectionError):
@@ -20,3 +24,10 @@ class Answer(concurrent.futures.Future[bytes]):
     def get(self) -> bytes:
         """Wait for the reply. Raises ``OSError``."""
         return self.result(ANSWER_S)
+
+    def decode(self, kind: type[T]) -> T:
+        """Wait for the reply to a control message. Raises ``OSError``."""
+        try:
+            return msgspec.msgpack.decode(self.get(), type=kind)
+        except msgspec.MsgspecError as error:
+            raise ConnectionError(f"the secondary sent an invalid reply: {error}") from error

@@ -1,5 +1,6 @@
 """Serves the NBD requests of one connection in batches."""
 
+import contextlib
 import errno
 import functools
 import queue
@@ -207,6 +208,11 @@ class Connection:
     # -- reads ------------------------------------------------------------------------------------------------------
 
     def _submit_reads(self, reads: list[_Read]) -> None:
+        if not self.volume.is_open:
+            with contextlib.suppress(OSError):  # The reads report it.
+                self.volume.file()
+        if (changes := self.volume.changes) is not None:
+            changes.recent.note_reads(reads)  # This comes first, so that the list or a strict link covers each read.
         for link in self._group.links(self.volume):
             if link.may_differ(self._connected_at):
                 for handle, offset, length in reads:

@@ -1,9 +1,16 @@
-"""A primary's connection to one secondary replica, for one epoch: its links, its resync, and its state."""
+"""A primary's connection to one secondary replica, for one epoch: its links, its resync, and its state.
+
+A former primary that has crashed may hold writes that never reached this server, and cannot tell where. Finding them
+takes a comparison of all its uncertain regions, so that comparison is *deferred*. The replica first gets every block
+that guests have written or read since its last sync point. It then differs only by unacknowledged writes that no guest
+has seen, like any secondary after a takeover, so it is in sync. `VolumeGroup.read_replicated` keeps that true.
+"""
 
 import asyncio
 import contextlib
+import functools
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -13,6 +20,7 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
 from plasmacloud.base.waiting import Polling
 from plasmacloud.vmc.model.records import copy_name
+from plasmacloud.vmc.model.site_roles import JOURNAL
 from plasmacloud.vmc.model.storage_records import ROOT, ResyncProgress, volume_export_name
 from plasmacloud.vmc.storage.builtin.decisions.state import Attach, MirrorState
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
@@ -20,7 +28,7 @@ from plasmacloud.vmc.storage.builtin.engine.link import Link, NoSuchExport, dial
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.engine.volume_repair import share_findings
-from plasmacloud.vmc.storage.builtin.replication.resync import Progress, VolumeResync
+from plasmacloud.vmc.storage.builtin.replication.resync import Progress, VolumeResync, finish
 from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.tls import PoolTls, parse_server
 from plasmacloud.vmc.storage.shared.workers import in_thread, spawn
@@ -50,7 +58,7 @@ class MirrorStatus(msgspec.Struct, frozen=True, kw_only=True):
 class Mirror:
     """Keeps a secondary equal to ``group``, from its creation until `close`. ``changed`` follows each new state.
 
-    ``synced`` returns the number of the disk's in-sync secondaries.
+    ``synced`` returns the number of the disk's in-sync secondaries. ``sync_point`` records one, in a thread.
     """
 
     def __init__(
@@ -62,6 +70,7 @@ class Mirror:
         limit: RateLimit,
         changed: Callable[[], None],
         synced: Callable[[], int] = int,
+        sync_point: Callable[[Volume], object] = id,
     ) -> None:
         self.to = to
         self.progress = Progress()
@@ -70,7 +79,12 @@ class Mirror:
         self.is_peers_fault = False
         """Whether it broke although the peer's server was reachable, for example because its disk is full."""
         self._disk, self._group, self._tls, self._limit, self._changed = disk, group, tls, limit, changed
-        self._synced = synced
+        self._synced, self._sync_point = synced, sync_point
+        self.defers = False
+        """Whether a comparison has been deferred, and has not ended."""
+        self.is_recorded = to.in_sync
+        """Whether this server has committed the secondary as in sync."""
+        self._fields = {"disk": disk, "server": to.replica, "epoch": to.epoch}
         self._loop = asyncio.get_running_loop()
         self._links: dict[Volume, Link] = {}
         self._strict = to.in_sync
@@ -86,12 +100,12 @@ class Mirror:
         if self._broken:
             return MirrorState.BROKEN
         if self._equal is not None and self._equal.issuperset(self._group.volumes.values()):
-            return MirrorState.READY
+            return MirrorState.COPYING if self.defers and self.is_recorded else MirrorState.READY
         return MirrorState.COPYING if self._linked else MirrorState.CONNECTING
 
     def status(self) -> MirrorStatus:
         state = self.state
-        is_joining = state is not MirrorState.READY and not self.to.in_sync
+        is_joining = state is not MirrorState.READY and not self.is_recorded
         is_lengthy = state is MirrorState.COPYING and time.monotonic() > self.progress.began + _REPORT_AFTER_S
         return MirrorStatus(
             state=state,
@@ -165,31 +179,49 @@ class Mirror:
         if self.to.in_sync and self._equal is None:
             await self._await_other_secondaries()
         self.progress = progress = Progress()
-        resyncs = [
-            await in_thread(VolumeResync, self._group, volume, self._links[volume], self._limit, progress)
-            for volume in new.values()
-        ]
-        fields = {"disk": self._disk, "server": self.to.replica, "epoch": self.to.epoch}
+        may_defer = not self._strict and JOURNAL not in volumes  # The reads of a standby are not listed.
+        survey = functools.partial(VolumeResync, self._group, limit=self._limit, progress=progress, may_defer=may_defer)
+        resyncs = [await in_thread(survey, volume, self._links[volume]) for volume in new.values()]
+        partial = [resync for resync in resyncs if resync.is_partial]
+        self.defers = bool(partial)
         if new:
-            log.info("starting a replica resync", **fields, what="whole disk" if progress.whole else "changes")
+            log.info("starting a replica resync", **self._fields, what="whole disk" if progress.whole else "changes")
         for resync in resyncs:
             await in_thread(resync.run)
-        await in_thread(lambda: self._links[volumes[ROOT]].control(wire.Finish(list(self._group.volumes))).get())
-        for volume in new.values():
+        await self._finish(volumes[ROOT], new.values(), partial)
+        if partial:
+            self._report("finished a replica resync")
+            self._equal = set(volumes.values())
+            self._changed()
+            for resync in partial:
+                await in_thread(resync.complete)
+            await self._finish(volumes[ROOT], new.values(), [])
+        if new:
+            await in_thread(self._group.checkpoint)
+            for volume in new.values():
+                await in_thread(self._sync_point, volume)
+            self._report("compared the rest of a former primary replica" if partial else "finished a replica resync")
+        self._equal, self.defers = set(volumes.values()), False
+
+    async def _finish(self, root: Volume, new: Iterable[Volume], partial: list[VolumeResync]) -> None:
+        message = wire.Finish(list(self._group.volumes), is_partial=bool(partial))
+        await in_thread(finish, self._links[root], message, self.progress)
+        for volume in new:
             await in_thread(share_findings, volume, self._links[volume])
         # From here on the secondary may be recorded as in sync. Earlier flushes are covered by the next one.
         self._strict = True
         for link in self._links.values():
-            link.strict = link.identical = True
+            link.strict, link.identical = True, not partial
         await in_thread(self._group.barrier)
+        for resync in partial:
+            await in_thread(resync.cover_reads)
         await in_thread(_flush, list(self._links.values()))
-        if new:
-            await in_thread(self._group.checkpoint)
-            took_s, sent = round(time.monotonic() - progress.began, 2), format_size(progress.sent_bytes)
-            log.info(
-                "finished a replica resync", **fields, compared=format_size(progress.done_bytes), sent=sent, s=took_s
-            )
-        self._equal = set(volumes.values())
+
+    def _report(self, event: str) -> None:
+        compared, sent = format_size(self.progress.done_bytes), format_size(self.progress.sent_bytes)
+        log.info(
+            event, **self._fields, compared=compared, sent=sent, s=round(time.monotonic() - self.progress.began, 2)
+        )
 
     async def _await_other_secondaries(self) -> None:
         """Overwrite nothing before all in-sync secondaries are linked, because any may have the intact block."""

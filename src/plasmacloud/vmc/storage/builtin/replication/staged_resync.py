@@ -2,11 +2,12 @@
 
 A replica that has received half of a resync mixes two points in time, and a guest's file system may not survive that.
 So a resync writes to a sparse *stage* file beside each volume. When all is there, the secondary *seals* the stages: it
-syncs them, and writes one index of their chunks. Then it copies these chunks to the volumes. After a crash, it repeats
-that copy if the index exists, and discards the stages otherwise. Either way the disk is whole.
+syncs them, and writes one index of their blocks. Then it copies these blocks to the volumes. After a crash, it resumes
+that copy if the index exists. Either way the disk is whole. Without an index, the next resync compares what the stages
+hold instead of sending it again, and trusts none of it.
 
-Between the seal and the end of the copy, writes go to both files, so repeating the copy undoes none of them. If
-space is short, the chunks that are durable in the volumes are removed from the index, and then freed in the stages.
+Between the seal and the end of the copy, writes go to both files, so repeating the copy undoes none of them. Now and
+then, the blocks that are durable in the volumes are removed from the index, and then freed in the stages.
 
 A stage respects the reserve (`engine.reserve`). If it does not fit, the next resync writes to the volumes directly.
 """
@@ -16,18 +17,47 @@ import threading
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
 from plasmacloud.base.logging import get_logger
+from plasmacloud.vmc.storage.builtin.engine.block_set import BlockSet, batches, pieces
+from plasmacloud.vmc.storage.builtin.engine.comparison import Evictor, prefetch
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup, Writer
 from plasmacloud.vmc.storage.builtin.engine.staging import Stage
+from plasmacloud.vmc.storage.builtin.engine.volume import Volume
+from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, block_crcs
 from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.shared import reserve
-from plasmacloud.vmc.storage.shared.chunks import Range, read_at, sparse_parts, write_at
+from plasmacloud.vmc.storage.shared.chunks import REGION_BYTES, Range, read_at, sparse_parts, write_at
+from plasmacloud.vmc.storage.shared.nbd import wire
 
-_Index = dict[str, list[Range]]
+LISTED_BLOCKS = 1 << 14
+"""The most blocks that are listed while writes wait. Those of a larger stage are written to a map beforehand."""
+_LEG_BYTES: Final = 1 << 30
+_SUFFIXES: Final = (".stage", ".stage-crc", ".stage-map")
+
+
+class _Entry(msgspec.Struct):
+    """The blocks of one stage from the offset ``start`` on."""
+
+    ranges: list[Range]
+    has_map: bool = False
+    bad: dict[int, bytes] = {}
+    start: int = 0
+
+    def stored(self) -> "list[Range] | _Entry":
+        """Return a plain list if that is enough. Release 0.5.0 can apply it, and refuses anything else."""
+        if self.has_map or self.bad:
+            return self
+        return list(BlockSet.of(self.ranges).ranges(self.start, sum(self.ranges[-1]))) if self.ranges else []
+
+
+def _path(volume: Volume, suffix: str = ".stage") -> Path:
+    return data_path(volume.path).with_suffix(suffix)
+
 
 log = get_logger("pool")
 
@@ -40,6 +70,9 @@ class StagedResync:
         self._index = index
         self._lock = threading.Lock()
         self._has_overflowed = False
+        self._kept: list[Stage] = []  # These still give way when space is short.
+        self.applied = 0.0
+        """The share of the sealed stages that has been copied."""
 
     @property
     def is_active(self) -> bool:
@@ -70,94 +103,138 @@ class StagedResync:
         return True
 
     def begin(self) -> None:
-        """Divert all writes to new stages. Call `recover` first."""
+        """Divert all writes to stages. Call `recover` first."""
         with self._lock, self._group.lock:
+            self.abandon_kept()
+            self.applied = 0.0
             for volume in self._group.volumes.values():
-                volume.stage = Stage(data_path(volume.path).with_suffix(".stage"))
-                self._group.activity.call(sync_directory, data_path(volume.path).parent)
+                volume.stage = Stage(_path(volume))
+                self._group.activity.call(sync_directory, _path(volume).parent)
 
     def apply(self, writer: Writer) -> None:
-        """Make the staged chunks part of the volumes. Writes may continue meanwhile."""
+        """Make the staged blocks part of the volumes. Writes may continue meanwhile."""
         with self._lock:
-            staged = {name: volume for name, volume in self._group.volumes.items() if volume.stage is not None}
-            if not staged:
+            volumes = self._group.volumes
+            stages = {name: volume.stage for name, volume in volumes.items() if volume.stage is not None}
+            if not stages:
                 return
+            for name, stage in stages.items():
+                if len(BlockSet(stage.blocks.bits)) > LISTED_BLOCKS:
+                    with self._group.lock:
+                        stage.late, early = BlockSet(), BlockSet(stage.blocks.bits)
+                    write_durably(_path(volumes[name], ".stage-map"), msgspec.msgpack.encode(early.pack()))
             self._group.sync()  # so that little is left to sync while writes wait
             with self._group.lock:
                 if writer.closed:
                     raise ConnectionAbortedError("the resync was interrupted")
                 self._group.sync()
-                for volume in staged.values():
-                    volume.pin_stage()
-                index = {name: it.stage.ranges(it.size_bytes) for name, it in staged.items() if it.stage is not None}
-                write_durably(self._index, msgspec.msgpack.encode(index))
-                for volume in staged.values():
-                    assert volume.stage is not None
-                    volume.stage.sealed = True
-            self._copy(index)
+                index = {}
+                for name, stage in stages.items():
+                    stage.pin()
+                    listed = (stage.blocks if stage.late is None else stage.late).ranges(0, volumes[name].size_bytes)
+                    index[name] = _Entry(list(listed), stage.late is not None, dict(stage.bad))
+                self._write_index(index)
+                for stage in stages.values():
+                    stage.sealed = True
+            self._copy(index, has_crcs=True)
 
-    def recover(self, unless: Callable[[], bool] = bool) -> None:
-        """Complete or discard what an interrupted resync has left, ``unless`` another one has begun."""
+    def recover(self, unless: Callable[[], bool] = bool, *, keeps: bool = False) -> None:
+        """Complete an interrupted resync, ``unless`` another has begun. Only ``keeps`` spares unsealed stages."""
         with self._lock:
             if unless():
                 return
             try:
-                index = msgspec.msgpack.decode(self._index.read_bytes(), type=_Index)
-            except FileNotFoundError:
-                self._remove()
-                return
+                index = self._load_index() if self.is_sealed() else None
             except msgspec.MsgspecError as error:
                 raise OSError(f"{self._index} is damaged: {error}") from error
-            sync_directory(self._index.parent)  # The last process may have ended right after writing the index.
-            for name in index.keys() & self._group.volumes.keys():
-                volume = self._group.volumes[name]
-                data_path(volume.path).with_suffix(".stage").stat()  # A new stage would replace the chunks with zeros.
-                volume.stage = Stage(data_path(volume.path).with_suffix(".stage"), sealed=True)
-            self._copy(index)
+            if index is None:
+                self._remove(keeps=keeps)
+            else:
+                self._copy(index, has_crcs=False)
 
     def discard(self) -> None:
         """Delete the stages without applying them, because another release has written to the volumes since."""
         with self._lock:
             self._remove()
 
-    def _copy(self, index: _Index) -> None:
-        remaining = dict(index)
+    def _write_index(self, index: dict[str, _Entry]) -> None:
+        write_durably(self._index, msgspec.msgpack.encode({name: entry.stored() for name, entry in index.items()}))
+
+    def _load_index(self) -> dict[str, _Entry]:
+        stored = msgspec.msgpack.decode(self._index.read_bytes(), type=dict[str, list[Range] | _Entry])
+        sync_directory(self._index.parent)  # The last process may have ended right after writing the index.
+        index = {name: _Entry(each) if isinstance(each, list) else each for name, each in stored.items()}
         for name, volume in self._group.volumes.items():
-            ranges, freed, copied_bytes = index.get(name, []), 0, 0
-            for done, (offset, length) in enumerate(ranges, 1):
+            if name in index:
+                stage = volume.stage = Stage(_path(volume), sealed=True)
+                stage.blocks, stage.bad = BlockSet.of(index[name].ranges), index[name].bad
+                if index[name].has_map:
+                    packed = msgspec.msgpack.decode(_path(volume, ".stage-map").read_bytes(), type=dict[int, bytes])
+                    stage.blocks.update(BlockSet.unpack(packed))
+        return index
+
+    def _copy(self, index: dict[str, _Entry], *, has_crcs: bool) -> None:
+        stages = [(index[name], it, it.stage) for name, it in self._group.volumes.items() if it.stage is not None]
+        total_bytes, evictor = sum(len(stage.blocks) for _, _, stage in stages) * BLOCK_BYTES, Evictor()
+        for entry, volume, stage in stages:
+            copied_bytes = 0
+            for batch in batches(stage.blocks.ranges(entry.start, volume.size_bytes)):
+                prefetch(stage.file, batch)
                 with self._group.lock:
-                    if (stage := volume.stage) is None:
+                    if volume.stage is None:
                         break
-                    data = self._group.activity.call(read_at, stage.file.fileno(), offset, length)
-                    for part in sparse_parts(offset, data):
-                        volume.write(*part, staged=False)
-                    volume.checksums.inherit(offset, data, volume.call(stage.crcs, offset, length))
-                copied_bytes += length
+                    _copy_batch(volume, stage, batch, has_crcs=has_crcs)
+                evictor.count(volume, batch)
+                copied_bytes += (batch_bytes := sum(length for _, length in batch))
+                self.applied += batch_bytes / total_bytes
                 free_bytes, reserve_bytes = reserve.space(stage.file.fileno())
-                is_due = free_bytes < reserve_bytes and copied_bytes >= free_bytes // 4
-                if is_due or (done == len(ranges) and len(index) > 1):
-                    remaining[name] = ranges[done:]
-                    self._free(stage, ranges[freed:done], remaining)
-                    freed, copied_bytes = done, 0
+                if copied_bytes >= (min(free_bytes // 4, _LEG_BYTES) if free_bytes < reserve_bytes else _LEG_BYTES):
+                    self._free(index, entry, stage, sum(batch[-1]))
+                    copied_bytes = 0
+            if copied_bytes and len(index) > 1:
+                self._free(index, entry, stage, volume.size_bytes)
         self._group.sync()
         self._remove()
 
-    def _free(self, stage: Stage, copied: list[Range], remaining: _Index) -> None:
-        """Free ranges of a stage. In this order, a repeated copy never reads the holes."""
+    def _free(self, index: dict[str, _Entry], entry: _Entry, stage: Stage, end: int) -> None:
+        """Free a stage up to an offset. In this order, a repeated copy never reads the holes."""
         self._group.sync()
-        write_durably(self._index, msgspec.msgpack.encode(remaining))
-        for offset, length in copied:
-            write_at(stage.file.fileno(), offset, length, None)
+        start, entry.start = entry.start, end + -end % BLOCK_BYTES
+        self._write_index(index)
+        for offset, length in pieces([(start, end - start)], REGION_BYTES):  # A guest's write waits for each call.
+            if offset // REGION_BYTES in stage.blocks.bits:
+                write_at(stage.file.fileno(), offset, length, None)
 
-    def _remove(self) -> None:
-        stages = [data_path(volume.path).with_suffix(".stage") for volume in self._group.volumes.values()]
-        has_stages = any(map(os.path.exists, stages))
+    def abandon_kept(self) -> None:
+        while self._kept:
+            self._kept.pop().abandon()
+
+    def _remove(self, *, keeps: bool = False) -> None:
+        paths = [_path(volume, suffix) for volume in self._group.volumes.values() for suffix in _SUFFIXES]
+        has_stages = any(map(os.path.exists, paths))
         with self._group.lock:
             if has_stages or self._index.exists():  # The last process may have ended right after deleting the index.
                 self._index.unlink(missing_ok=True)
                 sync_directory(self._index.parent)
             for volume in self._group.volumes.values():
-                self._has_overflowed |= volume.stage is not None and volume.stage.has_overflowed
+                if volume.stage is not None:
+                    self._has_overflowed |= volume.stage.has_overflowed
+                    self._kept.append(volume.stage)
                 volume.stage = None
-        for stage in stages:
-            stage.unlink(missing_ok=True)
+        if self._has_overflowed or not keeps:
+            self.abandon_kept()
+            for path in paths:
+                path.unlink(missing_ok=True)
+
+
+def _copy_batch(volume: Volume, stage: Stage, batch: list[Range], *, has_crcs: bool) -> None:
+    """Copy ranges of a stage. After a crash its CRCs may be stale, so only the next resync can verify the blocks."""
+    writes: list[wire.Operation] = []
+    for offset, length in pieces(batch, BLOCK_BYTES) if stage.bad else batch:
+        data = volume.call(read_at, stage.file.fileno(), offset, length)
+        crcs = stage.crcs.read(offset, length) if has_crcs else stage.bad.get(offset)
+        if crcs is None or crcs == block_crcs(data):
+            writes += [(wire.WRITE, 0, *part) for part in sparse_parts(offset, data)]
+        else:
+            volume.write_blocks(offset, data, crcs)
+    volume.write_batch(writes, None, staged=False)

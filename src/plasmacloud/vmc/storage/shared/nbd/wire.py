@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.vmc.storage.shared.chunks import Buffer
+from plasmacloud.vmc.storage.shared.chunks import Buffer, Range
 
 GREETING: Final = struct.Struct(">8s8sH")
 OPTION: Final = struct.Struct(">8sII")
@@ -67,6 +67,7 @@ class Survey(msgspec.Struct, frozen=True, tag=True):
     """Ask where the replica may differ from the primary, whose checkpoints these are. The reply is `Surveyed`."""
 
     checkpoints: list[int]
+    points: list[bytes] = []
 
 
 class Surveyed(msgspec.Struct, frozen=True):
@@ -74,12 +75,22 @@ class Surveyed(msgspec.Struct, frozen=True):
 
     checkpoint: int
     regions: list[int]
+    knows_blocks: bool = False
+    """Release 0.5.0 sends none of the fields from here on, and knows none of the messages that follow `Checkpoint`."""
+    point: bytes = b""
+    has_list: bool = False
+    """Whether the replica knows its own writes since the sync ``point``."""
+    listed_regions: list[int] = []
+    """The regions of those writes and of its stage."""
+    resumed: tuple[int, int] = (0, 0)
+    """The last `Reached` of an interrupted resync."""
+    is_staged: bool = False
 
 
 class Hash(msgspec.Struct, frozen=True, tag=True):
     """Ask for the digests of these chunks, and of the others in the region that `Survey` has found on the replica.
 
-    The reply maps chunk numbers to digests.
+    The reply maps chunk numbers to digests. This is used only if one side runs release 0.5.0.
     """
 
     region: int
@@ -91,6 +102,8 @@ class Finish(msgspec.Struct, frozen=True, tag=True):
     """End a resync. The replica applies what it has staged, and deletes all volumes but these."""
 
     volumes: list[str]
+    is_partial: bool = False
+    """Whether the regions that a crash has left uncertain are still to be compared."""
 
 
 class Checkpoint(msgspec.Struct, frozen=True, tag=True):
@@ -102,7 +115,53 @@ class Checkpoint(msgspec.Struct, frozen=True, tag=True):
     volumes: list[str] = []
 
 
-Control = Resize | Survey | Hash | Finish | Checkpoint
+class SyncPoint(msgspec.Struct, frozen=True, tag=True):
+    """Make all earlier writes durable, and then store this ID. See `engine.recent_writes`."""
+
+    id: bytes
+    keeps_oldest: bool
+
+
+class Reached(msgspec.Struct, frozen=True, tag=True):
+    """Record that both replicas are identical here, at a checkpoint of the primary, in the regions before this one."""
+
+    checkpoint: int
+    region: int
+
+
+class BadBlock(msgspec.Struct, frozen=True, tag=True):
+    """Write a block together with the CRC that it fails to match."""
+
+    offset: int
+    data: bytes
+    crc: bytes
+
+
+class ListBlocks(msgspec.Struct, frozen=True, tag=True):
+    """Ask for a packed `BlockSet` of the writes since a checkpoint or, with None, since the surveyed sync point."""
+
+    checkpoint: int | None
+    regions: list[int]
+
+
+class ListCrcs(msgspec.Struct, frozen=True, tag=True):
+    """Ask for the stored CRCs of each range."""
+
+    ranges: list[Range]
+
+
+class Digest(msgspec.Struct, frozen=True, tag=True):
+    """Ask for the digest of each range, which is nil unless the range is intact."""
+
+    ranges: list[Range]
+
+
+class Applied(msgspec.Struct, frozen=True, tag=True):
+    """Ask for the share of its stage that the replica has applied."""
+
+
+Question = Survey | Hash | ListBlocks | ListCrcs | Digest | Applied
+Control = Resize | Finish | Checkpoint | SyncPoint | Reached | BadBlock | Question
 
 encode = msgspec.msgpack.Encoder().encode
 decode_control: Callable[[bytes], Control] = msgspec.msgpack.Decoder(Control).decode

@@ -1,0 +1,138 @@
+"""Lists, in memory, the 4 KiB blocks of a volume that were written since its latest sync points.
+
+A *sync point* is a place in the stream of writes at which the replicas were identical. The primary inserts one every
+few seconds. Each replica syncs its data and checksums, and then stores the point's ID in its change log. Unlike a
+checkpoint, a sync point costs the same on any disk, but a crash loses the list. The survivor's list then stands in for
+it, as far as its `Knowledge` goes.
+"""
+
+import itertools
+import secrets
+import threading
+import zlib
+from array import array
+from collections.abc import Iterable, Iterator, Sequence
+from enum import IntEnum
+from typing import Final
+
+import msgspec
+
+from plasmacloud.vmc.model.disk_history import Mark
+from plasmacloud.vmc.storage.builtin.engine.block_set import BlockSet
+from plasmacloud.vmc.storage.shared.chunks import Range
+
+POINT_BYTES: Final = 12
+_JOURNAL_RANGES: Final = 1 << 18
+_SAVED_RANGES: Final = 1 << 17
+
+
+class Knowledge(IntEnum):
+    """What a replica knows about the writes that the other replicas have received since a sync point."""
+
+    NONE = 0
+    ACKNOWLEDGED = 1
+    """It has followed the point's primary, and no other. It lacks only writes that no guest was told of."""
+    ALL = 2
+    """It has been the primary ever since."""
+
+
+def new_point(history: Sequence[Mark]) -> bytes:
+    return secrets.token_bytes(8) + history_tag(history)
+
+
+def history_tag(history: Sequence[Mark]) -> bytes:
+    """Return how the sync points of a history end. A replica that has had another role since has another history."""
+    return zlib.crc32(msgspec.msgpack.encode(history[-1:])).to_bytes(4)
+
+
+class Saved(msgspec.Struct, frozen=True, array_like=True):
+    segments: list[tuple[bytes, Knowledge, list[Range]]] = []
+    reads: list[Range] = []
+
+
+class _Journal:
+    """Ranges that any thread can add cheaply. A long list is folded into a bitmap, which bounds its memory."""
+
+    def __init__(self, ranges: Iterable[Range] = ()) -> None:
+        self.entries = array("Q", itertools.chain.from_iterable(ranges))
+        self.blocks = BlockSet()
+
+    def fold(self) -> BlockSet:
+        count = len(self.entries)
+        for index in range(0, count, 2):
+            self.blocks.add(self.entries[index], self.entries[index + 1])
+        del self.entries[:count]
+        return self.blocks
+
+    def ranges(self, size_bytes: int) -> Iterator[Range]:
+        entries = self.entries[:]
+        yield from zip(entries[::2], entries[1::2], strict=True)
+        yield from self.blocks.ranges(0, size_bytes)
+
+
+class RecentWrites:
+    """The lists of one volume. `begin`, `disown` and changes of ``writes`` need the volume's write lock."""
+
+    def __init__(self, saved: Saved) -> None:
+        self.knowledge = {point: knowledge for point, knowledge, _ in saved.segments}
+        """The known sync points, oldest first."""
+        self._segments = {point: _Journal(ranges) for point, _, ranges in saved.segments}
+        self._reads = _Journal(saved.reads)
+        self._folding = threading.Lock()
+        self.writes = self._segments[saved.segments[-1][0]].entries if saved.segments else None
+        """The offset and the length of each write are appended here."""
+
+    def begin(self, point: bytes, knowledge: Knowledge) -> None:
+        self._segments[point], self.knowledge[point] = _Journal(), knowledge
+        self.writes = self._segments[point].entries
+
+    def disown(self, up_to: Knowledge = Knowledge.ALL) -> None:
+        """Stop vouching for other replicas, for example because another primary has connected."""
+        self.knowledge.update({point: Knowledge.NONE for point, it in self.knowledge.copy().items() if it <= up_to})
+
+    def note_reads(self, reads: Iterable[tuple[int, int, int]]) -> None:
+        """After a takeover, remember what guests have seen, because the former primary may have other data there."""
+        if Knowledge.ACKNOWLEDGED in self.knowledge.values():
+            for _, offset, length in reads:
+                self._reads.entries.fromlist([offset, length])
+
+    def reads(self) -> BlockSet:
+        with self._folding:
+            return BlockSet(self._reads.fold().bits)
+
+    def since(self, point: bytes) -> BlockSet | None:
+        """Return the blocks written since a sync point, or None if it is unknown."""
+        with self._folding:
+            blocks, points = BlockSet(), list(self._segments)
+            if point not in points:
+                return None
+            for each in points[points.index(point) :]:
+                blocks.update(self._segments[each].fold())
+            return blocks
+
+    def expire(self, *, keeps_oldest: bool) -> None:
+        """Keep the last two points, because each linked replica has stored one. An absent one needs the oldest two."""
+        with self._folding:
+            points = list(self._segments)
+            for point in points[2 * keeps_oldest : -2]:
+                if keeps_oldest:
+                    self._segments[points[1]].blocks.update(self._segments[point].fold())
+                del self._segments[point], self.knowledge[point]
+            if Knowledge.ACKNOWLEDGED not in self.knowledge.values():
+                self._reads = _Journal()
+
+    def compact(self) -> None:
+        with self._folding:
+            for journal in (self._reads, *self._segments.values()):
+                if len(journal.entries) > 2 * _JOURNAL_RANGES:
+                    journal.fold()
+
+    def save(self, size_bytes: int) -> Saved:
+        """Return the lists for a clean stop, or nothing if they are so long that they would delay it."""
+        with self._folding:
+            lists, room = [], _SAVED_RANGES
+            for journal in (self._reads, *self._segments.values()):
+                lists.append(list(itertools.islice(journal.ranges(size_bytes), room)))
+                room -= len(lists[-1])
+            segments = [(it, self.knowledge[it], ranges) for it, ranges in zip(self._segments, lists[1:], strict=True)]
+            return Saved(segments, lists[0]) if room else Saved()
