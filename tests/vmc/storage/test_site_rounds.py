@@ -22,6 +22,7 @@ from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images import rounds
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
+from support.wait import DEADLINE_S
 
 SIZE = 16 * CHUNK_BYTES + 512
 NOISE = random.Random(0).randbytes(SIZE)
@@ -117,6 +118,22 @@ def test_a_catch_up_finishes_although_each_connection_carries_only_two_parts(dis
     with Connection(*disks) as connection:
         assert connection.round() < 2 * CHUNK_BYTES
     assert content(target) == content(source)
+
+
+def test_the_source_is_kept_alive_while_the_standby_is_busy(disks, monkeypatch):
+    monkeypatch.setattr("plasmacloud.vmc.sites.transfer._KEEPALIVE_S", 0)
+    with Connection(*disks, before_call=(calls := []).append) as connection:
+        receive = connection.transfer._standby.receive
+
+        async def receive_after_a_keepalive():
+            async with asyncio.timeout(DEADLINE_S):
+                while isinstance(calls[-1], rounds.Survey | rounds.Commit):
+                    await asyncio.sleep(0)
+            return await receive()
+
+        connection.transfer._standby.receive = receive_after_a_keepalive
+        connection.round()
+    assert content(disks[1]) == content(disks[0])
 
 
 def test_a_kept_part_that_the_source_does_not_know_is_corrected(disks):
