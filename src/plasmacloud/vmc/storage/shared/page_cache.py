@@ -6,6 +6,7 @@ import ctypes
 import mmap
 import os
 import re
+import threading
 from typing import Final, Protocol
 
 _WINDOW_BYTES: Final = 32 << 20
@@ -35,37 +36,38 @@ def cached_pages(descriptor: int, offset: int, length: int) -> bytes:
 
 
 class DropBehind:
-    """Evicts the pages that one ascending pass over a file has brought into the cache, and keeps all others.
+    """Evicts the pages that concurrent ascending ``passes`` over a file bring into the cache, and keeps all others.
 
     The methods never raise ``OSError``. They may wait for the drive, so the caller should hold no write lock.
     """
 
-    def __init__(self, file: _File) -> None:
-        self._file = file
-        self._window = -1
-        self._before: dict[int, bytes] = {}  # for this window and the next: what was cached before the pass
+    def __init__(self, file: _File, passes: int = 1) -> None:
+        self._file, self._capacity = file, 2 * passes
+        self._lock = threading.Lock()
+        self._before: dict[int, bytes] = {}  # by window in use, least recent first: what was cached before the pass
         # The first advice only starts the writeback of a dirty page, so it is repeated for the latest windows.
         self._behind: collections.deque[tuple[int, bytes]] = collections.deque(maxlen=3)
 
     def visit(self, offset: int, length: int) -> None:
         """Announce a read or a write of at most 32 MiB, before it happens."""
-        if length >= _SHORT_BYTES and (window := offset // _WINDOW_BYTES) != self._window:
-            self._window = window
-            self._track(window, window + 1)
+        if length < _SHORT_BYTES:
+            return
+        with self._lock:
+            for window in (offset // _WINDOW_BYTES, offset // _WINDOW_BYTES + 1):
+                pages = self._before.pop(window, b"")
+                self._before[window] = pages or cached_pages(self._file.fileno(), window * _WINDOW_BYTES, _WINDOW_BYTES)
+        if len(self._before) > self._capacity:
+            self._evict(self._capacity)
 
     def close(self) -> None:
         """Evict the rest. Written pages stay cached unless the file has been synced."""
-        self._window = -1
-        self._track()
+        self._evict(0)
 
-    def _track(self, *windows: int) -> None:
-        descriptor, left = self._file.fileno(), self._before
-        self._before = {
-            each: left.pop(each, b"") or cached_pages(descriptor, each * _WINDOW_BYTES, _WINDOW_BYTES)
-            for each in windows
-        }
-        behind = [*self._behind, *left.items()]
-        self._behind.extend(left.items())
+    def _evict(self, kept: int) -> None:
+        with self._lock:
+            left = [(window, self._before.pop(window)) for window in list(self._before)[: -kept or None]]
+            descriptor, behind = self._file.fileno(), [*self._behind, *left]
+            self._behind.extend(left)
         with contextlib.suppress(OSError):
             for window, pages in behind:
                 for run in _UNCACHED.finditer(pages):

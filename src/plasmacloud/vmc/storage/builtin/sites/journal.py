@@ -36,6 +36,7 @@ from plasmacloud.vmc.storage.builtin.sites.parts import Write, unpack
 from plasmacloud.vmc.storage.shared.chunks import REGION_BYTES
 from plasmacloud.vmc.storage.shared.images.rounds import MAX_FRAME_BYTES, Contents, Copied, Part
 from plasmacloud.vmc.storage.shared.nbd import wire
+from plasmacloud.vmc.storage.shared.page_cache import DropBehind
 
 _SLOT_BYTES: Final = 1 << 20
 _PARTS_AT: Final = 2 * _SLOT_BYTES
@@ -61,6 +62,7 @@ class Journal:
         self._group, self._writer = group, writer
         self._volume = group.volumes[JOURNAL]
         self._end = _PARTS_AT
+        self._caches: dict[Volume, DropBehind] = {}  # until the next flush
         self.header = Header()
 
     def recover(self) -> None:
@@ -134,6 +136,8 @@ class Journal:
 
     def write(self, volume: Volume, writes: Sequence[Write]) -> None:
         """Write to all replicas, and wait for them."""
+        if writes and writes[0][2]:
+            self._caches.setdefault(volume, DropBehind(volume.file())).visit(*writes[0][:2])
         answer = Answer()
         batch = [(wire.WRITE if data else wire.WRITE_ZEROES, 0, at, length, data) for at, length, data in writes]
         self._group.write_batch(self._writer, volume, batch, lambda error: answer.set_result(bytes([error])))
@@ -142,6 +146,8 @@ class Journal:
 
     def flush(self, volume: Volume) -> None:
         self._group.flush_and_wait(volume)
+        if (cache := self._caches.pop(volume, None)) and volume is not self._volume:  # The parts are read next.
+            cache.close()
         self.check_open()  # A primary that steps down completes its flushes without the secondaries.
 
     def check_open(self) -> None:
