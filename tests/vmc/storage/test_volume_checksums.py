@@ -30,6 +30,7 @@ from plasmacloud.base.files.sparse_files import copy_sparse
 from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.model.snapshots import snapshot_image
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
+from plasmacloud.vmc.storage.builtin.disk.rollback import restore_volume
 from plasmacloud.vmc.storage.builtin.engine import moment, queries, volume_checksums, volume_file
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.link import Answer, Link, dial
@@ -601,3 +602,24 @@ def test_a_large_clone_is_made_unread_and_refuses_the_damage_of_its_source(repli
             clone.read(at, 1)
         checksum(clone)
     assert clone.damage.unrepaired == {4: Problem.CHECKSUM}
+
+
+@pytest.mark.parametrize("operation", ["rollback", "clone"])
+def test_a_rollback_and_a_clone_finish_and_list_the_bad_block_of_their_snapshot(replicas, operation):
+    files, directory = replicas.files[0], replicas.files[0].directory
+    (path := SnapshotFiles(directory.directory).path("0" * 16, "")).parent.mkdir(parents=True)
+    with contextlib.closing(replicas.group.capture([""], "", 0)) as view:
+        view.save("", path)
+    flip(path, 0)
+    if operation == "rollback":
+        replicas.compare(1)()
+        assert not write(replicas.group, 0, DATA[::-1])
+        restore_volume(replicas.group, OPEN, replicas.primary, path, 0, int)
+    else:
+        pool = Pool(files=directory, qemu=None, changed=str)
+        asyncio.run(pool.make_volume(files, "clone", snapshot_image("0" * 16, ""), 0, str))
+    for volume in replicas.volumes if operation == "rollback" else [files.group.volumes["clone"]]:
+        assert (volume.read_intact(0, 1), volume.read_intact(BLOCK, SIZE - BLOCK)) == (None, DATA[BLOCK:])
+        assert volume.damage.unrepaired == {0: Problem.CHECKSUM}
+        flip(volume.path, 0)
+        assert volume.read_intact(0, SIZE) == DATA

@@ -11,6 +11,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup, Writer
 from plasmacloud.vmc.storage.builtin.engine.link import ANSWER_S
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
+from plasmacloud.vmc.storage.builtin.files.block_crcs import bad_blocks
 from plasmacloud.vmc.storage.builtin.integrity.stored_file import StoredFile
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.shared.chunk_mask import ChunkMask
@@ -49,24 +50,17 @@ def restore_volume(
 
     with _open(source, stored) as file:
         for percent, (offset, length) in _ranges(volume, file, changes):
-            for part in sparse_parts(offset, file.read(offset, length)):
-                take_turn()
-                group.write(writer, volume, *part, done)
+            data, crcs = file.read_blocks(offset, length)
+            if bad_blocks(offset, data, crcs):
+                group.write_blocks(writer, volume, offset, data, crcs)
+            else:
+                for part in sparse_parts(offset, data):
+                    take_turn()
+                    group.write(writer, volume, *part, done)
             progress(percent)
     for _ in range(_WINDOW):
         take_turn()
     group.flush_and_wait(volume)
-
-
-def verify_source(
-    writer: Writer, volume: Volume, source: Path, changes: int | ChunkMask, stored: StoredFiles | None
-) -> None:
-    """Read and repair what `restore_volume` will copy, so that damage is found before anything is overwritten."""
-    with _open(source, stored) as file:
-        for _, (offset, length) in _ranges(volume, file, changes):
-            if writer.closed:
-                raise ConnectionAbortedError("the rollback was interrupted")
-            file.read(offset, length)
 
 
 def read_mask(volume: Volume, source: Path, checkpoint: int, stored: StoredFiles | None) -> ChunkMask:

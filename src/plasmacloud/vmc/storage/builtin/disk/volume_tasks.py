@@ -17,7 +17,7 @@ from plasmacloud.vmc.model.snapshots import MASK_PREFIX
 from plasmacloud.vmc.storage.builtin.decisions.state import ReplicaState, VolumeStep
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.disk.replica import Replica
-from plasmacloud.vmc.storage.builtin.disk.rollback import read_mask, restore_volume, verify_source
+from plasmacloud.vmc.storage.builtin.disk.rollback import read_mask, restore_volume
 from plasmacloud.vmc.storage.builtin.engine.moment import parse_checkpoint
 from plasmacloud.vmc.storage.builtin.sites.journal import Journal
 from plasmacloud.vmc.storage.shared.disks.volume_changes import Grow, MakeVolume, RemoveVolume, Restore
@@ -126,7 +126,6 @@ class VolumeTasks:
             if volume is not None and (await in_thread(source.stat)).st_size <= volume.size_bytes:
                 mask = sources.get(MASK_PREFIX + name)
                 changes = since if mask is None else await in_thread(read_mask, volume, mask, since, stored)
-                await in_thread(verify_source, run, volume, source, changes, stored)
                 targets[volume] = source, changes
         for volume, (source, changes) in targets.items():
             await in_thread(restore_volume, group, run, volume, source, changes, progress, stored)

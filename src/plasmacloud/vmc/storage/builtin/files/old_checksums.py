@@ -43,7 +43,8 @@ class _Page(msgspec.Struct, frozen=True, array_like=True):
 def matches(chunk: bytes, checksum: bytes) -> bool:
     if len(checksum) != CRC_BYTES:
         return checksum == digest(chunk)
-    return int.from_bytes(checksum, "little") == crc32c(block_crcs(chunk).ljust(CHUNK_BLOCKS * CRC_BYTES, b"\0")[::-1])
+    folded: int = crc32c(block_crcs(chunk).ljust(CHUNK_BLOCKS * CRC_BYTES, b"\0")[::-1])
+    return int.from_bytes(checksum, "little") == folded
 
 
 class OldChecksums:
