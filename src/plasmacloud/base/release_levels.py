@@ -37,6 +37,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "VmSpec.balance": 6,
     "checksum-conversion": 6,
     "paged-backups": 6,
+    "replica-offers": 6,
     "snapshot-patches": 6,
     "overlapping-backup-runs": 6,
 }

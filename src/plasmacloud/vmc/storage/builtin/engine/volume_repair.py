@@ -28,7 +28,9 @@ _ANSWER_S: Final = 10.0
 """The longest that a guest's writes wait for the secondaries' copies of a chunk."""
 
 
-def recover_chunk(volume: Volume, links: Sequence[Link], chunk: int, used: range = range(0)) -> tuple[bytes, bytes]:
+def recover_chunk(
+    volume: Volume, links: Sequence[Link], chunk: int, used: range = range(0), offered: Mapping[str, ChunkCopy] = {}
+) -> tuple[bytes, bytes]:
     """Repair a chunk, and return it as `Volume.read_blocks` does. A guest is about to see the ``used`` blocks."""
     local = read_local(volume, chunk)
     suspects = [index for index in range(len(local.blocks)) if local.trust_in(index) >= Trust.DOUBTFUL]
@@ -37,8 +39,9 @@ def recover_chunk(volume: Volume, links: Sequence[Link], chunk: int, used: range
     doubts = _doubts(volume, chunk, local, frozenset(link.server for link in silent if link.strict))
     for link in silent if doubts else ():  # It may have the better block, so it must not receive this one.
         link.fail("it does not answer a query")
-    blocks = correct_blocks(local, list(remote.values()), doubts)
-    doubts = _open_doubts(doubts, local, blocks, remote)
+    others = [*remote.values(), *(_as_outdated(*each) for each in offered.items())]
+    blocks = correct_blocks(local, others, doubts)
+    doubts = _open_doubts(doubts, local, blocks, others, {*offered, *(link.server for link in remote)})
     for index in [index for index in doubts if chunk * CHUNK_BLOCKS + index in used]:
         del doubts[index]
         volume.damage.record_unverified(chunk * CHUNK_BLOCKS + index)
@@ -57,11 +60,16 @@ def recover_chunk(volume: Volume, links: Sequence[Link], chunk: int, used: range
     return data, b"".join(block_crcs(block) if block else _bad_crc(local, at) for at, block in enumerate(blocks))
 
 
+def listed_chunks(volume: Volume, server: str) -> list[int]:
+    """Return the chunks with bad blocks, and those with doubts that this server can resolve."""
+    volume.file()
+    awaited = (block for block, doubt in volume.damage.doubts.copy().items() if server in doubt.witnesses)
+    return sorted({block // CHUNK_BLOCKS for block in (*volume.damage.blocks, *awaited)})
+
+
 def ask_replica(volume: Volume, link: Link) -> None:
     """Let a newly linked replica repair the listed blocks, before a resync overwrites it. Do not hold the lock."""
-    volume.file()
-    awaited = (block for block, doubt in volume.damage.doubts.copy().items() if link.server in doubt.witnesses)
-    for chunk in sorted({block // CHUNK_BLOCKS for block in (*volume.damage.blocks, *awaited)}):
+    for chunk in listed_chunks(volume, link.server):
         if not link.is_released:
             volume.read_blocks(*chunk_range(chunk, volume.size_bytes))
     volume.checksums.pending |= volume.checksums.uncertain
@@ -106,6 +114,12 @@ def reconcile_chunk(volume: Volume, links: Sequence[Link], chunk: int) -> None:
         queries.send(link, queries.RecordDamage(chunk, conflicts)).result(_ANSWER_S)
 
 
+def _as_outdated(server: str, copy: ChunkCopy) -> ChunkCopy:
+    return msgspec.structs.replace(
+        copy, is_current=False, has_flushed=False, witness=server if copy.has_flushed else None
+    )
+
+
 def _doubts(volume: Volume, chunk: int, local: ChunkCopy, in_sync: frozenset[str]) -> dict[int, Doubt]:
     doubts = {
         index: volume.checksums.doubt_about(chunk * CHUNK_BLOCKS + index, block_crcs(block))
@@ -116,14 +130,16 @@ def _doubts(volume: Volume, chunk: int, local: ChunkCopy, in_sync: frozenset[str
 
 
 def _open_doubts(
-    doubts: dict[int, Doubt], local: ChunkCopy, blocks: list[bytes | None], remote: Mapping[Link, ChunkCopy]
+    doubts: dict[int, Doubt], local: ChunkCopy, blocks: list[bytes | None], others: list[ChunkCopy], asked: set[str]
 ) -> dict[int, Doubt]:
     """Return the doubts about blocks that no replica has replaced or confirmed, and that have a witness left."""
     return {
         index: doubt._replace(witnesses=left)
         for index, doubt in doubts.items()
-        if blocks[index] == local.blocks[index] and (left := doubt.witnesses - {link.server for link in remote})
-        if not any(copy.witness in doubt.witnesses and copy.blocks[index] == blocks[index] for copy in remote.values())
+        if blocks[index] == local.blocks[index] and (left := doubt.witnesses - asked)
+        if not any(
+            copy.witness in doubt.witnesses and copy.blocks[index : index + 1] == [blocks[index]] for copy in others
+        )
     }
 
 

@@ -27,6 +27,7 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     IntegrityRequest,
     ListBadBlocks,
     ListImages,
+    OfferReplica,
     ReadImage,
     ReceiveRounds,
     Request,
@@ -91,7 +92,7 @@ class ImageRequestHandler:
                 await self._send(request, session)
             case ImportImage() | SaveImage():
                 return Answer(images=(await self._add(request, session),))
-            case ListBadBlocks() | ScrubVolume():
+            case ListBadBlocks() | OfferReplica() | ScrubVolume():
                 return await self._integrity(request, session)
             case SendRounds() | ReceiveRounds():
                 await self._sites(request, session)

@@ -10,6 +10,7 @@ from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import Copies
 from plasmacloud.vmc.model.scrubs import DataDamage
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
+from plasmacloud.vmc.storage.builtin.engine.link import Link
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.engine.volume_repair import read_local, read_secondaries
 from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS
@@ -59,14 +60,20 @@ def _ranges(name: str, volume: Volume) -> list[BadRange]:
     ]
 
 
+def check_connected(disk: Disk, copies: Copies, volume: Volume) -> dict[str, Link]:
+    """Return the links by server. Raises `ImageRefused` unless a write would reach all in-sync replicas."""
+    links = {link.server: link for link in disk.replica.files.group.links(volume) if link.strict}
+    if disk.replica.files.metadata.copied or copies.awaited or not links.keys() >= set(copies.synced):
+        raise ImageRefused(NOT_HERE, hint="its replicas are not connected")
+    return links
+
+
 def _resolve(disk: Disk, copies: Copies, volume: Volume, offset: int, choice: Resolution) -> bool:
     """Overwrite a block as a guest would, unless a replica can repair it or the chosen version is unreadable."""
     group, length = disk.replica.files.group, min(BLOCK_BYTES, volume.size_bytes - offset)
     chunk, index = divmod(block := offset // BLOCK_BYTES, CHUNK_BLOCKS)
     with group.lock:
-        links = {link.server: link for link in group.links(volume) if link.strict}
-        if disk.replica.files.metadata.copied or copies.awaited or not links.keys() >= set(copies.synced):
-            raise ImageRefused(NOT_HERE, hint="its replicas are not connected")
+        links = check_connected(disk, copies, volume)
         volume.read_blocks(offset, length)
         if block not in volume.damage.blocks and (choice.action == "zero" or block not in volume.damage.doubts):
             return False

@@ -24,17 +24,17 @@ async def follow_walk(
 
 async def count_secondaries(disk: Disk, volume: str) -> int:
     """Return the number of secondaries that are connected and have finished their resync."""
-    return len(_identical_links(disk, _find(disk, volume)))
+    return len(_identical_links(disk, find_volume(disk, volume)))
 
 
 async def discard_invalid_checksums(disk: Disk, volume: str) -> None:
     """Discard the checksums that release 0.2.0 has made invalid. The caller holds the lock of the disk's handle."""
-    _find(disk, volume)
+    find_volume(disk, volume)
     await disk.replica.files.update_metadata()
 
 
 async def scrub_volume(disk: Disk, subject: ScrubSubject, region: int) -> AsyncGenerator[WalkProgress, None]:
-    group, volume = disk.replica.files.group, _find(disk, subject.volume)
+    group, volume = disk.replica.files.group, find_volume(disk, subject.volume)
     links = _identical_links(disk, volume)
     await in_thread(volume.file)
     if volume.checksums.uncertain and not (disk.may_settle and len(links) == len(group.links(volume))):
@@ -49,7 +49,7 @@ async def close_if_unused(disk: Disk) -> None:
         await in_thread(disk.replica.files.group.close)
 
 
-def _find(disk: Disk, name: str) -> Volume:
+def find_volume(disk: Disk, name: str) -> Volume:
     if (volume := disk.replica.files.group.volumes.get(name)) is None:
         raise FileNotFoundError
     return volume

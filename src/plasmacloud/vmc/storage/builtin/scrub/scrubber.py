@@ -41,12 +41,20 @@ from plasmacloud.vmc.storage.builtin.images.peers import Peers
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.scrub import bad_blocks, disk_scrub
 from plasmacloud.vmc.storage.builtin.scrub.disk_scrub import follow_walk
+from plasmacloud.vmc.storage.builtin.scrub.offers import Offers, use_offer
 from plasmacloud.vmc.storage.builtin.scrub.state import load_state
 from plasmacloud.vmc.storage.builtin.scrub.walks import walk_file
 from plasmacloud.vmc.storage.builtin.settings import PoolSettings
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images.connection import Connection
-from plasmacloud.vmc.storage.shared.images.protocol import NOT_HERE, Answer, ImageRefused, IntegrityRequest, ScrubVolume
+from plasmacloud.vmc.storage.shared.images.protocol import (
+    NOT_HERE,
+    Answer,
+    ImageRefused,
+    IntegrityRequest,
+    OfferReplica,
+    ScrubVolume,
+)
 from plasmacloud.vmc.storage.shared.images.session import Session
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress
 from plasmacloud.vmc.storage.shared.tls import PoolTls
@@ -76,6 +84,7 @@ class Scrubber:
         tls: PoolTls,
     ) -> None:
         self._peers = Peers(client, server.pool, server.name, tls)
+        self.offers = Offers(client, server.name, self._peers)
         self._client = client
         self._server = server
         self._disks = disks
@@ -135,7 +144,10 @@ class Scrubber:
                     await session.respond(Answer(step=step._replace(damage=None)))  # This server reports the damage.
                     await session.receive(ScrubVolume)
             return Answer()
-        work = self._disks[request.disk].run(bad_blocks.examine, copies, request.resolution)
+        if isinstance(request, OfferReplica):
+            await use_offer(self._disks[request.disk], copies, request.server, session)
+        choice = None if isinstance(request, OfferReplica) else request.resolution
+        work = self._disks[request.disk].run(bad_blocks.examine, copies, choice)
         report, damage = await session.reporting(work, CopyProgress())
         self._state.damage = [
             each for each in self._state.damage if (each.subject.kind, each.subject.name) != ("disk", request.disk)

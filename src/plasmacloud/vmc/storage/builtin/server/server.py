@@ -203,6 +203,7 @@ class PoolServer:
                 tasks.create_task(self.snapshots.follower.run())
                 tasks.create_task(self.scrubber.run())
                 tasks.create_task(convert_pool(self._client, self._pool))
+                tasks.create_task(self.scrubber.offers.run())
                 tasks.create_task(self._serials.run())
                 tasks.create_task(self._drives.run())
                 tasks.create_task(self._usage.run())
@@ -465,7 +466,7 @@ class PoolServer:
         view = self._monitor.for_disk(vm, disk, replica, view, self._placement)
         if is_member and copies is not None and copies.epoch >= replica.epoch:
             self._quarantine.exempt(disk.name)
-        elif copies is not None and is_surplus(copies, replica, view) and not self._may_move_here(copies):
+        elif copies is not None and is_surplus(copies, replica, view) and not self._is_needed(disk, copies):
             is_due = self._quarantine.has_ended(disk.name, view.store_id, replica.epoch, time.monotonic())
             is_full = self._health.is_full or self._drives.is_on_full_drive(disk)
             view = msgspec.structs.replace(view, may_discard=is_due or is_full)
@@ -476,8 +477,10 @@ class PoolServer:
             return next_step(vm, state, replica, msgspec.structs.replace(view, copying=True))
         return step
 
-    def _may_move_here(self, copies: Copies) -> bool:
-        """Return whether the disk may be about to move here, so that the outdated replica would save a full copy."""
+    def _is_needed(self, disk: DiskHandle, copies: Copies) -> bool:
+        """Return whether an outdated replica may repair the disk, or save a full copy if the disk moves here."""
+        if not self.scrubber.offers.has_offered(disk, copies):
+            return True
         is_placed = self._server in self._placement.places.servers
         return not is_placed or self._server in self._placement.order(copies.vm)[: self._placement.wanted(copies.vm)]
 

@@ -60,7 +60,7 @@ class ImageRequests:
                 await self._delete(request.name)
             case protocol.SendRounds() | protocol.ReceiveRounds():
                 raise ImageRefused(f"{request.vm} cannot be replicated in a Ceph pool; use rbd-mirror")
-            case protocol.ListBadBlocks() | protocol.ScrubVolume():
+            case protocol.ListBadBlocks() | protocol.OfferReplica() | protocol.ScrubVolume():
                 raise ImageRefused("Ceph verifies and repairs its own data", hint="see `ceph health detail`")
             case protocol.InspectImage():
                 return await call(inspect_image, self._pool.ceph, request.name)

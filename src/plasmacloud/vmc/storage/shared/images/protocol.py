@@ -191,6 +191,13 @@ class ListBadBlocks(msgspec.Struct, frozen=True, kw_only=True, tag="bad-blocks")
     resolution: Resolution | None = None
 
 
+class OfferReplica(msgspec.Struct, frozen=True, kw_only=True, tag="offer-replica"):
+    """Offer an outdated replica to the disk's primary. A frame answers each response that has a ``wanted`` chunk."""
+
+    disk: str
+    server: str
+
+
 class ScrubVolume(msgspec.Struct, frozen=True, kw_only=True, tag="scrub-volume"):
     """Continue a scrub on a disk's new primary. Each repetition takes one step, until a response has no ``step``."""
 
@@ -244,7 +251,7 @@ GAVE_WAY: Final = "the disk was needed for a move or a failover meanwhile"
 NOT_HERE: Final = "no server can copy its disk now: the VM has never run, or its second copy is being made"
 SnapshotRequest = ReadSnapshot | ReadDisk | TakeSnapshot | ImportSnapshot | FindUpload | CheckRollback
 SiteRequest = SendRounds | ReceiveRounds
-IntegrityRequest = ListBadBlocks | ScrubVolume
+IntegrityRequest = ListBadBlocks | OfferReplica | ScrubVolume
 Request = (
     ImportImage
     | DeleteImage
@@ -283,6 +290,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     damaged: tuple[str, ...] = ()  # the open volumes that are known to have lost data
     omitted: tuple[int, ...] = ()  # see `ReadRange`
     bad_blocks: BadBlocks | None = None
+    wanted: tuple[str, int] | None = None  # a volume and a chunk; see `OfferReplica`
     step: WalkProgress | None = None
     crcs: bytes = b""  # see `ReadRange`
     upload: str = ""  # see `FindUpload`

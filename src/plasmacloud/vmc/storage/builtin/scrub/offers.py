@@ -1,0 +1,102 @@
+"""Lets a replaced replica repair its disk's bad and doubtful blocks before it is deleted.
+
+A rebuild copies those blocks as they are, so the server that returns afterwards may have their only intact copy.
+"""
+
+import asyncio
+import contextlib
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.client import Client
+from plasmacloud.control.cluster_level import allows
+from plasmacloud.vmc.model.records import Copies
+from plasmacloud.vmc.storage.builtin.disk.disk import Disk
+from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
+from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy
+from plasmacloud.vmc.storage.builtin.engine.volume_repair import listed_chunks, read_local, recover_chunk
+from plasmacloud.vmc.storage.builtin.images.peers import Peers
+from plasmacloud.vmc.storage.builtin.scrub.bad_blocks import check_connected
+from plasmacloud.vmc.storage.builtin.scrub.disk_scrub import find_volume
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint
+from plasmacloud.vmc.storage.shared.images.protocol import Answer, OfferReplica
+from plasmacloud.vmc.storage.shared.images.session import Session
+from plasmacloud.vmc.storage.shared.workers import in_thread
+
+_LOOK_S: Final = 1.0
+
+
+class Offers:
+    """Offers the surplus replicas on ``server`` to their primaries."""
+
+    def __init__(self, client: Client, server: str, peers: Peers) -> None:
+        self._client, self._server, self._peers = client, server, peers
+        self._due: dict[str, tuple[DiskHandle, Copies]] = {}
+        self._offered: dict[str, int] = {}  # by disk: the epoch
+
+    def has_offered(self, disk: DiskHandle, copies: Copies) -> bool:
+        """Return whether the primary has had its chance to use a replica, and otherwise schedule that."""
+        if not (is_done := self._offered.get(disk.name) == copies.epoch or not disk.volumes()):
+            self._due[disk.name] = disk, copies
+        return is_done
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(_LOOK_S)
+            for name in list(self._due):
+                with contextlib.suppress(PlasmaError, OSError):  # The next `has_offered` schedules it again.
+                    await self._offer(*self._due[name])
+                del self._due[name]
+
+    async def _offer(self, disk: DiskHandle, copies: Copies) -> None:
+        async def supply(endpoint: ImageEndpoint) -> None:
+            async with Connection(endpoint) as primary:
+                answer = await primary.ask(OfferReplica(disk=disk.name, server=self._server))
+                while answer.wanted:
+                    frame = msgspec.msgpack.encode(await disk.run(_read, *answer.wanted))
+                    answer = await primary.send(len(frame).to_bytes(4) + frame)
+
+        try:
+            await self._peers.fetch(supply, [copies.server])
+        except PlasmaError:
+            if await allows(self._client, "replica-offers"):  # Release 0.5.0 accepts none.
+                raise
+        self._offered[disk.name] = copies.epoch
+
+
+async def use_offer(disk: DiskHandle, copies: Copies, server: str, session: Session) -> None:
+    """Ask the offering server for each chunk that this primary needs. Raises `ImageRefused` and ``OSError``."""
+    for volume in disk.volumes():
+        for chunk in await disk.run(_wanted, volume, server):
+            await session.respond(Answer(wanted=(volume, chunk)))
+            copy = msgspec.msgpack.decode(await session.receive_frame(2 * CHUNK_BYTES), type=ChunkCopy)
+            await disk.run(_repair, copies, volume, chunk, {server: copy})
+
+
+async def _read(disk: Disk, name: str, chunk: int) -> ChunkCopy:
+    metadata, volume = disk.replica.files.metadata, disk.replica.files.group.volumes.get(name)
+    with contextlib.suppress(OSError):
+        if volume is not None:
+            copy = await in_thread(read_local, volume, chunk)
+            return msgspec.structs.replace(
+                copy, has_flushed=not (metadata.failed or metadata.suspect or metadata.partial)
+            )
+    return ChunkCopy([])
+
+
+async def _wanted(disk: Disk, name: str, server: str) -> list[int]:
+    return await in_thread(listed_chunks, find_volume(disk, name), server)
+
+
+async def _repair(disk: Disk, copies: Copies, name: str, chunk: int, offered: dict[str, ChunkCopy]) -> None:
+    group, volume = disk.replica.files.group, find_volume(disk, name)
+
+    def repair() -> None:
+        with group.lock:
+            check_connected(disk, copies, volume)
+            recover_chunk(volume, group.links(volume), chunk, offered=offered)
+
+    await in_thread(repair)
