@@ -127,6 +127,7 @@ def test_volumes_snapshots_and_images_are_repaired_by_scrubs_and_when_they_are_u
             await first.owner("web", 4, host="", phase=Phase.STOPPED)
             with pytest.raises(ImageRefused, match="is damaged at offset"):
                 await rollback.request_rollback(first.client, "web", "one", None)
+            await check_bad_block_handling(first, second, tmp_path)
             assert "internal error" not in first.log() + second.log()
 
     asyncio.run(main())

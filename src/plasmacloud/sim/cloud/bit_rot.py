@@ -1,8 +1,11 @@
 """Flips bits in replicas, and follows each flip until it is repaired.
 
 A bit flips only in a block that is at rest and that another in-sync replica has, so an intact copy always exists.
+It may be lost only as the manual says: a crash makes the block doubtful, and no intact replica is in sync either at
+that crash or when the block is next read.
 """
 
+import math
 import random
 from typing import NamedTuple
 
@@ -30,6 +33,7 @@ class BitRot:
     def __init__(self, cloud: Cloud) -> None:
         self._cloud = cloud
         self._flips: list[_Flip] = []
+        self._alone_since_s: dict[_Flip, float] = {}
 
     def flip(self, rng: random.Random) -> str:
         now_s = self._cloud.kernel.world.now_s
@@ -54,16 +58,28 @@ class BitRot:
         return "no block is at rest on two replicas"
 
     def observe(self) -> None:
-        """Note the faults that coincide with unrepaired damage."""
-        for flip in self._flips:
-            if flip.is_on(flip.server):
+        """Tell the oracles which flips a crash has made doubtful while no intact replica is in sync."""
+        now_s = self._cloud.kernel.world.now_s
+        for disk, oracle, servers in replicas(self._cloud) if self._flips else ():
+            for flip in (each for each in self._flips if each.disk == disk):
+                if not all(map(flip.is_on, servers)):
+                    if self._alone_since_s.pop(flip, None) and flip.block in oracle.doubtful_until_s:
+                        oracle.doubtful_until_s[flip.block] = now_s
+                    continue
+                since_s = self._alone_since_s.setdefault(flip, now_s)
                 if flip.server.crashed_s > flip.at_s - _RECOVERY_S:
-                    self._cloud.note("damage-and-crash")
-                if any(disk == flip.disk and it == [flip.server] for disk, _, it in replicas(self._cloud)):
-                    self._cloud.note("damage-on-last-replica")
+                    self._cloud.note("doubt-without-witness")
+                    oracle.doubtful_until_s[flip.block] = math.inf
+                if flip.server.crashed_s >= since_s:
+                    oracle.lost.add(flip.block)
 
     def unrepaired(self) -> str:
         """Describe damage that an in-sync replica still has, if there is any."""
-        in_sync = {disk: servers for disk, _, servers in replicas(self._cloud)}
-        damaged = ((it, server) for it in self._flips for server in in_sync[it.disk] if it.is_on(server))
+        damaged = (
+            (flip, server)
+            for disk, oracle, servers in replicas(self._cloud)
+            for flip in self._flips
+            for server in servers
+            if flip.disk == disk and flip.block not in oracle.lost and flip.is_on(server)
+        )
         return next((f"block {it.block} of {it.disk} is damaged on {server.name}" for it, server in damaged), "")

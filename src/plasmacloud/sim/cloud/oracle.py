@@ -59,6 +59,10 @@ class DiskOracle:
         self.writes = 0
         self.damaged: set[int] = set()
         """The blocks of which a replica has had a bit flipped. Guests only read them, so the others stay current."""
+        self.doubtful_until_s: dict[int, float] = {}
+        """The damaged blocks that no in-sync replica could verify after a crash, and when that ended."""
+        self.lost: set[int] = set()
+        """The damaged blocks that have passed for interrupted writes in a way that the manual admits."""
         self.latest: Write | None = None
         """The last write that was acknowledged."""
         self.recent: deque[Write] = deque(maxlen=16)
@@ -140,6 +144,11 @@ class DiskOracle:
         if origin is not None:
             return origin
         times = [each.began_s for each, written in history if written == data]
+        block = sector * SECTOR_BYTES // BLOCK_BYTES
+        if not times and (block in self.lost or from_s <= self.doubtful_until_s.get(block, -math.inf)):
+            if from_s == until_s:  # Only a guest's read ends a doubt.
+                self.lost.add(block)
+            return write
         if times and times[0] < write.began_s and write.flushed_s <= from_s:
             rule = "flushed-write-kept"
         else:

@@ -14,14 +14,7 @@ class KnownFailure(NamedTuple):
     cause: str  # a state of `Cloud.note`, or empty if the rule alone identifies the defect
 
 
-_APPROVED_DAMAGE = ("damage-detected", "damage-repaired", "redundancy-returns")  # "Copies differ" stops a resync.
-
-KNOWN_FAILURES: dict[str, KnownFailure] = {
-    # After a crash, a damaged block passes for an interrupted write, and is copied over the intact one.
-    "crash-approves-damage": KnownFailure(_APPROVED_DAMAGE, "damage-and-crash"),
-    # An outdated replica's intact block is refused if its chunk was written, and the bad block then stops the resync.
-    "intact-copy-refused": KnownFailure(("redundancy-returns",), "damage-on-last-replica"),
-}
+KNOWN_FAILURES: dict[str, KnownFailure] = {}
 
 
 def known_failure(rule: str, states: Collection[str]) -> str:
