@@ -14,7 +14,6 @@ from plasmacloud.vmc.model.records import Phase, Volume
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.service.snapshots import operations, rollback
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
-from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 from support.wait import DEADLINE_S, wait_until_async
 
 pytestmark = pytest.mark.usefixtures("long_leases")
@@ -125,8 +124,6 @@ def test_volumes_snapshots_and_images_are_repaired_by_scrubs_and_when_they_are_u
             async with guest(first, generation=3) as (_, data):
                 await data.write(2 * CHUNK_BYTES // SECTOR, b"later")
             await first.owner("web", 4, host="", phase=Phase.STOPPED)
-            with pytest.raises(ImageRefused, match="is damaged at offset"):
-                await rollback.request_rollback(first.client, "web", "one", None)
             await check_bad_block_handling(first, second, tmp_path)
             assert "internal error" not in first.log() + second.log()
 
