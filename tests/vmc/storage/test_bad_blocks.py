@@ -44,6 +44,18 @@ def test_a_doubt_outlasts_copies_scrubs_and_a_second_crash_until_its_witness_ret
     assert (replicas.intact(), replicas.primary.damage.doubts) == ([True] * 3, {})
 
 
+@pytest.mark.parametrize("state", ["partial", "emptied", "suspect"])
+def test_a_witness_that_is_resynced_in_place_counts_unless_it_has_lost_data(replicas, state):
+    flip(replicas.paths[0], 0)
+    doubtful = replicas.paths[0].read_bytes()
+    crash(replicas, "1")
+    replicas.files[1].write_metadata(partial=True, suspect=state == "suspect")
+    if state == "emptied":
+        replicas.volumes[1].write(0, SIZE, None)
+    replicas.resync(1)
+    assert replicas.intact(DATA if state == "partial" else doubtful)[:2] == [True, True]
+
+
 def test_a_doubt_is_replicated_and_its_witness_repairs_all_replicas_after_a_failover(replicas):
     flip(replicas.paths[0], 0)
     crash(replicas, "1")

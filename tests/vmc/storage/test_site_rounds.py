@@ -9,7 +9,7 @@ from unittest import mock
 import msgspec
 import pytest
 from msgspec.structs import replace
-from replica_rig import Replicas
+from replica_rig import Replicas, flip
 from site_rig import LINK, NAMES, Connection, content, open_disk, open_standby, write
 
 from plasmacloud.vmc.model.records import Copies
@@ -21,7 +21,7 @@ from plasmacloud.vmc.storage.builtin.sites.journal import Header, Journal, captu
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images import rounds
-from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
+from plasmacloud.vmc.storage.shared.images.protocol import BadBlock, ImageRefused
 from support.wait import DEADLINE_S
 
 SIZE = 16 * CHUNK_BYTES + 512
@@ -70,6 +70,35 @@ def test_the_standby_equals_a_moment_despite_concurrent_writes_overflows_and_cut
                 assert content(target) == moments["committed"]
         assert content(target) == moments["committed"]
     assert not any(volume.observers or volume.tracker for volume in source.volumes.values())
+
+
+@pytest.mark.parametrize("is_first_copy", [True, False])
+@pytest.mark.parametrize(("offset", "length"), [(4096, 4096), (SIZE - 512, 512)])
+def test_a_bad_block_reaches_the_standby_as_such_until_the_guest_rewrites_it(disks, offset, length, is_first_copy):
+    source, target = disks
+    with Connection(*disks) as connection:
+        if not is_first_copy:
+            connection.round()
+        write(source, "", 0, NOISE[::-1])
+        flip(source.volumes[""].path, offset)
+        connection.round()
+        assert target.volumes[""].read_blocks(0, SIZE) == source.volumes[""].read_blocks(0, SIZE)
+        for sector in range(offset, offset + length, 512):
+            with pytest.raises(BadBlock):
+                target.volumes[""].read(sector, 512)
+            write(source, "", sector, b"x" * 512)
+            connection.round()
+        assert content(target) == content(source)
+
+
+def test_a_comparison_repairs_a_bad_block_of_the_standby(disks):
+    source, target = disks
+    with Connection(*disks) as connection:
+        connection.round()
+        flip(target.volumes[""].path, 0)
+        connection.round(compare=True)
+        assert asyncio.run(connection.transfer.compare(repair=True)) == CHUNK_BYTES
+    assert content(target) == content(source)
 
 
 def test_scattered_writes_are_sent_without_their_chunks_and_leave_no_view_open(disks):

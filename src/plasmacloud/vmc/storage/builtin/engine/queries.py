@@ -114,7 +114,7 @@ def receive(answer: Answer, kind: type[T], within_s: float = ANSWER_S) -> T:
         raise OSError(errno.EIO, "a secondary replica cannot read its file") from error
 
 
-def respond(volume: Volume, payload: bytes, *, is_current: bool, has_flushed: bool) -> object:
+def respond(volume: Volume, payload: bytes, *, is_current: bool, has_flushed: bool, is_partial: bool) -> object:
     """Return a secondary's reply to a query."""
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         match _decoder.decode(payload):
@@ -123,7 +123,9 @@ def respond(volume: Volume, payload: bytes, *, is_current: bool, has_flushed: bo
                 # A primary of release 0.4.0 knows no CRCs, but it repairs what it takes for unreadable.
                 hidden = None if with_bad else Trust.DAMAGED
                 blocks = [None if copy.trust[at] is hidden else each for at, each in enumerate(copy.blocks)]
-                return msgspec.structs.replace(copy, blocks=blocks, is_current=is_current, has_flushed=has_flushed)
+                return msgspec.structs.replace(
+                    copy, blocks=blocks, is_current=is_current, has_flushed=has_flushed, is_partial=is_partial
+                )
             case BeginScrub():
                 return volume.regions(0)
             case Inspect(start, stop):

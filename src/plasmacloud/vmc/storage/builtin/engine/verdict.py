@@ -33,6 +33,8 @@ class ChunkCopy(msgspec.Struct, frozen=True):
     crcs: list[bytes | None] = []
     trust: list[Trust] = []
     """The stored CRC of each block of a volume, and its comparison with the block. Release 0.4.0 sends neither."""
+    is_partial: bool = False
+    """Whether a resync is overwriting an otherwise sound replica, so that its zeros may be holes."""
     witness: str | None = None
     """The replica's server, if the replica still has all writes that were flushed while it was in sync."""
 
@@ -72,6 +74,7 @@ def _correct_block(copy: ChunkCopy, others: Sequence[ChunkCopy], index: int, dou
     sources += [each for each in current if each.trust_in(index) is Trust.VERIFIED]
     if trust is Trust.DOUBTFUL:
         witnesses = [each for each in others if each.witness in doubt.witnesses]
+        witnesses = [each for each in witnesses if not each.is_partial or any(each.blocks[index] or b"")]
         sources = [each for each in sources if each.blocks[index] != copy.blocks[index]]  # These may be its copies.
         sources += [each for each in witnesses if each in matching]
         sources += [each for each in witnesses if doubt.has_rebooted and each.trust_in(index) is Trust.VERIFIED]

@@ -181,7 +181,7 @@ def _apply_locally(
             volume.damage.forget_blocks(range(first + index, first + index + 1))
         elif block:
             repaired = max(repaired, local.trust_in(index))
-            volume.checksums.store((first + index) * BLOCK_BYTES, len(block), block)
+            volume.confirm(first + index, block)
         elif old := local.blocks[index]:
             if crc := local.crcs[index]:
                 bad[first + index] = block_crcs(old), crc
@@ -209,7 +209,7 @@ def read_secondaries(volume: Volume, links: Sequence[Link], chunk: int, *, cache
             has_flushed = is_in_sync and copy.has_flushed and not link.diverged
             is_current = (is_identical or (is_in_sync and copy.is_current)) and not link.diverged
             is_current |= has_flushed and volume.checksums.has_rebooted  # No guest relies on unflushed writes then.
-            witness = link.server if copy.has_flushed and not link.diverged else None
+            witness = link.server if (copy.has_flushed or copy.is_partial) and not link.diverged else None
             copies[link] = msgspec.structs.replace(
                 copy, is_current=is_current, has_flushed=has_flushed, witness=witness
             )

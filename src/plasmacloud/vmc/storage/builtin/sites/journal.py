@@ -32,7 +32,7 @@ from plasmacloud.vmc.storage.builtin.engine.link import ANSWER_S, Answer
 from plasmacloud.vmc.storage.builtin.engine.moment import Moment
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES
-from plasmacloud.vmc.storage.builtin.sites.parts import Write, unpack
+from plasmacloud.vmc.storage.builtin.sites.parts import Write, split_bad, unpack
 from plasmacloud.vmc.storage.shared.chunks import REGION_BYTES
 from plasmacloud.vmc.storage.shared.images.rounds import MAX_FRAME_BYTES, Contents, Copied, Part
 from plasmacloud.vmc.storage.shared.nbd import wire
@@ -135,7 +135,13 @@ class Journal:
             self.save(replace(self.header, applied_end=applied_end, parts_end=parts_end))
 
     def write(self, volume: Volume, writes: Sequence[Write]) -> None:
-        """Write to all replicas, and wait for them."""
+        """Write to all replicas, and wait for them. Bad blocks are written last."""
+        self._write_intact(volume, [each for each in writes if not split_bad(each)])
+        for write in writes:
+            if bad := split_bad(write):
+                self._group.write_blocks(self._writer, volume, write[0], bad[0][: volume.size_bytes - write[0]], bad[1])
+
+    def _write_intact(self, volume: Volume, writes: Sequence[Write]) -> None:
         if writes and writes[0][2]:
             self._caches.setdefault(volume, DropBehind(volume.file())).visit(*writes[0][:2])
         answer = Answer()

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Sequence
 
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.sites.journal import Journal
-from plasmacloud.vmc.storage.builtin.sites.parts import Write, hash_chunks, unpack
-from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_CHUNKS, chunks_of, digest
+from plasmacloud.vmc.storage.builtin.sites.parts import Write, comparable, hash_chunks, split_bad, unpack
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_CHUNKS, chunk_range, chunks_of, digest
 
 
 class KeptParts:
@@ -43,7 +43,7 @@ class KeptParts:
         for region, group in itertools.groupby(chunks, lambda chunk: chunk // REGION_CHUNKS):
             digests |= {chunk: digest(bytes(data)) for chunk, data in self._replay(region, set(group)).items()}
         untouched = [chunk for chunk in chunks if chunk not in digests]
-        return digests | hash_chunks(self._volume.read_verified, self._volume.size_bytes, untouched)
+        return digests | hash_chunks(self._volume.read_blocks, self._volume.size_bytes, untouched)
 
     def _replay(self, region: int, wanted: set[int]) -> dict[int, bytearray]:
         contents, size_bytes = dict[int, bytearray](), self._volume.size_bytes
@@ -54,8 +54,11 @@ class KeptParts:
                     start, end = max(offset, base), min(offset + length, base + CHUNK_BYTES)
                     if chunk not in contents:
                         is_whole = end - start == CHUNK_BYTES
-                        old = b"" if is_whole else self._volume.read_verified(base, min(CHUNK_BYTES, size_bytes - base))
+                        old = (
+                            b"" if is_whole else comparable(*self._volume.read_blocks(*chunk_range(chunk, size_bytes)))
+                        )
                         contents[chunk] = bytearray(old.ljust(CHUNK_BYTES, b"\0"))
                     new = data[start - offset : end - offset] if data else bytes(end - start)
-                    contents[chunk][start - base : end - base] = new
+                    bad = split_bad((offset, length, data))
+                    contents[chunk][start - base : end - base] = comparable(*bad) if bad else new
         return contents

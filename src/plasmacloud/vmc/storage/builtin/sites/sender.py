@@ -18,6 +18,7 @@ from typing import Final
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.moment import VolumeView
 from plasmacloud.vmc.storage.builtin.engine.pacing import yield_to_guests
+from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES
 from plasmacloud.vmc.storage.builtin.sites.parts import (
     Pages,
     Write,
@@ -25,6 +26,7 @@ from plasmacloud.vmc.storage.builtin.sites.parts import (
     new_checkpoint,
     pack,
     skip_copied,
+    writes_of,
     written_since,
 )
 from plasmacloud.vmc.storage.shared import reserve
@@ -35,11 +37,11 @@ from plasmacloud.vmc.storage.shared.chunks import (
     Range,
     chunk_range,
     chunks_of,
-    is_zero,
     runs,
     sparse_parts,
 )
 from plasmacloud.vmc.storage.shared.images import rounds
+from plasmacloud.vmc.storage.shared.images.protocol import BadBlock
 from plasmacloud.vmc.storage.shared.images.rounds import PART_BYTES
 from plasmacloud.vmc.storage.shared.nbd.wire import Operation
 
@@ -79,8 +81,7 @@ class _RoundView(VolumeView):
     def writes(self, ranges: Iterable[Range]) -> Iterator[Write]:
         for offset, length in ranges:
             if length <= CHUNK_BYTES:
-                data = self._read_exactly(offset, length)
-                yield offset, length, None if is_zero(data) else data
+                yield from self._writes(offset, length)
             else:
                 for piece in _split(offset, offset + length, REGION_BYTES):
                     yield from self._sparse_writes(*piece)
@@ -88,8 +89,9 @@ class _RoundView(VolumeView):
     def whole_chunks(self, chunks: Iterable[int]) -> Iterator[Write]:
         for chunk in chunks:
             offset, length = chunk_range(chunk, self.size_bytes)
-            data = self._read_exactly(offset, length) if length else b""
-            yield from sparse_parts(offset, data.ljust(CHUNK_BYTES, b"\0"))
+            yield from self._writes(offset, length) if length else ()
+            if length < CHUNK_BYTES:
+                yield offset + length, CHUNK_BYTES - length, None
 
     def _sparse_writes(self, start: int, end: int) -> Iterator[Write]:
         """Yield a range within one region without reading its holes, which a trim makes as large as the volume."""
@@ -100,16 +102,22 @@ class _RoundView(VolumeView):
             if offset > start:
                 yield start, offset - start, None
             for first, stop in _split(max(start, offset), offset + length, PART_BYTES):
-                yield from sparse_parts(first, self._read_exactly(first, stop - first))
+                yield from self._writes(first, stop - first)
             start = offset + length
         if start < end:
             yield start, end - start, None
+
+    def _writes(self, offset: int, length: int) -> Iterator[Write]:
+        try:
+            return sparse_parts(offset, self._read_exactly(offset, length))
+        except BadBlock:
+            return writes_of(offset - offset % BLOCK_BYTES, *self.read_blocks(offset, length))
 
     def _read_exactly(self, offset: int, length: int) -> bytes:
         """Like `read`, but without reading and verifying a whole chunk for each small write."""
         data = self._volume.read_intact(offset, length)
         first, last = offset // CHUNK_BYTES, (offset + length - 1) // CHUNK_BYTES
-        if data is None or self._volume.damage.unrepaired or 1 in self._preserved[first : last + 1]:
+        if data is None or 1 in self._preserved[first : last + 1]:
             return self.read(offset, length)
         self._check()
         return data
@@ -237,9 +245,9 @@ class Sender:
         if not self._compares:
             view.narrow(chunks[0] * CHUNK_BYTES if chunks else view.size_bytes, changed=False)
 
-        def read(offset: int, length: int) -> bytes:
+        def read(offset: int, length: int) -> tuple[bytes, bytes]:
             began = time.monotonic()
-            data = view.read(offset, length)
+            data = view.read_blocks(offset, length)
             yield_to_guests(began)
             return data
 
