@@ -27,6 +27,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "resync-rate": 6,
     "rollback-marks": 6,
     "store-assignments": 6,
+    "server-reports": 6,
     "VmSpec.freeze": 6,
     "VmSpec.freeze_timeout_s": 6,
     "retired-standbys": 6,

@@ -72,8 +72,17 @@ class ConsoleLocation(msgspec.Struct, frozen=True, kw_only=True):
     network: bool
 
 
+def _with_reports(view: View) -> View:
+    kept = (item for item in view.items() if not item[0].startswith(replica_status.SERVER_REPORTS))
+    return {key: replica_status.latest_version(view, key, kv) for key, kv in kept}
+
+
 def changes_between(before: View, now: View) -> tuple[list[StateRecord], list[str]]:
-    """Return the records that are new or different, and the keys that are gone."""
+    """Return the records that are new or different, and the keys that are gone.
+
+    Clients get the reports of storage servers as new versions of those servers' records.
+    """
+    before, now = _with_reports(before), _with_reports(now)
     changed = [
         StateRecord(key, kv.value, kv.create_revision, kv.mod_revision)
         for key, kv in now.items()

@@ -21,7 +21,7 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.failover_settings import FAILOVER, SUSPENSION_KEY
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, View
 from plasmacloud.vmc.model.records import Copies, DiskServer, Move
-from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaStatus
+from plasmacloud.vmc.model.replica_status import REBALANCES, SERVER_REPORTS, Rebalance, ReplicaStatus, latest_version
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.protection import Protections
 from plasmacloud.vmc.service.store_health import Member as Member
@@ -39,6 +39,7 @@ PREFIXES: Final = (
     records.MOVES,
     records.COPIES,
     records.SERVERS,
+    SERVER_REPORTS,
     REBALANCES,
     FAILOVER,
     REPORTS,
@@ -124,9 +125,9 @@ class SnapshotReader:
             kind = _KINDS.get(key[: key.find("/", key.find("/v1/") + len("/v1/")) + 1])
             if kind is None:
                 continue
-            known = before.get(key)
-            if known is None or known[0] != kv.value:
-                known = kv.value, _decode(kv.value, kind)
+            known, value = before.get(key), latest_version(view, key, kv).value
+            if known is None or known[0] != value:
+                known = value, _decode(value, kind)
             self._known[key] = known
             match known[1]:
                 case Move() as move:

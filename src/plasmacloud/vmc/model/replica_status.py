@@ -17,7 +17,12 @@ if TYPE_CHECKING:
 
 REBALANCES: Final = PREFIX + "rebalances/"
 """Each pool's `Rebalance`. A user or the pool writes it, and the pool deletes it when it is finished."""
-PREFIXES: Final = (SERVERS, COPIES, REBALANCES)
+SERVER_REPORTS: Final = "/plasmacloud/vmc/server-reports/v1/"
+"""Versions of the records in `SERVERS` that differ only in their progress and usage figures.
+
+They are for display, and lie outside the range that agents and storage servers watch.
+"""
+PREFIXES: Final = (SERVERS, SERVER_REPORTS, COPIES, REBALANCES)
 """The key prefixes from which a `ReplicaStatus` is built."""
 
 
@@ -198,11 +203,20 @@ async def read_replica_status(client: "Client") -> ReplicaStatus:
     return replica_status_in({kv.key.decode(errors="replace"): kv for kv in found})
 
 
+def latest_version(view: Mapping[str, KeyValue], key: str, stored: KeyValue) -> KeyValue:
+    """Return a stored record or, for a storage server that has reported since, the record with that report's value."""
+    report = view.get(SERVER_REPORTS + key.removeprefix(SERVERS)) if key.startswith(SERVERS) else None
+    if report is None or report.mod_revision < stored.mod_revision:
+        return stored
+    return msgspec.structs.replace(stored, value=report.value, mod_revision=report.mod_revision)
+
+
 def replica_status_in(view: Mapping[str, KeyValue]) -> ReplicaStatus:
     """Extract the servers and replicas from a view, skipping undecodable records."""
 
     def decoded(prefix: str, kind: Any) -> list[Any]:
-        return [it for key, kv in view.items() if key.startswith(prefix) and (it := _read(kv.value, kind))]
+        stored = (latest_version(view, key, kv) for key, kv in view.items() if key.startswith(prefix))
+        return [it for kv in stored if (it := _read(kv.value, kind))]
 
     return ReplicaStatus(
         {server.name: server for server in decoded(SERVERS, DiskServer)},

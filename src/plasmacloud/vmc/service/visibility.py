@@ -23,7 +23,7 @@ from plasmacloud.vmc.model.host_selectors import HOST_TAGS
 from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import Inventory, View
 from plasmacloud.vmc.model.records import Copies, DiskServer, PoolRecord
-from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaStatus
+from plasmacloud.vmc.model.replica_status import REBALANCES, SERVER_REPORTS, Rebalance, ReplicaStatus
 from plasmacloud.vmc.model.scrubs import ScrubRun, ScrubStatus
 from plasmacloud.vmc.model.site_roles import OBSERVATIONS
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot
@@ -153,7 +153,7 @@ def _visible_value(view: View, key: str, value: bytes, actor: Actor, project: st
             return if_vm(vm_of_disk(view, msgspec.json.decode(value, type=Snapshot).disk))
         if key.startswith(records.POOLS):
             return rewritten(PoolRecord, lambda pool: visible_pool(pool, actor, project))
-        if key.startswith(records.SERVERS):
+        if key.startswith((records.SERVERS, SERVER_REPORTS)):
             return rewritten(DiskServer, lambda server: _visible_server(server, sees_disk, actor, project))
         if key.startswith(HISTORIES):
             return rewritten(HostHistory, lambda history: msgspec.structs.replace(history, disk_addresses={}))

@@ -6,7 +6,7 @@ from plasmacloud.common.tasks.records import TaskState
 from plasmacloud.vmc.model.drives import drain_key
 from plasmacloud.vmc.model.inventory import View
 from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, Copies, DiskServer, VmSpec
-from plasmacloud.vmc.model.replica_status import REBALANCES, format_progress
+from plasmacloud.vmc.model.replica_status import REBALANCES, format_progress, latest_version
 from plasmacloud.vmc.model.scrubs import SCRUB_REQUESTS, ScrubRequest, describe_scrub
 from plasmacloud.vmc.storage.shared.disks.drive_classes import misplaced_volumes
 from plasmacloud.vmc.tasks.goals import (
@@ -21,7 +21,8 @@ from plasmacloud.vmc.tasks.observation import Observation, record_at
 
 
 def _server(view: View, pool: str, name: str) -> DiskServer | None:
-    return record_at(view, f"{SERVERS}{pool}/{name}", DiskServer)
+    key = f"{SERVERS}{pool}/{name}"
+    return record_at({key: latest_version(view, key, view[key])}, key, DiskServer) if key in view else None
 
 
 def observe_resync(view: View, goal: ResyncGoal) -> Observation:

@@ -16,6 +16,7 @@ from plasmacloud.common.tasks.store import commit, decode_all, saving
 from plasmacloud.vmc.controller.drain import lapse_s
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import InventoryReader, View
+from plasmacloud.vmc.model.replica_status import SERVER_REPORTS
 from plasmacloud.vmc.model.scrubs import SCRUB_REQUESTS
 from plasmacloud.vmc.tasks import goals, storage_progress, vm_progress
 from plasmacloud.vmc.tasks.discovery import discover
@@ -25,7 +26,7 @@ from plasmacloud.vmc.tasks.observation import Observation
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-EVIDENCE: Final = (records.PREFIX, SCRUB_REQUESTS)
+EVIDENCE: Final = (records.PREFIX, SCRUB_REQUESTS, SERVER_REPORTS)
 """The key prefixes from which tasks are judged."""
 _PAUSE_S: Final = 1.0
 """The delay before the first read and before each write, which leaves the store and the CPU to a failover."""

@@ -49,8 +49,8 @@ class Definitions:
             view, placement = self._view()
             if not view:
                 continue
-            if placement is not indexed:
-                indexed = placement
+            if placement.inventory.vms is not indexed:
+                indexed = placement.inventory.vms
                 specs = {vm.spec.disk: vm.spec for vm in placement.inventory.vms.values() if vm.spec is not None}
             replicas = {name: disk for name, disk in self._disks.items() if disk.file_status().has_history}
             with contextlib.suppress(ClientError):

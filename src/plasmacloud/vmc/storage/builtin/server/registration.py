@@ -3,24 +3,31 @@
 Each server of a pool has its own record, and works only while that record exists. One server also holds the pool's
 record, which advertises the images and the settings. A server never replaces another's
 record. It recognises a record left from before its own restart by the address.
+
+Every machine watches these records, so they are rewritten only for changes that can affect a decision. New figures
+alone go to the server's key in `SERVER_REPORTS`.
 """
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
-import msgspec
+from msgspec.structs import replace
 
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.release_levels import FEATURE_LEVELS
 from plasmacloud.base.waiting import wait_for_event
-from plasmacloud.client import Client, ClientError, Txn
+from plasmacloud.client import Client, ClientError, KeyValue, Txn
 from plasmacloud.client.leases import Lease
 from plasmacloud.client.ops import mod_revision, put
+from plasmacloud.control.cluster_level import read_level
 from plasmacloud.vmc.model.records import POOLS, SERVERS, DiskServer, PoolRecord, decode_record, encode_record
+from plasmacloud.vmc.model.replica_status import SERVER_REPORTS
 from plasmacloud.vmc.model.storage_records import STORAGE_STOPS
 from plasmacloud.vmc.storage.builtin.images.scanner import ImageScanner
+from plasmacloud.vmc.storage.builtin.server.figures import differs_only_in_figures
 from plasmacloud.vmc.storage.builtin.settings import LEASE_S, PoolSettings
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.shared.images.catalog import with_images
@@ -50,6 +57,8 @@ class Registration:
         self.leads = False
         self.store_id = 0
         """The cluster ID of the store in which the server is registered."""
+        self.watched: Mapping[str, KeyValue] = {}
+        """The server's mirror, which saves polling the pool's record."""
         self._held_since = 0.0
         self._first_held_at: float | None = None
         self._client = client
@@ -102,16 +111,34 @@ class Registration:
 
     async def _keep(self, lease: Lease) -> None:
         published: tuple[DiskServer, PoolRecord] | None = None
+        reported: DiskServer | None = None
+        name = f"{self._name}/{self._server}"
         while not lease.lost.is_set():
-            server = msgspec.structs.replace(self._describe(), images=self._pool.images)
-            pool = msgspec.structs.replace(self._pool, free_bytes=server.free_bytes)
-            outdated = (server, pool) != published or not self.leads or lease.store_id not in (0, self.store_id)
-            if outdated and await self._write(f"{SERVERS}{self._name}/{self._server}", server, lease):
+            server = latest = replace(self._describe(), images=self._pool.images)
+            if published and latest == reported:
+                server = published[0]
+            elif published and differs_only_in_figures(published[0], latest) and await self._may_report():
+                await self._client.put(SERVER_REPORTS + name, encode_record(latest), lease=lease.id)
+                server, reported = published[0], latest
+            pool = replace(self._pool, free_bytes=server.free_bytes)
+            may_lead = not self.leads and not self._is_undisputed(SERVERS + name, lease)
+            outdated = (server, pool) != published or may_lead or lease.store_id not in (0, self.store_id)
+            if outdated and await self._write(SERVERS + name, server, lease):
                 if self._first_held_at is None and server.host:
                     await self._client.delete(STORAGE_STOPS + server.host)
                 self._registered(await self._write(POOLS + self._name, pool, lease))
-                published = server, pool
+                published, reported = (server, pool), latest
             await wait_for_event(lease.lost, _UPDATE_S if self.leads else _RETRY_S)
+
+    async def _may_report(self) -> bool:
+        return await read_level(self._client) >= FEATURE_LEVELS["server-reports"]
+
+    def _is_undisputed(self, key: str, lease: Lease) -> bool:
+        """Return whether the mirror shows this server's record at ``key``, and another server's record of the pool."""
+        own, pool = self.watched.get(key), self.watched.get(POOLS + self._name)
+        if own is None or pool is None or own.lease != lease.id:
+            return False
+        return decode_record(pool.value, PoolRecord).address != self._address
 
     def _registered(self, leads: bool) -> None:
         if leads != self.leads or not self.held.is_set():

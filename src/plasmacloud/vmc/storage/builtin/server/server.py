@@ -24,7 +24,6 @@ from plasmacloud.vmc.model.failover_settings import FAILOVER, failover_settings_
 from plasmacloud.vmc.model.grants import GRANT_OPTION
 from plasmacloud.vmc.model.invariant_alerts import RETRY_REFUSED_S, raise_alert
 from plasmacloud.vmc.model.invariants import Violation
-from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import (
     ALIVE,
     COPIES,
@@ -32,13 +31,13 @@ from plasmacloud.vmc.model.records import (
     EXPORTS,
     HOSTS,
     OWNERS,
-    REPORTS,
     VMS,
     Copies,
     DiskServer,
     Export,
 )
-from plasmacloud.vmc.model.replica_status import replica_status_in
+from plasmacloud.vmc.model.replica_status import SERVER_REPORTS
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS
 from plasmacloud.vmc.model.storage_records import REPLICA_HOLD, STORAGE_STOPS
 from plasmacloud.vmc.model.store_identity import (
     ROLLBACK_MARK,
@@ -71,6 +70,7 @@ from plasmacloud.vmc.storage.builtin.scrub.checksummer import convert_pool
 from plasmacloud.vmc.storage.builtin.scrub.scrubber import Scrubber
 from plasmacloud.vmc.storage.builtin.server.definitions import Definitions
 from plasmacloud.vmc.storage.builtin.server.grant_server import GrantServer
+from plasmacloud.vmc.storage.builtin.server.placement_view import VM_PREFIXES, PlacementView
 from plasmacloud.vmc.storage.builtin.server.quarantine import Quarantine
 from plasmacloud.vmc.storage.builtin.server.rate_control import RateControl
 from plasmacloud.vmc.storage.builtin.server.rebalancer import Rebalancer
@@ -89,7 +89,7 @@ from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.tls import PoolTls, log_hosts_without_certificates
 
 _PREFIXES: Final = (
-    *placement.PREFIXES,
+    *(prefix for prefix in placement.PREFIXES if prefix != SERVER_REPORTS),
     ALIVE,
     DEATHS,
     DRIVE_DRAINS,
@@ -100,7 +100,6 @@ _PREFIXES: Final = (
     ROLLBACK_MARK,
     STORAGE_STOPS,
 )
-_VM_PREFIXES: Final = (COPIES, EXPORTS, OWNERS, REPORTS, VMS)
 _RECHECK_S: Final = 1.0
 _PAUSE_WITHIN_S: Final = 2.0
 _STOP_S: Final = 20.0
@@ -161,10 +160,11 @@ class PoolServer:
         self._giving_up: dict[str, asyncio.Task[None]] = {}  # by VM: see `_give_up_if_hung`
         self._due: set[str] = set()  # VMs to check next
         self._watched: Mapping[str, KeyValue] = {}
-        self._reader = InventoryReader()
-        self._placement = placement.Placement(self._reader.read({}), replica_status_in({}))
+        self._view = PlacementView()
+        self._placement = self._view.update({}, ())
         self._unclaimed: dict[str, dict[str, int]] = {}  # by disk: the volumes that have no metadata
         self._changed_keys: set[str] = set()
+        self._unread_keys: set[str] = set()  # the changes that the placement does not include yet
         self._own_vms: set[str] = set()  # the VMs for which `_concerns` holds
         self._needs_all_records = True  # whether a placement decision of this server depends on foreign disks
         self._pool_view = PoolView(name=self._server, pool=own.pool, address=own.address, tls=tls.required)
@@ -186,6 +186,7 @@ class PoolServer:
     async def _serve(self) -> None:
         self._listener.options[GRANT_OPTION] = self._grants.option_handler()
         self._listener.options[wire.OPT_STORED_FILE] = self.stored.respond
+        self._client.share_watch([*_PREFIXES, SNAPSHOTS])
         files = self._pool.files
         await self._drives.check()
         volumes = files.volumes()
@@ -275,8 +276,9 @@ class PoolServer:
             try:
                 await self._serials.check()
                 async with self._client.mirror(_PREFIXES) as mirror:
+                    self._changed_keys.update(self._watched)  # Any key of an earlier mirror may be gone.
                     mirror.subscribe(self._changed_keys.update)
-                    self._records.mirror = mirror
+                    self._records.mirror, self._registration.watched = mirror, mirror.current
                     self._grants.follow(mirror)
                     self._errors.succeeded()
                     while True:
@@ -340,7 +342,7 @@ class PoolServer:
 
     def _is_foreign(self, key: str) -> bool:
         """Return whether a record belongs to a VM that neither concerns this server nor did so before."""
-        if not key.startswith(_VM_PREFIXES) or vm_of(key) in self._own_vms:
+        if not key.startswith(VM_PREFIXES) or vm_of(key) in self._own_vms:
             return False
         if key.startswith(COPIES):
             copies = self._records.copies(key)
@@ -352,21 +354,22 @@ class PoolServer:
         assert self._records.mirror is not None
         relevant = [key for key in self._changed_keys if not self._is_foreign(key)]
         is_outdated = bool(relevant or (self._changed_keys and self._needs_all_records))
+        self._unread_keys |= self._changed_keys
         self._changed_keys.clear()
         if not is_outdated:
             return
-        self._due.update(vm_of(key) for key in relevant if key.startswith(_VM_PREFIXES))
-        view = self._watched = self._records.mirror.view
-        self._records.index(view)
-        self._placement = placement.Placement(self._reader.read(view), replica_status_in(view))
+        self._due.update(vm_of(key) for key in relevant if key.startswith(VM_PREFIXES))
+        self._watched, view = self._records.mirror.current, self._view.cluster_records
+        self._records.index(self._watched, self._unread_keys)
+        self._placement, self._unread_keys = self._view.update(self._watched, self._unread_keys), set()
         self._drives.follow(view, self._placement, self._name)
         hosts = (host.record for host in self._placement.inventory.hosts.values())
         self._guest_authorities = frozenset(host.guest_ca for host in hosts if host is not None and host.guest_ca)
         self._listener.trust_guests_of(self._guest_authorities)
-        self._schedule_copies()
         self._needs_all_records = any(
             map(self._awaits_placement, self._records.with_new_names(self._own_vms | self._due))
         )
+        self._schedule_copies()
         self._rate.follow(view)
         peers = self._monitor.peers
         peers.settings, peers.hosts = failover_settings_in(view), self._placement.inventory.hosts
@@ -377,7 +380,8 @@ class PoolServer:
         self._wake.set()
 
     def _schedule_copies(self) -> None:
-        turns = self._moves.turns(self._placement, now := time.monotonic())
+        now = time.monotonic()  # Ordering the moves takes a pass over all disks, so only a server with one does it.
+        turns = self._moves.turns(self._placement, now) if self._needs_all_records else set()
         self._due.update(vm_of(COPIES + disk) for disk in (*(turns ^ self._moving.keys()), *self._repairs.waiting))
         self._moving = {disk: self._moving.get(disk, now + _PAUSE_WITHIN_S) for disk in turns}
 

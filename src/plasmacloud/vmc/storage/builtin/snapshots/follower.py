@@ -31,6 +31,7 @@ from plasmacloud.vmc.storage.builtin.files.snapshot_files import (
 )
 from plasmacloud.vmc.storage.builtin.images.fetching import fetch_volume
 from plasmacloud.vmc.storage.builtin.images.peers import Peers
+from plasmacloud.vmc.storage.builtin.snapshots.change_filter import ChangeFilter
 from plasmacloud.vmc.storage.shared.disks.record_view import Record, decoded
 from plasmacloud.vmc.storage.shared.disks.snapshot_steps import (
     Commit,
@@ -41,12 +42,14 @@ from plasmacloud.vmc.storage.shared.disks.snapshot_steps import (
     is_uncopied,
     next_step,
 )
-from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import delete_abandoned
+from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import delete_abandoned, lease_of
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, open_volumes
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ReadSnapshot
 
 _LOOK_S: Final = 2.0
+_FOREIGN_S: Final = 60.0
+"""The longest delay of a pass over the changes that concern only other servers."""
 _PAUSE_S: Final = 0.05
 """The least time between two passes, which keeps a burst of changes from starving a failover."""
 _FETCHES_AT_ONCE: Final = 2
@@ -81,6 +84,7 @@ class SnapshotFollower:
         self._servers = f"{SERVERS}{pool}/"
         self._users = collections.Counter[str]()  # by snapshot ID
         self._releases = 0
+        self._awaits_clones = False  # whether a clone, which may be on any server, still needs a local snapshot
         self._wake = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self._errors: dict[str, ErrorThrottle] = {}
@@ -129,33 +133,40 @@ class SnapshotFollower:
 
     async def _follow(self, prefixes: list[str], *, while_any: bool) -> None:
         async with self._client.mirror(prefixes) as mirror:
-            previous: object = None
+            mirror.subscribe(changes := ChangeFilter(self._server, mirror.current, self._has_replica))
             idle_with: object = None  # the files with which the previous view called for no step
+            foreign_due_at = 0.0
             while True:
                 self._wake.clear()
-                releases, revision, view = self._releases, mirror.revision, mirror.view
-                if is_new := view is not previous:
-                    previous, idle_with = view, None
+                releases = self._releases
+                is_due = changes.is_due() or idle_with is None or time.monotonic() >= foreign_due_at
+                if is_new := changes.has_changed and is_due:
+                    changes.has_changed = changes.is_urgent = False
+                    view, idle_with, foreign_due_at = mirror.view, None, time.monotonic() + _FOREIGN_S
                     snapshots = decode_snapshots(kv for key, kv in view.items() if key.startswith(SNAPSHOTS))
+                    sizes, live = {it.id: it.sizes for it in snapshots}, {it.id for it in snapshots if not it.deleted}
+                    temporary = [it for it in snapshots if it.pool == self._pool and lease_of(it.name)]
                 if bool(snapshots) != while_any:
                     return
                 try:
-                    self._sweep(
-                        await asyncio.to_thread(self._files.drafts, {it.id for it in snapshots if not it.deleted})
-                    )
-                    stored = await asyncio.to_thread(self._files.stored, {each.id: each.sizes for each in snapshots})
+                    self._sweep(await asyncio.to_thread(self._files.drafts, live))
+                    stored = await asyncio.to_thread(self._files.stored, sizes)
                 except OSError as error:
                     log.warning("cannot list the snapshots", problem=str(error))
                 else:
                     # After a release, files may have changed during the listing.
                     if releases == self._releases and stored != idle_with:
+                        if changes.has_changed and not is_due:  # A step needs the latest records.
+                            idle_with = None
+                            continue
                         is_idle = self._look(view, [each for each in snapshots if each.pool == self._pool], stored)
                         idle_with = stored if is_idle else None
                 if is_new:
                     await self._clear_rollbacks(view)
-                await delete_abandoned(self._client, (each for each in snapshots if each.pool == self._pool))
+                await delete_abandoned(self._client, temporary)
                 await asyncio.sleep(_PAUSE_S)
-                await run_until_first_ends(mirror.changed(revision, _LOOK_S), self._wake.wait())
+                changes.wants_all = not while_any or idle_with is None or self._awaits_clones
+                await run_until_first_ends(changes.wait(_LOOK_S), self._wake.wait())
 
     def _sweep(self, drafts: list[str]) -> None:
         """Start to delete the drafts that nobody is writing. They remain if a drive fails during their deletion."""
@@ -179,6 +190,7 @@ class SnapshotFollower:
         alive = {key.removeprefix(self._servers) for key in view if key.startswith(self._servers)}
         self._files.drives.snapshots = snapshots
         self._urgent = {name for name, it in uses.items() if it.rollback or self._server in it.cloners}
+        self._awaits_clones = any(it.cloners for name, it in uses.items() if name in stored)
         uncopied = {it.disk for it in snapshots if self._server in it.holders and is_uncopied(it, uses[it.id], alive)}
         self.uncopied, missing = tuple(sorted(uncopied)), []
         for snapshot in snapshots:

@@ -52,15 +52,19 @@ class RecordView:
         self._written: dict[str, _OwnWrite] = {}  # by key
         self._deleted: dict[str, list[str]] = {}  # by VM: keys of deleted disks that still have replicas
         self._renamed: dict[str, list[str]] = {}  # by original name: the present names
+        self._indexed: dict[str, Copies] = {}  # by key: the records of those disks
 
-    def index(self, view: Mapping[str, KeyValue]) -> None:
-        """Find the deleted disks and the renamed VMs in a new view."""
+    def index(self, view: Mapping[str, KeyValue], changed: Iterable[str]) -> None:
+        """Find the deleted disks and the renamed VMs in a view whose ``changed`` keys are new."""
+        for key in (key for key in changed if key.startswith(COPIES)):
+            self._indexed.pop(key, None)
+            if (copies := decoded(view.get(key), Copies)) and (copies.deleted or copies.original_name):
+                self._indexed[key] = copies
         self._deleted, self._renamed = {}, {}
-        for key, kv in view.items():
-            copies = _decode(kv.value, Copies) if key.startswith(COPIES) else None
-            if isinstance(copies, Copies) and copies.deleted:
+        for key, copies in sorted(self._indexed.items()):
+            if copies.deleted:
                 self._deleted.setdefault(copies.vm, []).append(key)
-            if isinstance(copies, Copies) and copies.original_name:
+            if copies.original_name:
                 self._renamed.setdefault(copies.original_name, []).append(copies.vm)
 
     def with_new_names(self, names: set[str]) -> set[str]:
