@@ -8,9 +8,12 @@ import pytest
 import uvloop
 from scripted import PUT, answer, ignore, scripted
 
-from plasmacloud.base.tls import ClientTls, TlsFiles
+from plasmacloud.base import pki
+from plasmacloud.base.tls import ClientTls, ServerTls, TlsFiles
 from plasmacloud.client.endpoints import Endpoint
 from plasmacloud.client.link import Link
+from plasmacloud.rpc.server.server import Server
+from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.rpc.status import Execution, RpcError
 from support.wait import DEADLINE_S
 
@@ -68,6 +71,27 @@ def test_no_write_is_sent_until_a_silent_connection_responds_or_is_replaced():
             assert await time_out_once(link, server) is not frozen
 
     asyncio.run(main())
+
+
+def test_timeouts_cause_no_tls_handshake_with_a_reachable_server(tmp_path):
+    pki.init_authority(tmp_path)
+    pki.issue(tmp_path, "n1", ["127.0.0.1"])
+    files, table, connections = TlsFiles.of(tmp_path, "n1"), ServiceTable(), set()
+    table.unary("/test/Echo", lambda call, _: (connections.add(call.connection), call.reply(b"")))
+
+    async def main():
+        server = Server(table)
+        host, port = await server.start("127.0.0.1", 0, tls=ServerTls(files))
+        link = Link(Endpoint(host, port, secure=True), connect_timeout=DEADLINE_S, tls=ClientTls(files))
+        for _ in range(2):
+            await link.call("/test/Echo", b"", connect_within=DEADLINE_S, timeout=DEADLINE_S, metadata=())
+            stream = await link.open("/test/Echo", connect_within=DEADLINE_S)
+            stream.close(silent=True)
+        await link.close()
+        await server.close(0.0)
+
+    asyncio.run(main())
+    assert len(connections) == 1
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])

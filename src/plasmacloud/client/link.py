@@ -9,7 +9,8 @@ connect timeout, and is known not to have been executed.
 An overloaded server looks the same, and a TLS handshake costs it as much as dozens of calls. If each timeout caused a
 handshake, its clients would keep it overloaded. So a connection that has just replaced another is *probed* instead: new
 calls wait until the server has answered a health check on it. Only if that fails is the connection retired too.
-For the same reason, a handshake continues in the background after the call that started it has given up.
+A TLS connection to a machine that is still reachable (see `slow_peer`) is always probed, and for longer. For the same
+reason, a handshake continues in the background after the call that started it has given up.
 """
 
 import asyncio
@@ -129,24 +130,40 @@ class Link:
         """Keep new calls off a connection that has not responded."""
         if wire.retired or wire.probe is not None:
             return
-        if wire.channel.connected:
-            before, self._silent_at = self._silent_at, asyncio.get_running_loop().time()
-            if self._silent_at < before + _RECENT_S:
-                wire.probe = asyncio.create_task(self._probe(wire))
-                return
-        self._retire(wire)
+        if not wire.channel.connected:
+            return
+        before, self._silent_at = self._silent_at, asyncio.get_running_loop().time()
+        if self._silent_at < before + _RECENT_S or self._is_slow(wire):
+            wire.probe = asyncio.create_task(self._probe(wire))
+        else:
+            self._retire(wire)
 
     async def _probe(self, wire: _Wire) -> None:
         """Retire the connection unless the server responds on it. An error response also shows that it runs."""
         wire.calls += 1
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + _TLS_HANDSHAKE_S
         try:
-            await wire.channel.unary(_HEALTH_CHECK, b"", timeout=self._options.connect_timeout_s)
-        except RpcError as error:
-            if error.executed is not Execution.ANSWERED:
-                self._retire(wire)
+            while not await self._responds(wire):
+                if not wire.channel.connected:
+                    return  # The channel reconnects by itself, and remembers the silence.
+                if loop.time() >= deadline_s or not self._is_slow(wire):
+                    self._retire(wire)
+                    return
+                await asyncio.sleep(self._options.backoff_initial_s)
         finally:
             wire.probe = None
             self._release(wire)
+
+    async def _responds(self, wire: _Wire) -> bool:
+        try:
+            await wire.channel.unary(_HEALTH_CHECK, b"", timeout=self._options.connect_timeout_s)
+        except RpcError as error:
+            return error.executed is Execution.ANSWERED
+        return True
+
+    def _is_slow(self, wire: _Wire) -> bool:
+        return self._tls is not None and wire.channel.is_reachable
 
     async def _wait_for_probe(self, probe: asyncio.Task[None], within: float) -> float:
         """Return the seconds for which the caller had to wait. Raises `RpcError` after ``within`` seconds."""

@@ -106,7 +106,7 @@ class Watch:
 
     def continue_from(self, revision: int, newest: types.KeyValue | None) -> None:
         """Tell a new watch the revision and the newest key of the preceding read, so that it notices their loss."""
-        self._seen, self._witness = revision, newest and types.Event(types.EventKind.PUT, newest)
+        self._seen, self._witness = revision, types.Event(types.EventKind.PUT, newest) if newest else None
 
     async def request_progress(self) -> bool:
         """Ask the member for its current revision, and return whether a batch with that revision can be expected."""

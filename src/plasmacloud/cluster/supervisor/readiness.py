@@ -22,14 +22,18 @@ from plasmacloud.cluster.supervisor.machine_state import MachineState
 from plasmacloud.common.http_api.http_client import Answer, HttpFailed, client_tls, fetch, parse_url
 
 ANSWER_S = 2.0
+_SLOW_S = 10.0
+"""How long the request to a local role may continue after its probe has failed."""
 
 Probe = Callable[[], Awaitable[str]]
 
 
-async def ask(method: str, url: str, tls: TlsFiles | None, body: bytes | None = None) -> Answer:
+async def ask(
+    method: str, url: str, tls: TlsFiles | None, body: bytes | None = None, timeout_s: float = ANSWER_S
+) -> Answer:
     """Send one HTTP request to a server of this cluster. Raises `PlasmaError`."""
     context = _context(tls, tls.stamp()) if tls is not None else None
-    return await fetch(method, parse_url(url), body=body, timeout_s=ANSWER_S, tls=context)
+    return await fetch(method, parse_url(url), body=body, timeout_s=timeout_s, tls=context)
 
 
 @functools.lru_cache(maxsize=4)
@@ -63,15 +67,25 @@ def answers(url: str, tls: TlsFiles | None, certificate: Path | None = None) -> 
     async def test() -> str:
         try:
             if certificate is None:
-                answer = await ask("GET", url, tls)
+                answer = await ask("GET", url, tls, timeout_s=_SLOW_S)
             else:
-                answer = await fetch("GET", parse_url(url), timeout_s=ANSWER_S, tls=_trusting(certificate, tls))
+                answer = await fetch("GET", parse_url(url), timeout_s=_SLOW_S, tls=_trusting(certificate, tls))
         except PlasmaError as error:
             return str(error)
         said = answer.body.decode(errors="replace").strip().partition("\n")[0]
         return "" if answer.status == 200 else said or f"status {answer.status}"
 
-    return test
+    request: asyncio.Task[str] | None = None
+
+    async def probe() -> str:
+        """Wait for the request in progress, because abandoned handshakes would keep a busy role busy."""
+        nonlocal request
+        if request is None or request.done():
+            request = asyncio.create_task(test())
+        done, _ = await asyncio.wait([request], timeout=ANSWER_S)
+        return done.pop().result() if done else f"{parse_url(url).netloc} did not answer within {ANSWER_S:g} s"
+
+    return probe
 
 
 def listens(address: Address) -> Probe:

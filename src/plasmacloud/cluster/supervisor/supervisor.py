@@ -382,6 +382,10 @@ class Supervisor:
 
     async def _restart_when_hung(self, role: Role) -> None:
         """Kill the role whenever it has hung. It is then restarted as after a crash."""
+        async with reusing_connections(idle_s=2 * liveness.INTERVAL_S):
+            await self._watch_for_hangs(role)
+
+    async def _watch_for_hangs(self, role: Role) -> None:
         process, watch = self._processes[role.name], None
         while True:
             await asyncio.sleep(liveness.INTERVAL_S)

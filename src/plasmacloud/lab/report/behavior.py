@@ -90,6 +90,7 @@ COMPONENTS: Final = (
             "cluster-upgrade-previous",
             "cluster-links",
             "cluster-scale",
+            "cluster-overload",
             "cluster-acceptance",
             "cluster-storm",
             "cluster-year",

@@ -16,6 +16,7 @@ from functools import partial
 from types import TracebackType
 from typing import Final
 
+from plasmacloud.base.slow_peer import is_delivered
 from plasmacloud.base.staggered_race import AllFailed, first_of
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.base.tls_errors import describe_tls_error
@@ -79,6 +80,7 @@ class Channel:
         self._leaving: set[ClientConnection] = set()
         self._attempt: asyncio.Task[ClientConnection] | None = None
         self._failures = 0
+        self._silent_at_s = float("-inf")  # when a ping was last overdue
         self._timed_out = False  # whether the last attempt did
         self._next_attempt_s = 0.0
         self._last_error = ""
@@ -91,6 +93,12 @@ class Channel:
     @property
     def connected(self) -> bool:
         return self._connection is not None and self._connection.usable
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether the server's machine has received everything that was sent on the current connection."""
+        transport = self._connection.transport if self._connection is not None and self.connected else None
+        return transport is not None and is_delivered(transport.get_extra_info("socket"))
 
     @property
     def address(self) -> str:
@@ -288,6 +296,16 @@ class Channel:
         if self._connection is connection:
             self._connection = None
         self._leaving.discard(connection)
+
+    def tolerates_silence(self, silent_s: float) -> bool:
+        """Return whether to keep a connection whose ping is overdue.
+
+        Closing it frees the calls that wait for a frozen server. If that has just been done, and the server's machine
+        is reachable, the server is probably overloaded, and another TLS handshake would add to its load.
+        """
+        now_s, longest_s = asyncio.get_running_loop().time(), self.options.tls_handshake_timeout_s or 0.0
+        is_repeated, self._silent_at_s = now_s < self._silent_at_s + longest_s, now_s
+        return is_repeated and self._tls is not None and silent_s < longest_s and self.is_reachable
 
     def slow_down_pings(self) -> None:
         """Double the keepalive interval after the server complained about too many pings."""

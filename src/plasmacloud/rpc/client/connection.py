@@ -249,6 +249,9 @@ class ClientConnection(Connection):
         if self._ping_sent_s is not None and self.received_s < self._ping_sent_s:
             waited_s = now_s - self._ping_sent_s
             if waited_s >= self.options.keepalive_timeout_s:
+                if self.channel.tolerates_silence(waited_s):
+                    self._keepalive = self.loop.call_later(self.options.keepalive_timeout_s, self._check_alive)
+                    return
                 self.lost_reason = f"no answer to a keepalive ping for {waited_s:.1f} s"
                 self.abort()
                 return

@@ -1,11 +1,18 @@
-"""The keeper leaves no connection behind when it stops asking for grants."""
+"""The keeper reuses its connections for grants, and leaves none behind."""
 
 import asyncio
+import contextlib
 import socket
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 from plasmacloud.base import pki
+from plasmacloud.base.address import Address
+from plasmacloud.base.process import free_ports
 from plasmacloud.base.tls import ServerTls, TlsFiles
+from plasmacloud.vmc.host.keeper.grant_holder import GrantHolder
+from plasmacloud.vmc.model.grants import GRANT_OPTION
+from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.nbd.client import greeted
 from plasmacloud.vmc.storage.shared.tls import PoolTls
@@ -37,3 +44,17 @@ def test_a_tls_connection_to_a_stalled_server_does_not_outlive_its_event_loop(tm
         client_socket = asyncio.run(connect(listener.getsockname()[1]))
         with accepted.result():
             assert client_socket.fileno() == -1
+
+
+def test_requests_for_grants_share_connections_within_the_servers_limit_of_options():
+    address, holder, threads = Address("127.0.0.1", free_ports(1)[0]), GrantHolder(PoolTls()), set()
+
+    async def main():
+        for number in range(50):
+            assert await holder._exchange(str(address), b"%d" % number) == b"%d" % number
+        await holder._ask_while_wanted()
+
+    with contextlib.closing(NbdListener(address)) as listener:
+        listener.options[GRANT_OPTION] = lambda request: (threads.add(threading.current_thread()), request)[1]
+        asyncio.run(main())
+    assert len(threads) == 2

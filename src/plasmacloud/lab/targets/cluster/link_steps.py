@@ -6,9 +6,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from plasmacloud.guests.ticker import find_flaws, read_disk
 from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
-from plasmacloud.lab.targets.cluster.workloads import printed_ticks, until_ticking
+from plasmacloud.lab.targets.cluster.workloads import check_ticks, until_ticking
 from plasmacloud.sandbox.network.extra_links import ExtraLinks
 from plasmacloud.verify.events import FaultInjected
 
@@ -55,7 +54,7 @@ async def drive_links(rig: ClusterRig) -> None:
         links.drop(link, src="h1", dst="h2")
     await _until_named(rig, "h1 cannot reach h2, although each is running")
     await _repair(rig, links)
-    await _check_data(rig)
+    await check_ticks(rig, _VMS)
 
 
 async def _survive(rig: ClusterRig, finding: str, inject: Callable[[], None]) -> None:
@@ -148,14 +147,6 @@ async def _change_address(rig: ClusterRig) -> None:
     host = (await rig.ask("h1", "vm", "show", "web"))["host"]
     rig.observe("address-changed", f"without the old addresses, web has migrated to {host}", ok=host == "h1")
     rig.observe("no-restart", f"{len(_VMS)} guests have booted {_boots(rig)} times", ok=_boots(rig) == len(_VMS))
-
-
-async def _check_data(rig: ClusterRig) -> None:
-    for vm in _VMS:
-        await rig.plasma("h3", "vm", "stop", vm, "--force")
-        printed = printed_ticks(rig, vm)
-        for file in await rig.current_replicas(vm):
-            rig.count_writes(f"ticks of {vm}", len(printed), len(find_flaws(read_disk(file), printed)))
 
 
 def _boots(rig: ClusterRig) -> int:

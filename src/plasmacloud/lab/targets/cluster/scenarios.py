@@ -16,6 +16,7 @@ from plasmacloud.lab.engine.suite import AnyRig, Suite, WriteCounts
 from plasmacloud.lab.targets.chainfire.target import ChainFire
 from plasmacloud.lab.targets.cluster.link_steps import drive_links
 from plasmacloud.lab.targets.cluster.operator_rig import MEASUREMENTS, Measurements
+from plasmacloud.lab.targets.cluster.overload_steps import STARVED_S, drive_overload
 from plasmacloud.lab.targets.cluster.recovery_steps import drive_recovery
 from plasmacloud.lab.targets.cluster.releases import PREVIOUS_RELEASE, why_no_history, why_no_package
 from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
@@ -196,6 +197,18 @@ class ClusterScale(_ClusterSuite):
         await drive_scale(rig)
 
 
+class ClusterOverload(_ClusterSuite):
+    name = "cluster-overload"
+    must_hold = (
+        f"all machines are starved of CPU time for {STARVED_S} s: they do not flood each other with new connections, "
+        "and all VMs are protected again afterwards"
+    )
+    checks = ("starved", "connections-during", "connections-after", "data")
+
+    async def steps(self, rig: ClusterRig) -> None:
+        await drive_overload(rig)
+
+
 CLUSTER_SUITES = (
     ClusterShutdown(),
     DisasterRecovery(),
@@ -203,6 +216,7 @@ CLUSTER_SUITES = (
     ClusterUpgradeFromPrevious(),
     ClusterLinks(),
     ClusterScale(),
+    ClusterOverload(),
 )
 
 

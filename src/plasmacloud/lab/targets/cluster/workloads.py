@@ -4,9 +4,10 @@ import asyncio
 import hashlib
 import re
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 
-from plasmacloud.guests.ticker import Tick
+from plasmacloud.guests.ticker import Tick, find_flaws, read_disk
 from plasmacloud.lab.targets.cluster.rig import ClusterRig
 
 OBJECTS = 20
@@ -26,6 +27,15 @@ async def until_ticking(rig: ClusterRig, vm: str) -> None:
         return bool({tick.counter for tick in printed_ticks(rig, vm)} - before)
 
     await rig.until(f"{vm} ticks", ticks)
+
+
+async def check_ticks(rig: ClusterRig, vms: Iterable[str]) -> None:
+    """Stop ticker guests, and check that their replicas have every acknowledged tick."""
+    for vm in vms:
+        await rig.plasma("h3", "vm", "stop", vm, "--force")
+        printed = printed_ticks(rig, vm)
+        for file in await rig.current_replicas(vm):
+            rig.count_writes(f"ticks of {vm}", len(printed), len(find_flaws(read_disk(file), printed)))
 
 
 async def _objects(verb: str, credentials: Path, bucket: str) -> None:

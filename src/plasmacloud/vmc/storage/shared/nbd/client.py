@@ -10,11 +10,14 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
+from plasmacloud.base.slow_peer import timeout_unless_slow
 from plasmacloud.vmc.storage.shared.nbd import handshake, wire
 from plasmacloud.vmc.storage.shared.tls import PoolTls, parse_server
 
 ANSWER_S: Final = 1.0
 """The timeout for a server's response."""
+SLOW_S: Final = 8.0
+"""The timeout of a handshake with a server that is reachable but slow."""
 PULSE: Final = "pulse"
 """The name of an export without a disk, which peers and hosts read as a health check."""
 _SECTOR: Final = 512
@@ -46,7 +49,7 @@ class NbdReader:
 async def connect(address: str, export: str, tls: PoolTls) -> AsyncIterator[NbdReader]:
     """Connect to an export. Raises ``OSError``, ``EOFError`` or ``TimeoutError`` if it is missing or unreachable."""
     async with greeted(address, tls) as (reader, writer):
-        async with asyncio.timeout(ANSWER_S):
+        async with timeout_unless_slow(writer.get_extra_info("socket"), ANSWER_S, SLOW_S):
             await handshake.run_async(handshake.open_export(export), reader.readexactly, writer.write)
         connection = NbdReader(reader, writer)
         try:
@@ -68,7 +71,7 @@ async def greeted(address: str, tls: PoolTls) -> AsyncIterator[tuple[asyncio.Str
         reader, writer = await asyncio.open_connection(place.host, place.port)
     tcp = writer.transport
     try:
-        async with asyncio.timeout(ANSWER_S):
+        async with timeout_unless_slow(writer.get_extra_info("socket"), ANSWER_S, SLOW_S):
             # Routing to no export keeps the session in the server's main process, which answers probes and keepers.
             await handshake.run_async(handshake.greet("", tls=context is not None), reader.readexactly, writer.write)
             if context is not None:

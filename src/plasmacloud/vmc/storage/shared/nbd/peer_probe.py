@@ -11,6 +11,7 @@ servers and hosts probe the affected servers, so that their results can be compa
 import asyncio
 import contextlib
 import itertools
+import socket
 import ssl
 import time
 from collections.abc import Callable, Mapping
@@ -19,7 +20,9 @@ from enum import Enum
 from typing import Final
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.slow_peer import is_delivered
 from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.waiting import wait_for_event
 from plasmacloud.client import Client, ClientError
 from plasmacloud.vmc.model.records import SERVERS
 from plasmacloud.vmc.storage.shared.nbd.client import ANSWER_S, PULSE, NbdReader, connect
@@ -31,6 +34,7 @@ CONFIRM_S: Final = 2.0
 _EVERY_S: Final = 0.25
 _LARGE_EVERY_S: Final = 1.0
 _TICK_S: Final = 0.25
+_SLOW_REPLY_S: Final = 3.0
 _GRACE_S: Final = 0.05
 
 log = get_logger("pool")
@@ -144,6 +148,8 @@ class _Probe:
         self.hurried = asyncio.Event()
         self._name, self._changed, self._tls, self._every_s = name, changed, tls, every_s
         self._established: asyncio.Task[None] | None = None  # the task of the connection that answered last
+        self._socket: socket.socket | None = None  # of that connection
+        self._failed_at = 0.0
         self._needs_connection = asyncio.Event()
 
     async def run(self) -> None:
@@ -151,9 +157,20 @@ class _Probe:
             while True:
                 attempted = asyncio.Event()
                 connections.create_task(self._use_connection(attempted))
+                await wait_for_event(attempted, 2 * ANSWER_S)
+                if not attempted.is_set() and self.seen.response is not Response.ANSWERS:
+                    self._fail(Response.SILENT, TimeoutError())  # The handshake continues.
                 await attempted.wait()
                 await asyncio.sleep(self._every_s)
-                await self._needs_connection.wait()
+                await self._until_connection_is_needed()
+
+    async def _until_connection_is_needed(self) -> None:
+        """Wait for a failure. If the unanswered probe has reached the server's machine, wait a little longer."""
+        while await self._needs_connection.wait():
+            is_overdue = time.monotonic() > self._failed_at + _SLOW_REPLY_S
+            if is_overdue or self._established is None or not is_delivered(self._socket):
+                return
+            await asyncio.sleep(_TICK_S)
 
     async def _use_connection(self, attempted: asyncio.Event) -> None:
         """Connect and probe. ``attempted`` is set when the first probe has ended."""
@@ -179,6 +196,7 @@ class _Probe:
             await self._exchange(reader, large=large)
             if not number and not self._establish():
                 return
+            self._socket = reader.socket
             attempted.set()
             before, counted = counted, count_segments(reader.socket)
             self._succeed(sent_at, counted.since(before), is_awaited=is_awaited)
@@ -230,6 +248,7 @@ class _Probe:
         before, self.seen.response = self.seen.response, response
         self._needs_connection.set()
         if response is not before:
+            self._failed_at = time.monotonic()
             if before is Response.ANSWERS or isinstance(error, TlsMissing | ssl.SSLError):
                 log.warning("a storage server does not respond", server=self._name, problem=str(error) or "timeout")
             self._changed()
