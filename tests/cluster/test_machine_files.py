@@ -59,7 +59,7 @@ def test_one_metrics_page_covers_all_roles() -> None:
         name="n1",
         supervisor=1,
         roles=(
-            RoleReport(name="store", state=RoleState.READY, restarts=2),
+            RoleReport(name="store", state=RoleState.READY, restarts=2, metrics="/metrics"),
             RoleReport(name="api", state=RoleState.ENDED, problem="exited with status 1"),
         ),
     )
@@ -71,6 +71,8 @@ def test_one_metrics_page_covers_all_roles() -> None:
     assert 'cpu_total{role="api"} 2.5' in page
     assert 'plasma_role_ready{role="api"} 0.0' in page
     assert 'plasma_role_restarts{role="store"} 2.0' in page
+    assert 'plasma_role_scraped{role="store"} 1.0' in page
+    assert 'plasma_role_scraped{role="store"} 0.0' in merge(state, {}).decode()
 
 
 def test_setup_problems_are_reported_before_anything_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

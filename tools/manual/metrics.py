@@ -19,6 +19,8 @@ from plasmacloud.vmc.api import metrics as vms
 from plasmacloud.vmc.api import usage
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.replica_status import replica_status_in
+from plasmacloud.vmc.service.machine_loss import MachineLosses
+from plasmacloud.vmc.sites.records import SiteState
 
 from .tables import prose, table
 
@@ -39,8 +41,8 @@ def _store() -> object:
 
 def _vms() -> object:
     inventory, metrics = InventoryReader().read({}), vms.Metrics(None)
-    reads = {name: AsyncMock() for name in ("read_state", "simulate_host_loss")}
-    with patch.multiple(vms, **reads, read_inventory=AsyncMock(return_value=inventory), judge_networks=MagicMock()):
+    with patch.multiple(vms, read_summary=AsyncMock(side_effect=TimeoutError), judge_networks=MagicMock()):
+        vms.cluster_page(MachineLosses(inventory, None, None), MagicMock(), SiteState())
         asyncio.run(vms.get_metrics.fn(AsyncMock(), metrics, MagicMock(), {"state": {}}, usage=False))
     return usage.render_usage(inventory, replica_status_in({}), {}, UNRESTRICTED)
 

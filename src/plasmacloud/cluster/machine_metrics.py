@@ -1,6 +1,8 @@
 """A machine's ``/metrics`` page: the state of its roles and their metrics, labelled by role."""
 
 import asyncio
+import functools
+import re
 from collections.abc import Iterable
 
 from prometheus_client import CollectorRegistry, generate_latest
@@ -24,7 +26,7 @@ class _Once(Collector):
 
 
 async def collect(state: MachineState, tls: TlsFiles | None) -> bytes:
-    """Scrape all roles concurrently. A role that does not answer is omitted; ``plasma_role_ready`` shows its state."""
+    """Scrape all roles concurrently. A role that does not answer is omitted, and ``plasma_role_scraped`` says so."""
     # Usage is left out: it names the VMs of all projects, and every API server would repeat it.
     urls = [role.metrics + ("?usage=false" if role.name == "api" and role.metrics else "") for role in state.roles]
     pages = await asyncio.gather(*(_page(url, tls) for url in urls))
@@ -46,14 +48,32 @@ def merge(state: MachineState, texts: dict[str, str]) -> bytes:
     """Merge the roles' Prometheus pages, given by role name in ``texts``, into one."""
     ready = GaugeMetricFamily("plasma_role_ready", "1 if the role is ready", labels=["role"])
     restarts = GaugeMetricFamily("plasma_role_restarts", "Number of restarts of the role", labels=["role"])
+    scraped = GaugeMetricFamily("plasma_role_scraped", "1 if this page has the role's metrics", labels=["role"])
     for role in state.roles:
+        if role.metrics:
+            scraped.add_metric([role.name], role.name in texts)
         ready.add_metric([role.name], role.state == RoleState.READY)
         restarts.add_metric([role.name], role.restarts)
-    families: dict[str, Metric] = {}
+    families: dict[str, list[bytes]] = {}
     for name, text in texts.items():
-        for family in text_string_to_metric_families(text):
-            merged = families.setdefault(family.name, Metric(family.name, family.documentation, family.type))
-            merged.samples += [sample._replace(labels={**sample.labels, "role": name}) for sample in family.samples]
+        for part in re.split(r"\n(?=# HELP )", text):
+            for family, header, samples in _with_role(part, name):
+                families.setdefault(family, [header]).append(samples)
+    return _render([ready, restarts, scraped]) + b"".join(part for parts in families.values() for part in parts)
+
+
+@functools.lru_cache(maxsize=512)
+def _with_role(text: str, role: str) -> list[tuple[str, bytes, bytes]]:
+    """Return each family's name, comments and labelled samples. Parsing is slow, and most families rarely change."""
+    families = []
+    for family in text_string_to_metric_families(text):
+        header = _render([Metric(family.name, family.documentation, family.type)])
+        family.samples = [sample._replace(labels={**sample.labels, "role": role}) for sample in family.samples]
+        families.append((family.name, header, _render([family]).removeprefix(header)))
+    return families
+
+
+def _render(metrics: Iterable[Metric]) -> bytes:
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Once([ready, restarts, *families.values()]))
+    registry.register(_Once(metrics))
     return generate_latest(registry)

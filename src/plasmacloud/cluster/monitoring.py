@@ -44,6 +44,22 @@ ALERTS: Final = (
         "plasma status",
     ),
     Alert(
+        "PlasmaMetricsMissing",
+        "plasma_role_scraped == 0",
+        "2m",
+        False,
+        "{{ $labels.role }} on {{ $labels.instance }} delivers no metrics, so its alerts cannot fire",
+        "plasma doctor",
+    ),
+    Alert(
+        "PlasmaAssessmentMissing",
+        "absent(plasma_vmc_assessed_revision > 0)",
+        "1m",
+        True,
+        "no API server reports a current assessment of the cluster",
+        "plasma status",
+    ),
+    Alert(
         "PlasmaNoHostMayDie",
         "min(plasma_vmc_any_host_may_die) == 0",
         "5m",

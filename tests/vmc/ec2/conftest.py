@@ -26,6 +26,7 @@ from plasmacloud.vmc.ec2.app import Ec2Api
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import BASE_FEATURE
 from plasmacloud.vmc.model.hardware import NEWEST
+from plasmacloud.vmc.service.vms.live_inventory import share_mirror
 from support.store import Store
 from support.wait import DEADLINE_S, wait_until_async
 
@@ -56,6 +57,7 @@ class Cloud:
         await client.put(
             network.HOSTS + "h1", msgspec.json.encode(network.Host("127.0.0.1", "127.0.0.1", projects=True))
         )
+        await self._stack.enter_async_context(share_mirror(client))
         self._verifier = await self._stack.enter_async_context(open_verifier(client))
         audit = await self._stack.enter_async_context(open_audit(client, "vm"))
         address = Address("127.0.0.1", *free_ports(1))

@@ -23,6 +23,7 @@ from plasmacloud.vmc.controller.task import run_controller
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import BASE_FEATURE
 from plasmacloud.vmc.model.records import DiskServer, HostRecord, PoolRecord
+from plasmacloud.vmc.service.vms.live_inventory import share_mirror
 from support.store import Store
 from support.wait import DEADLINE_S
 
@@ -95,7 +96,7 @@ async def _cloud(store: Store) -> AsyncIterator[Cloud]:
     async with Client(store.endpoints, timeout=DEADLINE_S) as client:
         await client.delete("/", prefix=True)
         tokens = await _add_people(client)
-        async with ScriptedPlane(client, lease_s=30) as plane, open_verifier(client) as verifier:
+        async with ScriptedPlane(client, lease_s=30) as plane, open_verifier(client) as verifier, share_mirror(client):
             app = make_app(client, Waits(), Access(Address("127.0.0.1", 7380)), verifier)
             async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1:7380") as http:
                 cloud = Cloud(plane, http, tokens, lambda user: Actor.of(user, lambda: verifier.directory))

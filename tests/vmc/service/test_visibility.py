@@ -34,10 +34,12 @@ from plasmacloud.vmc.service.host_details import HostDetails
 from plasmacloud.vmc.service.machine_loss import Kind, Risk
 from plasmacloud.vmc.service.requests import image_requests
 from plasmacloud.vmc.service.requests.host_views import visible_host, visible_outlook
+from plasmacloud.vmc.service.store_health import Member, StoreHealth
 from plasmacloud.vmc.service.task_history import visible_tasks
 from plasmacloud.vmc.service.tasks import Task, sees_task
 from plasmacloud.vmc.service.visibility import visible_events, visible_inventory, visible_replicas, visible_view
 from plasmacloud.vmc.service.what_if import Destination, HostOutlook, Outlook
+from support.memory_store import VirtualClient
 
 ALL_PROJECTS = ("shop", "blog", "rival")
 NAMES = tuple(f"web@{project}" for project in ALL_PROJECTS)
@@ -164,20 +166,23 @@ def test_the_status_does_not_name_a_vm_that_a_policy_hides_from_a_global_reader(
     cluster = Cluster(1)
     cluster.launch("web@rival")
     cluster.settle()
-    snapshot = SnapshotReader().read(cluster.store.view, None, 0, None)
-    monkeypatch.setattr(status_routes, "read_snapshot", AsyncMock(return_value=snapshot))
+    client = VirtualClient({key: kv.value for key, kv in cluster.store.view.items()})
     monkeypatch.setattr(status_routes, "actor_of", lambda actor: actor)
     actors = ADMIN, actor_with(lambda _, project: project != "rival")
-    assert ["rival" in repr(asyncio.run(status_routes.get_status.fn(None, each))) for each in actors] == [True, False]
+    assert ["rival" in repr(asyncio.run(status_routes.get_status.fn(client, each))) for each in actors] == [True, False]
 
 
-def test_a_member_gets_the_status_of_their_projects_even_if_no_vm_is_hidden(monkeypatch):
-    snapshot = SnapshotReader().read(Cluster(1).store.view, None, 0, None)
-    monkeypatch.setattr(status_routes, "read_snapshot", AsyncMock(return_value=snapshot))
+@pytest.mark.parametrize("answers", [True, False], ids=["with quorum", "without quorum"])
+def test_a_member_gets_the_status_of_their_projects_even_if_no_vm_is_hidden(monkeypatch, answers):
+    client, health = VirtualClient(), StoreHealth(members=(Member("h1", answers),), leader="h1" * answers)
+    monkeypatch.setattr(status_routes, "read_store_health", AsyncMock(return_value=health))
     monkeypatch.setattr(status_routes, "actor_of", lambda actor: actor)
     monkeypatch.setattr(status_routes, "cluster_report", lambda *_: "cluster")
     monkeypatch.setattr(status_routes, "project_report", lambda *_: "projects")
-    assert [asyncio.run(status_routes.get_status.fn(None, each)) for each in (ADMIN, MEMBER)] == ["cluster", "projects"]
+    assert [asyncio.run(status_routes.get_status.fn(client, each)) for each in (ADMIN, MEMBER)] == [
+        "cluster",
+        "projects",
+    ]
 
 
 def test_the_doctor_reports_the_problem_of_a_hidden_vm_without_its_name(monkeypatch):

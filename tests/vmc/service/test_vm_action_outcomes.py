@@ -1,6 +1,7 @@
 """A VM request whose change has been stored is never reported as not executed."""
 
 import asyncio
+import contextlib
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
@@ -18,7 +19,7 @@ from plasmacloud.vmc.api.waits import Waits
 )
 def test_a_store_failure_says_whether_anything_was_changed(monkeypatch, wait, write_error, changes, reported):
     monkeypatch.setattr(vm_actions, "read_protections", AsyncMock(side_effect=Unavailable("no quorum")))
-    monkeypatch.setattr(vm_actions, "InventoryReader", MagicMock())
+    monkeypatch.setattr(vm_actions, "follow_inventory", lambda _: contextlib.nullcontext(MagicMock()))
     actions, order = vm_actions.VmActions(MagicMock(), Waits()), AsyncMock(side_effect=write_error)
     with pytest.raises(reported):
         asyncio.run(actions.carry_out("web", order, wait, lambda vm, spec: True, changes=changes))

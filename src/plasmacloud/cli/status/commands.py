@@ -50,11 +50,8 @@ def status(settings: CloudSettings, watch: bool) -> int:
 async def _show(cloud: "Cloud", output: str) -> bool:
     """Print the status, and return whether any one machine may fail."""
     from plasmacloud.cli.status.screen import report_lines, screen
-    from plasmacloud.operations.health.overview import build_overview
 
-    snapshot = await cloud.snapshot() if output == "table" else None
-    if snapshot is not None:
-        now = build_overview(snapshot)
+    if output == "table" and (now := await cloud.overview()):
         click.echo("\n".join(screen(now)))
         return now.verdict.may_die
     report = await cloud.status()

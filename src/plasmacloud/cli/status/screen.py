@@ -95,8 +95,13 @@ def _memory(line: HostLine) -> str:
     if line.may_die is None or status.memory_mib is None or status.memory_taken_mib is None:
         return ""
     filled = round(_BAR * min(1.0, status.memory_taken_mib / max(1, status.memory_mib)))
-    said = f"{status.memory_taken_mib / 1024:.2g} of {status.memory_mib / 1024:.3g} GiB"
+    said = f"{_gib(status.memory_taken_mib, 2)} of {_gib(status.memory_mib, 3)} GiB"
     return f"{'━' * filled}{'┄' * (_BAR - filled)} {said}"
+
+
+def _gib(mib: int, digits: int) -> str:
+    """Format a size with so many significant digits, or with more where that would need an exponent."""
+    return f"{mib / 1024:.0f}" if mib >= 1024 * 10 ** (digits - 1) else f"{mib / 1024:.{digits}g}"
 
 
 def advice_lines(advice: Iterable[Advice], *, runbooks: bool = False) -> Iterator[str]:

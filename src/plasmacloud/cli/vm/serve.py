@@ -61,12 +61,14 @@ def serve(
     """
     from plasmacloud.base.descriptors import raise_descriptor_limit
     from plasmacloud.base.logging import configure_logging
+    from plasmacloud.base.tasks import run_all
     from plasmacloud.cli.s3.store import connector
     from plasmacloud.common.http_api.access import make_access
     from plasmacloud.common.http_api.http_client import parse_url
     from plasmacloud.operations.api.app import make_app
     from plasmacloud.operations.api.site_provisions import read_provisions
     from plasmacloud.operations.api.site_services import read_services
+    from plasmacloud.operations.health.assessor import run_assessor
     from plasmacloud.vmc.api import server
     from plasmacloud.vmc.sites.coordinator import coordinate
 
@@ -94,8 +96,9 @@ def serve(
             pool_tls=settings.tls,
             application=application,
             advertise=url,
-            background=lambda: coordinate(
-                client, settings.tls, lambda store: read_services(store, settings.tls), read_provisions
+            background=lambda: run_all(
+                coordinate(client, settings.tls, lambda store: read_services(store, settings.tls), read_provisions),
+                run_assessor(client, url or access.url),
             ),
             connect=connector(settings, service=True),
         ),

@@ -73,6 +73,7 @@ class HttpServer(uvicorn.Server):
         tls = None if files is None else HttpServerTls(files)
         for name in ("uvicorn.error", "uvicorn.access", "uvicorn.asgi"):
             logging.getLogger(name).disabled = True
+        self._stopped = asyncio.Event()
         super().__init__(
             uvicorn.Config(
                 app,
@@ -98,6 +99,14 @@ class HttpServer(uvicorn.Server):
         """Leave signals to the process."""
         yield
 
+    async def main_loop(self) -> None:
+        """Renew the Date header every second. Uvicorn's own loop would wake an idle server ten times as often."""
+        while not await self.on_tick(0):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(1):
+                    await self._stopped.wait()
+
     def stop(self) -> None:
         """Stop accepting connections, finish the requests in progress, and exit."""
         self.should_exit = True
+        self._stopped.set()

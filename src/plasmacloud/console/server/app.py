@@ -8,6 +8,7 @@ from typing import Final, cast
 import msgspec
 from litestar import Response, get
 from litestar.enums import ScopeType
+from litestar.handlers import BaseRouteHandler
 from litestar.response import ServerSentEvent, ServerSentEventMessage
 from litestar.types import ASGIApp, Receive, Scope, Send
 
@@ -86,6 +87,7 @@ def follow_page(
         told: dict[str, str] = {}
         shown: Page | None = None
         while not waits.over and still_admitted(request.scope):
+            await live.wake()
             await live.prepare(client, path)
             audience, before, shown = audience_of(request, verifier, project), shown, None
             with contextlib.suppress(Problem):
@@ -159,13 +161,18 @@ def make_app(
     `open_viewers`, and ``tls`` is used to connect to storage servers.
     """
     values = {"client": client, "live": live, "waits": waits, "identities": identities, "verifier": verifier, **viewers}
+
+    async def wake(_connection: object, handler: BaseRouteHandler) -> None:
+        if not OPEN.items() <= handler.opt.items():
+            await live.wake()
+
     pages = make_application(
         title="PlasmaCloud console",
         description="The web console. Programs should use the VM API, which is served at the same address.",
         routes=[show_page, follow_page, send_asset, *FORM_ROUTES, *VIEWER_ROUTES, *SESSION_ROUTES],
         values=values,
         max_body_bytes=_MAX_BODY_BYTES,
-        guards=[Callers(access, verifier).admit],
+        guards=[Callers(access, verifier).admit, wake],
         refusals=ERROR_PAGES,
     )
 

@@ -1,11 +1,13 @@
 """The live state behind all open pages: one shared snapshot of the store, refreshed at a limited rate.
 
+Pages are refreshed only while a user looks at them. Otherwise the console just records the events.
 Memory use is bounded: only the latest events, one snapshot and its rendered pages are kept.
 """
 
 import asyncio
 import contextlib
 import functools
+import time
 from collections import deque
 from collections.abc import Iterable
 from typing import Final
@@ -16,6 +18,7 @@ import msgspec
 from plasmacloud.backup.catalog.registry import PLACES, destinations_in
 from plasmacloud.backup.jobs.model import JOBS
 from plasmacloud.backup.records import ACCESS
+from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.client import Client, ClientError, KeyValue
 from plasmacloud.common.authorization.directory import Directory
 from plasmacloud.common.authorization.project_limits import LIMITS
@@ -30,16 +33,18 @@ from plasmacloud.console.web.page_context import PageContext, TimedEvent, Usage
 from plasmacloud.console.web.pages import draw
 from plasmacloud.console.web.visible_context import visible_context
 from plasmacloud.operations.health.advice import Advice
-from plasmacloud.operations.health.overview import build_overview
+from plasmacloud.operations.health.overview import Overview, build_overview
+from plasmacloud.operations.health.published import overview_of
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher
 from plasmacloud.vmc.model.drives import DRIVE_DRAINS
 from plasmacloud.vmc.model.image_catalog import IMAGES
-from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.model.inventory import Inventory, View
 from plasmacloud.vmc.model.scrubs import SCRUB_REQUESTS
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS
 from plasmacloud.vmc.service.events import events_between
 from plasmacloud.vmc.service.task_history import history_in, log_in
+from plasmacloud.vmc.service.vms.live_inventory import LiveInventory
 from plasmacloud.vmc.sites.records import Replicated
 
 PREFIXES: Final = (
@@ -61,9 +66,11 @@ _KEPT: Final = 500
 _AT_LEAST_S: Final = 60.0
 _PAUSE_S: Final = 0.1
 _REST: Final = 4
-"""After a refresh, wait this many times its duration, so that a busy cluster does not overload the console."""
+"""After a refresh, wait this many times its CPU time, so that a busy cluster does not overload the console."""
 _PAGES: Final = 100
 _CATCH_UP_S: Final = 3.0
+_AWAKE_S: Final = 30.0
+"""How long pages are still refreshed after the last request."""
 
 
 class LivePages:
@@ -86,22 +93,56 @@ class LivePages:
         self.wants_usage = asyncio.Event()
         self._services: tuple[Replicated, ...] | None = None
         self.wants_services = asyncio.Event()
-        self.version = 0
-        self.scene = self._scene(snapshot)
+        self.version = self._revision = 0
+        self._viewed, self.awake = asyncio.Event(), asyncio.Event()
+        self._viewed.set()
+        self.scene = self._scene(snapshot, follower.view, build_overview(snapshot))
 
     @property
     def age_s(self) -> float:
         """Seconds since the store last responded."""
         return self._follower.age_s
 
-    async def run(self) -> None:
-        """Refresh on every change, until cancelled."""
-        loop = asyncio.get_running_loop()
+    async def run(self, client: Client) -> None:
+        """Follow the store until cancelled."""
+        inventory = LiveInventory(self._follower.mirror)
         while True:
+            await run_until_first_ends(self._refresh(client), self._follower.keep_asking(), self._until_unviewed())
+            await run_until_first_ends(self._record_events(inventory), self._viewed.wait())
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._follower.ask(), _CATCH_UP_S)
+
+    async def wake(self) -> None:
+        """Note that a user is looking, and wait for the first refresh if there was none."""
+        self._viewed.set()
+        await self.awake.wait()
+
+    async def _until_unviewed(self) -> None:
+        await self.awake.wait()
+        while self._viewed.is_set():
+            self._viewed.clear()
+            await asyncio.sleep(_AWAKE_S)
+        self.awake.clear()
+
+    async def _refresh(self, client: Client) -> None:
+        is_first = True
+        while True:
+            began_s, snapshot, view = time.process_time(), self._follower.current(), self._follower.view
+            self._note_events(snapshot.inventory, snapshot.now_ns)
+            self._revision, overview = self._follower.mirror.revision, await overview_of(client, snapshot)
+            self._show(self._scene(snapshot, view, overview))
+            if is_first:
+                is_first = False
+                self.awake.set()
+            await asyncio.sleep(max(_PAUSE_S, min(_CATCH_UP_S, _REST * (time.process_time() - began_s))))
             await self._follower.changed(_AT_LEAST_S)
-            began_s = loop.time()
-            self._look()
-            await asyncio.sleep(max(_PAUSE_S, _REST * (loop.time() - began_s)))
+
+    async def _record_events(self, live: LiveInventory) -> None:
+        while True:
+            revision = live.mirror.revision
+            self._note_events(live.current().inventory, time.time_ns())
+            await asyncio.sleep(_PAUSE_S)
+            await live.mirror.changed(revision)
 
     async def changed(self, version: int, timeout_s: float) -> None:
         """Wait for a version newer than ``version``, or for the timeout."""
@@ -114,9 +155,12 @@ class LivePages:
 
     async def catch_up(self) -> None:
         """Wait until the pages show everything that the store has committed. Gives up after a few seconds."""
-        with contextlib.suppress(ClientError):
-            if await self._follower.catch_up(_CATCH_UP_S):
-                await self.changed(self.version, _CATCH_UP_S)
+        with contextlib.suppress(ClientError, TimeoutError):
+            await self._follower.catch_up(_CATCH_UP_S)
+            mirror, latest = self._follower.mirror, self._follower.mirror.revision
+            async with asyncio.timeout(_CATCH_UP_S):
+                while self._revision < latest and await mirror.changed(self._revision, 0):
+                    await self._news.wait()
 
     def scene_for(self, audience: Audience) -> PageContext:
         """Return what an audience may see of the current state, computed once per refresh."""
@@ -155,38 +199,39 @@ class LivePages:
         """Show new measurements."""
         if usage != self._usage:
             self._usage = usage
-            self._look()
+            self._show(msgspec.structs.replace(self.scene, usage=usage))
 
     def set_services(self, services: tuple[Replicated, ...] | None) -> None:
         """Show the replication of buckets and metrics."""
         if services != self._services:
             self._services = services
-            self._look()
+            self._show(msgspec.structs.replace(self.scene, replicated_services=services))
 
     def set_warnings(self, warnings: Iterable[Advice]) -> None:
-        """Set the warnings from the doctor checks. They appear with the next refresh."""
+        """Set the warnings from the doctor checks."""
         self._warnings = tuple(warnings)
+        self._show(msgspec.structs.replace(self.scene, warnings=self._warnings))
 
-    def _look(self) -> None:
-        snapshot = self._follower.current()
-        for each in events_between(self._before, snapshot.inventory):
-            self._events.appendleft(TimedEvent(at_ns=snapshot.now_ns, kind=each.kind, name=each.name, what=each.what))
-        self._before = snapshot.inventory
-        self.scene, self._scenes, self._pages = self._scene(snapshot), {}, {}
+    def _note_events(self, inventory: Inventory, now_ns: int) -> None:
+        for each in events_between(self._before, inventory):
+            self._events.appendleft(TimedEvent(at_ns=now_ns, kind=each.kind, name=each.name, what=each.what))
+        self._before = inventory
+
+    def _show(self, scene: PageContext) -> None:
+        self.scene, self._scenes, self._pages = scene, {}, {}
         self.version += 1
         told, self._news = self._news, asyncio.Event()
         told.set()
 
-    def _scene(self, snapshot: Snapshot) -> PageContext:
-        view = self._follower.view
+    def _scene(self, snapshot: Snapshot, view: View, overview: Overview) -> PageContext:
         return PageContext(
             snapshot=snapshot,
-            overview=build_overview(snapshot),
+            overview=overview,
             events=tuple(self._events),
             warnings=self._warnings,
             view=view,
             usage=self._usage,
-            backup_destinations=(*self._own_destinations, *(it.label for it in destinations_in(self._follower.view))),
+            backup_destinations=(*self._own_destinations, *(it.label for it in destinations_in(view))),
             replicated_services=self._services,
             tasks=functools.cache(lambda: history_in(view)),
             log_of=lambda task_id: log_in({**view, **self._logs}, task_id, snapshot.now_ns),

@@ -27,6 +27,7 @@ from plasmacloud.operations.health.doctor_checks import run_checks
 from plasmacloud.operations.health.doctor_inputs import gather_inputs
 from plasmacloud.operations.health.snapshot_watcher import follow
 from plasmacloud.vmc.api.waits import Waits
+from plasmacloud.vmc.service.vms.live_inventory import share_mirror
 
 _EXAMINED_EVERY_S: Final = 600.0
 
@@ -41,8 +42,9 @@ async def _together(*tasks: Coroutine[None, None, None]) -> None:
 
 
 async def _examine(client: Client, live: LivePages, tls: TlsFiles | None) -> None:
-    """Run the doctor checks periodically, until cancelled."""
+    """Run the doctor checks periodically while the console has a viewer, until cancelled."""
     while True:
+        await live.awake.wait()
         with contextlib.suppress(ClientError):
             live.set_warnings(run_checks(await gather_inputs(client, tls)))
         await asyncio.sleep(_EXAMINED_EVERY_S)
@@ -67,11 +69,14 @@ async def serve(
     """
     async with contextlib.AsyncExitStack() as stack:
         listener = stack.enter_context(bind(access.listen))
+        await stack.enter_async_context(share_mirror(client))
         verifier = audit = None
         if max_stale_s is not None:
             verifier = await stack.enter_async_context(open_verifier(client, max_stale_s=max_stale_s))
             audit = await stack.enter_async_context(open_audit(client, "console"))
-        live = LivePages(await stack.enter_async_context(follow(client, PREFIXES)), has_backup_target=bool(backups))
+        live = LivePages(
+            await stack.enter_async_context(follow(client, PREFIXES, polls=False)), has_backup_target=bool(backups)
+        )
         waits = Waits()
         identities = IdentityService(identity_servers, identity_tls)
         viewers = await stack.enter_async_context(open_viewers(client, live, tls))
@@ -85,7 +90,7 @@ async def serve(
         stop_on_signals(stop, log=log)
         log.info("serving", url=access.listen.url_with("https" if access.tls else "http"))
         polls = poll_usage(live, tls), poll_services(client, live, tls)
-        looking = asyncio.create_task(_together(live.run(), _examine(client, live, tls), *polls))
+        looking = asyncio.create_task(_together(live.run(client), _examine(client, live, tls), *polls))
         serving = asyncio.create_task(http.serve(sockets=[listener]))
         try:
             await asyncio.wait({looking, serving}, return_when=asyncio.FIRST_COMPLETED)

@@ -51,7 +51,7 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
 
     ``complete`` is false if the caller sees only some projects, in which case nothing about capacity or the cluster as
     a whole follows from the records. ``protections`` is computed from all records, on request. ``age_s`` is the time
-    since the server last heard from the store.
+    since the server last heard from the store. ``overview`` is the published assessment as JSON, on request.
     """
 
     records: list[StateRecord]
@@ -60,6 +60,7 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     store: StoreHealth | None = None
     protections: dict[str, Protection] = {}
     age_s: float = 0.0
+    overview: str = ""
 
 
 class ConsoleLocation(msgspec.Struct, frozen=True, kw_only=True):

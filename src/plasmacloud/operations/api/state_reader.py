@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from plasmacloud.client import RangeResult, Txn, get
 from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.operations.api.state import ClusterState, Part, changes_between, prefixes_of
@@ -19,33 +21,41 @@ if TYPE_CHECKING:
 
 
 async def read_state(
-    client: "Client", actor: Actor, part: Sequence[Part], *, protections: bool = False, protection_of: str = ""
+    client: "Client",
+    actor: Actor,
+    part: Sequence[Part],
+    *,
+    protections: bool = False,
+    protection_of: str = "",
+    assessed: bool = False,
 ) -> ClusterState:
     """Return what the actor may see. The other arguments are the route's query. Raises `ClientError`."""
-    view, store = await read_parts(client, [*part, "inventory", "replicas"] if protections else part)
+    store = await read_store_health(client) if "health" in part else None
+    if assessed:
+        from plasmacloud.operations.health.published import read_published
+
+        if published := await read_published(client, store, actor):
+            return ClusterState(records=[], complete=True, overview=msgspec.json.encode(published.overview).decode())
+    view = await _read_parts(client, [*part, "inventory", "replicas"] if protections else part, store)
     protected: dict[str, Protection] = {}
     if protections and (store is None or store.spare >= 0):
         health, suspension = await asyncio.gather(store_health_if_known(client), client.get(SUSPENSION_KEY))
         known = Protections(
             InventoryReader().read(view), health, replica_status_in(view), suspended=bool(suspension.kvs)
         )
-        for name, vm in known.inventory.vms.items():
-            if protection_of in ("", name) and sees_vm(actor, name) and (protection := known.of(vm)) is not None:
-                protected[name] = protection
+        protected = await known.of_all(
+            it for it in known.inventory.vms if protection_of in ("", it) and sees_vm(actor, it)
+        )
     records, _ = changes_between({}, visible_view(view, actor))
     return ClusterState(records=records, complete=sees_cluster(actor), store=store, protections=protected)
 
 
-async def read_parts(client: "Client", parts: Sequence[Part]) -> tuple[View, StoreHealth | None]:
-    """Return the records, and for the part ``health`` the state of the store. Raises `ClientError`.
-
-    That part can also be read without quorum: nothing can have changed since it was lost, so any member's copy will do.
-    """
-    store = await read_store_health(client) if "health" in parts else None
+async def _read_parts(client: "Client", parts: Sequence[Part], store: StoreHealth | None) -> View:
+    """Return the records. Without quorum, nothing can have changed since it was lost, so any member's copy will do."""
     if store is not None and store.spare < 0:
         results = [await client.get(prefix, prefix=True, serializable=True) for prefix in prefixes_of(parts)]
     else:
         answer = await client.txn(Txn().then(*(get(prefix, prefix=True) for prefix in prefixes_of(parts))))
         results = [result for result in answer.responses if isinstance(result, RangeResult)]
     found = sorted((kv for result in results for kv in result), key=lambda kv: kv.key)
-    return {kv.key.decode(errors="surrogateescape"): kv for kv in found}, store
+    return {kv.key.decode(errors="surrogateescape"): kv for kv in found}

@@ -28,6 +28,7 @@ _TICK_S: Final = 1.0
 _Parts = Annotated[list[Part] | None, QueryParameter(name="part", description="Default: inventory.")]
 _Protections = Annotated[bool, QueryParameter(name="protections", description="Say which VMs are protected.")]
 _ProtectionOf = Annotated[str, QueryParameter(name="protection_of", description="Say that only for this VM.")]
+_Assessed = Annotated[bool, QueryParameter(name="assessed", description="Prefer the overview to the records.")]
 _Last = Annotated[bool, QueryParameter(name="last", description="If the VM has no host now, return its last one.")]
 
 
@@ -38,10 +39,16 @@ async def get_state(
     part: _Parts = None,
     protections: _Protections = False,
     protection_of: _ProtectionOf = "",
+    assessed: _Assessed = False,
 ) -> ClusterState:
     """Return the records that the caller may see. Their format follows the release, unlike other routes."""
     return await read_state(
-        client, actor_of(scope), part or ["inventory"], protections=protections, protection_of=protection_of
+        client,
+        actor_of(scope),
+        part or ["inventory"],
+        protections=protections,
+        protection_of=protection_of,
+        assessed=assessed,
     )
 
 

@@ -1,5 +1,7 @@
 """``/v1/status`` and ``/v1/doctor``: the health of the cluster, or of the caller's VMs."""
 
+import time
+
 from litestar import get
 from litestar.types import Scope
 
@@ -9,17 +11,31 @@ from plasmacloud.common.http_api.problems import STORE, refusals
 from plasmacloud.operations.api.examination import examine
 from plasmacloud.operations.api.status import StatusReport, cluster_report, project_report
 from plasmacloud.operations.health.advice import Advice
-from plasmacloud.operations.health.overview import build_overview
+from plasmacloud.operations.health.published import assess, read_published
+from plasmacloud.operations.health.snapshot import read_last
 from plasmacloud.operations.health.snapshot_watcher import read_snapshot
 from plasmacloud.vmc.api.pool_access import PoolAccess
+from plasmacloud.vmc.service.protection import read_protections
+from plasmacloud.vmc.service.store_health import read_store_health
 from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm, visible_inventory
 
 
 @get("/v1/status", summary="Get the status", responses=refusals(STORE), opt=lists("vm.read"), tags=["status"])
 async def get_status(client: Client, scope: Scope) -> StatusReport:
     """Return whether any one machine may fail. This also works while the store has no quorum."""
-    actor, snapshot = actor_of(scope), await read_snapshot(client)
-    overview = build_overview(snapshot)
+    actor = actor_of(scope)
+    store = await read_store_health(client)
+    if published := await read_published(client, store, actor):
+        return cluster_report(published.overview)
+    if store is not None and store.spare < 0:
+        snapshot = await read_last(client, store)
+    elif sees_cluster(actor):
+        snapshot = await read_snapshot(client)
+    else:
+        now = await read_protections(client)
+        own = visible_inventory(now.inventory, actor)
+        return project_report(own, await now.of_all(own.vms), time.time_ns())
+    overview = await assess(snapshot)
     if sees_cluster(actor) and all(sees_vm(actor, name) for name in snapshot.inventory.vms):  # Any text may name a VM.
         return cluster_report(overview)
     return project_report(visible_inventory(snapshot.inventory, actor), overview.protections, snapshot.now_ns)

@@ -6,6 +6,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Final, Self
 
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import ClientError
 from plasmacloud.operations.health.snapshot import (
     PREFIXES,
@@ -30,10 +31,10 @@ class SnapshotWatcher:
 
     def __init__(self, client: "Client", mirror: "Mirror", now_ns: Callable[[], int] = time.time_ns) -> None:
         self._client = client
-        self._mirror = mirror
+        self.mirror = mirror
         self._now_ns = now_ns
         self._reader = SnapshotReader()
-        self._store: StoreHealth | None = None
+        self.store: StoreHealth | None = None
         self._asked_s = 0.0  # loop time of the last health response
         self._lost: dict[str, int] | None = None
         self._looked: tuple[int, StoreHealth | None] = (0, None)  # revision and health of the last snapshot
@@ -41,25 +42,25 @@ class SnapshotWatcher:
     @property
     def age_s(self) -> float:
         """Seconds since the store last responded. Without a leader nothing changes, so a health response counts."""
-        if self._store is not None and not self._store.leader:
-            return min(self._mirror.age_s, asyncio.get_running_loop().time() - self._asked_s)
-        return self._mirror.age_s
+        if self.store is not None and not self.store.leader:
+            return min(self.mirror.age_s, asyncio.get_running_loop().time() - self._asked_s)
+        return self.mirror.age_s
 
     @property
     def view(self) -> "View":
         """The watched records."""
-        return self._mirror.view
+        return self.mirror.view
 
     def current(self) -> Snapshot:
         now_ns = self._now_ns()
-        self._looked = self._mirror.revision, self._store
-        found = self._reader.read(self._mirror.view, self._store, now_ns, self._lost)
+        self._looked = self.mirror.revision, self.store
+        found = self._reader.read(self.mirror.view, self.store, now_ns, self._lost)
         lost = [host.name for host in found.inventory.hosts.values() if host.lease is None]
         before, since_ns = (self._lost, now_ns) if self._lost is not None else ({}, 0)  # 0: lost before watching began
         self._lost = {name: before.get(name, since_ns) for name in lost}
         if self._lost == before:
             return found
-        return self._reader.read(self._mirror.view, self._store, now_ns, self._lost)
+        return self._reader.read(self.mirror.view, self.store, now_ns, self._lost)
 
     async def changed(self, timeout_s: float) -> bool:
         """Wait for a change since the last `current`. Return False on timeout."""
@@ -67,7 +68,7 @@ class SnapshotWatcher:
         loop = asyncio.get_running_loop()
         until_s = loop.time() + timeout_s
         while (left_s := until_s - loop.time()) > 0:
-            if await self._mirror.changed(revision, timeout=min(left_s, _LOOK_S)) or self._store != store:
+            if await self.mirror.changed(revision, timeout=min(left_s, _LOOK_S)) or self.store != store:
                 return True
         return False
 
@@ -77,13 +78,13 @@ class SnapshotWatcher:
         Raises `ClientError` if the store does not answer in time.
         """
         latest = await self._client.get(PREFIXES[0], count_only=True, timeout=timeout_s)
-        await self._mirror.reached(latest.header.revision, timeout_s)
-        return await self._mirror.changed(self._looked[0], timeout=0)
+        await self.mirror.reached(latest.header.revision, timeout_s)
+        return await self.mirror.changed(self._looked[0], timeout=0)
 
     async def ask(self) -> Self:
         """Poll the store's health. If no member answers, the last result is kept and `age_s` grows."""
         with contextlib.suppress(ClientError):
-            self._store = await read_store_health(self._client)
+            self.store = await read_store_health(self._client)
             self._asked_s = asyncio.get_running_loop().time()
         return self
 
@@ -95,19 +96,19 @@ class SnapshotWatcher:
 
 
 @contextlib.asynccontextmanager
-async def follow(client: "Client", also: tuple[str, ...] = ()) -> AsyncIterator[SnapshotWatcher]:
+async def follow(client: "Client", also: tuple[str, ...] = (), *, polls: bool = True) -> AsyncIterator[SnapshotWatcher]:
     """Watch the store for the duration of the block. Raises `ClientError` if it is unreachable at the start.
 
-    ``also`` are further key prefixes for `SnapshotWatcher.view`.
+    ``also`` are further key prefixes for `SnapshotWatcher.view`. Without ``polls``, the caller has to run
+    `SnapshotWatcher.keep_asking`.
     """
     async with client.mirror(tuple(dict.fromkeys((*PREFIXES, *also)))) as mirror:
         follower = await SnapshotWatcher(client, mirror).ask()
-        asking = asyncio.create_task(follower.keep_asking())
+        asking = [asyncio.create_task(follower.keep_asking())] if polls else []
         try:
             yield follower
         finally:
-            asking.cancel()
-            await asyncio.wait([asking])
+            await cancel_all(*asking)
 
 
 async def read_snapshot(client: "Client") -> Snapshot:

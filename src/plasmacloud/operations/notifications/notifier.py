@@ -24,7 +24,7 @@ from plasmacloud.control.duties import TTL_S
 from plasmacloud.control.silence import is_silent, until_resumed
 from plasmacloud.operations.health.doctor_checks import run_checks
 from plasmacloud.operations.health.doctor_inputs import gather_inputs
-from plasmacloud.operations.health.overview import build_overview
+from plasmacloud.operations.health.published import overview_of
 from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher, follow
 from plasmacloud.operations.notifications.rules import Notice, NotificationRules, NotifierState, StoreOutage
 from plasmacloud.operations.notifications.sinks import SEND_S, Sink
@@ -154,7 +154,7 @@ async def _notify(
             findings = run_checks(await gather_inputs(client, tls))
             troubles, examined_s = [each for each in findings if not each.optional], now_s
         before = rules.told
-        notices = rules.look(build_overview(follower.current()), troubles, now_s)
+        notices = rules.look(await overview_of(client, follower.current()), troubles, now_s)
         if rules.told != before:
             kept = Txn().when(leadership.fence).then(put(TOLD, msgspec.json.encode(rules.told)))
             if not (await client.txn(kept)).succeeded:

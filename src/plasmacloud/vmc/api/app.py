@@ -50,7 +50,7 @@ def livez() -> str:
 async def readyz(client: Client) -> Response[str]:
     """Return 200 if the store is reachable, or else 503 with the reason."""
     try:
-        await client.get(records.PREFIX, prefix=True, count_only=True)
+        await client.get(records.PREFIX, count_only=True)
     except ClientError as error:
         return Response(f"{error}\n", status_code=503, media_type="text/plain")
     return Response("ok\n", media_type="text/plain")

@@ -18,10 +18,9 @@ from plasmacloud.common.authorization.guard import actor_of, lists, still_admitt
 from plasmacloud.common.http_api.problems import STORE, refusals
 from plasmacloud.vmc.api.bodies import ProjectFilter
 from plasmacloud.vmc.api.waits import Waits
-from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.service.events import events_between
 from plasmacloud.vmc.service.visibility import in_project, visible_events
-from plasmacloud.vmc.service.vms import PREFIXES
+from plasmacloud.vmc.service.vms.live_inventory import follow_inventory
 
 _ALIVE_S: Final = 10.0
 """The interval between keep-alive comments."""
@@ -40,13 +39,12 @@ async def list_events(
 async def _events(
     client: Client, waits: Waits, admitted: Callable[[], bool], actor: Actor, project: str
 ) -> AsyncIterator[ServerSentEventMessage]:
-    reader = InventoryReader()
-    async with client.mirror(PREFIXES) as mirror:
-        before = reader.read(mirror.view)
+    async with follow_inventory(client) as live:
+        mirror, before = live.mirror, live.current().inventory
         yield ServerSentEventMessage(event="live", data="{}")
         alive_at_s = time.monotonic() + _ALIVE_S
         while not waits.over and admitted():
-            revision, now = mirror.revision, reader.read(mirror.view)
+            revision, now = mirror.revision, live.current().inventory
             for each in visible_events(events_between(before, now), actor):
                 if each.kind == "vm" and not in_project(each.name, project):
                     continue

@@ -18,18 +18,18 @@ from plasmacloud.common.authorization.guard import actor_of, lists
 from plasmacloud.common.authorization.metrics import render_staleness
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.network_model.health import judge_networks
-from plasmacloud.common.network_model.state import read_state
+from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.control.conditions import Effect
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.api.usage import usage_metrics
-from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.assessment import FEW_VMS, Summary, is_current, read_summary
 from plasmacloud.vmc.model.inventory import Inventory, Vm
-from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.service.host_status import HOST_STATES, host_statuses
+from plasmacloud.vmc.service.machine_loss import MachineLosses
+from plasmacloud.vmc.service.protection import once_placed, read_protections
 from plasmacloud.vmc.service.vm_state import VM_STATES, is_too_large, state_of
 from plasmacloud.vmc.service.vms import read_inventory
 from plasmacloud.vmc.service.vms.reads import read_keys
-from plasmacloud.vmc.service.what_if import Outlook, simulate_host_loss
 from plasmacloud.vmc.sites.records import PREFIX as SITES
 from plasmacloud.vmc.sites.records import SiteState
 from plasmacloud.vmc.sites.status import site_status
@@ -64,12 +64,15 @@ class Metrics:
         path = str(scope.get("path_template") or "other")
         self._requests.labels(method if path != "other" else "other", path, str(status)).inc()
 
-    def render(self, cluster: Iterable[Metric]) -> bytes:
-        """Render this server's own metrics after those about the cluster."""
-        plane = CollectorRegistry()
-        plane.register(_Once(cluster))
+    def render(self) -> bytes:
         identities = render_staleness(self._verifier) if self._verifier is not None else b""
-        return generate_latest(plane) + generate_latest(self._own) + identities
+        return generate_latest(self._own) + identities
+
+
+def _render(metrics: Iterable[Metric]) -> bytes:
+    registry = CollectorRegistry()
+    registry.register(_Once(metrics))
+    return generate_latest(registry)
 
 
 @get("/metrics", summary="Prometheus metrics", media_type="text/plain", opt=lists("vm.read"), tags=["process"])
@@ -83,38 +86,49 @@ async def get_metrics(
     """
     try:
         async with asyncio.timeout(_STORE_S):
-            await client.get(records.PREFIX, count_only=True)
-        actor, inventory = actor_of(scope), await read_inventory(client)
-        cluster = await _cluster_metrics(client, actor, inventory)
-        used = await usage_metrics(client, pools.tls, actor, inventory) if usage else b""
+            summary, _ = await read_summary(client)
+        page = await _visible_page(client, actor_of(scope), summary)
+        page += await usage_metrics(client, pools.tls, actor_of(scope)) if usage else b""
     except (ClientError, TimeoutError):
-        cluster, used = [], b""
-    up = GaugeMetricFamily(_PREFIX + "store_up", "1 if the store answered during this scrape", bool(cluster))
-    return Response(metrics.render([*cluster, up]) + used, media_type=CONTENT_TYPE)
+        summary, page = None, b""
+    up = GaugeMetricFamily(_PREFIX + "store_up", "1 if the store answered during this scrape", bool(page))
+    what = "The store revision that the published assessment covers, or 0 if it is missing or outdated"
+    assessed = GaugeMetricFamily(_PREFIX + "assessed_revision", what, summary.revision if summary else 0)
+    return Response(page + _render([up, assessed]) + metrics.render(), media_type=CONTENT_TYPE)
 
 
-async def _cluster_metrics(client: Client, actor: Actor, inventory: Inventory) -> list[Metric]:
-    """Read the metrics. Those that depend on all VMs are left out for a caller who may not see some."""
-    visible = [vm for name, vm in inventory.vms.items() if actor.may("vm.read", name)]
-    if len(visible) < len(inventory.vms):
-        return [_vms_by_state(visible, inventory)]
-    what, networks = "1 if the networks can survive the loss of any one host", judge_networks(await read_state(client))
-    safe = GaugeMetricFamily("plasma_network_safe", what, networks.safe)
+async def _visible_page(client: Client, actor: Actor, summary: Summary | None) -> bytes:
+    """Return the cluster's metrics. Those that depend on all VMs are left out for a caller who may not see some."""
+    if not actor.unrestricted:
+        inventory = await read_inventory(client)
+        if len(visible := [vm for name, vm in inventory.vms.items() if actor.may("vm.read", name)]) < len(
+            inventory.vms
+        ):
+            return _render([_vms_by_state(visible, inventory)])
+    if summary is not None and (summary.vms > FEW_VMS or await is_current(client, summary)):
+        return summary.metrics.encode()
+    losses, site = (await read_protections(client)).losses, SiteState.of(await read_keys(client, SITES))
+    # The alerts for lost hosts and VMs must work without an assessor, but all servers must not simulate in its place.
+    return cluster_page(losses, await read_state(client), site, simulate=len(losses.inventory.vms) <= FEW_VMS)
+
+
+def cluster_page(losses: MachineLosses, networks: NetworkState, site: SiteState, *, simulate: bool = True) -> bytes:
+    """Render the metrics of the whole cluster. Without ``simulate``, no host counts as safe to lose."""
+    inventory, may_die = losses.inventory, False
+    if simulate and any(host.lease for host in inventory.hosts.values()):
+        may_die = not any(map(losses.with_state(once_placed(inventory), losses.store).risks, inventory.hosts))
+    what = "1 if the networks can survive the loss of any one host"
+    safe = GaugeMetricFamily("plasma_network_safe", what, judge_networks(networks).safe)
     what = "Space level of a storage server's file system: 0 ok, 1 nearly full, 2 no new replicas, 3 full"
     levels = GaugeMetricFamily(_PREFIX + "drive_space_level", what, labels=["pool", "server", "mount"])
-    for server in (await read_replica_status(client)).servers.values():
+    for server in losses.disks.servers.values():
         for usage in server.file_systems:
             levels.add_metric([server.pool, server.name, usage.mount], usage.level)
-    return [
-        *plane_metrics(inventory, await simulate_host_loss(client)),
-        safe,
-        levels,
-        *await _site_metrics(client, inventory),
-    ]
+    return _render([*_plane_metrics(inventory, may_die=may_die), safe, levels, *_site_metrics(inventory, site)])
 
 
-async def _site_metrics(client: Client, inventory: Inventory) -> list[Metric]:
-    status = site_status(inventory, SiteState.of(await read_keys(client, SITES)), time.time_ns(), ())
+def _site_metrics(inventory: Inventory, site: SiteState) -> list[Metric]:
+    status = site_status(inventory, site, time.time_ns(), ())
     if not (items := [item for item in status.items if item.kind == "vm"]):
         return []
     lag_s, problems = max(item.lag_s or 0.0 for item in items), sum(bool(item.problem) for item in items)
@@ -124,11 +138,9 @@ async def _site_metrics(client: Client, inventory: Inventory) -> list[Metric]:
     ]
 
 
-def plane_metrics(inventory: Inventory, outlook: Outlook) -> Iterator[Metric]:
+def _plane_metrics(inventory: Inventory, *, may_die: bool) -> Iterator[Metric]:
     """Yield the metrics of VMs, hosts and pools, starting with the one to alert on."""
-    may_die = GaugeMetricFamily(_PREFIX + "any_host_may_die", "1 if all VMs would fit after losing any one host")
-    may_die.add_metric([], outlook.may_die)
-    yield may_die
+    yield GaugeMetricFamily(_PREFIX + "any_host_may_die", "1 if all VMs would fit after losing any one host", may_die)
     hosts = host_statuses(inventory)
     yield _vms_by_state(inventory.vms.values(), inventory)
     yield _by_state("hosts", HOST_STATES, (host.state for host in hosts))

@@ -22,6 +22,7 @@ from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.ec2.app import Ec2Api
 from plasmacloud.vmc.ec2.authentication import Connect
 from plasmacloud.vmc.ec2.termination_protection import adopt_earlier_protection
+from plasmacloud.vmc.service.vms.live_inventory import share_mirror
 
 log = get_logger("api")
 
@@ -46,6 +47,7 @@ async def serve(
     await check_release_if_reachable(client)
     async with contextlib.AsyncExitStack() as stack:
         listener = stack.enter_context(bind(access.listen))
+        await stack.enter_async_context(share_mirror(client))
         verifier = audit = None
         if max_stale_s is not None:
             verifier = await stack.enter_async_context(open_verifier(client, max_stale_s=max_stale_s))

@@ -16,11 +16,11 @@ from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.vmc.host.usage.samples import HOST, Sample, UsageReport
 from plasmacloud.vmc.model.inventory import Inventory
-from plasmacloud.vmc.model.replica_status import ReplicaStatus, read_replica_status
+from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
 from plasmacloud.vmc.service.host_connection import connect_to_host
 from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm
-from plasmacloud.vmc.service.vms import read_inventory
+from plasmacloud.vmc.service.vms.live_inventory import read_cluster
 
 PREFIX: Final = "plasma_vmc_"
 SERIES: Final = {
@@ -58,13 +58,11 @@ async def ask_hosts(
     return reports
 
 
-async def usage_metrics(
-    client: Client, tls: TlsFiles | None, actor: Actor = UNRESTRICTED, inventory: Inventory | None = None
-) -> bytes:
+async def usage_metrics(client: Client, tls: TlsFiles | None, actor: Actor = UNRESTRICTED) -> bytes:
     """Return the current usage that ``actor`` may see, in Prometheus' text format. Raises `ClientError`."""
-    inventory = inventory or await read_inventory(client)
+    inventory, replicas, _ = await read_cluster(client)
     reports = await ask_hosts(inventory, inventory.hosts, tls)
-    return render_usage(inventory, await read_replica_status(client), reports, actor)
+    return render_usage(inventory, replicas, reports, actor)
 
 
 def pool_usage(disks: ReplicaStatus) -> dict[str, tuple[int, int]]:

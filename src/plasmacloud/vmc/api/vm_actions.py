@@ -20,11 +20,12 @@ from plasmacloud.common.http_api.idempotency import IdempotencyCache
 from plasmacloud.common.http_api.problems import INVALID, Problem
 from plasmacloud.vmc.api.bodies import VmAnswer, vm_answer
 from plasmacloud.vmc.api.waits import Waits
-from plasmacloud.vmc.model.inventory import InventoryReader, Vm
+from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service.convergence import NotConverging, has_converged
 from plasmacloud.vmc.service.protection import read_protections
-from plasmacloud.vmc.service.vms import PREFIXES, NoSuchVm
+from plasmacloud.vmc.service.vms import NoSuchVm
+from plasmacloud.vmc.service.vms.live_inventory import follow_inventory
 
 LONGEST_WAIT_S: Final = 3600.0
 
@@ -106,13 +107,12 @@ class VmActions:
 
     async def _follow(self, name: str, order: VmAction, within_s: float, has_ended: HasEnded) -> VmSpec:
         """Submit a request, and wait until it completes, can no longer complete, or times out."""
-        reader = InventoryReader()
-        async with self._client.mirror(PREFIXES) as mirror:
+        async with follow_inventory(self._client) as live:
             ordered = await order()
             with contextlib.suppress(NotConverging):
                 async with self._waits.within(within_s):
-                    while not has_ended(reader.read(mirror.view).vms.get(name), ordered):
-                        await mirror.changed(mirror.revision)
+                    while not has_ended(live.current().inventory.vms.get(name), ordered):
+                        await live.mirror.changed(live.mirror.revision)
         return ordered
 
 

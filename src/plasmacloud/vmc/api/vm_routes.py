@@ -1,5 +1,6 @@
 """The ``/v1/vms`` routes: read, create, change and control VMs."""
 
+import asyncio
 from typing import Annotated
 
 from litestar import Controller, Response, delete, get, post, put
@@ -67,7 +68,8 @@ class VmRoutes(Controller):
         """Return the VMs that the caller may read, or those of them that have every ``tag``, sorted by full name."""
         protections = await read_protections(client)
         vms = visible_inventory(protections.inventory, actor_of(scope), project).vms
-        return [vm_answer(vm, protections) for vm in vms.values() if vm.has_tags(tag or ())]
+        tagged = [vm for vm in vms.values() if vm.has_tags(tag or ())]
+        return await asyncio.to_thread(lambda: [vm_answer(vm, protections) for vm in tagged])
 
     @get("/{name:str}", summary="Get a VM", responses=refusals(NOT_FOUND, STORE), opt=needs("vm.read"))
     async def get_vm(self, name: str, client: Client, orders: VmActions, wait: Wait = "") -> VmAnswer:

@@ -206,6 +206,11 @@ class Inventory(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """The cache of `host_capacities`, which every simulated failover calls."""
         return {}
 
+    @functools.cached_property
+    def failovers(self) -> dict[str, Any]:
+        """The cache of `MachineLosses.failover`, whose result depends on nothing else."""
+        return {}
+
     def is_among(self, host: str, selectors: Collection[str]) -> bool:
         """Return whether a VM's list of required or preferred hosts includes this host."""
         return selects(selectors, host, self.zones.get(host, ""), self.hosts[host].tags if host in self.hosts else ())
@@ -231,6 +236,8 @@ _FIELDS: Final[Mapping[str, tuple[type[Any], type[Any], str]]] = {
 
 _SMALL: Final = (ZONES, CONDITIONS, HISTORIES, HOST_TAGS, SETTINGS_KEY, AUTO_REPAIR_KEY)
 """The other keys of an inventory. Their number does not grow with the VMs, so they are decoded after every change."""
+PREFIXES: Final = (*(prefix for prefix, (_, owner, _) in _FIELDS.items() if owner in (Host, PoolRecord, Vm)), *_SMALL)
+"""The key prefixes from which an `Inventory` without replicas is built."""
 
 
 class InventoryReader:

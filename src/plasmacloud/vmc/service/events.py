@@ -27,6 +27,8 @@ def events_between(before: Inventory, after: Inventory) -> Iterator[InventoryEve
             yield InventoryEvent(kind="host", name=name, what=what)
     for name in sorted(before.pools.keys() ^ after.pools.keys()):
         yield InventoryEvent(kind="pool", name=name, what="is online" if name in after.pools else "is offline")
+    if before.vms is after.vms:
+        return
     new_names = {
         vm.spec.uuid: name
         for name, vm in after.vms.items()

@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from plasmacloud.vmc.model.records import HostRecord
-from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.service.host_status import HostStatus, host_statuses
-from plasmacloud.vmc.service.vms import no_such_host, read_inventory
+from plasmacloud.vmc.service.vms import no_such_host
+from plasmacloud.vmc.service.vms.live_inventory import read_cluster
 from plasmacloud.vmc.service.what_if import Destination, outlook
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class HostDetails(HostStatus, frozen=True, kw_only=True):
 
 async def read_host(client: "Client", name: str) -> HostDetails:
     """Read the details of a host. Raises `NoSuchHost`."""
-    inventory = await read_inventory(client)
+    inventory, replicas, _ = await read_cluster(client)
     if name not in inventory.hosts:
         raise no_such_host(name, inventory.hosts)
     status = next(each for each in host_statuses(inventory) if each.name == name)
@@ -41,7 +41,7 @@ async def read_host(client: "Client", name: str) -> HostDetails:
     if record is not None and inventory.hosts[name].ready:
         pools = [
             PoolWay(pool=server.pool, address=server.address, reached=record.reaches.get(server.address, True))
-            for server in (await read_replica_status(client)).servers.values()
+            for server in replicas.servers.values()
             if not (server.stands_in_for or server.backend)
         ]
         pools += [

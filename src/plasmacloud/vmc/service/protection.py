@@ -6,10 +6,13 @@ involved.
 
 import asyncio
 import math
-from typing import TYPE_CHECKING
+import weakref
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from plasmacloud.client import get
 from plasmacloud.vmc.controller.capacity import demands, host_capacities
 from plasmacloud.vmc.controller.drain import plan_failover
 from plasmacloud.vmc.controller.next_step import HostState, NeedHost, Rules, next_step
@@ -17,11 +20,11 @@ from plasmacloud.vmc.controller.placement import place
 from plasmacloud.vmc.model.failover_settings import SUSPENSION_KEY
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Owner, Phase
-from plasmacloud.vmc.model.replica_status import ReplicaStatus, read_replica_status
+from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.service.machine_loss import MachineLosses
 from plasmacloud.vmc.service.machine_loss import join_names as join_names
 from plasmacloud.vmc.service.store_health import StoreHealth, store_health_if_known
-from plasmacloud.vmc.service.vms import read_inventory
+from plasmacloud.vmc.service.vms.live_inventory import read_cluster
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -60,13 +63,28 @@ class Protections:
         why = self.losses.obstacle(vm.name, host)
         return Protection(not why, why)
 
+    async def of_all(self, names: Iterable[str]) -> dict[str, Protection]:
+        """Return the protection of those VMs that should run, and let the event loop run between simulations."""
+        protections = {}
+        for name in names:
+            if protection := self.of(self.inventory.vms[name]):
+                protections[name] = protection
+                await asyncio.sleep(0)
+        return protections
+
+
+_LAST: Final["weakref.WeakKeyDictionary[Client, Protections]"] = weakref.WeakKeyDictionary()
+"""Each client's last result, whose simulations stay valid until a record changes."""
+
 
 async def read_protections(client: "Client") -> Protections:
     """Read the inventory, the store's health and the disk replicas, and return the protection of all VMs."""
-    inventory, store, disks, suspension = await asyncio.gather(
-        read_inventory(client), store_health_if_known(client), read_replica_status(client), client.get(SUSPENSION_KEY)
-    )
-    return Protections(inventory, store, disks, suspended=suspension.first is not None)
+    now, store = await asyncio.gather(read_cluster(client, get(SUSPENSION_KEY)), store_health_if_known(client))
+    last, suspended = _LAST.get(client), SUSPENSION_KEY in now.view
+    same_records = last and last.inventory is now.inventory and last.losses.disks is now.replicas
+    if not (last and same_records and (last.losses.store, last.losses.suspended) == (store, suspended)):
+        last = _LAST[client] = Protections(now.inventory, store, now.replicas, suspended=suspended)
+    return last
 
 
 def vms_without_failover(inventory: Inventory) -> dict[str, list[str]]:

@@ -15,7 +15,7 @@ from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.vmc.controller.drain import progress
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.lifecycle import Cause
-from plasmacloud.vmc.model.replica_status import ReplicaStatus, read_replica_status
+from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.service import hosts, vms
 from plasmacloud.vmc.service.moving import plan as move_plan
 from plasmacloud.vmc.service.moving.staging import cancel_move
@@ -23,6 +23,7 @@ from plasmacloud.vmc.service.pool_capacity import cancel_rebalance
 from plasmacloud.vmc.service.task_history import read_running
 from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
+from plasmacloud.vmc.service.vms.live_inventory import read_cluster
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 if TYPE_CHECKING:
@@ -138,7 +139,8 @@ def _of_pools(inventory: Inventory, disks: ReplicaStatus) -> Iterator[Task]:
 
 async def read_tasks(client: "Client", actor: Actor = UNRESTRICTED) -> list[Task]:
     """Read the running tasks that the actor may see. Raises `ClientError`."""
-    derived = find_tasks(await vms.read_inventory(client), await read_replica_status(client))
+    inventory, replicas, _ = await read_cluster(client)
+    derived = find_tasks(inventory, replicas)
     tasks = {task.id: task for task in derived if sees_task(actor, task)}
     with contextlib.suppress(RequestRefused):  # A user of the store may have no access to the history.
         for each in await read_running(client, actor):

@@ -16,11 +16,11 @@ from plasmacloud.vmc.model.devices import NIC_SLOTS, ROOT_DISK, Bus
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.network_names import derived_address, ip_address, network_of, nics_of, uses_switch
 from plasmacloud.vmc.model.records import HAS_GUEST, Copies, Owner, Phase, VmSpec
-from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.vms import NoSuchDevice, VmError, Warn
 from plasmacloud.vmc.service.vms.errors import refuse_if_protected
+from plasmacloud.vmc.service.vms.live_inventory import read_cluster
 from plasmacloud.vmc.tasks.goals import DriveClassGoal, record_request
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ async def read_disks(client: "Client", name: str) -> list[DiskAnswer]:
     """Return a VM's disks, beginning with the root disk."""
     vm = await find_vm(client, name)
     assert vm.spec is not None
-    return list_disks(vm, (await read_replica_status(client)).copies.get(vm.spec.disk))
+    return list_disks(vm, (await read_cluster(client)).replicas.copies.get(vm.spec.disk))
 
 
 def list_disks(vm: Vm, copies: Copies | None) -> list[DiskAnswer]:

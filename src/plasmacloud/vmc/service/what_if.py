@@ -1,5 +1,6 @@
 """Simulate the loss of a host: where its VMs would be placed, and what else would be lost with its machine."""
 
+import asyncio
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
@@ -57,15 +58,18 @@ class Outlook(msgspec.Struct, frozen=True, kw_only=True):
 
 async def simulate_host_loss(client: "Client", host: str | None = None) -> Outlook:
     """Simulate the loss of the machine ``host``, or by default of each host in turn. Raises `NoSuchHost`."""
-    now = (await read_protections(client)).losses
-    losses = MachineLosses(once_placed(now.inventory), now.disks, now.store, suspended=now.suspended)
+    return await asyncio.to_thread(_simulate, (await read_protections(client)).losses, host)
+
+
+def _simulate(now: MachineLosses, host: str | None) -> Outlook:
+    losses = now.with_state(once_placed(now.inventory), now.store)
     hosts = losses.inventory.hosts
     if host is None:
         others = [risk for machine in losses.machines if machine not in hosts for risk in losses.risks(machine)]
         return msgspec.structs.replace(
             _outlook(losses, hosts),
             others=others,
-            double_loss=None if losses.disks is None else double_loss(losses.disks),
+            double_loss=double_loss(losses.disks),
         )
     if host not in hosts and host not in losses.machines:
         raise no_such_host(host, [*hosts, *losses.machines])

@@ -4,11 +4,14 @@ Every change and every read of records is an API request. Only the abstract meth
 between `direct.DirectCloud` and `remote.RemoteCloud`.
 """
 
+import contextlib
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Protocol
+
+import msgspec
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.units import format_duration
@@ -26,6 +29,7 @@ from plasmacloud.vmc.service.protection import Protection, Protections
 if TYPE_CHECKING:
     from websockets.asyncio.client import ClientConnection
 
+    from plasmacloud.operations.health.overview import Overview
     from plasmacloud.operations.health.snapshot import Snapshot
     from plasmacloud.vmc.model.records import VmSpec
     from plasmacloud.vmc.service.console_location import VmLocation
@@ -83,12 +87,22 @@ class Cloud(VmOperations, SnapshotOperations, HostOperations, ClusterOperations,
         state = await self._api.get("/v1/state", ClusterState, query)
         return _ReportedProtections(InventoryReader().read(with_changes({}, state)), state.protections)
 
-    async def snapshot(self) -> "Snapshot | None":
+    async def snapshot(self, state: ClusterState | None = None) -> "Snapshot | None":
         """Return the state of the whole cluster, or None for a user who sees only some projects."""
         from plasmacloud.operations.health.snapshot import SnapshotReader
 
-        state = await self._api.get("/v1/state", ClusterState, {"part": ["health"]})
+        state = state or await self._api.get("/v1/state", ClusterState, {"part": ["health"]})
         return SnapshotReader().read(with_changes({}, state), state.store, time.time_ns()) if state.complete else None
+
+    async def overview(self) -> "Overview | None":
+        """Return the assessment of the whole cluster, or None for a user who sees only some projects."""
+        from plasmacloud.operations.health.overview import Overview, build_overview
+
+        state = await self._api.get("/v1/state", ClusterState, {"part": ["health"], "assessed": True})
+        with contextlib.suppress(msgspec.MsgspecError):  # There is none, or it is in the format of another release.
+            return msgspec.json.decode(state.overview, type=Overview)
+        snapshot = await self.snapshot(None if state.overview else state)
+        return None if snapshot is None else build_overview(snapshot)
 
     @abstractmethod
     def follow_health(self) -> AbstractAsyncContextManager[LiveHealth]: ...

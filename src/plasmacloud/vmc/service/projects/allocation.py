@@ -15,10 +15,10 @@ from plasmacloud.common.authorization.project_limits import claim, limits_in
 from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.vmc.model import quotas
 from plasmacloud.vmc.model.admission import Refusal
-from plasmacloud.vmc.model.inventory import InventoryReader, View
+from plasmacloud.vmc.model.inventory import Inventory, View
 from plasmacloud.vmc.model.quotas import ProjectUsage
 from plasmacloud.vmc.model.records import VmSpec
-from plasmacloud.vmc.model.replica_status import replica_status_in
+from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots, parse_snapshot_image
 from plasmacloud.vmc.model.transactions import unchanged
 from plasmacloud.vmc.service.pool_capacity import POOL_ALLOCATIONS, needs_capacity
@@ -28,18 +28,28 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 _QUEUE_S: Final = 10.0
-_QUEUES: Final["weakref.WeakKeyDictionary[Client, asyncio.Lock]"] = weakref.WeakKeyDictionary()
+_QUEUES: Final["weakref.WeakKeyDictionary[Client, tuple[asyncio.Lock, list[asyncio.Timeout]]]"] = (
+    weakref.WeakKeyDictionary()
+)
 
 
 @contextlib.asynccontextmanager
 async def in_turn(client: "Client") -> AsyncIterator[None]:
-    """Let the allocations of one process take turns, which spares them conflicts. Safety does not depend on it."""
-    lock, held = _QUEUES.setdefault(client, asyncio.Lock()), False
+    """Let the allocations of one process take turns, which spares them conflicts. Safety does not depend on it.
+
+    A request leaves the queue and goes ahead only if no other has succeeded for a while.
+    """
+    (lock, waiting), held = _QUEUES.setdefault(client, (asyncio.Lock(), [])), False
     try:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_QUEUE_S):
+        with contextlib.suppress(TimeoutError), contextlib.ExitStack() as stack:
+            async with asyncio.timeout(_QUEUE_S) as timeout:
+                waiting.append(timeout)
+                stack.callback(waiting.remove, timeout)
                 held = await lock.acquire()
         yield
+        for other in waiting:
+            if not other.expired():
+                other.reschedule(asyncio.get_running_loop().time() + _QUEUE_S)
     finally:
         if held:
             lock.release()
@@ -48,12 +58,12 @@ async def in_turn(client: "Client") -> AsyncIterator[None]:
 class Allocator:
     """The cluster and one project at one revision. Raises `ProjectError`."""
 
-    def __init__(self, view: View, project: str) -> None:
+    def __init__(self, inventory: Inventory, replicas: ReplicaStatus, view: View, project: str) -> None:
         self.view = view
         self.project = project
         self.limits = limits_in(view, project)
-        self.inventory = InventoryReader().read(view)
-        self.placement = Placement(self.inventory, replica_status_in(view))
+        self.inventory = inventory
+        self.placement = Placement(inventory, replicas)
 
     def usage(self, *changed: VmSpec) -> ProjectUsage:
         return quotas.usage_of(self.project, self.inventory, self.placement.places.copies, self.view, changed)

@@ -40,7 +40,7 @@ from plasmacloud.vmc.service.vms.errors import (
     VmError,
     no_such_vm,
 )
-from plasmacloud.vmc.service.vms.reads import decode_or_none, read_keys
+from plasmacloud.vmc.service.vms.reads import decode_or_none, read_inventory
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -174,7 +174,7 @@ async def check_after(client: "Client", name: str, after: Iterable[str]) -> tupl
             raise NotAllowedInProject(f"{name} cannot be started after {each}, which is not in its project")
     if name in names:
         raise VmError(f"{name} cannot be started after itself")
-    there = [key.removeprefix(records.VMS) for key in await read_keys(client, records.VMS)] if names else []
+    there = [it.name for it in (await read_inventory(client)).vms.values() if it.spec or it.illegible] if names else []
     for each in names:
         if each not in there:
             raise no_such_vm(each, there)

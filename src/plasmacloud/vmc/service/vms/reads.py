@@ -1,52 +1,28 @@
 """Consistent reads of the records of VMs, hosts and pools."""
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from plasmacloud.client import RangeResult, Txn, get
 from plasmacloud.common.authorization.project_limits import ProjectError, keys_of
-from plasmacloud.control.conditions import CONDITIONS
-from plasmacloud.control.zone_records import ZONES
-from plasmacloud.vmc.model import records, replica_status
-from plasmacloud.vmc.model.host_health import HISTORIES
-from plasmacloud.vmc.model.host_selectors import HOST_TAGS
+from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.image_catalog import IMAGES
-from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
-from plasmacloud.vmc.model.migration_settings import AUTO_REPAIR_KEY, SETTINGS_KEY
+from plasmacloud.vmc.model.inventory import PREFIXES as PREFIXES
+from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.records import Move
 from plasmacloud.vmc.service.pool_capacity import POOL_ALLOCATIONS
 from plasmacloud.vmc.service.projects.allocation import Allocator
 from plasmacloud.vmc.service.vms.errors import NoSuchProject
+from plasmacloud.vmc.service.vms.live_inventory import read_cluster
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client, KeyValue
 
-PREFIXES: Final = (
-    records.HOSTS,
-    records.ALIVE,
-    records.DRAINS,
-    records.DEATHS,
-    records.POOLS,
-    records.VMS,
-    records.OWNERS,
-    records.EXPORTS,
-    records.REPORTS,
-    records.ARRIVALS,
-    records.DEPARTURES,
-    SETTINGS_KEY,
-    AUTO_REPAIR_KEY,
-    ZONES,
-    HOST_TAGS,
-    CONDITIONS,
-    HISTORIES,
-)
-"""The key prefixes from which an `Inventory` is built."""
-
 
 async def read_inventory(client: "Client") -> Inventory:
     """Read all hosts, pools and VMs at one revision."""
-    return InventoryReader().read(await read_keys(client, *PREFIXES, records.COPIES, records.SERVERS))
+    return (await read_cluster(client)).inventory
 
 
 async def read_moves(client: "Client", vm: str) -> tuple[Move, ...]:
@@ -62,9 +38,9 @@ async def read_moves(client: "Client", vm: str) -> tuple[Move, ...]:
 
 async def read_allocator(client: "Client", project: str) -> Allocator:
     """Read hosts, VMs, storage and a project's limits at one revision. Raises `NoSuchProject`."""
-    prefixes = (*PREFIXES, *replica_status.PREFIXES, IMAGES, POOL_ALLOCATIONS)
+    reads = (get(IMAGES, prefix=True), get(POOL_ALLOCATIONS, prefix=True), *map(get, keys_of(project)))
     try:
-        return Allocator(await read_keys(client, *prefixes, *keys_of(project)), project)
+        return Allocator(*await read_cluster(client, *reads), project)
     except ProjectError as error:
         raise NoSuchProject(str(error), hint=error.hint) from error
 

@@ -1,0 +1,142 @@
+"""The one mirror from which a server answers all its requests about hosts, VMs and disks.
+
+Reads stay linearizable. Each begins with a small read of the store, and waits until the mirror has reached that
+revision, so a caller sees every earlier write, even one through another server. If the mirror lags, the request reads
+the store instead. The first request opens the mirror, so a server that is not used receives no changes.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from plasmacloud.client import RangeResult, Txn, get
+from plasmacloud.client.errors import Compacted, RequestRefused
+from plasmacloud.client.ops import Get
+from plasmacloud.vmc.model import replica_status
+from plasmacloud.vmc.model.inventory import PREFIXES, Inventory, InventoryReader, View
+from plasmacloud.vmc.model.records import COPIES, PREFIX
+from plasmacloud.vmc.model.replica_status import ReplicaStatus, replica_status_in
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client, KeyValue, Mirror
+
+_DECODED: Final = (*PREFIXES, *replica_status.PREFIXES)
+_LAG_S: Final = 2.0
+
+
+class ClusterRecords(NamedTuple):
+    """The cluster at one revision. ``view`` has at least the further keys that were asked for."""
+
+    inventory: Inventory
+    replicas: ReplicaStatus
+    view: View
+
+
+class LiveInventory:
+    """Decodes the changes of a mirror when they are needed."""
+
+    def __init__(self, mirror: "Mirror") -> None:
+        self.mirror = mirror
+        self._reader = InventoryReader()
+        self._changed: set[str] = set()
+        self._stored: dict[str, KeyValue] = {}
+        self._server_keys: set[str] = set()
+        self._replicas = ReplicaStatus({}, {})
+        mirror.subscribe(self._note)
+
+    def _note(self, keys: Sequence[str]) -> None:
+        self._changed.update(keys)
+        if len(self._changed) > 2 * len(self.mirror.current):  # Deleted keys must not pile up between requests.
+            self.current()
+
+    def current(self) -> ClusterRecords:
+        """Return what the mirror shows. The view has all its keys, and may change at the next ``await``."""
+        changed, self._changed, mirrored = self._changed, set(), self.mirror.current
+        for key in changed:
+            if (kv := mirrored.get(key)) is None:
+                self._stored.pop(key, None)
+            else:
+                self._stored[key] = kv
+        inventory = self._reader.update(self._stored, changed)
+        if of_replicas := {key for key in changed if key.startswith(replica_status.PREFIXES)}:
+            keys = self._server_keys | of_replicas
+            self._server_keys = {key for key in keys if key in self._stored and not key.startswith(COPIES)}
+            servers = replica_status_in({key: self._stored[key] for key in sorted(self._server_keys)})
+            self._replicas = replace(servers, copies=inventory.replicas.copies)
+        return ClusterRecords(inventory, self._replicas, self._stored)
+
+
+class _SharedMirror:
+    def __init__(self, client: "Client", stack: contextlib.AsyncExitStack) -> None:
+        self._client, self._stack = client, stack
+        self._opening = asyncio.Lock()
+        self._live: LiveInventory | None = None
+
+    async def catch_up(self, reads: Sequence[Get]) -> tuple[LiveInventory, int, View] | None:
+        """Return the mirror, once it has reached the revision of these reads, and their result. None if it lags."""
+        rollbacks, shown = (self._live.mirror.rollbacks, self._live.mirror.revision) if self._live else (0, 0)
+        revision, view = await _read(self._client, reads or [get(PREFIX)])
+        async with self._opening:
+            if self._live is None:
+                try:
+                    mirror = await self._stack.enter_async_context(self._client.mirror([*_DECODED, SNAPSHOTS]))
+                except (RequestRefused, Compacted):  # A user of the store may have access to only some of the keys.
+                    return None
+                self._live = LiveInventory(mirror)
+        if revision < shown:  # The store was restored. This makes the mirror load its keys again.
+            self._client.timeline.report(rollbacks, shown)
+        return (self._live, revision, view) if await self._live.mirror.reached(revision, _LAG_S) else None
+
+
+_SHARED: Final["dict[Client, _SharedMirror]"] = {}
+
+
+@contextlib.asynccontextmanager
+async def share_mirror(client: "Client") -> AsyncIterator[None]:
+    """Answer this client's `read_cluster` and `follow_inventory` from one mirror, for the duration of the block."""
+    async with contextlib.AsyncExitStack() as stack:
+        _SHARED[client] = _SharedMirror(client, stack)
+        try:
+            yield
+        finally:
+            del _SHARED[client]
+
+
+async def read_cluster(client: "Client", *reads: Get, raw: bool = False) -> ClusterRecords:
+    """Read hosts, VMs, replicas and further keys at one revision. Raises `ClientError`.
+
+    With ``raw``, the view also has the stored records of hosts, VMs, replicas and snapshots.
+    """
+    if client in _SHARED and (caught_up := await _SHARED[client].catch_up(reads)):
+        live, revision, view = caught_up
+        shown, (inventory, replicas, stored) = live.mirror.revision, live.current()
+        stored = dict(stored) if raw else {}
+        with contextlib.suppress(Compacted):
+            if reads and shown > revision:
+                _, view = await _read(client, [replace(each, revision=shown) for each in reads])
+            return ClusterRecords(inventory, replicas, {**stored, **view})
+    prefixes = (*_DECODED, SNAPSHOTS) if raw else _DECODED
+    _, view = await _read(client, [*(get(prefix, prefix=True) for prefix in prefixes), *reads])
+    inventory = InventoryReader().read(view)
+    servers = replica_status_in({key: kv for key, kv in view.items() if not key.startswith(COPIES)})
+    return ClusterRecords(inventory, replace(servers, copies=inventory.replicas.copies), view)
+
+
+@contextlib.asynccontextmanager
+async def follow_inventory(client: "Client") -> AsyncIterator[LiveInventory]:
+    """Follow hosts and VMs, beginning with every write so far. Raises `ClientError`."""
+    if client in _SHARED and (caught_up := await _SHARED[client].catch_up(())):
+        yield caught_up[0]
+    else:
+        async with client.mirror(PREFIXES) as mirror:
+            yield LiveInventory(mirror)
+
+
+async def _read(client: "Client", reads: Sequence[Get]) -> tuple[int, View]:
+    answer = await client.txn(Txn().then(*reads))
+    stored = (kv for result in answer.responses if isinstance(result, RangeResult) for kv in result)
+    return answer.header.revision, {kv.key.decode(errors="surrogateescape"): kv for kv in stored}
