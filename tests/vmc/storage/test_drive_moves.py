@@ -14,13 +14,14 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from drive_rig import DATA, SIZE, Server
-from replica_rig import OPEN, checksum, write
+from replica_rig import OPEN, BadSectors, checksum, write
 
 from plasmacloud.base.files.identity import accept_replacement
 from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.model.snapshots import new_snapshot_id
 from plasmacloud.vmc.storage.builtin.drives.mover import Mover
 from plasmacloud.vmc.storage.builtin.files import health
+from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.drive_set import VolumeRequest
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.snapshots.manager import SnapshotManager
@@ -393,7 +394,7 @@ def test_a_volume_leaves_a_nearly_full_drive_only_for_a_clearly_emptier_one(tmp_
 def test_a_stored_file_is_moved_as_its_verifier_has_repaired_it(tmp_path):
     server = Server(tmp_path).fill()
     server.mover("b").stored_file(
-        server.volume.path, Mock(extents=lambda _: [(0, 6)], read_blocks=lambda *_: (b"intact", b""))
+        server.volume.path, Mock(extents=lambda _: [(0, 6)], read_blocks=lambda *_: (b"intact", block_crcs(b"intact")))
     )
     assert server.volume.path.read_bytes()[:6] == b"intact"
 
@@ -441,3 +442,12 @@ def test_a_stored_file_that_is_replaced_during_its_move_keeps_the_new_content(tm
     path.write_bytes(b"old")
     server.mover("a", replace_file).stored_file(path)
     assert path.read_bytes() == b"new"
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+def test_a_move_finishes_with_an_unreadable_block_but_first_reads_it_again(tmp_path, monkeypatch, recovers):
+    server, unreadable = Server(tmp_path).fill(), BadSectors(monkeypatch).blocks
+    unreadable.add((server.volume.path.stat().st_ino, 0))
+    server.move("b", lambda _: recovers and unreadable.clear())
+    assert (server.drives_with_data(), server.volume.read(4096, SIZE - 4096)) == (["b"], DATA[4096:])
+    assert server.volume.read_intact(0, 4096) == (DATA[:4096] if recovers else None)
