@@ -15,14 +15,14 @@ import ssl
 import statistics
 import tempfile
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final
 
 import aiohttp
 import msgspec
 
-from bench._recorded_cluster import recorded_cluster
+from bench._recorded_cluster import VMS_PER_HOST, recorded_cluster
 from bench.harness import BenchError
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.base.tasks import cancel_all
@@ -44,8 +44,18 @@ _SURVEY_S: Final = 300.0
 """A storage server whose disks grow rewrites its usage at this interval."""
 
 
-async def measure_cluster(directory: Path | None, hosts: int) -> dict[str, float]:
-    """Return the figures for this number of recorded hosts. Raises `BenchError`."""
+def measure_clusters(directory: Path | None, sizes: Sequence[int]) -> dict[str, dict[str, float]]:
+    """Return each figure for each number of recorded hosts. Raises `BenchError`."""
+    if not all(2 <= hosts <= 250 for hosts in sizes):
+        raise BenchError("the number of hosts must be between 2 and 250")
+    rows: dict[str, dict[str, float]] = {}
+    for hosts in sizes:
+        for name, value in asyncio.run(_measure_cluster(directory, hosts)).items():
+            rows.setdefault(name, {})[f"{hosts} hosts, {hosts * VMS_PER_HOST} VMs"] = value
+    return rows
+
+
+async def _measure_cluster(directory: Path | None, hosts: int) -> dict[str, float]:
     if not shutil.which("prometheus"):
         raise BenchError("prometheus is not installed", hint="apt-get install prometheus")
     async with contextlib.AsyncExitStack() as stack:
