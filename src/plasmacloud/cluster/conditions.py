@@ -15,8 +15,10 @@ import msgspec
 from plasmacloud.base import pki
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.files.file_worker import FileWorker
+from plasmacloud.base.process_info import command_line
 from plasmacloud.client import Client, ClientError
 from plasmacloud.client.leases import boottime_s
+from plasmacloud.cluster import encryption
 from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.registration import Machine
 from plasmacloud.cluster.space_check import SpaceCheck, role_directories
@@ -129,11 +131,17 @@ class MachineChecks:
         def poll() -> None:
             if (state := read_state(self._machine.run_dir)) is not None:
                 self._space.poll(role_directories(state))
+                with contextlib.suppress(OSError):  # A device has just been removed.
+                    surveys.append(encryption.survey(command_line(role.pid) for role in state.roles))
 
+        surveys: list[dict[str, bool]] = []
         worker = FileWorker()
         while True:
             await asyncio.sleep(_SPACE_POLL_S)
             await asyncio.wrap_future(worker.submit(poll))
+            if surveys:
+                self._machine.encrypted.clear()
+                self._machine.encrypted.update(surveys.pop())
 
     async def _check_locally(self) -> None:
         roles, machine = RoleCheck(), self._machine

@@ -60,6 +60,8 @@ class MachineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The size limit for each role's log files."""
     min_failure_timeout: str = ""
     """The lower limit for the roles' leases and failure timeouts. The host's lease has its own setting."""
+    require_encryption: bool = False
+    """Whether the machine refuses to start or reload with a data directory, drive or ``pki`` that is not on LUKS."""
 
     @property
     def addresses(self) -> dict[Network, str]:

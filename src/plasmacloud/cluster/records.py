@@ -115,6 +115,8 @@ class MachineStatus(msgspec.Struct, frozen=True, kw_only=True):
     """What the machine's probes find. It is None on a loopback address."""
     authority_until_ns: int = 0
     """The expiry time of the machine's copy of the CA certificate, or 0 if it is unknown."""
+    encrypted: dict[str, bool] = {}
+    """Whether each directory of its roles is on dm-crypt. Unencrypted swap is listed as ``swap``."""
 
 
 class TokenRecord(msgspec.Struct, frozen=True, kw_only=True):

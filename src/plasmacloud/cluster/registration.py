@@ -52,6 +52,8 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
     run_dir: Path
     pki: Path | None
     links: LinkService | None = None
+    encrypted: dict[str, bool] = {}
+    """`MachineChecks` keeps this up to date, because a failing drive must not delay the status."""
 
     @property
     def tls(self) -> TlsFiles | None:
@@ -83,6 +85,7 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
             certificate_until_ns=until_ns,
             roles=roles,
             key=key,
+            encrypted=dict(self.encrypted),
             links=None if self.links is None else self.links.report(),
             authority_until_ns=0 if self.pki is None else _describe(self.pki / "ca.crt")[0],
             closed=self.tls is not None and self.tls.roster.closed,

@@ -17,6 +17,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.text_file import expand_path
 from plasmacloud.cli.common.command_flags import find_mistakes, flags_of, to_arguments, to_environment
 from plasmacloud.cli.common.lazy import Lazy
+from plasmacloud.cluster.encryption import data_directories, require_encryption
 from plasmacloud.cluster.machine_config import MachineConfig, Mistake, Roles, read_machine, unknown
 from plasmacloud.cluster.roles import (
     ESSENTIAL,
@@ -49,7 +50,10 @@ def read_server(file: Path) -> tuple[MachineConfig, list[Role]]:
             f"backup-{key}": it for key, it in given["backup"].items() if key in ("to", "key-file", "s3-credentials")
         }
         given = {name: {**shared, **it} if name in ("api", "console") else it for name, it in given.items()}
-    return machine, make_roles(machine, {ON_EVERY_MACHINE: {}, **given})
+    roles = make_roles(machine, {ON_EVERY_MACHINE: {}, **given})
+    if machine.require_encryption:
+        require_encryption([machine.directory, *data_directories(role.argv for role in roles)])
+    return machine, roles
 
 
 def check_notify_urls(roles: Sequence[Role]) -> None:

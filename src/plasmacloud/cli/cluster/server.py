@@ -35,6 +35,7 @@ endpoints = ["10.0.0.1:2379"]   # initial store members; the others are discover
 logs = "auto"                   # "journal", "files", or "auto": the journal if available
 log-size = "50MiB"              # size limit for each role's log files
 min-failure-timeout = ""        # optional: "10s" lengthens the leases of storage servers and controllers
+require-encryption = false      # true: refuse directories that are not on LUKS
 
 # One table per role. Its keys are the flags of the role's command; most are derived from the settings above.
 

@@ -25,8 +25,8 @@ def doctor(settings: CloudSettings, bundle: Path | None = None) -> int:
 
     Checks for ports that need no credentials, old or unverified backups, disks that are filling up, clock skew,
     certificates that are not being renewed, unfinished upgrades, crash-looping roles, swap, overcommitted memory, slow
-    bonds and hosts that a reboot cannot empty. It also includes the current advice of `plasma status`. The exit code
-    is 0 only if no problem is found; a suggested setting is not a problem.
+    bonds and hosts that a reboot cannot empty. It also includes the current advice of `plasma status`, and says
+    which machines encrypt their data. The exit code is 0 only if no problem is found; a suggestion is not one.
     """
     if bundle is not None:
         from plasmacloud.cli.status.bundle import write_bundle
