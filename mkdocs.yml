@@ -23,6 +23,7 @@ nav:
   - Virtual machines:
       - vms/manage.md
       - vms/images-and-installers.md
+      - vms/hardware.md
       - vms/import.md
       - vms/snapshots.md
       - vms/live-migration.md
@@ -34,6 +35,7 @@ nav:
       - cluster/links.md
       - cluster/vm-networks.md
       - cluster/pools-and-drives.md
+      - cluster/encryption.md
       - cluster/ceph.md
       - cluster/users-and-projects.md
       - cluster/tls.md

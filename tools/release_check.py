@@ -31,7 +31,7 @@ PARTS = {
     "mutation": "tests notice each removed sync and permission check, and the simulator finds planted storage bugs",
     "scenarios": "the end-to-end tests and model searches that do not fit into CI",
     "third-party": "long runs with other systems, OpenTofu and Ansible",
-    "nested-kvm": "KVM, vhost-net, VLANs and OVN's kernel datapath, on Debian's kernel in an emulated machine",
+    "nested-kvm": "KVM, VFIO, LUKS, vhost-net, VLANs and OVN's kernel datapath, in an emulated machine",
     "package": "the manual on three systemd-nspawn machines with the Debian package (needs root)",
     "lab": "every scenario of the lab, with its time limits (needs an idle machine)",
     "figures": "rewrite the manual's results from the lab part, and measure its benchmarks again",

@@ -19,6 +19,7 @@ SYNONYMS = {
 MEMBERSHIPS = {"vm nic", "vm key", "vm password", "pool", "host", "cluster zone", "cluster store", "s3", "site"}
 """The groups in which something joins or leaves, and no data is deleted."""
 WITHOUT_ROUTE = {
+    "it reads the hardware of this machine": "host devices",
     "servers": r".*serve|server|up|notify|host (run|agent|switch|gateway|take-over)",
     "clients of an API that audits them": r"log(in|out)|whoami|(token|iam|audit|ha) .*",
     "readers": r"(kv|chainfire|cluster store).* (get|watch|list|show|status|members)|"

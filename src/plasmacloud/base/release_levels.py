@@ -28,6 +28,8 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "rollback-marks": 6,
     "store-assignments": 6,
     "server-reports": 6,
+    "hardware-version-5": 6,
+    "ProjectLimits.host_devices": 6,
     "VmSpec.freeze": 6,
     "VmSpec.freeze_timeout_s": 6,
     "retired-standbys": 6,

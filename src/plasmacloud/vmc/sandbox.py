@@ -44,6 +44,7 @@ _DENIED_X86_64 = (
     *(188, 189, 197, 198, 463, 466),  # setxattr and removexattr with a path
     *(165, 272, 308, 321, 248, 250),  # mount, unshare, setns, bpf, add_key, keyctl
 )
+_RLIMIT_MEMLOCK = 8
 _SO_ATTACH_FILTER, _SO_LOCK_FILTER = 26, 44
 _TUNSETIFF, _IFF_TAP_NO_PI, _IFF_VNET_HDR, _IFF_MULTI_QUEUE = 0x400454CA, 0x1002, 0x4000, 0x100
 
@@ -62,6 +63,7 @@ def sandbox_command(
     vhosts: "tuple[int, ...]" = (),
     pairs: "tuple[tuple[int, bytes], ...]" = (),
     memory_files: "tuple[tuple[int, str], ...]" = (),
+    locked_bytes: int = 0,
 ) -> list[str]:
     """Return a command line that runs ``argv`` confined.
 
@@ -71,11 +73,12 @@ def sandbox_command(
     of the TAP interface to open under it, and whether frames have a virtio header. An interface that is listed several
     times has that many queues. ``vhosts`` are descriptor numbers for vhost-net. Each of ``pairs`` is a descriptor
     number and a filter; the ends of `open_filtered_pair` get that number and the next. Each of ``memory_files`` is
-    the descriptor number and name of an empty file in memory.
+    the descriptor number and name of an empty file in memory. ``locked_bytes`` is how much memory it may lock.
     """
     options = [f"read={path}" for path in read] + [f"write={path}" for path in write]
     options += [f"tap={number}:{int(header)}:{name}" for number, name, header in taps]
     options += [f"memory-file={number}:{name}" for number, name in memory_files]
+    options += [f"locked={locked_bytes}"] if locked_bytes else []
     options += [f"vhost={number}" for number in vhosts]
     options += [f"pair={number}:{program.hex()}" for number, program in pairs]
     options += [f"user={':'.join(map(str, user))}"] if user else []
@@ -225,6 +228,8 @@ def _launch(options: list[str], argv: list[str]) -> None:
         for offset, end in enumerate(open_filtered_pair(bytes.fromhex(program))):
             os.dup2(end.fileno(), int(number) + offset)
             end.close()
+    for limit in values("locked"):
+        _checked(_libc.setrlimit(_RLIMIT_MEMLOCK, struct.pack("QQ", int(limit), int(limit))), "RLIMIT_MEMLOCK")
     read, write = values("read"), values("write")
     ruleset = _ruleset([*SYSTEM_FILES, argv[0], *read], ["/dev/null", *write])
     private_files = [path for path in (*read, *write) if os.access(path, os.F_OK)] if values("owner-access") else []

@@ -25,6 +25,7 @@ GROUPS = ("vm", "image", "pool", "network", "host", "task", "status", "top", "do
 WITHOUT_API = {
     *("vm serve", "pool serve", "network serve", "host run"),  # servers
     *("host agent", "host switch", "host gateway", "host take-over"),  # the processes of a host
+    "host devices",  # it reads the hardware of this machine
     "pool add",  # like `pool serve`, it defines what the hosts connect to and trust
     "vm destroy",  # only explains that it is ambiguous
 }

@@ -19,10 +19,17 @@ from plasmacloud.base.process import ManagedProcess
 from plasmacloud.guests.linux.initrd import _libraries, cpio_archive, find_file, load_order
 from plasmacloud.guests.linux.packages import Packages
 
+# On one emulated processor, an agent's imports alone can take longer than the 20 seconds after which it counts as hung.
+PATIENT_HOST = """
+import runpy
+from plasmacloud.vmc.host.keeper import agent_process
+agent_process.SILENT_S = 300.0
+runpy.run_module("plasmacloud", run_name="__main__")
+"""
 _MODULES = ("virtio_pci", "virtio_net", "9pnet_virtio", "9p", "kvm_amd", "vhost_net", "bridge")
 _INIT = """#!/busybox sh
 /busybox --install -s /applets
-export PATH=/usr/bin:/usr/sbin:/applets
+export PATH=/usr/bin:/usr/sbin:/applets PYTHONPATH={source}
 mount -t proc proc /proc; mount -t sysfs sys /sys; mount -t devtmpfs dev /dev
 for module in /modules/*; do insmod $module; done
 chgrp 36 /dev/kvm; chmod 660 /dev/kvm
@@ -48,7 +55,13 @@ def debian_kernel(work: Path) -> Path:
 
 
 def emulated_machine(
-    kernel: Path, shared: Path, script: str, *, modules: Iterable[str] = (), nic: str = "none"
+    kernel: Path,
+    shared: Path,
+    script: str,
+    *,
+    modules: Iterable[str] = (),
+    nic: str = "none",
+    devices: Iterable[str] = (),
 ) -> ManagedProcess:
     """Return a machine that runs a shell script and then powers off. It has the directory ``shared`` at /shared."""
     qemu, busybox = qemu_or_skip(), Path(shutil.which("busybox") or pytest.skip("busybox is missing"))
@@ -56,7 +69,8 @@ def emulated_machine(
     exported = [sys.prefix, *libraries, "/etc/alternatives", "/usr"]
     options = "ro,version=9p2000.L,msize=512000,cache=loose"
     mounts = "\n".join(f"mkdir -p {path}; mount -t 9p -o {options} dir{n} {path}" for n, path in enumerate(exported))
-    files = {"init": _INIT.format(mounts=mounts, script=script).encode(), "busybox": busybox.read_bytes()}
+    init = _INIT.format(mounts=mounts, script=script, source=libraries[0])
+    files = {"init": init.encode(), "busybox": busybox.read_bytes()}
     files |= _libraries(Path("/"), busybox)
     ordered = load_order(kernel, [*_MODULES, *modules]).values()
     files |= {f"modules/{number:02}.ko": module for number, module in enumerate(ordered)}
@@ -66,7 +80,7 @@ def emulated_machine(
     argv = [str(qemu.system), *qemu.arguments, "-nodefaults", "-display", "none", "-serial", "stdio", "-m", "1536"]
     argv += ["-accel", "tcg", "-cpu", "max,la57=off", "-nic", nic, "-no-reboot", "-initrd", str(shared / "initrd")]
     argv += ["-kernel", str(find_file(kernel, ["boot"], "vmlinuz*"))]
-    argv += ["-append", "console=ttyS0 quiet mitigations=off no_timer_check panic=-1"]
+    argv += ["-append", "console=ttyS0 quiet mitigations=off no_timer_check panic=-1 intel_iommu=on", *devices]
     argv += ["-virtfs", f"local,path={shared},mount_tag=shared,security_model=none"]
     for number, path in enumerate(exported):
         argv += ["-virtfs", f"local,path={path},mount_tag=dir{number},security_model=none,readonly=on"]

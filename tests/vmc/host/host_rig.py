@@ -159,7 +159,7 @@ class Pool:
 class Host:
     """`plasma host run`, and its VMs in the store."""
 
-    def __init__(self, directory: Path, store: Store, name: str = "h1", lease: str = LONG_LEASE) -> None:
+    def __init__(self, directory: Path, store: Store, name: str = "h1", lease: str = LONG_LEASE, options=()) -> None:
         (port,) = free_ports(1)
         self.name = name
         self.data_dir = directory / name
@@ -169,7 +169,7 @@ class Host:
         self.console = f"127.0.0.1:{port}"
         argv = [*PLASMA, "--endpoints", store.address, "host", "run"]
         argv += ["--name", name, "--data-dir", str(self.data_dir), "--listen", self.console, "--lease", lease]
-        self.process = ManagedProcess(name, argv, log_path=self.log)
+        self.process = ManagedProcess(name, [*argv, *options], log_path=self.log)
 
     def again(self) -> ManagedProcess:
         """Return a second process with the same command line."""
@@ -179,9 +179,17 @@ class Host:
 class HostCluster:
     """Hosts and storage servers on a running store. A ``with`` block starts them and waits until they are ready."""
 
-    def __init__(self, directory: Path, store: Store, hosts=("h1",), pools=("pool",), lease: str = LONG_LEASE) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        store: Store,
+        hosts=("h1",),
+        pools=("pool",),
+        lease: str = LONG_LEASE,
+        options=lambda _host: (),
+    ) -> None:
         self.directory, self.store = directory, store
-        self.hosts = {name: Host(directory, store, name, lease) for name in hosts}
+        self.hosts = {name: Host(directory, store, name, lease, options(name)) for name in hosts}
         self.pool_addresses: dict[str, str] = {}
         self.pools = {name: self.storage_server(name) for name in pools}
         self.cli = Cli("--endpoints", store.address, "--timeout", "60s")

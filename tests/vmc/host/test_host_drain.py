@@ -32,7 +32,7 @@ def test_a_drain_migrates_a_running_guest_and_keeps_its_hardware_version(store: 
         assert ticks().ring[-1].boot == 1, "it moved while it ran"
         assert find_flaws(ticks()) == ()
         shown = json.loads(plasma("vm", "show", "clock", "-o", "json"))
-        assert (shown["hardware"], shown["running_hardware"]) == (1, 4), "it keeps its devices until its next start"
+        assert (shown["hardware"], shown["running_hardware"]) == (1, 5), "it keeps its devices until its next start"
 
         plasma("backup", "run", str(tmp_path / "backups"), "--vms", "clock")
         plasma("backup", "restore-vm", str(tmp_path / "backups"), "clock", "--as", "restored")

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from emulated_machine import debian_kernel, emulated_machine
+from emulated_machine import PATIENT_HOST, debian_kernel, emulated_machine
 from host_rig import running
 
 from plasmacloud.base.process import ManagedProcess, free_ports
@@ -23,13 +23,6 @@ from support.wait import DEADLINE_S, wait_until
 
 SLOW_S = 600.0
 
-# On one emulated processor, an agent's imports alone can take longer than the 20 seconds after which it counts as hung.
-PATIENT_HOST = """
-import runpy
-from plasmacloud.vmc.host.keeper import agent_process
-agent_process.SILENT_S = 300.0
-runpy.run_module("plasmacloud", run_name="__main__")
-"""
 SCRIPT = """
 ip link add br0 up type bridge vlan_filtering 1
 ip link set eth0 up; ip address add 10.0.2.15/24 dev eth0
@@ -93,7 +86,7 @@ def test_a_guest_boots_migrates_and_fails_over_under_kvm(store: Store, tmp_path:
         plasma("vm", "launch", "ticker", "clock", *windows, "--within", "5m")
         ticks_on("h1", boot=1)
         spec = records.decode_record(client.get(records.VMS + "clock").kvs[0].value, records.VmSpec)
-        assert spec.hardware == 4
+        assert spec.hardware == 5
         assert spec.cpu_model.startswith(f"{hosts[0].cpu_models[0]},+")
         plasma("vm", "migrate", "clock", "--to", "h2", "--within", "5m")
         ticks_on("h2", boot=1)

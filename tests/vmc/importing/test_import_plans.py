@@ -47,6 +47,17 @@ def test_a_proxmox_guest_has_its_current_settings_and_not_those_of_a_snapshot():
     assert "secret" not in str(losses)
 
 
+def test_passed_through_devices_are_mapped_to_names():
+    source = parse_proxmox(PROXMOX + "hostpci0: mapping=l4\nhostpci1: 02:00\nusb0: host=0529:0001\n")
+    vm, _, _, losses = plan(source, host_devices={"usb0": "dongle", "hostpci0": "l4"})
+    assert vm.host_devices == ("l4", "dongle")
+    assert [loss for loss in losses if loss.startswith(("hostpci", "usb"))] == ["hostpci1: 02:00"]
+    with pytest.raises(PlasmaError, match="no passed-through device 'usb1'"):
+        plan(source, host_devices={"usb1": "dongle"})
+    source = parse_vmx(VMX + 'pciPassthru0.present = "TRUE"\n')
+    assert plan(source, networks=BRIDGED, host_devices={"pcipassthru0": "l4"}).vm.host_devices == ("l4",)
+
+
 def test_the_boot_order_chooses_the_root_disk_and_efi_variables_are_no_disk():
     further = "ostype: win11\nbios: ovmf\nefidisk0: a:vm-1-disk-0,pre-enrolled-keys=1\ntpmstate0: a:vm-1-disk-3\n"
     vm, disks, _, _ = plan(parse_proxmox(PROXMOX + further + "boot: order=scsi1\n"))

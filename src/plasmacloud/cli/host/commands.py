@@ -34,6 +34,7 @@ with the keeper; other hosts start them once the lease has expired.
         "list": Lazy("plasmacloud.cli.host.listing:list_hosts", "List hosts with their state and capacity."),
         "show": Lazy("plasmacloud.cli.host.show:show", "Show a host's capabilities and VMs."),
         "set": Lazy("plasmacloud.cli.host.update:set_host", "Set the tags by which VMs select a host."),
+        "devices": Lazy("plasmacloud.cli.host.devices:devices", "List this machine's devices for passthrough."),
         "what-if": Lazy("plasmacloud.cli.host.what_if:what_if", "Show where VMs would restart if a host died."),
         "drain": Lazy("plasmacloud.cli.host.drain:drain", "Move all VMs off a host for maintenance."),
         "undrain": Lazy("plasmacloud.cli.host.undrain:undrain", "Let a drained host accept VMs again."),
@@ -74,6 +75,13 @@ def host() -> None:
     "fixed is 1 GiB.  [default: scaled; fixed for a host created before 0.4.0]",
 )
 @option(
+    "--device",
+    multiple=True,
+    metavar="NAME=DEVICE",
+    help="A device that VMs may ask for by NAME: pci:ADDRESS,id=VENDOR:PRODUCT, or usb:VENDOR:PRODUCT with an optional "
+    ",serial=TEXT or ,port=PORT, or emulated:edu for trials. See `plasma host devices`. Repeatable.",
+)
+@option(
     "--lease",
     type=Duration(),
     default="3s",
@@ -104,6 +112,7 @@ def run(
     log_level: str,
     log_format: str,
     migration_address: str | None = None,
+    device: tuple[str, ...] = (),
 ) -> None:
     """Run this machine as a VM host, in the foreground.
 
@@ -116,6 +125,7 @@ def run(
     from plasmacloud.vmc.host.config import HostConfig, StoreConfig
     from plasmacloud.vmc.host.memory_reserve import GuestMemory, default_reserve, guest_memory, physical_mib
     from plasmacloud.vmc.host.run import run_host
+    from plasmacloud.vmc.model.host_devices import parse_devices
     from plasmacloud.vmc.tls_credentials import speaks_tls
 
     address = parse_address(listen, what="--listen")
@@ -152,6 +162,7 @@ def run(
             stop_within_s=stop_timeout,
             log_level=log_level,
             log_format=log_format,
+            devices=parse_devices(device),
         ),
         address,
     )

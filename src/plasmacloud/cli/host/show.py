@@ -55,6 +55,7 @@ def _facts(host: "HostDetails") -> list[tuple[str, str | None]]:
         ("processor", host.cpu),
         ("CPUs", share(host.cpus_taken, host.cpus)),
         ("memory", memory_share(host)),
+        ("devices", ", ".join(f"{it} ({share(host.devices_taken.get(it), n)})" for it, n in host.devices.items())),
         ("pools", ", ".join(pools)),
         ("networks", ", ".join(host.networks)),
         ("consoles", host.console),

@@ -59,6 +59,13 @@ def _disk_mapping(_ctx: click.Context, _param: click.Parameter, values: tuple[st
     return mapping
 
 
+def _device_mapping(_ctx: click.Context, _param: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
+    mapping = {key.lower(): name for key, _, name in (value.partition("=") for value in values) if name}
+    if len(mapping) < len(values):
+        raise click.BadParameter("write DEVICE=NAME, once for each device")
+    return mapping
+
+
 @click.command(
     "import",
     epilog=examples(
@@ -96,6 +103,14 @@ def _disk_mapping(_ctx: click.Context, _param: click.Parameter, values: tuple[st
     multiple=True,
     metavar="DISK",
     help="Import a disk although it is truncated, or its size or format contradicts the source. Repeatable.",
+)
+@option(
+    "--host-device",
+    "host_devices",
+    multiple=True,
+    metavar="DEVICE=NAME",
+    callback=_device_mapping,
+    help="Replace a passed-through device, such as hostpci0, usb0 or pcipassthru0, with a host device. Repeatable.",
 )
 @option("--disk-bus", type=BUS, help="Bus of all disks. Default: the source's if it exists here, or else sata.")
 @option("--nic-names", metavar="NAMES", help="The names of the NICs in a Linux guest, such as ens192,ens224.")
@@ -167,6 +182,8 @@ def import_vm(
         plan = plan._replace(vm=replace(plan.vm, pool=pool, replicas=replicas))
         if settings.output == "table":
             _print_plan(plan, source.files_read)
+        for key in sorted(source.vm.host_devices.keys() - choices.host_devices.keys()):
+            errors.say(f"to keep the passed-through device {key}, pass --host-device {key}=NAME")
         settings.run(lambda cloud: _check(cloud, plan, must_start=dry_run))
         if not dry_run:
             with _reading(path):
@@ -228,6 +245,7 @@ def _print_plan(plan: "Plan", files: Mapping[str, list[str]]) -> None:
     vm = plan.vm
     details = [f"{vm.cpus} vCPU{'s' * (vm.cpus != 1)}", format_size((vm.memory_mib or 0) << 20), str(vm.firmware)]
     details += ["TPM"] * bool(vm.tpm) + [f"{vm.guest_type} guest"] + [f"UUID {vm.smbios_uuid}"] * bool(vm.smbios_uuid)
+    details += [f"host device {name}" for name in vm.host_devices or ()]
     click.echo(f"{vm.name}: {', '.join(details)}")
     rows = [
         [it.name, f"{it.source.key} ({ADOPTED}{it.source.rbd_image})", f"adopted in place, {it.bus}"]

@@ -41,6 +41,13 @@ class _Limit(ParamType[int | str]):
 _COUNT, _SIZE = _Limit(click.IntRange(min=0)), _Limit(Size())
 
 
+def _device_quotas(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> dict[str, int] | None:
+    pairs = [value.partition("=") for value in values]
+    if not all(count for _, _, count in pairs):
+        raise click.BadParameter("write NAME=COUNT, such as l4=2")
+    return {name: click.IntRange(min=0).convert(count, param, ctx) for name, _, count in pairs} or None
+
+
 @click.group(cls=LazyGroup, epilog=examples("plasma quota set shop --cpus 16 --memory 64GiB", "plasma quota show"))
 def quota() -> None:
     """Show and set the quotas of projects, and what they may use outside themselves."""
@@ -78,6 +85,14 @@ def show(settings: CloudSettings, name: str | None) -> None:
 @click.option("--snapshots", type=_SIZE, help="Size of all snapshots together. In a new project, it follows --disk.")
 @click.option("--buckets", type=_SIZE, help="Size of all buckets together. In a new project, it follows --disk.")
 @click.option("--backups", type=_SIZE, help="Size of all requested backups. In a new project, it follows --disk.")
+@click.option(
+    "--host-device",
+    "host_devices",
+    multiple=True,
+    metavar="NAME=N",
+    callback=_device_quotas,
+    help="Number of passed-through devices with this name; initially 0. Repeatable.",
+)
 @click.option("--max-priority", type=click.IntRange(0, 100), help="Highest priority of a VM; initially 0.")
 @click.option(
     "--allow-network",
@@ -131,6 +146,8 @@ def _print(quotas: "list[ProjectQuota]", output: str, *, many: bool) -> None:
     def allowed(each: "ProjectQuota") -> str:
         priority = [f"priority {each.limits.max_priority}"] if each.limits.max_priority else []
         own = ["all infrastructure"] if each.project == DEFAULT_PROJECT else []
+        used, limits = each.usage.host_devices or {}, each.limits.host_devices
+        own += [f"{it} ({used.get(it, 0)} of {limits.get(it, 0)})" for it in sorted({*used, *limits})]
         return ", ".join((*own, *each.limits.networks, *each.limits.uplink_addresses, *priority)) or "-"
 
     if output != "table":

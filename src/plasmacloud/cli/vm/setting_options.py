@@ -25,6 +25,7 @@ _ATTRIBUTES: Final[Mapping[str, Mapping[str, Any]]] = {
     "hardware": {"type": int},
     "cloud_init": {"type": click.Path(exists=True, path_type=Path)},
 }
+_GROWING: Final = ("cpus", "memory_mib")
 _NOTES: Final = {
     "network": "A guest on user can reach whatever its host can. Append ,mac=MAC or ,vlan=TAG or ,model=e1000.",
     "guest_password": "It is read from this file; - prompts for it or reads standard input.",
@@ -100,7 +101,7 @@ def _option(setting: DeclaredSetting, new_vm: bool, overrides: Mapping[str, Any]
         _NOTES.get(setting.name),
         f"Default: {default}." if new_vm and (default := default_text(setting)) not in ("none", "false") else "",
         overrides.get("help") or ("Repeatable." if attributes["multiple"] else ""),
-        "Needs a restart." if setting.about.restart and not new_vm else "",
+        "Needs a restart." if setting.about.restart and not new_vm and setting.name not in _GROWING else "",
     ]
     attributes["help"] = " ".join(filter(None, sentences))
     return click.option(flag, _parameter(setting), **attributes)
@@ -117,11 +118,11 @@ def _convert(setting: DeclaredSetting, value: Any) -> Any:
         value = tuple(item.strip() for item in value.split(",") if item)
     try:
         if setting.unit is Unit.MEBIBYTES:
-            is_decimal, value = value % (1 << 20), setting.unit.parse(f"{value}B", setting.flag)
+            is_decimal, value = value % (1 << 20), setting.parse(f"{value}B", setting.flag)
             if is_decimal:
                 errors.say(f"{setting.flag} is {value}MiB; GB and MB are decimal units, unlike GiB and MiB")
         elif setting.unit is Unit.SECONDS:
-            value = setting.unit.parse(value, setting.flag)
+            value = setting.parse(value, setting.flag)
     except ConfigError as error:
         raise click.UsageError(f"{error}: {error.hint}" if error.hint else str(error)) from error
     return setting.validate(value)

@@ -178,7 +178,7 @@ def _device_facts(vm: "Vm", spec: "VmSpec") -> list[tuple[str, str]]:
     from plasmacloud.vmc.model.configuration import configuration_of
     from plasmacloud.vmc.model.devices import DEFAULT_BOOT
     from plasmacloud.vmc.service.vm_devices import list_nics
-    from plasmacloud.vmc.service.vm_state import needs_restart
+    from plasmacloud.vmc.service.vm_state import describe_growth, needs_restart
 
     devices, settings = spec.devices, configuration_of(spec)
     rows = [
@@ -195,7 +195,11 @@ def _device_facts(vm: "Vm", spec: "VmSpec") -> list[tuple[str, str]]:
         "watchdog": devices.watchdog,
     }
     limits = {"IOPS": devices.disk_iops, "MiB/s": devices.disk_mibps}
+    maxima = {"vCPUs": devices.max_cpus, "MiB": devices.max_memory_mib}
     rows += [
+        ("can grow to", ", ".join(f"{value} {unit}" for unit, value in maxima.items() if value)),
+        ("growth", describe_growth(vm)),
+        ("passthrough", ", ".join(devices.host_devices)),
         ("disk limits", ", ".join(f"{value} {unit}" for unit, value in limits.items() if value)),
         ("cdrom", settings.cdrom or ""),
         ("driver cd", settings.driver_cdrom or ""),

@@ -8,13 +8,13 @@ import msgspec
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import emit, safe
 from plasmacloud.cli.vm.device_options import GivenNic
 from plasmacloud.cli.vm.login import follow_login
 from plasmacloud.cli.vm.options import (
     wait_options,
 )
-from plasmacloud.cli.vm.progress import change_devices, warn_of_risk
+from plasmacloud.cli.vm.progress import change_devices, follow, warn_of_risk
 from plasmacloud.cli.vm.selection import RepeatedCommand
 from plasmacloud.cli.vm.setting_options import SettingsCommand, given_settings, setting_options, with_first_nic
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS
@@ -47,6 +47,8 @@ class _SetCommand(SettingsCommand, RepeatedCommand):
 @setting_options(
     CHANGEABLE_SETTINGS.values(),
     new_vm=False,
+    cpus={"help": "More vCPUs are hot-plugged up to --max-cpus. Any other change needs a restart."},
+    memory_mib={"help": "More memory is hot-plugged up to --max-memory. Any other change needs a restart."},
     tags={"help": "Adds a tag. Repeatable."},
     ssh_keys={
         "help": "Repeatable. Replaces the stored keys, but only `plasma vm key remove` takes one from the guest."
@@ -68,7 +70,8 @@ def set_vm(
 ) -> None:
     """Change a VM's configuration. Omitted options are unchanged.
 
-    A running VM gets a larger disk, a CD, replicas and a health check at once. Other hardware takes effect at the next
+    A running VM gets a larger disk, a CD, replicas and a health check at once, and also more vCPUs and memory
+    if it was started with --max-cpus and --max-memory. Other hardware takes effect at the next
     start, for example after `plasma vm restart`. So do new user data and a new guest user, for which the guest repeats
     its first boot; by default that renews its SSH host keys.
     """
@@ -99,13 +102,31 @@ def set_vm(
 
     waits = wait and given.keys() & {"disk_bytes", "cdrom", "driver_cdrom", "disconnected_nics"}
     spec, devices = settings.run(lambda cloud: change_devices(cloud, name, change, within if waits else None))
-    later = [*dict.fromkeys(later), *devices] if spec.running else []
+    later, growth = list(dict.fromkeys([*later, *devices])) if spec.running else [], ""
+    if spec.running and given.keys() & {"cpus", "memory_mib"}:
+        growth, is_pending = settings.run(lambda cloud: _follow_growth(cloud, spec, within if wait else None))
+        later = [each for each in later if each != "size" or is_pending]
     if spec.running and given.keys() & {"ssh_keys", "guest_password"} and "cloud-init" not in later:
         state = settings.run(lambda cloud: follow_login(cloud, spec, within)) if wait and spec.login else ""
         later += [] if state == APPLIED else ["cloud-init"]
     if settings.output == "table":
         click.echo(f"{name}: changed" + (f" (at the next start: {', '.join(later)})" if later else ""))
+        if growth:
+            click.echo(f"{name}: {safe(growth)}")
         return
     now = msgspec.json.decode(msgspec.json.encode(WantedVm.of(spec)))
     del now["cloud_init"]
-    emit({"name": name, **now, "needs_restart": later}, settings.output)
+    emit({"name": name, **now, "needs_restart": later, **({"growth": growth} if growth else {})}, settings.output)
+
+
+async def _follow_growth(cloud: "Cloud", spec: "VmSpec", within_s: float | None) -> tuple[str, bool]:
+    """Wait for the guest's response to a new size. Return its description, and whether a part needs a restart."""
+    from plasmacloud.vmc.service.convergence import has_grown
+    from plasmacloud.vmc.service.vm_state import describe_growth
+
+    inventory = await cloud.inventory()
+    if within_s is not None and not has_grown(inventory.vms.get(spec.name), spec):
+        inventory, _ = await follow(cloud, spec.name, spec, within_s, has_grown, "is still being resized")
+    if (vm := inventory.vms.get(spec.name)) is None or vm.board is None or vm.owner is None:
+        return "", True
+    return describe_growth(vm), bool(vm.board.obstacles(spec.size)) or vm.owner.denied_size == spec.size

@@ -28,6 +28,7 @@ ALLOCATIONS: Final = PREFIX + "allocations/"
 DEFAULT_UPLINK: Final = "public"
 
 Quota = Annotated[int, Meta(ge=0, le=1 << 62)] | None
+DeviceCount = Annotated[int, Meta(ge=0, le=1 << 20)]
 Priority = Annotated[int, Meta(ge=0, le=100)]
 
 
@@ -42,7 +43,8 @@ class ProjectLimits(msgspec.Struct, frozen=True, kw_only=True):
 
     ``disk_bytes`` covers the full size of every disk, once regardless of its replicas, and the files of the project's
     images. ``snapshot_bytes`` covers the full size of the disks in every snapshot, and ``bucket_bytes`` all objects.
-    ``backup_bytes`` covers the backups that members request.
+    ``backup_bytes`` covers the backups that members request. ``host_devices`` has a quota for each name of a host
+    device, and any other name has a quota of 0.
     The other settings do not restrict the project ``default``, which may use all shared infrastructure.
 
     ``networks``: what VMs may attach to outside the project: ``user``, ``bridge:NAME`` (untagged), ``bridge:NAME/VLAN``
@@ -58,6 +60,7 @@ class ProjectLimits(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_bytes: Quota = None
     bucket_bytes: Quota = None
     backup_bytes: Quota = None
+    host_devices: dict[str, DeviceCount] = {}
     networks: tuple[str, ...] = ()
     uplink_addresses: tuple[str, ...] = ()
     max_priority: Priority = 0
@@ -65,7 +68,8 @@ class ProjectLimits(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_quota(self) -> bool:
-        return any(quota is not None for quota in (self.vms, self.cpus, self.memory_mib, self.disk_bytes))
+        quotas = (self.vms, self.cpus, self.memory_mib, self.disk_bytes)
+        return bool(self.host_devices) or any(quota is not None for quota in quotas)
 
 
 def has_strict_defaults(view: Mapping[str, KeyValue], project: str) -> bool:

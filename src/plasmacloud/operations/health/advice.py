@@ -24,6 +24,7 @@ from plasmacloud.operations.health.sites import SITE
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.space import space_conditions
 from plasmacloud.operations.health.verdict import is_down, unsafe_services
+from plasmacloud.vmc.controller.capacity import bound_host
 from plasmacloud.vmc.controller.repair.planner import Goal, PlannedMove, Scope, after_move, find_move
 from plasmacloud.vmc.controller.replica_gate import hosts_with_disk
 from plasmacloud.vmc.model.inventory import Inventory, Vm
@@ -217,7 +218,9 @@ def _of_room(inventory: Inventory, dangers: list[Risk]) -> Iterator[Advice]:
     losses = MachineLosses(inventory, None, None)
     for danger in dangers[:_SAID]:
         remedy = step
-        if not command and losses.missing_features(danger.vms, danger.machine):
+        if all(bound_host(inventory, inventory.vms[vm]) for vm in danger.vms):
+            remedy = "keep that data on a pool's disk instead"
+        elif not command and losses.missing_features(danger.vms, danger.machine):
             remedy = "install that on the other hosts"
         elif not command and losses.confined(danger.vms, danger.machine):
             remedy = "allow more hosts, or only prefer these"
@@ -412,6 +415,8 @@ def _remedy_for_waiting(inventory: Inventory, name: str) -> str:
         return "start another host"
     if vm.spec.pool not in inventory.pools or hosts_with_disk(inventory, vm) == frozenset():
         return "make a complete disk replica reachable"
+    if vm.spec.host_devices:
+        return "confirm it dead" if bound_host(inventory, vm) else "free a host device and the capacity beside it"
     return "change the required hosts" if vm.spec.hosts else "free up capacity"
 
 

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.vmc.controller.placement import Choice, Demand, HostCapacity, place
 from plasmacloud.vmc.model.cpu_models import Processor, fallback_models
+from plasmacloud.vmc.model.host_devices import reserved_devices
 from plasmacloud.vmc.model.host_health import affecting
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Owner, VmSpec
@@ -50,6 +51,10 @@ def host_capacities(inventory: Inventory, *, without: Collection[str] = ()) -> t
                 cpu_flags=host.record.cpu_flags,
                 features=host.record.features,
                 conditions=host.conditions,
+                free_devices={
+                    name: count - sum(vm.host_devices.count(name) for vm in there)
+                    for name, count in host.record.devices.items()
+                },
             )
             found.append(room)
             if host.name not in relieved:
@@ -64,6 +69,7 @@ def reservation(spec: VmSpec, owner: Owner) -> Demand:
         cpus=max(spec.cpus, owner.cpus),
         memory_mib=max(spec.memory_mib, owner.memory_mib),
         spread=spec.spread_group,
+        host_devices=reserved_devices(spec.host_devices, owner.host_devices),
     )
 
 
@@ -93,11 +99,19 @@ def demands(inventory: Inventory, avoid: Mapping[str, str]) -> tuple[Demand, ...
             cpu_model=vm.spec.cpu_model,
             cpu_fallbacks=fallbacks(vm.spec.cpu_model, vm.spec.default_cpu_model),
             devices=vm.spec.devices,
+            host_devices=vm.spec.host_devices,
+            bound_to=bound_host(inventory, vm),
             disk_hosts=_disk_hosts(inventory, vm.spec),
         )
         for name, host in avoid.items()
         if (vm := inventory.vms[name]).spec is not None and vm.spec.pool in inventory.pools
     )
+
+
+def bound_host(inventory: Inventory, vm: Vm) -> str:
+    """Return the only host that may start a VM with a storage device, unless an operator has confirmed it dead."""
+    name = vm.owner.bound_to if vm.owner and vm.spec and vm.spec.host_devices else ""
+    return "" if name in inventory.hosts and inventory.hosts[name].confirmed_dead else name
 
 
 def cleared_hosts(inventory: Inventory, name: str) -> frozenset[str] | None:

@@ -75,6 +75,8 @@ def incompatibility(source: Host, target: Host, cpu_model: str = "", qemu: str =
 
 def guest_incompatibility(vm: Vm, source: Host, target: Host) -> str:
     """Return the `incompatibility` for the CPU model and the QEMU that a VM is running with."""
+    if vm.owner is not None and vm.owner.host_devices:
+        return f"cannot take over the host device {vm.owner.host_devices[0]} of a running guest"
     return incompatibility(source, target, running_cpu_model(vm), vm.current_report.qemu if vm.current_report else "")
 
 

@@ -1,7 +1,7 @@
 """VM placement: one pure function that chooses hosts for all launches and failovers, and explains its choices.
 
 VMs are placed in order of priority and then of size, since the largest fit on the fewest hosts. For the same reason,
-those that require certain hosts come first within their priority. Each goes to the host
+those that need host devices or certain hosts come first within their priority. Each goes to the host
 that would be least loaded in memory and CPUs afterwards, so VMs spread out and hosts of different sizes fill evenly.
 VMs of an anti-affinity group (`Demand.spread`) go to the host with the fewest of that group, and among those
 to the zone with the fewest. Ties are broken by host name, so the result is deterministic.
@@ -12,6 +12,8 @@ VM to its disk is free, whereas moving the primary replica pauses the guest.
 If spreading leaves a VM without a host, the VMs are packed tightly instead (`packing`).
 
 A host with a condition or on probation is the last resort, and one that cannot start guests gets none.
+
+Host devices are counted by name. VMs without any avoid the hosts that have a spare one, so that memory remains there.
 
 Memory is never overcommitted. CPUs are, by up to `CPUS_SHARED` vCPUs per CPU, but no VM has more vCPUs than its host
 has CPUs.
@@ -64,6 +66,7 @@ class HostCapacity(msgspec.Struct, frozen=True, kw_only=True):
     zone: str = ""
     tags: tuple[str, ...] = ()
     conditions: tuple[Condition, ...] = ()
+    free_devices: Mapping[str, int] = {}  # by the name of each host device that it has
 
     @property
     def on_probation(self) -> bool:
@@ -110,6 +113,8 @@ class Demand(msgspec.Struct, frozen=True, kw_only=True):
     prefer_hosts: tuple[str, ...] = ()
     home: str = ""  # see `Owner.returns_to`
     disk_hosts: tuple[str, ...] = ()  # the hosts with its replicas; the first that fits is preferred
+    host_devices: tuple[str, ...] = ()
+    bound_to: str = ""  # see `Owner.bound_to`
 
 
 class Choice(msgspec.Struct, frozen=True, kw_only=True):
@@ -135,6 +140,12 @@ def place(demands: Iterable[Demand], rooms: Iterable[HostCapacity]) -> Mapping[s
 
 def _pack(demands: Sequence[Demand], rooms: Sequence[HostCapacity]) -> dict[str, Choice]:
     """Place as many VMs as possible, regardless of the load. No guest is restarted in order to fit another."""
+    if first := [demand for demand in demands if demand.host_devices]:  # `Packing` does not count devices.
+        placed = _place_in_order(first, rooms)
+        for demand in first:
+            rooms = [with_demand(room, demand) if room.host == placed[demand.vm].host else room for room in rooms]
+        placed |= _pack([demand for demand in demands if not demand.host_devices], rooms)
+        return {demand.vm: placed[demand.vm] for demand in demands}
     items = []
     for demand in demands:
         ranked = sorted((drawbacks(demand, room, ()), index) for index, room in enumerate(rooms) if fits(demand, room))
@@ -164,9 +175,9 @@ def _place_in_order(demands: Iterable[Demand], rooms: Iterable[HostCapacity]) ->
     return choices
 
 
-def placement_order(demand: Demand) -> tuple[int, bool, int, int, str]:
+def placement_order(demand: Demand) -> tuple[int, int, bool, int, int, str]:
     """Return the sort key for the placement order."""
-    return -demand.priority, not demand.hosts, -demand.memory_mib, -demand.cpus, demand.vm
+    return -demand.priority, -len(demand.host_devices), not demand.hosts, -demand.memory_mib, -demand.cpus, demand.vm
 
 
 def _choose(demand: Demand, rooms: Sequence[HostCapacity]) -> Choice:
@@ -208,7 +219,13 @@ def drawbacks(demand: Demand, room: HostCapacity, occupied: Sequence[str]) -> tu
         room.on_probation,
         not room.is_among(demand.prefer_hosts),
         demand.home not in ("", room.host),
+        _takes_from_spare(demand, room),
     )
+
+
+def _takes_from_spare(demand: Demand, room: HostCapacity) -> bool:
+    """Return whether a VM would take memory beside a spare device that it does not need."""
+    return bool(room.free_devices) and not demand.host_devices and max(room.free_devices.values()) > 0
 
 
 def assign(demand: Demand, host: str, why: str) -> Choice:
@@ -245,7 +262,7 @@ def fits(demand: Demand, room: HostCapacity) -> bool:
 
 
 def suits(demand: Demand, room: HostCapacity) -> bool:
-    """Return whether the host meets those requirements of the VM that do not depend on other VMs."""
+    """Return whether the host meets those requirements of the VM that no migration of other VMs can change."""
     return (
         not room.closed
         and room.is_among(demand.hosts)
@@ -269,6 +286,8 @@ def _lacks_devices(demand: Demand, room: HostCapacity) -> str:
     """Return why the host cannot give the VM its devices, networks or disk, or "" if it can."""
     if demand.among is not None and room.host not in demand.among:
         return "cannot reach its disk"
+    if demand.host_devices and (lack := lacking_host_device(demand, room)):
+        return lack
     if lack := lacking_for(demand.devices, room.features, room.bridges, tunnels=room.tunnels):
         return lack
     if lack := lacking_vlan(demand.segment, demand.devices, room.plain_bridges):
@@ -282,6 +301,16 @@ def _lacks_devices(demand: Demand, room: HostCapacity) -> str:
         if demand.segment and not room.tunnels
         else ""
     )
+
+
+def lacking_host_device(demand: Demand, room: HostCapacity) -> str:
+    """Return why the host cannot give the VM its host devices, or "" if it can."""
+    if demand.bound_to not in ("", room.host):
+        return f"cannot replace the storage device that the VM uses on {demand.bound_to}"
+    for name, count in Counter(demand.host_devices).items():
+        if room.free_devices.get(name, 0) < count:
+            return f"has no free device {name}" if count == 1 else f"has fewer than {count} free devices {name}"
+    return ""
 
 
 def _lack(demand: Demand, room: HostCapacity) -> str:
@@ -321,6 +350,7 @@ def with_demand(room: HostCapacity, demand: Demand) -> HostCapacity:
         memory_mib=room.memory_mib - room.vm_overhead_mib,
         memory_taken_mib=room.memory_taken_mib + demand.memory_mib,
         spread={**room.spread, demand.spread: _of_its_kind(demand, room) + 1} if demand.spread else room.spread,
+        free_devices=_free_devices(room, demand, -1),
     )
 
 
@@ -332,7 +362,14 @@ def without_demand(room: HostCapacity, demand: Demand) -> HostCapacity:
         memory_mib=room.memory_mib + room.vm_overhead_mib,
         memory_taken_mib=room.memory_taken_mib - demand.memory_mib,
         spread={**room.spread, demand.spread: _of_its_kind(demand, room) - 1} if demand.spread else room.spread,
+        free_devices=_free_devices(room, demand, 1),
     )
+
+
+def _free_devices(room: HostCapacity, demand: Demand, sign: int) -> Mapping[str, int]:
+    if not demand.host_devices:
+        return room.free_devices
+    return {name: free + sign * demand.host_devices.count(name) for name, free in room.free_devices.items()}
 
 
 def fullness(room: HostCapacity) -> float:
@@ -371,6 +408,7 @@ def _why_there(demand: Demand, fitting: Sequence[HostCapacity], rooms: Sequence[
     parts += [
         f"{it.host} {each.summary}" for it in fitting[:_NAMED] for each in conditions_for(demand, it, Effect.NOTE)
     ]
+    parts += [f"{it.host} keeps memory for a spare device" for it in fitting[1:_NAMED] if _takes_from_spare(demand, it)]
     if demand.prefer_hosts:
         parts.append(f"it prefers the hosts {','.join(demand.prefer_hosts)}")
     if fitting[0].host == demand.home:

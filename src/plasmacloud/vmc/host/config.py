@@ -8,6 +8,7 @@ import msgspec
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.vmc.host.memory_reserve import guest_memory, physical_mib
+from plasmacloud.vmc.model.host_devices import HostDevice
 
 
 class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,6 +53,7 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     log_format: str = "text"
     uses_all_cpus: bool = False
     memory_reserve: str = ""  # empty if the operator has fixed ``memory_mib``
+    devices: tuple[HostDevice, ...] = ()
 
     def totals(self) -> tuple[int, int]:
         """Return the CPUs and the MiB that guests may use now. Hot-plugging and offlining change them."""

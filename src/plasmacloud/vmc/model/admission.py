@@ -1,12 +1,13 @@
 """Decides whether the cluster has the images and the firmware that a new or changed VM needs."""
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from plasmacloud.base.units import format_size
 from plasmacloud.common.authorization.projects import short_name, usable_from
 from plasmacloud.vmc.model.devices import CD_PREFIX, Devices
-from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, FIRST_WITH_HOT_PLUG, has_hot_plug
+from plasmacloud.vmc.model.hardware import FIRST_WITH_HOT_PLUG, has_hot_plug
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.network_names import network_of, nics_of
 from plasmacloud.vmc.model.records import HostRecord, PoolRecord, VmSpec
@@ -45,7 +46,7 @@ def refusals(
     hosts, name = hosts_that_count(inventory), spec.name
     old = before or VmSpec(name=name, uuid=spec.uuid, image=spec.image, disk_bytes=spec.disk_bytes, memory_mib=1 << 30)
     new_devices = spec.devices not in (old.devices, Devices()) or spec.health_check not in (old.health_check, "")
-    yield from _version_4_refusals(spec)
+    yield from _version_refusals(spec)
     downgraded = spec.hardware != old.hardware and (spec.devices != Devices() or spec.health_check)
     if (new_devices or downgraded) and not has_hot_plug(spec.hardware):
         upgrade = f"run `plasma vm set {name} --hardware {FIRST_WITH_HOT_PLUG}` and restart it"
@@ -82,12 +83,11 @@ def _pool_features(spec: VmSpec) -> set[str]:
     return {name for name, value in settings.items() if value}
 
 
-def _version_4_refusals(spec: VmSpec) -> Iterator[Refusal]:
-    settings = spec.devices.server_settings
-    if settings and spec.hardware < FIRST_FOR_SERVERS:
+def _version_refusals(spec: VmSpec) -> Iterator[Refusal]:
+    for setting, version in spec.devices.beyond(spec.hardware):
         yield Refusal(
-            f"{settings[0]} needs hardware version {FIRST_FOR_SERVERS}, but {spec.name} would have {spec.hardware}",
-            f"choose the version with --hardware {FIRST_FOR_SERVERS}; a running VM gets it at its next start",
+            f"{setting} needs hardware version {version}, but {spec.name} would have {spec.hardware}",
+            f"choose the version with --hardware {version}; a running VM gets it at its next start",
         )
     if spec.devices.driver_cdrom and spec.devices.guest_type != "windows":
         yield Refusal("only Windows guests have a drive for a driver CD", "use the first CD drive instead")
@@ -125,6 +125,11 @@ def selector_refusals(before: VmSpec | None, spec: VmSpec, inventory: Inventory)
 def host_refusals(before: VmSpec | None, spec: VmSpec, inventory: Inventory) -> Iterator[Refusal]:
     """Yield a refusal if a new or enlarged VM would fit no host, not even an empty one or one that is down."""
     hosts = [host.record for host in inventory.hosts.values() if host.record is not None]
+    wanted = Counter(spec.host_devices)
+    is_new = before is None or before.host_devices != spec.host_devices
+    if wanted and is_new and not any(wanted <= Counter(host.devices) for host in hosts):
+        names = ", ".join(sorted({name for host in hosts for name in host.devices})) or "none"
+        yield Refusal(f"no host has the devices {','.join(spec.host_devices)}", f"the hosts' devices are: {names}")
     grows = before is None or spec.cpus > before.cpus or spec.memory_mib > before.memory_mib
     if grows and hosts and not any(spec.cpus <= it.cpus and spec.memory_mib <= it.memory_mib for it in hosts):
         largest = max(hosts, key=lambda host: host.memory_mib)

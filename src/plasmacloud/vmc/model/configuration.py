@@ -210,7 +210,7 @@ def _nics(wanted: Mapping[str, WantedNic]) -> tuple[Nic, ...]:
 def _check_whole(spec: VmSpec) -> None:
     """Refuse settings that contradict each other."""
     devices, nics = spec.devices, nics_of(spec)
-    bootable = [ROOT_DISK, CDROM, *(disk.volume for disk in devices.disks)]
+    bootable = [ROOT_DISK, CDROM, *(disk.volume for disk in devices.disks), *devices.host_devices]
     if not devices.boot or len(set(devices.boot)) < len(devices.boot) or not set(devices.boot) <= set(bootable):
         raise ConfigError(
             f"the boot order {','.join(devices.boot)!r} must name attached drives, each once",

@@ -47,7 +47,7 @@ class Unit(Enum):
             count, rest = divmod(size_bytes, parse_size(f"1{unit}"))
             if not rest:
                 return f"{count}{unit}"
-        return ""
+        return "0" if self is Unit.MEBIBYTES else ""
 
 
 class Group(Enum):
@@ -130,6 +130,12 @@ class DeclaredSetting:
         """The lowest and the highest value, each of which may be None."""
         constraints = unwrap(self.annotation)[1]
         return constraints.ge, constraints.le
+
+    def parse(self, text: str, key: str) -> Any:
+        """Convert the text of a setting that has a unit. Raises `ConfigError`."""
+        assert self.unit is not None
+        is_off = self.unit is Unit.MEBIBYTES and self.bounds[0] == 0 and not parse_size(text)
+        return 0 if is_off else self.unit.parse(text, key)
 
     def validate(self, value: Any) -> Any:
         """Return the normalised value. Raises `ConfigError`."""

@@ -14,7 +14,9 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.network_model.nics import mac_address
-from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, NEWEST
+from plasmacloud.vmc.model.board import Board, Uptake
+from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, FIRST_RESIZABLE, NEWEST
+from plasmacloud.vmc.model.host_devices import HostDevice
 from plasmacloud.vmc.model.nic_names import AUTO
 
 Bus = Literal["virtio", "sata", "scsi"]
@@ -109,6 +111,9 @@ class Devices(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     nic_names: tuple[str, ...] = ()  # by slot: what a Linux guest calls the NIC; see `nic_names`
     disk_iops: int = 0  # the limit on each disk's requests per second; 0: none
     disk_mibps: int = 0  # the limit on each disk's MiB per second; 0: none
+    max_cpus: int = 0  # this and the next are the size to which a running guest can grow; see `board`
+    max_memory_mib: int = 0
+    host_devices: tuple[str, ...] = ()  # the name of each device that is passed through; see `host_devices`
 
     def first_nic(self, network: str) -> Nic:
         """Return the NIC in slot 0 for a VM on this network."""
@@ -124,17 +129,21 @@ class Devices(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """The least time that this type of guest gets to shut down, unless its VM has a timeout of its own."""
         return WINDOWS_SHUTDOWN_S if self.guest_type == "windows" else 0.0
 
-    @property
-    def server_settings(self) -> tuple[str, ...]:
-        """Descriptions of the settings in use that need hardware version `FIRST_FOR_SERVERS`."""
-        in_use = {
+    def beyond(self, hardware: int) -> list[tuple[str, int]]:
+        """Describe the settings in use that a version with hot-plug lacks, each with the version that it needs."""
+        resizable = {
+            "a maximum size": bool(self.max_cpus or self.max_memory_mib),
+            "a host device": bool(self.host_devices),
+        }
+        for_servers = {
             "a SCSI disk": "scsi" in (self.disk_bus, *(disk.bus for disk in self.disks)),
             f"the guest type {self.guest_type}": self.guest_type != "generic",
             "a NIC name": bool(self.nic_names),
             "an SMBIOS UUID": bool(self.smbios_uuid),
             "a disk limit": bool(self.disk_iops or self.disk_mibps),
         }
-        return tuple(setting for setting, used in in_use.items() if used)
+        versions = ((FIRST_RESIZABLE, resizable), (FIRST_FOR_SERVERS, for_servers))
+        return [(name, first) for first, in_use in versions for name in in_use if in_use[name] and hardware < first]
 
     @property
     def state_volumes(self) -> tuple[str, ...]:
@@ -161,6 +170,8 @@ class Plugged(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     sizes: dict[str, int] = {}  # by volume: the size that the guest has been told
     problem: str = ""  # why a change has not been applied
     taps: TapFeatures = TapFeatures()
+    board: Board | None = None
+    assigned: tuple[HostDevice, ...] = ()  # the host's choice for each of `Devices.host_devices`
 
 
 class GuestStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -176,6 +187,7 @@ class GuestStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     last_reset: str = ""  # the reason
     frozen: str = ""  # the `Freeze.id` for which its file systems are frozen
     not_frozen: str = ""  # the `Freeze.id` that has failed or timed out
+    uptake: Uptake | None = None
 
 
 def hot_plugged(running: Devices, wanted: Devices, exported: Collection[str], hardware: int = NEWEST) -> Devices:

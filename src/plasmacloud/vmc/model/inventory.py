@@ -13,6 +13,7 @@ from plasmacloud.client.types import KeyValue
 from plasmacloud.control.conditions import CONDITIONS, Condition, Effect, decode_reports
 from plasmacloud.control.zone_records import ZONES, decode_zones
 from plasmacloud.vmc.model import host_health, records
+from plasmacloud.vmc.model.board import Board
 from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.host_health import HISTORIES, HostHistory
 from plasmacloud.vmc.model.host_selectors import HOST_TAGS, selects, tags_in
@@ -134,6 +135,13 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
         """The devices that its guest has, or None if no host reports a guest."""
         report = self.current_report
         return None if report is None or report.state is RunState.ENDED else (report.plugged or Plugged()).devices
+
+    @property
+    def board(self) -> Board | None:
+        """The board of its guest, if that was started with space to grow."""
+        report = self.current_report
+        board = report.plugged.board if report and report.plugged and report.state is not RunState.ENDED else None
+        return board if board is not None and board.limit != board.boot else None
 
     @property
     def guest(self) -> GuestStatus:

@@ -1,5 +1,6 @@
 """Computes what a project uses, and decides whether a change stays within its quotas and allowances. No I/O."""
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
@@ -14,6 +15,7 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import Refusal
 from plasmacloud.vmc.model.adopted_images import ADOPTED
 from plasmacloud.vmc.model.health_check import parse_check
+from plasmacloud.vmc.model.host_devices import reserved_devices
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.model.inventory import Inventory, View, Vm
 from plasmacloud.vmc.model.network_names import bridge_of, is_switched, network_of, nics_of
@@ -47,6 +49,7 @@ class ProjectUsage(msgspec.Struct, frozen=True, kw_only=True):
     memory_mib: int = 0
     disk_bytes: int = 0
     snapshot_bytes: int = 0
+    host_devices: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
 
 
 def with_image_sizes(spec: VmSpec, pool: PoolRecord | None, keep: VmSpec | None = None) -> VmSpec:
@@ -98,6 +101,7 @@ def usage_of(
     """
     vms = dict(inventory.vms)
     sizes: dict[str, int] = {}
+    devices = Counter[str]()
     for each in changed:
         vms[each.name] = replace(vms.get(each.name, Vm(name=each.name)), spec=each)
     count, cpus, memory_mib, disk_bytes = 0, 0, 0, sum(image_bytes_of(view, project).values())
@@ -107,6 +111,7 @@ def usage_of(
             count += 1
             cpus += max(spec.cpus, started.cpus if started else 0)
             memory_mib += max(spec.memory_mib, started.memory_mib if started else 0)
+            devices.update(reserved_devices(spec.host_devices, started.host_devices if started else ()))
             disk = copies.get(spec.disk)
             sizes[spec.uuid] = disk_bytes_of(spec, disk, inventory.pools.get(spec.pool))
             disk_bytes += sizes[spec.uuid]
@@ -115,7 +120,12 @@ def usage_of(
         sum(it.sizes.values()) or sizes[it.uuid] for it in snapshots if it.uuid in sizes and not it.deleted
     )
     return ProjectUsage(
-        vms=count, cpus=cpus, memory_mib=memory_mib, disk_bytes=disk_bytes, snapshot_bytes=snapshot_bytes
+        vms=count,
+        cpus=cpus,
+        memory_mib=memory_mib,
+        disk_bytes=disk_bytes,
+        snapshot_bytes=snapshot_bytes,
+        host_devices=dict(devices) or msgspec.UNSET,
     )
 
 
@@ -136,6 +146,13 @@ def quota_refusals(project: str, limits: ProjectLimits, before: ProjectUsage, af
                 f"the project {project} would exceed its quota for {words}: "
                 f"it uses {used_text} of {quota_text}, and this request needs {more} more",
                 f"free some, or ask a cluster administrator to run `plasma quota set {project} {_FLAGS[field]} ...`",
+            )
+    for name, wanted in (after.host_devices or {}).items():
+        quota, used = limits.host_devices.get(name, 0), (before.host_devices or {}).get(name, 0)
+        if wanted > max(used, quota):
+            yield Refusal(
+                f"the project {project} would exceed its quota for the host device {name}: it uses {used} of {quota}",
+                f"a cluster administrator can run `plasma quota set {project} --host-device {name}={wanted}`",
             )
 
 

@@ -51,6 +51,7 @@ import msgspec
 
 from plasmacloud.base.release_levels import encode_registration
 from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.vmc.model.board import Size
 from plasmacloud.vmc.model.devices import CD_PREFIX, Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.site_roles import Role, SiteLink
 from plasmacloud.vmc.model.storage_records import Copies as Copies
@@ -178,6 +179,8 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     cpu_implied_flags: tuple[str, ...] = ()  # those of them that its first model includes
     cpu_vendor: str = ""
     vm_overhead_mib: int = 0  # what each VM takes from ``memory_mib`` in addition to its own memory
+    devices: dict[str, int] = {}  # by name: how many usable `host_devices` it has
+    storage_devices: tuple[str, ...] = ()  # the names of those that are drives or storage controllers
     setup: HostSetup | None = None
     stopping: bool = False  # this incarnation has been told to stop, and may have stopped; see `controller.host_stops`
     started_ns: int = 0
@@ -396,6 +399,15 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
         return is_rehearsal or self.name.startswith(BOOT_CHECK_PREFIX) or bool(self.staging)
 
     @property
+    def size(self) -> Size:
+        return Size(self.cpus, self.memory_mib)
+
+    @property
+    def host_devices(self) -> tuple[str, ...]:
+        """The devices that it gets at its next start. A temporary copy gets none, because they are not isolated."""
+        return () if not self.devices.host_devices or self.is_temporary else self.devices.host_devices
+
+    @property
     def declared_image(self) -> str:
         """The image that the user has named, which every interface reports."""
         return self.origin or self.image
@@ -479,8 +491,11 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
     cause: str = ""  # the `lifecycle.Cause` of this generation or, while waiting, of the next
     starts: int = 0  # the `VmSpec.starts` that this generation has handled
     restarts: int = 0  # the same for `VmSpec.restarts`
-    cpus: int = 0  # what this generation was started with; 0: as in `VmSpec`
+    cpus: int = 0  # what this generation was started with or may grow to; 0: as in `VmSpec`
     memory_mib: int = 0
+    denied_size: Size | None = None  # the spec's size, if the host lacks the capacity to grow to it
+    host_devices: tuple[str, ...] = ()
+    bound_to: str = ""  # the host whose storage device it has used since it was last stopped; no fence covers that
     network: Network | None = None  # None: as in `VmSpec`, and so is `segment`
     segment: str = ""
     screen: bool | None = None  # None: as in `VmSpec`

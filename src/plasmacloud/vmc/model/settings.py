@@ -13,12 +13,14 @@ import msgspec
 from msgspec import Meta
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.vmc.model.board import MAX_CPUS, MAX_MEMORY_MIB
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS
 from plasmacloud.vmc.model.declarations import Group, Setting, declared_in
 from plasmacloud.vmc.model.devices import MAC_ADDRESS, MAX_VLAN, Bus, Firmware, GuestType, NicModel, parse_smbios_uuid
 from plasmacloud.vmc.model.drives import check_class
 from plasmacloud.vmc.model.guest_network import check_addresses, check_domains, check_interfaces
 from plasmacloud.vmc.model.hardware import HardwareVersion
+from plasmacloud.vmc.model.host_devices import check_device_names
 from plasmacloud.vmc.model.host_selectors import check_selectors
 from plasmacloud.vmc.model.network_names import NetworkName
 from plasmacloud.vmc.model.nic_names import check_nic_names
@@ -164,7 +166,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         tuple[str, ...] | None,
         Setting(
             "Boot order",
-            "The drives to boot from: root, cdrom and names of disks.",
+            "The drives to boot from: root, cdrom, and names of disks or of PCI host devices.",
             Group.DISKS,
             restart=True,
             metavar="DRIVES",
@@ -339,6 +341,39 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             restart=True,
             check=parse_smbios_uuid,
             metavar="UUID",
+        ),
+    ] = None
+    max_cpus: Annotated[
+        Annotated[int, Meta(ge=0, le=MAX_CPUS)] | None,
+        Setting(
+            "Maximum vCPUs",
+            "The number of vCPUs to which the VM can grow while it runs. 0 turns CPU hot-plug off.",
+            Group.HARDWARE,
+            restart=True,
+            see="../vms/hardware.md#add-vcpus-and-memory",
+        ),
+    ] = None
+    max_memory_mib: Annotated[
+        Annotated[int, Meta(ge=0, le=MAX_MEMORY_MIB)] | None,
+        Setting(
+            "Maximum memory",
+            "The memory size to which the VM can grow while it runs. 0 turns memory hot-plug off.",
+            Group.HARDWARE,
+            restart=True,
+            see="../vms/hardware.md#add-vcpus-and-memory",
+        ),
+    ] = None
+    host_devices: Annotated[
+        tuple[str, ...] | None,
+        Setting(
+            "Host devices",
+            "Names of the PCI and USB devices to pass through, such as l4,l4,dongle. They prevent live migration.",
+            Group.HARDWARE,
+            restart=True,
+            check=check_device_names,
+            metavar="NAMES",
+            comma_separated=True,
+            see="../vms/hardware.md#pass-a-device-through",
         ),
     ] = None
     stop_timeout_s: Annotated[

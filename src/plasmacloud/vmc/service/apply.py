@@ -8,6 +8,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.authorization.projects import project_of, qualify
+from plasmacloud.vmc.model.board import Size
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.settings import BASIC_SETTINGS, SETTINGS
@@ -71,7 +72,9 @@ def _step(name: str, wanted: WantedVm, there: Vm | None) -> Step:
                 if field == "pool"
                 else f"delete {name} with its disk, and recreate it; or give the new VM another name",
             )
-    restart = spec.running and any(SETTINGS[field].about.restart for field in changes)
+    grows = there and there.board and not there.board.obstacles(Size(wanted.cpus, wanted.memory_mib))
+    later = changes.keys() - (Size._fields if grows else ())
+    restart = spec.running and any(SETTINGS[field].about.restart for field in later)
     if spec.running and "disks" in changes:  # SATA has no hot-plug.
         before, after = (
             {name for name, it in disks.items() if it.attached and it.bus == "sata"} for disks in changes["disks"]

@@ -2,6 +2,7 @@
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.vmc.controller.migration import was_booted
+from plasmacloud.vmc.model.board import GROWTH_STEP
 from plasmacloud.vmc.model.devices import hot_plugged
 from plasmacloud.vmc.model.hardware import has_hot_plug
 from plasmacloud.vmc.model.inventory import Vm
@@ -52,9 +53,27 @@ def has_devices(vm: Vm | None, ordered: VmSpec) -> bool:
     return all(size_bytes >= export.volumes.get(name, 0) for name, size_bytes in told.items())
 
 
+def has_grown(vm: Vm | None, ordered: VmSpec) -> bool:
+    """Return whether it is known how much of the requested size the guest uses. Raises `NotConverging`."""
+    if not (ordered.devices.max_cpus or ordered.devices.max_memory_mib or (vm and vm.board)):
+        return True
+    if vm is None or vm.spec is None or (vm.spec.uuid, vm.spec.size) != (ordered.uuid, ordered.size):
+        return False
+    owner, board, report = vm.owner, vm.board, vm.current_report
+    if owner is None or owner.phase is not Phase.RUNNING:
+        return owner is None or owner.phase not in (Phase.FENCING, Phase.STARTING, Phase.MIGRATING)
+    if board is None or owner.denied_size == ordered.size:
+        return True
+    if board.reachable(ordered.size) != board.size:
+        if report and report.plugged and GROWTH_STEP in report.plugged.problem:
+            raise NotConverging(f"{ordered.name}: {report.plugged.problem}")
+        return False
+    return board.size in (board.boot, vm.guest.uptake and vm.guest.uptake.size) or ordered.paused
+
+
 def has_applied(vm: Vm | None, ordered: VmSpec) -> bool:
-    """Return whether the VM has both the requested state and the requested devices. Raises `NotConverging`."""
-    return has_converged(vm, ordered) and has_devices(vm, ordered)
+    """Return whether the VM has the requested state, devices and size. Raises `NotConverging`."""
+    return has_converged(vm, ordered) and has_devices(vm, ordered) and has_grown(vm, ordered)
 
 
 def was_reset(vm: Vm | None, ordered: VmSpec) -> bool:

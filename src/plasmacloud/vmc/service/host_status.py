@@ -30,6 +30,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     ``tunnels``: its VMs can join networks that span hosts. ``bridges``: the bridges that they can attach to.
     ``hardware``: the newest hardware version that it supports. ``conditions``: those that affect placement.
+    ``devices``: how many usable devices it can pass through, by name.
     """
 
     name: str
@@ -48,6 +49,8 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     incarnation: str | None = None
     tunnels: bool | None = None
     bridges: tuple[str, ...] = ()
+    devices: dict[str, int] = {}
+    devices_taken: dict[str, int] = {}
     tags: tuple[str, ...] = ()
     conditions: tuple[Condition, ...] = ()
 
@@ -82,6 +85,10 @@ def _status(host: Host, room: HostCapacity | None, inventory: Inventory) -> Host
         incarnation=record.incarnation if record else None,
         tunnels=record.tunnels if record else None,
         bridges=record.bridges if record else (),
+        devices=record.devices if record else {},
+        devices_taken={it: record.devices[it] - free for it, free in room.free_devices.items()}
+        if record and room
+        else {},
         tags=host.tags,
         conditions=host.conditions,
     )

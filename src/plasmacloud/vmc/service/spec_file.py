@@ -273,7 +273,7 @@ def _convert(setting: DeclaredSetting, value: Any, directory: Path) -> Any:
         return check_password_hash(value)
     if setting.name == "ssh_keys":
         return read_ssh_keys(value, directory)
-    return setting.validate(setting.unit.parse(value, setting.key) if setting.unit else value)
+    return setting.validate(setting.parse(value, setting.key) if setting.unit else value)
 
 
 def _line_of(text: str, keys: list[str]) -> str:

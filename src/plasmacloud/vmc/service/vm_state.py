@@ -4,12 +4,14 @@ from typing import Final
 
 from plasmacloud.vmc.controller.capacity import reasons_to_leave
 from plasmacloud.vmc.controller.migration import transfer
+from plasmacloud.vmc.controller.placement import format_cpus
 from plasmacloud.vmc.model.admission import host_refusals
 from plasmacloud.vmc.model.devices import hot_plugged
 from plasmacloud.vmc.model.hardware import OLDEST, has_hot_plug
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause
 from plasmacloud.vmc.model.records import DISK_STALL, POWER_CUT, QEMU_STALL, Phase, RunState
+from plasmacloud.vmc.model.settings import SETTINGS
 
 VM_STATES: Final = (
     *(phase.value for phase in Phase),
@@ -127,7 +129,25 @@ def needs_restart(vm: Vm) -> list[str]:
     if has_hot_plug(vm.running_hardware or OLDEST):
         running = hot_plugged(running, spec.devices, spec.devices.drive_volumes, vm.running_hardware or OLDEST)
     differing = (name for name in running.__struct_fields__ if getattr(running, name) != getattr(spec.devices, name))
-    return [name.replace("_", "-") for name in differing if name != "nic_address"]  # That is not a setting.
+    names = [SETTINGS[name].key for name in differing if name in SETTINGS]
+    return names + (["size"] if vm.board and vm.board.obstacles(spec.size) else [])
+
+
+def describe_growth(vm: Vm) -> str:
+    """Say what a guest that can grow has got of its VM's size. Return "" if that has not changed since its start."""
+    spec, owner, board, uptake = vm.spec, vm.owner, vm.board, vm.guest.uptake
+    if spec is None or owner is None or board is None:
+        return ""
+    parts = list(board.obstacles(spec.size).values())
+    size = f"{format_cpus(board.size.cpus)} and {board.size.memory_mib} MiB"
+    if owner.denied_size == spec.size:
+        parts.append(f"the guest keeps {size} until {owner.host} has the capacity, or until the VM moves")
+    elif board.reachable(spec.size) != board.size:
+        parts.append("the new size is not plugged in yet")
+    elif board.size != board.boot:
+        doubt = uptake.doubt if uptake and uptake.size == board.size else "the guest has not responded yet"
+        parts.insert(0, f"{size} are plugged in; {doubt}" if doubt else f"the guest uses {size}")
+    return "; ".join(parts)
 
 
 def device_problem(vm: Vm) -> str:

@@ -145,7 +145,7 @@ def install(kernel: Kernel, hosts: Sequence[Host]) -> None:
             "has_ovn": _returning(False),
             **dict.fromkeys(("usable_bridges", "plain_bridges", "host_features"), _returning(())),
         },
-        guest_loop: {"GuestSandbox": _returning(SimpleNamespace(own_users=False, guest=lambda _, argv: argv))},
+        guest_loop: {"GuestSandbox": _returning(SimpleNamespace(own_users=False, guest=lambda _, argv, *__: argv))},
         host_checks: {"QemuCheck": _returning(list), "UplinkCheck": _returning(list), "check_kvm": list},
         disk_sockets: {"_connections_to": _returning(())},
     }

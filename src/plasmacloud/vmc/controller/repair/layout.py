@@ -182,6 +182,8 @@ def _fit_in_any_order(vms: Sequence[Demand], hosts: Iterable[HostCapacity]) -> b
 
     One of those hosts then has capacity left at every step of `place`, so the simulation is unnecessary.
     """
+    if any(each.host_devices for each in vms):
+        return False
     memory_mib, cpus, slots = max(each.memory_mib for each in vms), max(each.cpus for each in vms), 0
     for host in hosts:
         by_memory = host.free_mib // (memory_mib + host.vm_overhead_mib)

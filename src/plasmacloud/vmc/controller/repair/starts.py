@@ -153,7 +153,8 @@ def _may_fit(demand: Demand, hosts: Collection[HostCapacity]) -> bool:
 def _fuller(now: HostCapacity, later: HostCapacity) -> HostCapacity:
     """Return the capacity that is free both now and later."""
     taken_mib = now.memory_mib - min(now.free_mib, later.free_mib)
-    return replace(now, memory_taken_mib=taken_mib, cpus_taken=max(now.cpus_taken, later.cpus_taken))
+    cpus_taken = max(now.cpus_taken, later.cpus_taken)
+    return replace(now, memory_taken_mib=taken_mib, cpus_taken=cpus_taken, free_devices=later.free_devices)
 
 
 def spare_failover_capacity(
@@ -165,7 +166,7 @@ def spare_failover_capacity(
     """
     placed = {name: choice.host for name, choice in choices.items() if choice.host and name in asked}
     groups = Counter(asked[name].spread for name in placed if asked[name].spread)
-    new = [name for name in new if name in placed and groups[asked[name].spread] <= 1]
+    new = [name for name in new if name in placed and groups[asked[name].spread] <= 1 and not asked[name].host_devices]
     if not new:
         return {}
     before = Layout(replace(inventory, vms={name: vm for name, vm in inventory.vms.items() if name not in asked}))

@@ -34,6 +34,7 @@ from plasmacloud.vmc.host.checks.host_checks import HostChecks
 from plasmacloud.vmc.host.checks.store_outage import StoreOutages
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.data_dir import DataDir
+from plasmacloud.vmc.host.passthrough.assignment import HostDevices
 from plasmacloud.vmc.host.progress.watch import ProgressWatch
 from plasmacloud.vmc.host.qemu.capabilities import InstalledQemu
 from plasmacloud.vmc.host.usage.sampler import UsageSampler
@@ -69,6 +70,7 @@ async def run_agent(config: AgentConfig) -> None:
         gateways: Gateways = Gateways(data_dir, lambda: keeper.guests, plugged)
         credentials = TlsCredentials(files, data_dir.path / "tls") if is_complete(files) else None
         progress = ProgressWatch(PoolTls(credentials), changed)
+        devices = HostDevices(config.host.devices, lambda: plugged.held_by(keeper.view.guests))
         guests = GuestLoop(
             config,
             qemu,
@@ -80,6 +82,7 @@ async def run_agent(config: AgentConfig) -> None:
             plugged,
             gateways.probe,
             progress,
+            devices,
         )
         usage = UsageSampler(data_dir, lambda: keeper.guests, guests.monitor_of)
         consoles = ConsoleServer(data_dir, lambda: keeper.guests, gateways, tls, usage)
@@ -87,7 +90,7 @@ async def run_agent(config: AgentConfig) -> None:
         reach = DiskReach(client, PoolTls(credentials), config.host.name)
         installed = InstalledQemu(qemu, config.accelerator, data_dir.path)
         registration = Registration(
-            config, installed, client, listener.getsockname()[0], reach, lambda: keeper.view.stopping
+            config, installed, client, listener.getsockname()[0], reach, lambda: keeper.view.stopping, devices
         )
         networks = Networks(config, client, keeper, gateways, plugged, data_dir, listener.getsockname()[0])
 
@@ -95,7 +98,7 @@ async def run_agent(config: AgentConfig) -> None:
             await registration.done.wait()
             await guests.run()
 
-        checks = HostChecks(config, qemu, keeper, plugged)
+        checks = HostChecks(config, qemu, keeper, plugged, devices)
         outages = StoreOutages(client, config.host.name, lambda: keeper.view, lambda: registration.heartbeat.revision)
         parts = {
             "keeper watchdog": KeeperWatch(keeper, data_dir, config.host.lease_ttl_s).run,

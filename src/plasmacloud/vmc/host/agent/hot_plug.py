@@ -1,4 +1,4 @@
-"""Adds and removes the disks, NICs and CDs of running guests.
+"""Adds and removes the disks, NICs, CDs and USB devices of running guests, and adds vCPUs and memory.
 
 Each pass compares what QEMU has with what the guest should have, so it is safe to interrupt and repeat. Removing a PCI
 device needs the guest's cooperation, and is requested again until the guest releases it.
@@ -9,7 +9,7 @@ import contextlib
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -18,8 +18,10 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.host.agent.bridge_nics import create_nic_tap, remove_nic_tap
 from plasmacloud.vmc.host.agent.disk_connectors import DiskConnectors
 from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices, stem_of
+from plasmacloud.vmc.host.passthrough.assignment import HostDevices
+from plasmacloud.vmc.host.passthrough.qemu_devices import attach_usb
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
-from plasmacloud.vmc.host.qemu import device_options, nbd_connection, user_net
+from plasmacloud.vmc.host.qemu import board_growth, device_options, nbd_connection, user_net
 from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError, check_devices
 from plasmacloud.vmc.host.qemu.confinement import pass_tap
 from plasmacloud.vmc.host.qemu.device_options import (
@@ -35,10 +37,11 @@ from plasmacloud.vmc.host.qemu.disk_limits import apply_disk_limits
 from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
 from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError, connect
 from plasmacloud.vmc.host.qemu.nic_options import TapMode, nic_device, tap_mode
+from plasmacloud.vmc.model.board import GROWTH_STEP, Size
 from plasmacloud.vmc.model.devices import NIC_SLOTS, Devices, Disk, Nic, hot_plugged, in_order
-from plasmacloud.vmc.model.hardware import has_hot_plug
+from plasmacloud.vmc.model.hardware import VERSIONS, has_hot_plug
 from plasmacloud.vmc.model.network_names import bridge_of, tap_name, uses_switch
-from plasmacloud.vmc.model.records import Export, VmSpec
+from plasmacloud.vmc.model.records import Export, Owner, VmSpec
 
 RELEASE_WITHIN_S: Final = 20.0
 """After this time, a guest that keeps a device is reported. The request is still repeated."""
@@ -49,11 +52,19 @@ _FINALIZED_S: Final = 0.1
 log = get_logger("agent")
 
 
+class _Target(NamedTuple):
+    """What a guest should have. ``usb`` is the result of `HostDevices.usb_files`."""
+
+    devices: Devices
+    size: Size
+    usb: dict[int, Path | None]
+
+
 class _Attempt(msgspec.Struct):
     """The progress towards one set of devices. ``again_s`` is None once the guest has them."""
 
     stem: str
-    target: Devices
+    target: _Target
     began_s: float
     again_s: float | None = 0.0
 
@@ -62,21 +73,29 @@ class HotPlug:
     """Keeps the devices of running guests in line with their specs."""
 
     def __init__(
-        self, vms: Path, monitor_path: Callable[[GuestView], str], connectors: DiskConnectors, plugged: PluggedDevices
+        self,
+        vms: Path,
+        monitor_path: Callable[[GuestView], str],
+        connectors: DiskConnectors,
+        plugged: PluggedDevices,
+        host_devices: HostDevices,
     ) -> None:
+        self._host_devices = host_devices
         self._vms = vms
         self._monitor_path = monitor_path
         self._connectors = connectors
         self._plugged = plugged
         self._attempts: dict[str, _Attempt] = {}  # by VM
 
-    def is_due(self, guest: GuestView, spec: VmSpec, export: Export) -> bool:
+    def is_due(self, guest: GuestView, spec: VmSpec, owner: Owner, export: Export) -> bool:
         """Return whether `apply` has work for the guest now."""
         if not has_hot_plug(spec.hardware) or not has_hot_plug(running_hardware(guest)):
             return False
         if not export.name or export.moving or export.generation != guest.generation:
             return False
-        target = hot_plugged(self._plugged.of(guest).devices, spec.devices, export.volumes, running_hardware(guest))
+        plugged = self._plugged.of(guest)
+        devices = hot_plugged(plugged.devices, spec.devices, export.volumes, running_hardware(guest))
+        target = _Target(devices, Size(owner.cpus, owner.memory_mib), self._host_devices.usb_files(plugged.assigned))
         attempt = self._attempts.get(guest.vm)
         if attempt is None or (attempt.stem, attempt.target) != (stem_of(guest), target):
             attempt = self._attempts[guest.vm] = _Attempt(stem_of(guest), target, time.monotonic())
@@ -94,7 +113,7 @@ class HotPlug:
         async with connect(self._monitor_path(guest)) as monitor:
             connector = await self._connectors.open(monitor, guest, export)
             work = _Pass(monitor, guest, connector, self._plugged, self._vms)
-            await work.run(attempt.target)
+            await work.run(*attempt.target)
         problems = work.problems
         if work.awaited and time.monotonic() > attempt.began_s + RELEASE_WITHIN_S:
             problems.append(f"the guest has not released {', '.join(work.awaited)}; it is removed at the next restart")
@@ -129,7 +148,7 @@ class _Pass:
     def _devices(self) -> Devices:
         return self._plugged.of(self._guest).devices
 
-    async def run(self, target: Devices) -> None:
+    async def run(self, target: Devices, size: Size, usb: dict[int, Path | None]) -> None:
         try:
             check_devices(target)
         except UnusableSpecError as error:
@@ -152,12 +171,21 @@ class _Pass:
             ("the links of the NICs", self._links(target)),
             ("the CD drive", self._cd(CD_DRIVE, "cdrom", target.cdrom)),
             ("the driver CD drive", self._cd(DRIVER_CD_DRIVE, "driver_cdrom", target.driver_cdrom)),
+            (GROWTH_STEP, self._grow(size)),
+            *((target.host_devices[it], attach_usb(self._monitor, it, usb[it], self._present)) for it in usb),
         ]
         for what, step in steps:
             try:
                 await step
             except (MonitorError, ConfigError, OSError) as error:
                 self.problems.append(f"{what}: {error}")
+
+    async def _grow(self, size: Size) -> None:
+        if (board := self._plugged.of(self._guest).board) is not None and size.at_least(board.boot) != board.boot:
+            try:
+                await board_growth.grow(self._monitor, board, size)
+            finally:
+                self._plugged.update(self._guest, board=await board_growth.read_board(self._monitor, board))
 
     async def _disk(self, volume: str, wanted: Disk | None) -> None:
         drive = Drive(volume, DISK_PREFIX + volume, "virtio")
@@ -178,7 +206,7 @@ class _Pass:
             await self._record(disks=in_order(others))
         if wanted is not None:
             await self._open(disk_drive(wanted))
-            for device in device_options.disk_devices(self._devices, wanted):
+            for device in device_options.disk_devices(self._devices, wanted, VERSIONS[running_hardware(self._guest)]):
                 await self._monitor.execute("device_add", device)
             log.info("plugged in a disk", vm=self._guest.vm, disk=volume)
             await self._record(disks=in_order([*others, wanted]))
@@ -204,7 +232,8 @@ class _Pass:
         remove_nic_tap(self._vms, guest.vm, guest.uuid, slot)
         await self._record(nics=others)
         if wanted is not None:
-            cpus = len(await self._monitor.execute("query-cpus-fast"))
+            board = self._plugged.of(guest).board
+            cpus = board.boot.cpus if board else len(await self._monitor.execute("query-cpus-fast"))
             mode = tap_mode(wanted, running_hardware(guest), cpus, self._plugged.of(guest).taps)
             create_nic_tap(self._vms, guest.vm, guest.uuid, wanted, mode)
             await self._monitor.execute("netdev_add", {"id": f"net{slot}", **await self._backend(wanted, mode)})

@@ -38,15 +38,17 @@ def as_started(spec: VmSpec, owner: Owner) -> VmSpec:
     card = {} if owner.network is None else {"network": owner.network, "segment": owner.segment}
     screen = spec.screen if owner.screen is None else owner.screen
     cpu_model = spec.cpu_model if owner.cpu_model is None else owner.cpu_model
-    return msgspec.structs.replace(spec, **size, **card, screen=screen, cpu_model=cpu_model)
+    devices = msgspec.structs.replace(spec.devices, host_devices=owner.host_devices)
+    return msgspec.structs.replace(spec, **size, **card, screen=screen, cpu_model=cpu_model, devices=devices)
 
 
 def as_running(spec: VmSpec, owner: Owner, report: Report | None) -> VmSpec:
     """Return `as_started` with the hardware that the guest's host reports. Raises `UnusableSpecError`."""
     if report is None or (report.uuid, report.generation) != (owner.uuid, owner.generation):
         raise UnusableSpecError(f"{owner.host} has not reported the hardware version of {spec.name}")
-    devices = (report.plugged or Plugged()).devices
-    return msgspec.structs.replace(as_started(spec, owner), hardware=report.hardware, devices=devices)
+    plugged = report.plugged or Plugged()
+    size = plugged.board.boot._asdict() if plugged.board else {}  # The queues of devices depend on the size at boot.
+    return msgspec.structs.replace(as_started(spec, owner), hardware=report.hardware, devices=plugged.devices, **size)
 
 
 def own_address(listen: str, pool: Address) -> str:

@@ -1,13 +1,14 @@
 """Remembers which devices each guest on this host has, in a file per guest, because the agent may be restarted."""
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 
 import msgspec
 
 from plasmacloud.vmc.host.data_dir import DataDir, run_stem
 from plasmacloud.vmc.host.guest_files import private_directory
-from plasmacloud.vmc.host.protocol import GuestView
+from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.model.devices import Plugged
+from plasmacloud.vmc.model.host_devices import HostDevice
 
 
 def stem_of(guest: GuestView) -> str:
@@ -34,6 +35,10 @@ class PluggedDevices:
             except (FileNotFoundError, msgspec.DecodeError):
                 self._known[stem] = Plugged()
         return self._known[stem]
+
+    def held_by(self, guests: Iterable[GuestView]) -> list[HostDevice]:
+        """Return the host devices of those guests whose processes still exist."""
+        return [device for it in guests if it.state is not GuestState.ENDED for device in self.of(it).assigned]
 
     def record(self, stem: str, plugged: Plugged) -> None:
         """Store the devices of the guest with this `run_stem`. Raises `OSError`."""

@@ -213,7 +213,8 @@ def _departure_step(target: MigrationTarget | None, departure: Departure | None,
     has_ended = departure is not None and (departure.complete or departure.problem)
     if target is None or not target.address or has_ended or local.is_departing:
         return Step.NOTHING
-    differs = (local.plugged or Plugged()).devices != (target.plugged or Plugged()).devices
+    here, there = local.plugged or Plugged(), target.plugged or Plugged()
+    differs = (here.devices, here.board) != (there.devices, there.board)
     return Step.REFUSE_TO_DEPART if differs and target.hardware == local.hardware else Step.DEPART
 
 

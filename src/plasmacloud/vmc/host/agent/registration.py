@@ -19,6 +19,7 @@ from plasmacloud.vmc.host.checks.setup import read_setup
 from plasmacloud.vmc.host.checks.uplinks import plain_bridges
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.firmware.ovmf import host_features
+from plasmacloud.vmc.host.passthrough.assignment import HostDevices
 from plasmacloud.vmc.host.qemu.accelerator import VARIABLE, cpu_model
 from plasmacloud.vmc.host.qemu.capabilities import InstalledQemu
 from plasmacloud.vmc.host.qemu.cpu_probe import cpu_vendor
@@ -41,7 +42,9 @@ class Registration:
         listen: str,
         reach: DiskReach,
         is_stopping: Callable[[], bool],
+        devices: HostDevices | None = None,
     ) -> None:
+        self._devices = devices or HostDevices()
         self._reach = reach
         self._config = config
         self._qemu = qemu
@@ -122,6 +125,8 @@ class Registration:
             ovn=has_ovn(),
             hardware=hardware,
             features=host_features(),
+            devices=self._devices.counts,
+            storage_devices=self._devices.storage_names,
             setup=read_setup(host),
             stopping=self._is_stopping(),
             started_ns=self._started_ns,

@@ -21,6 +21,7 @@ from plasmacloud.vmc.host.checks.periodic import PeriodicCheck
 from plasmacloud.vmc.host.checks.system_disk import HUNG, check_system_disk
 from plasmacloud.vmc.host.checks.uplinks import UplinkCheck
 from plasmacloud.vmc.host.config import AgentConfig
+from plasmacloud.vmc.host.passthrough.assignment import HostDevices
 from plasmacloud.vmc.host.protocol import GuestState
 from plasmacloud.vmc.model.host_health import bridges_used
 from plasmacloud.vmc.qemu_programs import Qemu
@@ -35,7 +36,9 @@ log = get_logger("agent")
 class HostChecks:
     """One of the agent's tasks. Call `run` again if it ends."""
 
-    def __init__(self, config: AgentConfig, qemu: Qemu, keeper: KeeperClient, plugged: PluggedDevices) -> None:
+    def __init__(
+        self, config: AgentConfig, qemu: Qemu, keeper: KeeperClient, plugged: PluggedDevices, devices: HostDevices
+    ) -> None:
         self._host = config.host
         self._keeper = keeper
         self._plugged = plugged
@@ -47,6 +50,7 @@ class HostChecks:
             PeriodicCheck(lambda: check_system_disk(Path(config.host.data_dir)), if_hung=HUNG),
             PeriodicCheck(lambda: qemu_check() + (check_kvm() if uses_kvm else [])),
             PeriodicCheck(UplinkCheck(lambda: self._bridges)),
+            *([PeriodicCheck(devices.check)] if config.host.devices else []),
         ]
 
     async def run(self) -> None:

@@ -17,8 +17,10 @@ from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.vmc.host.data_dir import file_stem, run_stem
 from plasmacloud.vmc.host.firmware.ovmf import find_ovmf
 from plasmacloud.vmc.host.qemu import nbd_connection
+from plasmacloud.vmc.host.qemu.board_options import board_options
 from plasmacloud.vmc.host.qemu.device_options import (
     BRIDGE,
+    DRIVER_CD_CONTROLLER,
     Drive,
     RootSlot,
     as_option,
@@ -31,12 +33,12 @@ from plasmacloud.vmc.host.qemu.multifd import multifd_options
 from plasmacloud.vmc.host.qemu.nic_options import nic_options
 from plasmacloud.vmc.host.qemu.nic_slots import slot_options
 from plasmacloud.vmc.host.qemu.platform_options import platform_options, processor_option
+from plasmacloud.vmc.model.board import MAX_CPUS, Board
 from plasmacloud.vmc.model.devices import MAC_ADDRESS, VOLUME_NAME, Devices, Firmware, TapFeatures
-from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, FIRST_WITH_HOT_PLUG, NEWEST, OLDEST, VERSIONS, Hardware
+from plasmacloud.vmc.model.hardware import FIRST_WITH_HOT_PLUG, NEWEST, OLDEST, VERSIONS, Hardware
 from plasmacloud.vmc.model.network_names import network_of, nics_of, stored
 from plasmacloud.vmc.model.records import Export, VmSpec
 
-MAX_CPUS: Final = 255
 GUEST_AGENT_PORT: Final = "qga"
 """The ID of the guest agent's serial port and of its character device."""
 
@@ -70,6 +72,7 @@ def qemu_command(
     arrives: bool = False,
     sizes: Mapping[str, int] = MappingProxyType({}),
     taps: TapFeatures = _PLAIN_TAPS,
+    board: Board | None = None,
 ) -> tuple[str, ...]:
     """Return the command line for a QEMU started in the host's data directory. The guest waits for `cont`.
 
@@ -83,6 +86,7 @@ def qemu_command(
     tls_id = str(credentials["id"]) if credentials else ""
     run = f"vms/{run_stem(spec.name, spec.uuid, export.generation)}"
     kept = f"vms/{file_stem(spec.name, spec.uuid)}.console"
+    processor = processor_option(spec, program.accelerator, board)
     display = f"VGA,id=screen0{_address(hardware, RootSlot.DISPLAY)}"
     return (
         str(program.path),
@@ -92,8 +96,8 @@ def qemu_command(
         *("-nodefaults", "-no-user-config", "-display", "none", "-vga", "none", "-S"),
         *("-machine", hardware.machine, "-accel", program.accelerator),
         *(("-smbios", f"{_VERSION_LABEL}{spec.hardware}") if spec.hardware > OLDEST else ()),
-        *("-cpu", processor_option(spec, program.accelerator)),
-        *("-smp", str(spec.cpus), "-m", f"size={spec.memory_mib}M"),
+        *("-cpu", processor),
+        *(board_options(board, processor) if board else ("-smp", str(spec.cpus), "-m", f"size={spec.memory_mib}M")),
         *(("-object", msgspec.json.encode(credentials).decode()) if credentials else ()),
         *(
             word
@@ -101,14 +105,15 @@ def qemu_command(
             for word in _nodes(drive, export, tls_id, local_socket, sizes, arrives=arrives)
         ),
         *(word for device in root_devices(devices, hardware) for word in as_option(device)),
-        *_seed(spec, hardware, run),
-        *slot_options(devices, run),
+        *(() if hardware.resizable else _seed(spec, hardware, run)),
+        *slot_options(devices, run, 0x1D if hardware.resizable else 0x1E),
         *(word for nic in nics_of(spec) if not nic.slot for word in nic_options(spec, nic, run, taps)),
         # After the disks and the NIC, which thereby have the same PCI addresses and names in versions 1 to 3.
         *(("-device", display) if hardware.display_adapter or spec.screen else ()),
         *_screen(spec, hardware, run),
         *(_configurable(spec, run, taps) if hardware.hot_plug else ()),
         *(platform_options(spec, program.accelerator) if hardware.for_servers else ()),
+        *(_seed(spec, hardware, run) if hardware.resizable else ()),
         *("-chardev", f"socket,id=serial,path={run}.tty,server=on,wait=off,logfile={kept},logappend=on"),
         *("-serial", "chardev:serial"),
         *("-chardev", f"socket,id=rescue,path={run}.qmp,server=on,wait=off"),
@@ -131,10 +136,18 @@ def _address(hardware: Hardware, slot: RootSlot) -> str:
 
 
 def _seed(spec: VmSpec, hardware: Hardware, run: str) -> tuple[str, ...]:
-    """Return the options for the cloud-init disk of `seed_disk`."""
+    """Return the options for the cloud-init disk of `seed_disk`.
+
+    As a CD, it takes no name from the data disks. Linux's cloud kernels lack SATA, and Windows lacks virtio-scsi.
+    """
     if not spec.cloud_init:
         return ()
     node = {"driver": "file", "node-name": "seed", "filename": f"{run}.seed", "read-only": True}
+    if hardware.resizable and spec.devices.guest_type == "windows":
+        return (*_blockdev(node), "-device", f"ide-cd,id=disk1,drive=seed,bus={DRIVER_CD_CONTROLLER}.1")
+    if hardware.resizable:
+        controller = f"virtio-scsi-pci,id=seed0,num_queues=1{_address(hardware, RootSlot.SEED)}"
+        return (*_blockdev(node), "-device", controller, "-device", "scsi-cd,id=disk1,drive=seed,bus=seed0.0")
     device = "virtio-blk-pci,id=disk1,drive=seed" + (",serial=cloud-init" if hardware.disk_serials else "")
     return (*_blockdev(node), "-device", device + _address(hardware, RootSlot.SEED))
 
@@ -161,7 +174,7 @@ def _configurable(spec: VmSpec, run: str, taps: TapFeatures) -> Iterator[str]:
     # Firmware reserves address space for an empty bridge only if that has a hot-plug controller.
     yield from ("-device", f"pci-bridge,id={BRIDGE},chassis_nr=1,shpc=on,addr=0x1c")
     for disk in devices.disks:
-        for device in disk_devices(devices, disk):
+        for device in disk_devices(devices, disk, VERSIONS[spec.hardware]):
             yield from as_option(device)
     for nic in devices.nics:
         yield from nic_options(spec, nic, run, taps)
@@ -174,7 +187,8 @@ def _configurable(spec: VmSpec, run: str, taps: TapFeatures) -> Iterator[str]:
     )
     yield from ("-chardev", f"socket,id=watch,path={run}.mon,server=on,wait=off", "-mon", "chardev=watch,mode=control")
     if devices.watchdog:  # The agent decides whether the guest has really hung.
-        yield from ("-device", "i6300esb,id=watchdog0,addr=0x1d", "-action", "watchdog=pause")
+        slot = 0x1A if VERSIONS[spec.hardware].resizable else 0x1D
+        yield from ("-device", f"i6300esb,id=watchdog0,addr={slot:#x}", "-action", "watchdog=pause")
     if devices.tpm:
         yield from ("-chardev", f"socket,id=tpm,path={run}.tpm", "-tpmdev", "emulator,id=tpm0,chardev=tpm")
         yield from ("-device", "tpm-tis,tpmdev=tpm0")
@@ -227,8 +241,8 @@ def _check(spec: VmSpec, export: Export, *, arrives: bool) -> None:
         raise UnusableSpecError(f"{spec.name}: {error}") from error
     if spec.devices != Devices() and not VERSIONS[spec.hardware].hot_plug:
         raise UnusableSpecError(f"{spec.name}: its devices need hardware version {FIRST_WITH_HOT_PLUG}")
-    if spec.devices.server_settings and not VERSIONS[spec.hardware].for_servers:
-        raise UnusableSpecError(f"{spec.name}: its devices need hardware version {FIRST_FOR_SERVERS}")
+    for _, version in spec.devices.beyond(spec.hardware):
+        raise UnusableSpecError(f"{spec.name}: its devices need hardware version {version}")
 
 
 def check_devices(devices: Devices) -> None:

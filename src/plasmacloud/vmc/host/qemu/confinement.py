@@ -6,7 +6,7 @@
 
 All guests share one group, which lets them enter the data directory and create their sockets in ``vms``. That directory
 is sticky, so no guest can remove or replace another's files. TAP interfaces and vhost-net are passed as open
-descriptors.
+descriptors. A guest with PCI passthrough also gets the files of its IOMMU groups, and may lock its memory.
 
 A mechanism that the machine cannot provide is left out, and `GuestSandbox.gaps` says why.
 
@@ -40,6 +40,9 @@ SECCOMP: Final = ("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=den
 
 _USERS: Final = range(GUEST_GROUP + 1, 0x7FFE_0000)
 _KVM: Final = Path("/dev/kvm")
+_VFIO: Final = "/dev/vfio/vfio"
+_DEVICE_MEMORY_MIB: Final = 1024
+"""VFIO also locks firmware and video memory."""
 _FIRST_TAP_FD: Final = 700
 _FIRST_VHOST_FD: Final = 800
 _PROBE_S: Final = 20.0
@@ -125,7 +128,9 @@ class GuestSandbox:
         gaps += [] if landlock_version() else ["the kernel has no Landlock, which would limit their file access"]
         return gaps + ([] if self._seccomp else [f"{self._qemu} was built without seccomp"])
 
-    def guest(self, stem: str, argv: Sequence[str]) -> tuple[str, ...]:
+    def guest(
+        self, stem: str, argv: Sequence[str], groups: Sequence[Path] = (), memory_mib: int = 0
+    ) -> tuple[str, ...]:
         """Return the confined form of QEMU's command line, and give the VM its files. Raises `ConfigError`."""
         words = [*argv, *(SECCOMP if self._seccomp else ())]
         taps: list[tuple[int, str, bool]] = []
@@ -140,9 +145,8 @@ class GuestSandbox:
                 options = map("=".join, _descriptor_options(tap_fds, vhost_fds).items())
                 words[index] = ",".join([tap["netdev"], *options]) + word[tap.end() :]
         words, pairs = filter_user_networks(words)
-        return self._wrap(
-            stem, words, tuple(taps), pairs, tuple(vhosts), ((migration_ca.DESCRIPTOR, migration_ca.NAME),)
-        )
+        memory_files = ((migration_ca.DESCRIPTOR, migration_ca.NAME),)
+        return self._wrap(stem, words, tuple(taps), pairs, tuple(vhosts), memory_files, groups, memory_mib)
 
     def helper(self, stem: str, argv: Sequence[str]) -> tuple[str, ...]:
         """Return the command line of a program that serves one VM, such as swtpm. Raises `ConfigError`."""
@@ -156,6 +160,8 @@ class GuestSandbox:
         pairs: tuple[tuple[int, bytes], ...] = (),
         vhosts: tuple[int, ...] = (),
         memory_files: tuple[tuple[int, str], ...] = (),
+        groups: Sequence[Path] = (),
+        memory_mib: int = 0,
     ) -> tuple[str, ...]:
         vms = self._directory / "vms"
         (self._directory / CREDENTIALS).mkdir(mode=0o700, exist_ok=True)  # Landlock needs it to exist at the start.
@@ -171,12 +177,15 @@ class GuestSandbox:
                     with contextlib.suppress(FileNotFoundError):  # It belonged to a generation that has just ended.
                         if file.suffix not in (".tap", ".port"):  # The agent and the switch rely on these.
                             give_to_guest(file)
+                for group in groups:
+                    os.chown(group, guest_user(stem), GUEST_GROUP)
+                    group.chmod(0o600)
             except OSError as error:
                 raise ConfigError(f"cannot give the VM its files in {vms}: {error.strerror}") from error
             kvm_group = _KVM.stat().st_gid if self._kvm else 0
             user = (guest_user(stem), GUEST_GROUP, *([kvm_group] if kvm_group else []))
             read += ("/etc",)  # A rule for resolv.conf alone ends when the file is replaced. Keys are private to root.
-        write = (str(vms), *([str(_KVM)] if self._kvm else []))
+        write = (str(vms), *([str(_KVM)] if self._kvm else []), *map(str, groups), *([_VFIO] if groups else []))
         return tuple(
             sandbox_command(
                 tuple(argv),
@@ -187,6 +196,7 @@ class GuestSandbox:
                 vhosts=vhosts,
                 pairs=pairs,
                 memory_files=memory_files,
+                locked_bytes=len(groups) * (memory_mib + _DEVICE_MEMORY_MIB) << 20,  # Each group may be charged for it.
             )
         )
 

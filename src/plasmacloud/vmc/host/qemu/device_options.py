@@ -1,10 +1,12 @@
 """The QEMU properties of drives and buses, shared by the command line and by hot-plug, which must agree.
 
-Hardware version 4 has these PCI addresses, in hexadecimal:
+Hardware versions 4 and 5 have these PCI addresses, in hexadecimal:
 
 - On the root bus, 01 is the root disk or its SCSI controller, and 02 is the first NIC. 04 to 07 are the cloud-init
   disk, the VGA adapter, the USB controller and the entropy source. 18 is the balloon device, and 19 is the controller
   of the driver CD. 1b to 1d are the guest agent's channel, the PCI bridge and the watchdog.
+  1e is the bridge of named NICs. Version 5 moves the watchdog to 1a and that bridge to 1d. Its 1e has the root ports of
+  host devices, which come last so that they change no bus number and so no NIC's name. 0c is their USB controller.
 - On the bridge, 01 to 07 are further NICs, 08 to 17 are virtio disks, and 18 to 1f are the controllers of SCSI disks.
 """
 
@@ -47,8 +49,10 @@ class RootSlot(IntEnum):
     DISPLAY = 0x05
     USB = 0x06
     ENTROPY = 0x07
+    HOST_USB = 0x0C
     BALLOON = 0x18
     DRIVER_CD = 0x19
+    HOST_PCI = 0x1E
 
 
 class Drive(NamedTuple):
@@ -101,14 +105,14 @@ def root_devices(devices: Devices, hardware: Hardware) -> list[Properties]:
     if hardware.disk_serials:
         identity = {"serial": "disk0", **identity}
     address: Properties = {"addr": "0x2" if devices.nic_address == 1 else "0x1"} if hardware.for_servers else {}
-    return _disk(drives(devices)[0], identity, address, port=0)
+    return _disk(drives(devices)[0], identity, address, hardware, port=0)
 
 
-def disk_devices(devices: Devices, disk: Disk) -> list[Properties]:
+def disk_devices(devices: Devices, disk: Disk, hardware: Hardware) -> list[Properties]:
     """Return a further disk, preceded by its controller if it has one."""
     first = _FIRST_CONTROLLER_ADDRESS if disk.bus == "scsi" else _FIRST_DISK_ADDRESS
     identity = {"serial": disk.volume, **_boot_index(devices, disk.volume)}
-    return _disk(disk_drive(disk), identity, on_bridge(first + disk.slot), port=disk.slot)
+    return _disk(disk_drive(disk), identity, on_bridge(first + disk.slot), hardware, port=disk.slot)
 
 
 def cd_device(devices: Devices) -> Properties:
@@ -123,8 +127,14 @@ def driver_cd_device(devices: Devices) -> Properties:
     return {"driver": "ide-cd", "id": DRIVER_CD_DRIVE, "bus": f"{DRIVER_CD_CONTROLLER}.0", "rerror": "stop", **medium}
 
 
-def _disk(drive: Drive, identity: Properties, pci_address: Properties, *, port: int) -> list[Properties]:
-    common = {"id": drive.device, "drive": drive.node, **_STOP_ON_ERROR}
+def _disk(
+    drive: Drive, identity: Properties, pci_address: Properties, hardware: Hardware, *, port: int
+) -> list[Properties]:
+    common: Properties = {"id": drive.device, "drive": drive.node, **_STOP_ON_ERROR}
+    if hardware.resizable:
+        # A smaller write makes the storage server read the rest of its block. Windows 11 fails to retrim with a finer
+        # discard granularity, but QEMU has no other for SATA.
+        common |= {"physical_block_size": 4096, "discard_granularity": 512 if drive.bus == "sata" else 64 << 10}
     match drive.bus:
         case "sata":
             return [{"driver": "ide-hd", **common, "bus": f"ide.{port}", **identity}]

@@ -22,11 +22,11 @@ def named_address(devices: Devices, slot: int) -> Properties:
     return {"bus": f"bus{place.bus}" if place.bus else "pcie.0", "addr": f"{place.address:#x}"}
 
 
-def slot_options(devices: Devices, run: str) -> Iterator[str]:
+def slot_options(devices: Devices, run: str, root_slot: int = 0x1E) -> Iterator[str]:
     """Yield the options that must precede the NICs. A chain of bridges reaches the highest bus number."""
     last_bus = max((place.bus for place in nic_places(devices.nic_names).values()), default=0)
     for bus in range(_FIRST_BUS, last_bus + 1):
-        address = "addr=0x1e" if bus == _FIRST_BUS else f"bus=bus{bus - 1},addr=0x1f"
+        address = f"addr={root_slot:#x}" if bus == _FIRST_BUS else f"bus=bus{bus - 1},addr=0x1f"
         yield from ("-device", f"i82801b11-bridge,id=bus{bus},{address}")
     if slot_table(devices):
         yield from ("-acpitable", f"sig=SSDT,oem_table_id=NICSLOTS,data={run}.acpi")

@@ -1,10 +1,10 @@
-"""The processor, clock and platform devices of hardware version 4, which depend on the guest type.
+"""The processor, clock and platform devices from hardware version 4 on, which depend on the guest type.
 
 The Windows settings follow the Windows 11 guests in the test data of Proxmox VE's qemu-server
 (``q35-win11-cpu-model.conf.cmd``, commit 4125f20) and of virt-install (``virt-install-win11.xml``, commit 238f5f2). As
 in both, the clock runs in local time and catches up on lost ticks. As in Proxmox, the PIT discards its lost ticks under
-KVM, and there are more enlightenments than in libvirt. ``hv-evmcs`` is left out, because it serves only nested
-virtualization on Intel.
+KVM, and there are more enlightenments than in libvirt. ``hv-evmcs`` serves only nested virtualization on Intel, so the
+`Board` says whether a guest has it.
 """
 
 import uuid
@@ -18,6 +18,7 @@ from plasmacloud.vmc.host.qemu.device_options import (
     as_option,
     driver_cd_device,
 )
+from plasmacloud.vmc.model.board import Board
 from plasmacloud.vmc.model.cpu_models import cpu_option
 from plasmacloud.vmc.model.hardware import VERSIONS
 from plasmacloud.vmc.model.records import VmSpec
@@ -27,14 +28,20 @@ _ENLIGHTENMENTS: Final = (
     *("hv-synic=on", "hv-stimer=on", "hv-ipi=on", "hv-reset=on"),
 )
 """Hyper-V interfaces that KVM provides on every processor, so that they never restrict live migration."""
+_LATER_ENLIGHTENMENTS: Final = ("hv-tlbflush=on", "hv-frequencies=on", "hv-stimer-direct=on")
 
 
-def processor_option(spec: VmSpec, accelerator: str) -> str:
+def processor_option(spec: VmSpec, accelerator: str, board: Board | None = None) -> str:
     """Return the value of ``-cpu``, with the paravirtual features, which only KVM has. Raises `ConfigError`."""
     words = [cpu_option(spec.cpu_model, accelerator)]
     if accelerator == "kvm" and VERSIONS[spec.hardware].for_servers:
         words.append("kvm-pv-unhalt=on")  # A vCPU that waits for a spinlock sleeps, which matters under overcommit.
-        words += _ENLIGHTENMENTS if spec.devices.guest_type == "windows" else ()
+        if spec.devices.guest_type == "windows":
+            words += (*_ENLIGHTENMENTS, *(_LATER_ENLIGHTENMENTS if VERSIONS[spec.hardware].resizable else ()))
+    if board is not None and board.evmcs:
+        words.append("hv-evmcs=on")
+    if board is not None and board.address_bits:
+        words.append(f"phys-bits={board.address_bits}")
     return ",".join(words)
 
 

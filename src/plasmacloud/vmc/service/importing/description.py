@@ -68,11 +68,18 @@ class SourceVm:
     uefi_variables: bytes = b""  # the content of that volume, once it has been read
     disks: list[SourceDisk] = field(default_factory=list)
     nics: list[SourceNic] = field(default_factory=list)
+    host_devices: dict[str, str] = field(default_factory=dict)  # by key: its entry in ``losses``
     losses: list[str] = field(default_factory=list)
 
     @property
     def volumes(self) -> list[SourceDisk]:
         return [*self.disks, *filter(None, [self.variables_disk])]
+
+    def lose(self, loss: str, *, host_device: str = "") -> None:
+        """Note a loss. For a passed-through device, give the key by which the user can map it to a name instead."""
+        self.losses.append(loss)
+        if host_device:
+            self.host_devices[host_device] = loss
 
     def boot_from(self, keys: list[str]) -> None:
         """Make the first disk that a boot order names the root disk."""

@@ -104,7 +104,8 @@ def _read_devices(system: Element, items: list[_Item], vm: SourceVm) -> None:
         elif kind in _CD_DRIVES and item.get("HostResource"):
             vm.losses.append(f"the CD in {_label(item)}")
         elif kind not in (*_DISKS, *_CD_DRIVES, *_CONTROLLERS, _DISPLAY) and subtype != "vmware.vmci":
-            vm.losses.append(f"the device {_label(item)}")
+            key = f"pcipassthru{len(vm.host_devices)}" if subtype == "vmware.pcipassthrough" else ""
+            vm.lose(f"the device {_label(item)}", host_device=key)
 
 
 def _attribute(parent: Element, tag: str, name: str) -> str:

@@ -40,6 +40,7 @@ class Choices:
     disk_bus: Bus | None = None
     nic_names: Sequence[str] | None = None
     new_identity: bool = False
+    host_devices: Mapping[str, str] = field(default_factory=dict)  # the name for each of `SourceVm.host_devices`
 
 
 class PlannedDisk(NamedTuple):
@@ -114,6 +115,7 @@ def plan_import(source: SourceVm, name: str, sizes: Mapping[str, int], choices: 
         nic_model=first.model,
         nics={f"nic{slot}": planned.nic for slot, planned in enumerate(nics) if slot},
         nic_names=tuple(name or "auto" for name in names) if any(names) else (),
+        host_devices=_plan_host_devices(source, choices.host_devices, losses) or None,
     )
     return Plan(vm, disks, nics, losses)
 
@@ -126,6 +128,15 @@ def _if_valid(setting: str, value: T, losses: list[str]) -> T | None:
         losses.append(f"the {SETTINGS[setting].key}: {error}")
         return None
     return value
+
+
+def _plan_host_devices(source: SourceVm, names: Mapping[str, str], losses: list[str]) -> tuple[str, ...]:
+    for key in names:
+        if key not in source.host_devices:
+            hint = f"it has: {', '.join(source.host_devices) or 'none'}"
+            raise ConfigError(f"the VM has no passed-through device {key!r}", hint=hint)
+        losses.remove(source.host_devices[key])
+    return tuple(names[key] for key in source.host_devices if key in names)
 
 
 def _plan_disks(source: SourceVm, sizes: Mapping[str, int], choices: Choices, losses: list[str]) -> list[PlannedDisk]:

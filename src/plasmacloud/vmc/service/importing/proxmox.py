@@ -55,6 +55,8 @@ def parse_proxmox(text: str) -> SourceVm:
             _read_disk(key, value, re.sub("-(pci|single)$", "", controller) if bus[1] == "scsi" else bus[1], vm)
         elif re.fullmatch(r"net\d+", key):
             _read_nic(key, value, vm, is_q35=is_q35)
+        elif re.fullmatch(r"(hostpci|usb)\d+", key) and "spice" not in value:
+            vm.lose(f"{key}: {value}", host_device=key)
         elif key not in _WITHOUT_EFFECT and (key, value) not in _SAME_HERE and not _CLOUD_INIT.fullmatch(key):
             vm.losses.append(key if key == "args" else f"{key}: {value}")  # Arguments may hold secrets.
     if cloud_init := [key for key in settings if _CLOUD_INIT.fullmatch(key)]:

@@ -56,7 +56,7 @@ def parse_vmx(text: str) -> SourceVm:
         elif re.fullmatch(r"ethernet\d+", key):
             vm.nics.append(_read_nic(settings, key))
         elif _LOST_DEVICE.fullmatch(key):
-            vm.losses.append(f"the device {key}")
+            vm.lose(f"the device {key}", host_device=key if key.startswith("pcipassthru") else "")
     if settings.get("checkpoint.vmstate"):
         vm.losses.append("the memory of the suspended guest, which will boot as after a power failure")
     if any(key.startswith("guestinfo.") and "data" in key and "detailed" not in key for key in settings):

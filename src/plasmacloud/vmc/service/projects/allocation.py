@@ -84,7 +84,7 @@ class Allocator:
                 yield Refusal(problem, "give the size of the disk")
 
     def quota_refusals(self, specs: Sequence[VmSpec]) -> Iterator[Refusal]:
-        if self.limits.has_quota:
+        if self.limits.has_quota or any(spec.host_devices for spec in specs):
             yield from quotas.quota_refusals(self.project, self.limits, self.usage(), self.usage(*specs))
 
     def transaction(self, spec: VmSpec) -> Txn:

@@ -14,6 +14,7 @@ from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.common.authorization.project_limits import (
     LIMITS,
     PREFIX,
+    DeviceCount,
     Priority,
     ProjectLimits,
     Quota,
@@ -26,9 +27,11 @@ from plasmacloud.common.authorization.records import DEFAULT_PROJECT, PROJECTS
 from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off
 from plasmacloud.common.network_model.errors import InvalidNetwork
 from plasmacloud.common.network_model.validation import check_name
+from plasmacloud.control.cluster_level import require_settings
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import quotas
 from plasmacloud.vmc.model.devices import MAX_VLAN
+from plasmacloud.vmc.model.host_devices import check_device_name
 from plasmacloud.vmc.model.inventory import InventoryReader, View
 from plasmacloud.vmc.model.network_names import bridge_of, stored
 from plasmacloud.vmc.model.quotas import ProjectUsage
@@ -55,6 +58,7 @@ class LimitsChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """A change to a project's limits. What is omitted stays, and a quota of null is unlimited.
 
     ``networks`` and ``uplink_addresses`` replace their lists; the fields that begin with allow and deny edit them.
+    ``host_devices`` changes only the quotas that it names.
     """
 
     vms: Quota | UnsetType = UNSET
@@ -67,6 +71,7 @@ class LimitsChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     networks: tuple[str, ...] | UnsetType = UNSET
     uplink_addresses: tuple[str, ...] | UnsetType = UNSET
     max_priority: Priority | UnsetType = UNSET
+    host_devices: dict[str, DeviceCount] | UnsetType = UNSET
     allow_networks: tuple[str, ...] = ()
     deny_networks: tuple[str, ...] = ()
     allow_addresses: tuple[str, ...] = ()
@@ -77,6 +82,8 @@ class LimitsChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         given = {
             field: it for field in ProjectLimits.__struct_fields__ if (it := getattr(self, field, UNSET)) is not UNSET
         }
+        devices = sorted((limits.host_devices | (self.host_devices or {})).items())
+        given["host_devices"] = {check_device_name(name): count for name, count in devices if count}
         following = tuple(field for field in limits.follow_disk if field not in given)
         given |= dict.fromkeys(following, given.get("disk_bytes", limits.disk_bytes))
         limits = msgspec.structs.replace(limits, **given, follow_disk=following)
@@ -118,6 +125,7 @@ async def change_limits(client: "Client", project: str, edit: Callable[[ProjectL
         limits = _normalized(edit(limits_in(view, project)))
         if project == DEFAULT_PROJECT and limits.bucket_bytes is not None:
             raise ConfigError("the project default cannot have a bucket quota", hint="set a quota on each bucket")
+        await require_settings(client, limits_in(view, project), limits)
         txn = claim(view, project, exclusive=False).then(
             put(LIMITS + project, rewrite(view.get(LIMITS + project), limits))
         )
@@ -162,6 +170,8 @@ def _normalized(limits: ProjectLimits) -> ProjectLimits:
     ranges = tuple(sorted(set(map(normalized_uplink_range, limits.uplink_addresses))))
     if max(len(networks), len(ranges)) > _MAX_ALLOWANCES:
         raise ConfigError(f"a project can be allowed at most {_MAX_ALLOWANCES} networks and as many address ranges")
+    if len(limits.host_devices) > _MAX_ALLOWANCES:
+        raise ConfigError(f"a project can have quotas for at most {_MAX_ALLOWANCES} names of host devices")
     return msgspec.structs.replace(limits, networks=networks, uplink_addresses=ranges)
 
 
