@@ -54,6 +54,15 @@ async def wait_for_event(event: asyncio.Event, timeout_s: float) -> None:
             await event.wait()
 
 
+def until_tick_s(period_s: float) -> float:
+    """Return the time until the next multiple of a period.
+
+    Waking up is most of an idle process's cost, and periodic tasks that sleep for this time wake up together.
+    """
+    left_s = -asyncio.get_running_loop().time() % period_s
+    return left_s if left_s > period_s / 20 else left_s + period_s  # A timer may fire slightly early.
+
+
 def backoff_s(doublings: int, first_s: float, longest_s: float) -> float:
     """Return ``first_s`` doubled that many times, but at most ``longest_s``. A negative count is treated as zero."""
     return min(longest_s, first_s * 2.0 ** min(max(0, doublings), _MAX_DOUBLINGS))

@@ -35,6 +35,7 @@ class _Wire:
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
         self.calls = 0
+        self.questions = 0  # the pending calls of `LinkStream.ask`
         self.retired = False
         self.probe: asyncio.Task[None] | None = None
         self.heard_at = float("-inf")  # loop time of the last answer
@@ -225,9 +226,17 @@ class LinkStream:
 
     async def ask(self, path: str, body: bytes, *, within: float, metadata: Metadata = ()) -> bytes:
         """Make a unary call on the stream's connection, to check that the connection is alive."""
-        answer = await self._wire.channel.unary(path, body, timeout=within, metadata=metadata)
+        self._wire.questions += 1
+        try:
+            answer = await self._wire.channel.unary(path, body, timeout=within, metadata=metadata)
+        finally:
+            self._wire.questions -= 1
         self._wire.heard_at = asyncio.get_running_loop().time()
         return answer
+
+    @property
+    def is_being_asked(self) -> bool:
+        return self._wire.questions > 0
 
     @property
     def heard_at(self) -> float:

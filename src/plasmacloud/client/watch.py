@@ -25,6 +25,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import types
 from plasmacloud.client.calls import Caller, refusal
 from plasmacloud.client.endpoints import Endpoint
@@ -256,12 +257,14 @@ class Watch:
         stream = self._stream
         assert stream is not None
         try:
-            body = await stream.receive(SILENCE_S)
+            body = await stream.receive(until_tick_s(SILENCE_S))
         except RpcError as error:
             if error.code is not StatusCode.DEADLINE_EXCEEDED:
                 raise
             now = asyncio.get_running_loop().time()
-            if stream.heard_at < now - SILENCE_S or self._asked_at < now - QUESTION_S or self._stalled_probes:
+            # The watches of a connection wake up together. One probe is enough, unless it stays unanswered.
+            silence_s = SILENCE_S * (2.5 if stream.is_being_asked else 1.1)
+            if stream.heard_at < now - silence_s or self._asked_at < now - QUESTION_S or self._stalled_probes:
                 self._asked_at = now
                 await self._probe(stream)
         else:
@@ -282,7 +285,8 @@ class Watch:
         if self._stalled_probes >= _STALLED_PROBES:
             raise RpcError(StatusCode.UNAVAILABLE, "the member does not apply its log")
         self._version = status.version if stream is self._stream else ""
-        await stream.send(_PROGRESS_ASKED)
+        if status.header.revision != self.revision:
+            await stream.send(_PROGRESS_ASKED)
 
     def _take(self, answer: rpc_pb2.WatchResponse) -> None:
         if answer.canceled:

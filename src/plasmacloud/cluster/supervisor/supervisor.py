@@ -22,6 +22,7 @@ from plasmacloud.base.restart_policy import describe_ending
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_duration
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.cluster.supervisor import liveness
 from plasmacloud.cluster.supervisor.halt import Stage, read_halt
 from plasmacloud.cluster.supervisor.log_files import last_error, rotate_log
@@ -43,6 +44,7 @@ from plasmacloud.cluster.supervisor.supervisor_locks import DOWN, lock_exclusive
 from plasmacloud.common.http_api.http_client import reusing_connections
 
 _LOOK_S = 0.2
+_IDLE_LOOK_S = 0.5
 _TEST_S = 0.3
 _TEST_READY_S = 10.0
 _TRIM_S = 10.0
@@ -155,7 +157,7 @@ class Supervisor:
                 if first is None and when_ready is not None and self._supervision.ready:
                     first = asyncio.create_task(_say(when_ready))
                 try:
-                    async with asyncio.timeout(_LOOK_S):
+                    async with asyncio.timeout(until_tick_s(_IDLE_LOOK_S) if self._is_idle else _LOOK_S):
                         await self._wake.wait()
                 except TimeoutError:
                     pass
@@ -166,6 +168,10 @@ class Supervisor:
             await cancel_all(*tasks)
             lock.close()
         log.info("stopped")
+
+    @property
+    def _is_idle(self) -> bool:
+        return self._supervision.ready and not self._supervision.stopping
 
     def _take_directory(self) -> IO[bytes]:
         """Lock the state directory, and return the lock file to hold until exit. Raises `ConfigError`."""
@@ -378,7 +384,7 @@ class Supervisor:
                     was_ready = 0
             again_at = _now() + (_TEST_S if problem else _TEST_READY_S)
             while _now() < again_at and pid == process.pid:  # noqa: ASYNC110 - a new process is probed at once
-                await asyncio.sleep(_TEST_S)
+                await asyncio.sleep(_TEST_S if problem else until_tick_s(_IDLE_LOOK_S))
 
     async def _restart_when_hung(self, role: Role) -> None:
         """Kill the role whenever it has hung. It is then restarted as after a crash."""
@@ -388,7 +394,7 @@ class Supervisor:
     async def _watch_for_hangs(self, role: Role) -> None:
         process, watch = self._processes[role.name], None
         while True:
-            await asyncio.sleep(liveness.INTERVAL_S)
+            await asyncio.sleep(until_tick_s(liveness.INTERVAL_S))
             if (state := self._supervision.state(role.name)) not in (RoleState.STARTING, RoleState.READY):
                 continue
             if watch is None or watch.pid != process.pid:
@@ -406,7 +412,7 @@ class Supervisor:
             self._stop_extended = self._supervision.state(name) is RoleState.STOPPING and await needs_time()
             if self._stop_extended:
                 self._supervision.extend_stop(name, _now())
-            await asyncio.sleep(_EXTEND_EVERY_S)
+            await asyncio.sleep(until_tick_s(_EXTEND_EVERY_S))
 
     async def _wait_for_peers(self, needs: AsyncIterator[frozenset[str]]) -> None:
         """Keep the roles running that other stopping machines need, for at most as long as this machine may take."""

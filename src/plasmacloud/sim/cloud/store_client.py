@@ -147,8 +147,8 @@ class _WatchStream:
     async def __anext__(self) -> bytes:
         while not self._responses:
             self._changed.clear()
-            # The client calls again after `SILENCE_S`, so later expiries need no timer yet.
-            if (expiry_in_s := self._store.next_expiry_s - self._store.clock()) <= SILENCE_S:
+            # The client calls again after about `SILENCE_S`, so later expiries need no timer yet.
+            if (expiry_in_s := self._store.next_expiry_s - self._store.clock()) <= 2 * SILENCE_S:
                 self._loop.call_later(max(0.0, expiry_in_s), self._store.expire_leases)
             await self._changed.wait()
         if (wait_s := self._responses[0][0] - self._loop.time()) > 0:

@@ -11,6 +11,7 @@ import time
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import Client, ClientError, Txn, delete, mod_revision, put
 from plasmacloud.client.leases import Lease, boottime_s
 from plasmacloud.vmc.host.config import StoreConfig
@@ -148,7 +149,7 @@ class LeaseHolder:
         """
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_LOOK_EVERY_S):
+                async with asyncio.timeout(until_tick_s(_LOOK_EVERY_S)):
                     await lease.lost.wait()
             if lease.lost.is_set():
                 return False

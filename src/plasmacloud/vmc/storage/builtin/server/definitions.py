@@ -10,6 +10,7 @@ import msgspec
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import Client, ClientError, KeyValue
 from plasmacloud.vmc.model.records import COPIES, Copies, VmSpec
 from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan
@@ -45,7 +46,7 @@ class Definitions:
         """Keep the files and the reports up to date until cancelled. Whatever fails is tried again in the next pass."""
         indexed, specs = None, dict[str, VmSpec]()
         while True:
-            await asyncio.sleep(_INTERVAL_S)
+            await asyncio.sleep(until_tick_s(_INTERVAL_S))
             view, placement = self._view()
             if not view:
                 continue

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.release_levels import FEATURE_LEVELS
-from plasmacloud.base.waiting import wait_for_event
+from plasmacloud.base.waiting import until_tick_s, wait_for_event
 from plasmacloud.client import Client, ClientError, KeyValue, Txn
 from plasmacloud.client.leases import Lease
 from plasmacloud.client.ops import mod_revision, put
@@ -95,7 +95,7 @@ class Registration:
         """Inspect the images in a separate task, so that a slow disk does not delay the registration."""
         while True:
             self._pool = with_images(self._pool, await in_thread(self._images.scan))
-            await asyncio.sleep(_UPDATE_S / 2)
+            await asyncio.sleep(until_tick_s(_UPDATE_S / 2))
 
     async def _register(self) -> None:
         while True:
@@ -128,7 +128,7 @@ class Registration:
                     await self._client.delete(STORAGE_STOPS + server.host)
                 self._registered(await self._write(POOLS + self._name, pool, lease))
                 published, reported = (server, pool), latest
-            await wait_for_event(lease.lost, _UPDATE_S if self.leads else _RETRY_S)
+            await wait_for_event(lease.lost, until_tick_s(_UPDATE_S if self.leads else _RETRY_S))
 
     async def _may_report(self) -> bool:
         return await read_level(self._client) >= FEATURE_LEVELS["server-reports"]

@@ -22,7 +22,7 @@ from typing import Final
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.slow_peer import is_delivered
 from plasmacloud.base.tasks import cancel_all
-from plasmacloud.base.waiting import wait_for_event
+from plasmacloud.base.waiting import until_tick_s, wait_for_event
 from plasmacloud.client import Client, ClientError
 from plasmacloud.vmc.model.records import SERVERS
 from plasmacloud.vmc.storage.shared.nbd.client import ANSWER_S, PULSE, NbdReader, connect
@@ -201,7 +201,7 @@ class _Probe:
             before, counted = counted, count_segments(reader.socket)
             self._succeed(sent_at, counted.since(before), is_awaited=is_awaited)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._every_s):
+                async with asyncio.timeout(until_tick_s(self._every_s)):
                     await self.hurried.wait()
 
     def _establish(self) -> bool:
