@@ -52,6 +52,7 @@ async def test_progress_reaches_its_readers_without_rewriting_the_watched_record
     async with running(own.run()), client.mirror(replica_status.PREFIXES) as mirror:
         assert [await publish(server(done=done)) for done in range(4)][-1] == versions
         assert await publish(server(resyncs={})) == versions + 1
+        assert not client.keys(replica_status.SERVER_REPORTS)
 
 
 @in_virtual_time

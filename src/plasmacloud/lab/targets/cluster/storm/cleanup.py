@@ -73,7 +73,7 @@ def _awaits_lost_server(key: str, value: bytes, servers: set[str]) -> bool:
 
 def refers_to(key: str, value: bytes, marks: list[str]) -> bool:
     """Return whether a record names one of these VMs. What a finished scrub has skipped is history, not a leftover."""
-    if key.startswith("v1/servers/"):
+    if key.startswith(("v1/servers/", "server-reports/")):
         record = msgspec.json.decode(value)
         if scrub := record.get("scrub"):
             value = msgspec.json.encode(record | {"scrub": scrub | {"last": None}})

@@ -6,6 +6,7 @@
     DIR/server                    the server's name in the store
     DIR/space-floor               see `health.FLOOR_MARKER`
     DIR/usage-history             hourly samples of the used space, for the forecast
+    DIR/store-receipt             the revision of the last report of serial numbers; see `server.serials`
     DIR/images/                   imported images
     DIR/disks/VM-UUID.raw         a disk's root volume, in raw format
     DIR/disks/VM-UUID@NAME.raw    another volume

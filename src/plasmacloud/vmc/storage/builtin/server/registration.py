@@ -21,7 +21,7 @@ from plasmacloud.base.release_levels import FEATURE_LEVELS
 from plasmacloud.base.waiting import until_tick_s, wait_for_event
 from plasmacloud.client import Client, ClientError, KeyValue, Txn
 from plasmacloud.client.leases import Lease
-from plasmacloud.client.ops import mod_revision, put
+from plasmacloud.client.ops import delete, mod_revision, put
 from plasmacloud.control.cluster_level import read_level
 from plasmacloud.vmc.model.records import POOLS, SERVERS, DiskServer, PoolRecord, decode_record, encode_record
 from plasmacloud.vmc.model.replica_status import SERVER_REPORTS
@@ -166,5 +166,6 @@ class Registration:
                     )
                 return False
         unchanged = mod_revision(key) == (found.mod_revision if found is not None else 0)
+        superseded = [delete(SERVER_REPORTS + key.removeprefix(SERVERS))] if isinstance(record, DiskServer) else []
         written = put(key, encode_record(record), lease=lease.id)
-        return (await self._client.txn(Txn().when(unchanged).then(written))).succeeded
+        return (await self._client.txn(Txn().when(unchanged).then(written, *superseded))).succeeded
