@@ -3,7 +3,7 @@
 import pytest
 from disk_rig import SIZE, first_bytes, open_files
 from drive_rig import Server
-from replica_rig import write
+from replica_rig import OPEN, write
 
 from plasmacloud.vmc.storage.builtin.drives import bookmarks
 from plasmacloud.vmc.storage.builtin.engine.sidecar_copy import SidecarCopy
@@ -11,6 +11,7 @@ from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile
 from plasmacloud.vmc.storage.builtin.files.links import Links, data_path, sidecar
 from plasmacloud.vmc.storage.builtin.files.old_checksums import CONVERSION_MARKER
+from plasmacloud.vmc.storage.builtin.replication import staged_resync
 from plasmacloud.vmc.storage.builtin.scrub.checksummer import move_sidecars
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 
@@ -145,6 +146,30 @@ def test_a_staged_resync_leaves_the_old_disk_or_the_new_one(crashes, drive, name
     crashes.verify(recover)
     if not others:
         crashes.verify_restarts(recover)
+
+
+def test_a_large_stage_that_a_killed_process_has_left_is_applied_as_a_whole(crashes, monkeypatch):
+    monkeypatch.setattr(staged_resync, "LISTED_BLOCKS", 0)
+    files = Server(crashes.root, "home").files
+    volume = files.create("", SIZE)
+    volume.write(0, 1, b"o")
+    files.group.checkpoint()
+    with crashes.recording("o..."):
+        files.staged.begin()
+        for offset in (0, CHUNK_BYTES):
+            volume.write(offset, 1, b"n")
+        files.staged.recover(keeps=True)
+        files.group.sync()
+        files.staged.begin()
+        volume.stage.adopt_leftovers(volume.file().fileno())
+        files.staged.apply(OPEN)
+        crashes.acknowledge("nn..")
+
+    def recover():
+        open_files(crashes.root / "home").staged.recover()
+        return first_bytes(volume.path)
+
+    crashes.verify(recover)
 
 
 def test_a_drive_that_returns_with_older_data_loses_its_change_log_permanently(crashes):

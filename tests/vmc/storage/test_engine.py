@@ -121,7 +121,7 @@ def test_a_staged_resync_leaves_the_old_disk_or_the_new_one(tmp_path_factory, fi
     if crash == "before the seal":
         expected = old
     elif crash == "after the seal":
-        staged._copy = lambda _index, has_crcs: None
+        staged._copy = lambda _index, is_recovery: None
         staged.apply(OPEN)
         expected = write(group, late, expected)
     else:

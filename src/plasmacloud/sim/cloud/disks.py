@@ -10,7 +10,7 @@ from plasmacloud.sim.cloud.cloud import Action
 from plasmacloud.sim.cloud.guest import Guest
 from plasmacloud.sim.cloud.scripted_vm import ScriptedVm
 from plasmacloud.sim.cloud.server_cloud import ServerCloud
-from plasmacloud.sim.cloud.storage_steps import check_flushed_writes, choose_server, duration_s, stall
+from plasmacloud.sim.cloud.storage_steps import check_flushed_writes, choose_server, duration_s, replicas, stall
 
 
 class DiskCloud(ServerCloud):
@@ -67,6 +67,29 @@ class DiskCloud(ServerCloud):
             await vm.restart()
         return f"{machine.name} for {lasts_s:g} s"
 
+    async def _lose_primaries(self, rng: random.Random) -> None:
+        """Let a primary lose power with writes that only it has, and kill its successor once it is in sync again."""
+        await self._recover()
+        first, *others = next(replicas(self))[2]
+        await asyncio.sleep(rng.uniform(0, 12))
+        for other in others:
+            self.kernel.network.cut(first.machine, other.machine)
+        for guest in self.guests():
+            guest.scatter()
+        await asyncio.sleep(rng.uniform(0, 0.5))
+        self._cut_power_of([first], rng)
+        self._down_until_s[first] += 12
+        self.kernel.network.heal_all()
+        for vm in self.vms:
+            await vm.restart()
+        await asyncio.sleep(11)
+        await self._read_all(rng)
+        await self._await_redundancy()
+        if (successor := next(replicas(self))[2][0]).process is not None:
+            successor.process.kill()
+            self._keep_down(successor, rng)
+        await self._read_all(rng)
+
     async def _stop_vm(self, rng: random.Random) -> str:
         await self._aim(rng)
         vm, lasts_s = rng.choice(self.vms), duration_s(rng)
@@ -94,6 +117,7 @@ class DiskCloud(ServerCloud):
         **ServerCloud.steps,
         "fail-over": (5, _fail_over),
         "isolate": (2, _isolate),
+        "lose-primaries": (0.3, _lose_primaries),
         "roll-back": (1, _roll_back),
         "grow": (0.5, _grow),
         "stop-vm": (1, _stop_vm),

@@ -2,6 +2,7 @@
 
 import itertools
 import math
+import time
 import weakref
 from collections.abc import Callable
 from pathlib import Path
@@ -75,6 +76,13 @@ class StorageServer:
         return {at: (file.cached.read(at, length) if file else b"").ljust(length, b"\0") for at, length in AREAS}
 
 
+def _complete_slowly(
+    self: resync.VolumeResync, complete: Callable[[resync.VolumeResync], None] = resync.VolumeResync.complete
+) -> None:
+    time.sleep(3)
+    complete(self)
+
+
 def _separate_processes(kernel: Kernel) -> None:
     kernel.per_process(workers, "_idle", list)
     kernel.per_process(reserve, "_devices", weakref.WeakKeyDictionary)
@@ -86,5 +94,6 @@ def _separate_processes(kernel: Kernel) -> None:
     kernel.patch(survey, "DEFERRED_REGIONS", 1)
     kernel.patch(resync, "LEG_BLOCKS", 16)
     kernel.patch(staged_resync, "LISTED_BLOCKS", 32)
+    kernel.patch(resync.VolumeResync, "complete", _complete_slowly)
     for module in (main, scanner):
         kernel.patch(module, "find_qemu", lambda: _QEMU)

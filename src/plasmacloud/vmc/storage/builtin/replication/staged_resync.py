@@ -123,6 +123,7 @@ class StagedResync:
                     with self._group.lock:
                         stage.late, early = BlockSet(), BlockSet(stage.blocks.bits)
                     write_durably(_path(volumes[name], ".stage-map"), msgspec.msgpack.encode(early.pack()))
+                os.fdatasync(stage.crcs.fileno())
             self._group.sync()  # so that little is left to sync while writes wait
             with self._group.lock:
                 if writer.closed:
@@ -136,7 +137,7 @@ class StagedResync:
                 self._write_index(index)
                 for stage in stages.values():
                     stage.sealed = True
-            self._copy(index, has_crcs=True)
+            self._copy(index, is_recovery=False)
 
     def recover(self, unless: Callable[[], bool] = bool, *, keeps: bool = False) -> None:
         """Complete an interrupted resync, ``unless`` another has begun. Only ``keeps`` spares unsealed stages."""
@@ -150,7 +151,7 @@ class StagedResync:
             if index is None:
                 self._remove(keeps=keeps)
             else:
-                self._copy(index, has_crcs=False)
+                self._copy(index, is_recovery=True)
 
     def discard(self) -> None:
         """Delete the stages without applying them, because another release has written to the volumes since."""
@@ -173,7 +174,7 @@ class StagedResync:
                     stage.blocks.update(BlockSet.unpack(packed))
         return index
 
-    def _copy(self, index: dict[str, _Entry], *, has_crcs: bool) -> None:
+    def _copy(self, index: dict[str, _Entry], *, is_recovery: bool) -> None:
         stages = [(index[name], it, it.stage) for name, it in self._group.volumes.items() if it.stage is not None]
         total_bytes, evictor = sum(len(stage.blocks) for _, _, stage in stages) * BLOCK_BYTES, Evictor()
         for entry, volume, stage in stages:
@@ -183,7 +184,7 @@ class StagedResync:
                 with self._group.lock:
                     if volume.stage is None:
                         break
-                    _copy_batch(volume, stage, batch, has_crcs=has_crcs)
+                    _copy_batch(volume, stage, batch, is_recovery=is_recovery)
                 evictor.count(volume, batch)
                 copied_bytes += (batch_bytes := sum(length for _, length in batch))
                 self.applied += batch_bytes / total_bytes
@@ -227,14 +228,18 @@ class StagedResync:
                 path.unlink(missing_ok=True)
 
 
-def _copy_batch(volume: Volume, stage: Stage, batch: list[Range], *, has_crcs: bool) -> None:
-    """Copy ranges of a stage. After a crash its CRCs may be stale, so only the next resync can verify the blocks."""
+def _copy_batch(volume: Volume, stage: Stage, batch: list[Range], *, is_recovery: bool) -> None:
+    """Copy ranges of a stage with their CRCs. A crash may have left those stale, so a mismatch is then doubtful."""
     writes: list[wire.Operation] = []
     for offset, length in pieces(batch, BLOCK_BYTES) if stage.bad else batch:
-        data = volume.call(read_at, stage.file.fileno(), offset, length)
-        crcs = stage.crcs.read(offset, length) if has_crcs else stage.bad.get(offset)
-        if crcs is None or crcs == block_crcs(data):
+        data, crcs = volume.call(read_at, stage.file.fileno(), offset, length), stage.crcs.read(offset, length)
+        if crcs == block_crcs(data):
             writes += [(wire.WRITE, 0, *part) for part in sparse_parts(offset, data)]
+        elif not is_recovery or offset in stage.bad:
+            volume.write_blocks(offset, data, stage.bad.get(offset, crcs))
         else:
-            volume.write_blocks(offset, data, crcs)
+            volume.write_blocks(offset, data, block_crcs(data))
+            if any(crcs):  # Release 0.5.0 has kept none.
+                volume.checksums.flag(offset, length)
+                volume.checksums.store_crcs(offset, length, crcs)
     volume.write_batch(writes, None, staged=False)

@@ -78,7 +78,7 @@ class PrimarySurvey:
         checkpoints, changes = volume.checkpoints(), volume.changes
         knowledge = {} if changes is None else changes.recent.knowledge.copy()
         self.reply = reply = link.control(wire.Survey(checkpoints, list(knowledge))).decode(wire.Surveyed)
-        link.knows_blocks, link.point = reply.knows_blocks, reply.point
+        link.knows_blocks = reply.knows_blocks
         is_exact = reply.has_list or knowledge.get(reply.point) is Knowledge.ALL
         may_defer &= knowledge.get(reply.point) is Knowledge.ACKNOWLEDGED and len(reply.regions) >= DEFERRED_REGIONS
         self._recent = changes.recent.since(reply.point) if changes and (is_exact or may_defer) else None
