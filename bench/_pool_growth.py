@@ -65,11 +65,13 @@ class PoolOperations:
             (boot_id := server.log_path.with_suffix(".boot")).write_text(str(uuid.uuid4()))
             if server.argv[0] != _NEW_BOOT[0]:
                 server.argv[:0] = [*_NEW_BOOT, str(boot_id)]
+            sent_before = self._counters([])["sent MiB"]  # A short resync may end before the measurement begins.
             server.start()
             pool.wait_for_servers()
             outage_s, missed = time.monotonic() - left_s, set(guest.written[first:])
             with self._measuring(guest) as figures:
                 pool.wait(VM, lambda copies: copies.in_sync, _WITHIN_S)
+        figures["sent MiB"] = self._counters([])["sent MiB"] - sent_before
         yield from figures.items()
         yield "time / outage", figures["s"] / outage_s
         yield "sent / missed", figures["sent MiB"] * MIB / (len(missed) * PAGE_BYTES)

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from bench._backup_year import REFERENCE_SHARE, worst_overhead
+from bench._cluster_size import measure_clusters
 from bench._filled_disk import MIB, VM, FilledDisk, filled_disk, replicated_disk
 from bench._pool_growth import Figures, PoolOperations
 from bench.harness import busy_machine
@@ -57,11 +58,11 @@ POOL_OPERATIONS: Final = {
     "scrub": PoolOperations.scrub,
     "drive-move": PoolOperations.drive_move,
     "full-backup": PoolOperations.full_backup,
+    "snapshot": PoolOperations.snapshot,
     "reboot": PoolOperations.reboot,
     "power-cut": PoolOperations.power_cut,
-    "snapshot": PoolOperations.snapshot,
 }
-"""They share one disk, in this order, because an outage scatters data over it, and a snapshot would be copied too."""
+"""They share one disk, in this order, because a snapshot would be copied too, and an outage scatters data."""
 _OUTAGES: Final = ("reboot", "power-cut")
 
 
@@ -83,8 +84,9 @@ def measure_pool(arguments: argparse.Namespace) -> None:
             with replicated_disk(arguments.directory, size_mib, virtual_gib) as disk:
                 operations = PoolOperations(disk, outage_s)
                 for name in names:
-                    print(f"measuring {name}, {case}", file=sys.stderr)
                     rows[name][case] = dict(POOL_OPERATIONS[name](operations))
+                    figures = (f"{value:.2f} {head}" for head, value in rows[name][case].items())
+                    print(f"{name}, {case}:", "; ".join(figures), file=sys.stderr)
     if rows:
         print(f"The base case has {size} MiB of data on a {virtual} GiB disk, and a {outage:g} s outage.")
         print_table({f"{name}, {case}": row for name in rows for case, row in rows[name].items()})
@@ -125,7 +127,10 @@ def main() -> None:
     parser.add_argument("--changes", type=int, default=200, metavar="PAGES")
     parser.add_argument("--virtual-sizes", type=int, nargs="+", default=[4, 4096], metavar="GIB")
     parser.add_argument("--outages", type=float, nargs="+", default=[3, 30], metavar="SECONDS")
-    parser.add_argument("--operations", nargs="+", choices=(names := [*POOL_OPERATIONS, "backup"]), default=names)
+    parser.add_argument(
+        "--operations", nargs="+", choices=(names := [*POOL_OPERATIONS, "backup", "cluster"]), default=names
+    )
+    parser.add_argument("--hosts", type=int, nargs="+", default=[5, 50], help="for `cluster`: hosts of 40 VMs each")
     parser.add_argument("--year", action="store_true", help="simulate the space that a year of backups takes instead")
     parser.add_argument("--directory", type=Path, help="where to put the data; it needs eight times the largest size")
     arguments = parser.parse_args()
@@ -137,3 +142,5 @@ def main() -> None:
     measure_pool(arguments)
     if "backup" in arguments.operations:
         measure_backups(arguments)
+    if "cluster" in arguments.operations:
+        print_table(measure_clusters(arguments.directory, arguments.hosts))
