@@ -30,6 +30,7 @@ def is_delivered(connection: socket.socket | None) -> bool:
 async def timeout_unless_slow(connection: socket.socket, step_s: float, longest_s: float) -> AsyncIterator[None]:
     """Time out after ``step_s``, but add further steps up to ``longest_s`` for as long as `is_delivered` holds."""
     loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
     def check() -> None:
         nonlocal timer
