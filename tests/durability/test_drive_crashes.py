@@ -197,10 +197,15 @@ def test_checksums_follow_their_volume_through_a_move_or_the_conversion(crashes,
     volume.file()
     marker.touch()
     monkeypatch.setattr(SidecarCopy, "copy", lambda self: (copy(self), volume.write(CHUNK_BYTES, 1, b"b")))
-    with crashes.recording(True):
+    with crashes.recording("home" if source == target else source):
         list(move_sidecars(volume)) if source == target else server.move(target)
-        crashes.acknowledge(True)
+        crashes.acknowledge(target)
     assert {sidecar(volume.path, it).parent for it in (".crc", ".changes")} == {data_path(volume.path).parent}
     assert volume.certain_crcs(CHUNK_BYTES, 1) == block_crcs(b"b")
     assert (volume.checkpoints(), volume.chunks(7, 0)) == ([7], [1])
-    crashes.verify(lambda: CrcFile(sidecar(volume.path, ".crc")).read(0, 1) == block_crcs(b"a"))
+
+    def recover():
+        assert CrcFile(path := sidecar(volume.path, ".crc")).read(0, 1) == block_crcs(b"a")
+        return path.relative_to(crashes.root).parts[0]
+
+    crashes.verify(recover)
