@@ -205,7 +205,8 @@ def test_checksums_follow_their_volume_through_a_move_or_the_conversion(crashes,
     assert (volume.checkpoints(), volume.chunks(7, 0)) == ([7], [1])
 
     def recover():
-        assert CrcFile(path := sidecar(volume.path, ".crc")).read(0, 1) == block_crcs(b"a")
+        path = sidecar(volume.path, ".crc")
+        assert CrcFile(path).read(0, 1) == block_crcs(b"a")
         return path.relative_to(crashes.root).parts[0]
 
     crashes.verify(recover)

@@ -165,8 +165,9 @@ def test_a_recorded_upload_survives_a_power_cut_and_a_restart_with_its_data(cras
     crashes.verify(restart)
 
 
-def test_a_fetch_continues_after_a_power_cut_with_what_is_durable(crashes, monkeypatch):
-    monkeypatch.setattr(sharing_copy, "SYNC_BYTES", 1)
+@pytest.mark.parametrize(("sync_bytes", "reads"), [(1, {0, 1, 2}), (1 << 20, {0, 2})])
+def test_a_fetch_continues_after_a_power_cut_with_what_is_durable(crashes, monkeypatch, sync_bytes, reads):
+    monkeypatch.setattr(sharing_copy, "SYNC_BYTES", sync_bytes)
     block, path, fetched = 4 * DATA, crashes.root / "root.raw", set()
 
     def resume():
@@ -178,7 +179,7 @@ def test_a_fetch_continues_after_a_power_cut_with_what_is_durable(crashes, monke
     with crashes.recording(2 * block):
         resume()
     crashes.verify(resume)
-    assert fetched == {0, 1, 2}
+    assert fetched == reads
 
 
 def test_a_power_cut_during_the_conversion_leaves_the_old_checksums_or_the_new_ones(crashes):

@@ -23,6 +23,8 @@ from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES
 from plasmacloud.vmc.storage.shared.page_cache import DropBehind
 from plasmacloud.vmc.storage.shared.reserve import ReserveError
 
+CACHED_BYTES: Final = 1 << 30
+"""This much of a local copy may stay in the page cache, because a guest will probably boot from it."""
 _MAX_LISTED: Final = 100_000
 
 
@@ -56,6 +58,8 @@ class SharingCopy:
 
     def write(self, offset: int, data: bytes, crcs: bytes = b"") -> None:
         """Write data that has these CRCs. Data without CRCs is new to the pool, and need not be aligned."""
+        if offset >= CACHED_BYTES:
+            self._caches[0].visit(offset, len(data))
         for start, length, part in sparse_parts(offset, data):
             self.file.write(start, length, part)
             if not crcs and part is None and not (start | length) % BLOCK_BYTES:
@@ -65,10 +69,7 @@ class SharingCopy:
                 tail = read_at(self.file.fileno(), start + length, -(start + length) % BLOCK_BYTES)
                 self.crcs.copy_in(start - len(head), block_crcs(head + (part or bytes(length)) + tail))
         if crcs:
-            self.crcs.copy_in(offset, crcs)
-            for at in bad_blocks(offset, data, crcs) if len(self._damage) < _MAX_LISTED else ():
-                self._damage[at // BLOCK_BYTES] = Problem.CHECKSUM, block_crcs(data[at - offset :][:BLOCK_BYTES])
-            self._advance(offset, len(data))
+            self._advance(offset, data, crcs)
 
     def clone(self, source: int, offset: int, length: int, crcs: bytes) -> bool:
         """Share a range of another file, which has these CRCs, and return whether that was possible."""
@@ -109,14 +110,16 @@ class SharingCopy:
                 if len(part) > measure(descriptor).until(Fullness.BACKFILLFULL):
                     raise ReserveError
                 write_at(descriptor, offset + starts[0], len(part), None if is_empty else part)
-        self.crcs.copy_in(offset, crcs or block_crcs(data))
-        self._advance(offset, len(data))
+        self._advance(offset, data, crcs or block_crcs(data))
 
-    def _advance(self, offset: int, length: int) -> None:
-        self._unsynced_bytes += length
+    def _advance(self, offset: int, data: bytes, crcs: bytes) -> None:
+        self.crcs.copy_in(offset, crcs)
+        for at in bad_blocks(offset, data, crcs) if len(self._damage) < _MAX_LISTED else ():
+            self._damage[at // BLOCK_BYTES] = Problem.CHECKSUM, block_crcs(data[at - offset :][:BLOCK_BYTES])
+        self._unsynced_bytes += len(data)
         if self._unsynced_bytes >= SYNC_BYTES:
             self._unsynced_bytes = 0
-            self.sync(offset + length)
+            self.sync(offset + len(data))
 
     def rewind(self) -> None:
         """Discard what an interrupted copy has left after `done_bytes`, which may be a wrong guess."""

@@ -17,6 +17,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory
+from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.scrubs import Problem, ScrubSubject
 from plasmacloud.vmc.storage.builtin.engine.link import ask_option
 from plasmacloud.vmc.storage.builtin.files.block_crcs import (
@@ -31,7 +32,7 @@ from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog
 from plasmacloud.vmc.storage.builtin.files.drive_reads import read_blocks, read_uncached
 from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums, matches
-from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
+from plasmacloud.vmc.storage.builtin.files.sharing_copy import CACHED_BYTES, SharingCopy
 from plasmacloud.vmc.storage.shared.chunks import (
     CHUNK_BYTES,
     REGION_BYTES,
@@ -56,6 +57,8 @@ _ANSWER_S: Final = 30.0
 _MAX_OTHER_COPIES: Final = 3
 _READ_BEFORE_CLONE_BYTES: Final = 4 << 30
 """A file with less data is read before it is cloned, because other servers can then still repair it."""
+
+log = get_logger("pool")
 
 
 class Question(msgspec.Struct, frozen=True):
@@ -195,6 +198,7 @@ class StoredFile:
         """Make a durable copy, and yield the bytes of each step and of all. With ``strict``, refuse bad blocks."""
         copy, total_bytes = SharingCopy(target, self.size_bytes), sum(length for _, length in self.extents())
         left_bytes, is_trusted = total_bytes, self._crcs is not None and total_bytes > _READ_BEFORE_CLONE_BYTES
+        cache = DropBehind(self)
         listed = (block // CHUNK_BLOCKS for block in (self._crcs.header().damage if self._crcs else ()))
         damaged = {chunk // REGION_CHUNKS for chunk in (*listed, *self._damage.unrepaired.copy())}
         for region in self.regions():
@@ -205,6 +209,8 @@ class StoredFile:
                 left_bytes = 0  # The rest takes no space either.
                 continue
             for offset, length in extents:
+                if offset >= CACHED_BYTES:
+                    cache.visit(offset, length)
                 if (intact := self._read_intact(offset, length)) is None and strict:
                     self.read(offset, length)
                 if intact and copy.clone(self._descriptor, offset, length, intact[1]):
@@ -217,6 +223,7 @@ class StoredFile:
         if strict:
             self._check_unchanged()
         copy.finish(size_bytes)
+        cache.close()
 
     def convert(self) -> Iterator[int]:
         """Replace the checksums of an earlier release, and yield the bytes of each step. An interruption loses one."""
@@ -227,6 +234,10 @@ class StoredFile:
             crcs, cache = CrcFile(draft, create=True), DropBehind(self)
             if not (done_bytes := crcs.progress(token)):
                 crcs.truncate(0)
+                if not self._old.path.exists():
+                    log.warning(
+                        "a file has no checksums; computing them from its data", file=str(self._identity.subject)
+                    )
             for region in (each for each in self.regions() if each * REGION_BYTES >= done_bytes):
                 check_space(draft.parent, 1)
                 for run in runs(chunks := self.data_chunks(region), self.size_bytes):
