@@ -53,7 +53,7 @@ ALERTS: Final = (
     ),
     Alert(
         "PlasmaAssessmentMissing",
-        "absent(plasma_vmc_assessed_revision > 0)",
+        'absent(plasma_vmc_assessed_revision > 0) and on() plasma_role_ready{role="api"}',
         "1m",
         True,
         "no API server reports a current assessment of the cluster",

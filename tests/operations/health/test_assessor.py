@@ -82,7 +82,7 @@ async def test_scrapes_and_requests_cost_the_same_at_any_size(monkeypatch, hosts
         assert await cluster.cost(get_vm()) == {}
         cluster.edit(records.VMS + "vm0001", priority=1)
         assert await cluster.cost(get_vm()) == {"_decode": 1, "predict_failover": 1}
-        assert (await cluster.cost(vms.launch(cluster, "ticker", "new"))).get("keys", 0) < 5
+        assert (await cluster.cost(vms.launch(cluster, "ticker", "new", network="lan"))).get("keys", 0) < 5
 
 
 @pytest.mark.parametrize("hosts", [2, 3])
@@ -126,6 +126,14 @@ async def test_an_assessor_that_falls_behind_is_not_believed_and_withdraws_its_v
         assert cluster.keys(SUMMARY)
         await asyncio.sleep(20)
         assert (await cluster.scrape())["assessed_revision"] == 0
+
+
+@in_virtual_time
+async def test_failing_assessors_do_not_load_the_records_back_to_back(monkeypatch):
+    monkeypatch.setattr(assessor, "cluster_page", failing := mock.Mock(side_effect=ValueError))
+    async with Cluster(monkeypatch, 2).assessed(candidates=10):
+        await asyncio.sleep(13)
+    assert failing.call_count == 2
 
 
 @in_virtual_time

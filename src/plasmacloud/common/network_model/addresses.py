@@ -6,12 +6,12 @@ import random
 from collections.abc import Container, Iterator
 from typing import Final, NamedTuple
 
-from plasmacloud.client import Client, Txn, mod_revision, put
+from plasmacloud.client import Txn, mod_revision, put
 from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.nics import Nic, parse_nic
-from plasmacloud.common.network_model.state import NetworkState, read_state, trial_key
+from plasmacloud.common.network_model.state import NetworkState, trial_key
 from plasmacloud.common.network_model.topology import Network, Topology
 
 ATTEMPTS: Final = 30
@@ -68,12 +68,12 @@ async def back_off(attempt: int) -> None:
     await asyncio.sleep(random.uniform(0, 0.02 * attempt))
 
 
-async def allocate(client: Client, vm: str, name: str, preferred: str = "") -> Allocation:
+def allocate(networks: NetworkState, vm: str, name: str, preferred: str = "") -> Allocation:
     """Allocate a VM's address on a network, which need not be in the topology. Raises `NetworkError`.
 
     The VM gets the address ``preferred`` if that is free.
     """
-    state = (await read_state(client)).of_project(project_of(name))
+    state = networks.of_project(project_of(name))
     network = state.topology.network.get(name)
     if network != state.confirmed.network.get(name):
         raise NetworkError(f"network {name} has an unconfirmed change", hint="run `plasma network confirm` or `revert`")

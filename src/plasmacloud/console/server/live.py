@@ -115,7 +115,8 @@ class LivePages:
     async def wake(self) -> None:
         """Note that a user is looking, and wait for the first refresh if there was none."""
         self._viewed.set()
-        await self.awake.wait()
+        async with asyncio.timeout(_AT_LEAST_S):
+            await self.awake.wait()
 
     async def _until_unviewed(self) -> None:
         await self.awake.wait()

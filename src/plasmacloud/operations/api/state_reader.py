@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from plasmacloud.client import RangeResult, Txn, get
 from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.operations.api.state import ClusterState, Part, changes_between, prefixes_of
 from plasmacloud.vmc.model.failover_settings import SUSPENSION_KEY
@@ -15,6 +14,7 @@ from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.service.protection import Protection, Protections
 from plasmacloud.vmc.service.store_health import StoreHealth, read_store_health, store_health_if_known
 from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm, visible_view
+from plasmacloud.vmc.service.vms.live_inventory import read_records
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -52,10 +52,8 @@ async def read_state(
 
 async def _read_parts(client: "Client", parts: Sequence[Part], store: StoreHealth | None) -> View:
     """Return the records. Without quorum, nothing can have changed since it was lost, so any member's copy will do."""
-    if store is not None and store.spare < 0:
-        results = [await client.get(prefix, prefix=True, serializable=True) for prefix in prefixes_of(parts)]
-    else:
-        answer = await client.txn(Txn().then(*(get(prefix, prefix=True) for prefix in prefixes_of(parts))))
-        results = [result for result in answer.responses if isinstance(result, RangeResult)]
+    if store is None or store.spare >= 0:
+        return await read_records(client, *prefixes_of(parts))
+    results = [await client.get(prefix, prefix=True, serializable=True) for prefix in prefixes_of(parts)]
     found = sorted((kv for result in results for kv in result), key=lambda kv: kv.key)
     return {kv.key.decode(errors="surrogateescape"): kv for kv in found}

@@ -13,8 +13,7 @@ from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.base.waiting import Polling
-from plasmacloud.client import Client, ClientError, Leadership, Txn, put
-from plasmacloud.control.duties import TTL_S
+from plasmacloud.client import Client, ClientError, Leadership, Txn, delete, put
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.published import encode_overview
 from plasmacloud.operations.health.snapshot import PREFIXES, Snapshot, StoreHealth
@@ -26,6 +25,7 @@ from plasmacloud.vmc.model.replica_status import SERVER_REPORTS
 ELECTION: Final = "/plasmacloud/assessment/v1/assessor"
 _ASSESSED: Final = tuple(sorted({it for it in PREFIXES if not it[:-1].startswith(PREFIXES)} - {SERVER_REPORTS}))
 """The records whose changes outdate an assessment. Reports of progress and usage wait for the next one."""
+_TTL_S: Final = 10
 _ROUND_S: Final = 20.0
 _PAUSE_S: Final = 1.0
 _RETRY_S: Final = 5.0
@@ -40,14 +40,9 @@ async def run_assessor(client: Client, identity: str) -> None:
     logged = ""
     while True:
         try:
-            async with (
-                client.election(ELECTION).lead(identity, failure_timeout_s(TTL_S)) as leadership,
-                follow(client) as watcher,
-            ):
+            async with client.election(ELECTION).lead(identity, failure_timeout_s(_TTL_S)) as leadership:
                 log.info("became the assessor of the cluster")
-                await leadership.during(
-                    run_until_first_ends(_publish(client, leadership, watcher), _check_lag(watcher))
-                )
+                await leadership.during(_lead(client, leadership))
         except (ClientError, TimeoutError) as error:
             if (problem := str(error) or "this server has fallen behind the store") != logged:
                 log.warning("cannot assess the cluster; retrying", problem=problem)
@@ -55,6 +50,17 @@ async def run_assessor(client: Client, identity: str) -> None:
         except Exception as error:  # The API must keep running.
             log.error("internal error in the assessment of the cluster; retrying", exc_info=error)
         await asyncio.sleep(_RETRY_S)
+
+
+async def _lead(client: Client, leadership: Leadership) -> None:
+    try:
+        async with follow(client) as watcher:
+            await run_until_first_ends(_publish(client, leadership, watcher), _check_lag(watcher))
+    except Exception:
+        # Each successor loads all records, and may fail for the same reason. They must not do so back to back.
+        await client.txn(Txn().when(leadership.fence).then(delete(SUMMARY), delete(OVERVIEW)))
+        await asyncio.sleep(_TTL_S)
+        raise
 
 
 async def _publish(client: Client, leadership: Leadership, watcher: SnapshotWatcher) -> None:

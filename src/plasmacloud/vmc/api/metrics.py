@@ -18,7 +18,7 @@ from plasmacloud.common.authorization.guard import actor_of, lists
 from plasmacloud.common.authorization.metrics import render_staleness
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.network_model.health import judge_networks
-from plasmacloud.common.network_model.state import NetworkState, read_state
+from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.control.conditions import Effect
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.api.usage import usage_metrics
@@ -29,7 +29,7 @@ from plasmacloud.vmc.service.machine_loss import MachineLosses
 from plasmacloud.vmc.service.protection import once_placed, read_protections
 from plasmacloud.vmc.service.vm_state import VM_STATES, is_too_large, state_of
 from plasmacloud.vmc.service.vms import read_inventory
-from plasmacloud.vmc.service.vms.reads import read_keys
+from plasmacloud.vmc.service.vms.reads import read_keys, read_networks
 from plasmacloud.vmc.sites.records import PREFIX as SITES
 from plasmacloud.vmc.sites.records import SiteState
 from plasmacloud.vmc.sites.status import site_status
@@ -109,7 +109,7 @@ async def _visible_page(client: Client, actor: Actor, summary: Summary | None) -
         return summary.metrics.encode()
     losses, site = (await read_protections(client)).losses, SiteState.of(await read_keys(client, SITES))
     # The alerts for lost hosts and VMs must work without an assessor, but all servers must not simulate in its place.
-    return cluster_page(losses, await read_state(client), site, simulate=len(losses.inventory.vms) <= FEW_VMS)
+    return cluster_page(losses, await read_networks(client), site, simulate=len(losses.inventory.vms) <= FEW_VMS)
 
 
 def cluster_page(losses: MachineLosses, networks: NetworkState, site: SiteState, *, simulate: bool = True) -> bytes:

@@ -72,6 +72,12 @@ class _ReportedProtections(Protections):
         return self._reported.get(vm.name)
 
 
+def _snapshot_in(state: ClusterState) -> "Snapshot | None":
+    from plasmacloud.operations.health.snapshot import SnapshotReader
+
+    return SnapshotReader().read(with_changes({}, state), state.store, time.time_ns()) if state.complete else None
+
+
 class Cloud(VmOperations, SnapshotOperations, HostOperations, ClusterOperations, NetworkOperations, ABC):
     """A cluster. Names are full names. All methods raise `PlasmaError`.
 
@@ -87,12 +93,9 @@ class Cloud(VmOperations, SnapshotOperations, HostOperations, ClusterOperations,
         state = await self._api.get("/v1/state", ClusterState, query)
         return _ReportedProtections(InventoryReader().read(with_changes({}, state)), state.protections)
 
-    async def snapshot(self, state: ClusterState | None = None) -> "Snapshot | None":
+    async def snapshot(self) -> "Snapshot | None":
         """Return the state of the whole cluster, or None for a user who sees only some projects."""
-        from plasmacloud.operations.health.snapshot import SnapshotReader
-
-        state = state or await self._api.get("/v1/state", ClusterState, {"part": ["health"]})
-        return SnapshotReader().read(with_changes({}, state), state.store, time.time_ns()) if state.complete else None
+        return _snapshot_in(await self._api.get("/v1/state", ClusterState, {"part": ["health"]}))
 
     async def overview(self) -> "Overview | None":
         """Return the assessment of the whole cluster, or None for a user who sees only some projects."""
@@ -101,7 +104,7 @@ class Cloud(VmOperations, SnapshotOperations, HostOperations, ClusterOperations,
         state = await self._api.get("/v1/state", ClusterState, {"part": ["health"], "assessed": True})
         with contextlib.suppress(msgspec.MsgspecError):  # There is none, or it is in the format of another release.
             return msgspec.json.decode(state.overview, type=Overview)
-        snapshot = await self.snapshot(None if state.overview else state)
+        snapshot = await self.snapshot() if state.overview else _snapshot_in(state)
         return None if snapshot is None else build_overview(snapshot)
 
     @abstractmethod

@@ -15,6 +15,7 @@ from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS
 from plasmacloud.vmc.service.vms import QuotaExceeded
+from plasmacloud.vmc.service.vms.live_inventory import read_records
 from plasmacloud.vmc.service.vms.reads import read_keys
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ async def check_snapshot_quota(client: "Client", spec: VmSpec, own_key: str = ""
     view = await read_keys(client, *keys_of(spec.project), prefix=False)
     if LIMITS + spec.project not in view or (limits := limits_in(view, spec.project)).snapshot_bytes is None:
         return
-    view = await read_keys(client, *quotas.PREFIXES, SNAPSHOTS)
+    view = await read_records(client, *quotas.PREFIXES, SNAPSHOTS)
     inventory, copies = InventoryReader().read(view), replica_status_in(view).copies
     if own_key in view:
         view = {key: kv for key, kv in view.items() if kv.create_revision < view[own_key].create_revision}

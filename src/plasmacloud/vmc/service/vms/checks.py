@@ -9,7 +9,6 @@ from plasmacloud.common.authorization.project_limits import has_strict_defaults
 from plasmacloud.common.authorization.projects import is_full_name, project_of, qualify, short_name
 from plasmacloud.common.network_model.addresses import Allocation, allocate
 from plasmacloud.common.network_model.errors import NetworkError
-from plasmacloud.common.network_model.state import read_state
 from plasmacloud.control.cluster_level import allows, require, require_settings
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import (
@@ -40,7 +39,7 @@ from plasmacloud.vmc.service.vms.errors import (
     VmError,
     no_such_vm,
 )
-from plasmacloud.vmc.service.vms.reads import decode_or_none, read_inventory
+from plasmacloud.vmc.service.vms.reads import decode_or_none, read_inventory, read_networks
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -116,7 +115,7 @@ async def admit(
         joined = [
             nic for nic in spec.devices.nics if uses_switch(nic) and (not before or nic not in before.devices.nics)
         ]
-        managed = (await read_state(client)).topology.network if joined else {}
+        managed = (await read_networks(client)).topology.network if joined else {}
         for nic in (nic for nic in joined if nic.network in managed):
             hint = "use it as the VM's first network"
             raise VmError(f"{nic.name}: only the first NIC can join {nic.network}, which has a subnet", hint=hint)
@@ -164,7 +163,11 @@ def check_hardware(version: int) -> int:
 async def allocate_address(client: "Client", vm: str, segment: str, preferred: str = "") -> Allocation:
     """Allocate an address if ``segment`` names a network with a subnet."""
     try:
-        return await allocate(client, vm, segment, preferred) if is_switched(segment) else Allocation(segment, Txn())
+        return (
+            allocate(await read_networks(client), vm, segment, preferred)
+            if is_switched(segment)
+            else Allocation(segment, Txn())
+        )
     except NetworkError as error:
         raise VmError(str(error), hint=error.hint) from error
 

@@ -10,7 +10,6 @@ from plasmacloud.client import OutcomeUnknown, Txn, missing, put, still_unknown
 from plasmacloud.common.authorization.projects import project_of, usable_from
 from plasmacloud.common.network_model.addresses import back_off
 from plasmacloud.common.network_model.nics import parse_nic
-from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.control.cluster_level import allows
 from plasmacloud.control.record_rewrite import rewrite
@@ -56,7 +55,7 @@ from plasmacloud.vmc.service.vms.errors import (
     UnbootableImage,
 )
 from plasmacloud.vmc.service.vms.memberships import join_groups
-from plasmacloud.vmc.service.vms.reads import decode_or_none, read_allocator, read_inventory
+from plasmacloud.vmc.service.vms.reads import decode_or_none, read_allocator, read_inventory, read_networks
 from plasmacloud.vmc.service.vms.writes import ATTEMPTS, Also, join_transactions
 from plasmacloud.vmc.tasks.goals import record_vm_request
 
@@ -255,7 +254,7 @@ async def create(
                 check_cloud_init(now, None, wanted, cloud_init)
             txn = join_transactions(txn, now.transaction(wanted), also(wanted) if also else Txn())
             if groups:
-                txn = join_transactions(txn, join_groups(await read_state(client), wanted, groups))
+                txn = join_transactions(txn, join_groups(await read_networks(client), wanted, groups))
             txn = txn.when(missing(key), missing(owner)).then(put(key, rewrite(None, wanted)))
             if cloud_init is not None:
                 txn = txn.then(put(records.SEEDS + name, records.encode_record(cloud_init)))

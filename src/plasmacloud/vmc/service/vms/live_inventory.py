@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from plasmacloud.client import RangeResult, Txn, get
 from plasmacloud.client.errors import Compacted, RequestRefused
 from plasmacloud.client.ops import Get
+from plasmacloud.rpc.status import StatusCode
 from plasmacloud.vmc.model import replica_status
 from plasmacloud.vmc.model.inventory import PREFIXES, Inventory, InventoryReader, View
 from plasmacloud.vmc.model.records import COPIES, PREFIX
@@ -25,7 +26,8 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client, KeyValue, Mirror
 
 _DECODED: Final = (*PREFIXES, *replica_status.PREFIXES)
-_LAG_S: Final = 2.0
+_MIRRORED: Final = (*_DECODED, SNAPSHOTS)
+_LAG_S: Final = 3.0
 
 
 class ClusterRecords(NamedTuple):
@@ -74,6 +76,9 @@ class _SharedMirror:
     def __init__(self, client: "Client", stack: contextlib.AsyncExitStack) -> None:
         self._client, self._stack = client, stack
         self._opening = asyncio.Lock()
+        self.bypass = asyncio.Lock()
+        """Complete reads take turns, because a mirror lags when the store is already slow."""
+        self.is_refused = False
         self._live: LiveInventory | None = None
 
     async def catch_up(self, reads: Sequence[Get]) -> tuple[LiveInventory, int, View] | None:
@@ -81,10 +86,13 @@ class _SharedMirror:
         rollbacks, shown = (self._live.mirror.rollbacks, self._live.mirror.revision) if self._live else (0, 0)
         revision, view = await _read(self._client, reads or [get(PREFIX)])
         async with self._opening:
+            if self.is_refused:
+                return None
             if self._live is None:
                 try:
-                    mirror = await self._stack.enter_async_context(self._client.mirror([*_DECODED, SNAPSHOTS]))
-                except (RequestRefused, Compacted):  # A user of the store may have access to only some of the keys.
+                    mirror = await self._stack.enter_async_context(self._client.mirror(_MIRRORED))
+                except RequestRefused as error:  # A user of the store may have access to only some of the keys.
+                    self.is_refused = error.code is StatusCode.PERMISSION_DENIED
                     return None
                 self._live = LiveInventory(mirror)
         if revision < shown:  # The store was restored. This makes the mirror load its keys again.
@@ -119,11 +127,21 @@ async def read_cluster(client: "Client", *reads: Get, raw: bool = False) -> Clus
             if reads and shown > revision:
                 _, view = await _read(client, [replace(each, revision=shown) for each in reads])
             return ClusterRecords(inventory, replicas, {**stored, **view})
-    prefixes = (*_DECODED, SNAPSHOTS) if raw else _DECODED
-    _, view = await _read(client, [*(get(prefix, prefix=True) for prefix in prefixes), *reads])
+    async with _SHARED[client].bypass if client in _SHARED else contextlib.nullcontext():
+        _, view = await _read(client, [*(get(it, prefix=True) for it in (_MIRRORED if raw else _DECODED)), *reads])
     inventory = InventoryReader().read(view)
     servers = replica_status_in({key: kv for key, kv in view.items() if not key.startswith(COPIES)})
     return ClusterRecords(inventory, replace(servers, copies=inventory.replicas.copies), view)
+
+
+async def read_records(client: "Client", *prefixes: str) -> View:
+    """Read the stored records below some prefixes at one revision, sorted by key. Raises `ClientError`."""
+    if client in _SHARED and not _SHARED[client].is_refused:
+        others = (get(prefix, prefix=True) for prefix in prefixes if not prefix.startswith(_MIRRORED))
+        view = (await read_cluster(client, *others, raw=True)).view
+    else:
+        _, view = await _read(client, [get(prefix, prefix=True) for prefix in prefixes])
+    return {key: view[key] for key in sorted(view) if key.startswith(prefixes)}
 
 
 @contextlib.asynccontextmanager

@@ -27,6 +27,7 @@ from plasmacloud.vmc.model.invariants import Grounds, judge
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service.vms.associations import end_associations, record_associations
 from plasmacloud.vmc.service.vms.errors import Busy, VmError
+from plasmacloud.vmc.service.vms.live_inventory import read_records
 from plasmacloud.vmc.service.vms.reads import decode_or_none
 
 if TYPE_CHECKING:
@@ -39,7 +40,7 @@ MAX_FOLLOWERS: Final = 100
 
 async def release_references(client: "Client", spec: VmSpec) -> Txn:
     """Return the transaction that ends a VM's associations and replication, and the start dependencies on it."""
-    state = await read_state(client, network_records.TOPOLOGY, network_records.TRIAL, records.VMS)
+    state = NetworkState(await read_records(client, network_records.TOPOLOGY, network_records.TRIAL, records.VMS))
     txn = await end_associations(client, state, spec)
     if spec.site_link is not None and not spec.is_temporary:
         tombstone = site_roles.deleted(spec.site_link, time.time_ns())
@@ -53,7 +54,7 @@ async def release_remaining_followers(client: "Client", deleted: VmSpec) -> None
     """Remove the start dependencies on a deleted VM that did not fit the transaction of its deletion."""
     with contextlib.suppress(ClientError):  # The deletion has succeeded, and a dependency on a missing VM is ignored.
         for _ in range(_MAX_BATCHES):
-            state = await read_state(client, records.VMS)
+            state = NetworkState(await read_records(client, records.VMS))
             txn = _release_followers(state, deleted.name, Txn())
             if not txn.success or state.vms.get(deleted.name, deleted).uuid != deleted.uuid:
                 return

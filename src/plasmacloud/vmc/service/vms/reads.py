@@ -6,6 +6,8 @@ import msgspec
 
 from plasmacloud.client import RangeResult, Txn, get
 from plasmacloud.common.authorization.project_limits import ProjectError, keys_of
+from plasmacloud.common.network_model.records import PREFIX as NETWORKS
+from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import PREFIXES as PREFIXES
@@ -14,7 +16,7 @@ from plasmacloud.vmc.model.records import Move
 from plasmacloud.vmc.service.pool_capacity import POOL_ALLOCATIONS
 from plasmacloud.vmc.service.projects.allocation import Allocator
 from plasmacloud.vmc.service.vms.errors import NoSuchProject
-from plasmacloud.vmc.service.vms.live_inventory import read_cluster
+from plasmacloud.vmc.service.vms.live_inventory import read_cluster, read_records
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client, KeyValue
@@ -23,6 +25,11 @@ if TYPE_CHECKING:
 async def read_inventory(client: "Client") -> Inventory:
     """Read all hosts, pools and VMs at one revision."""
     return (await read_cluster(client)).inventory
+
+
+async def read_networks(client: "Client") -> NetworkState:
+    """Read the networks and the VMs on them at one revision."""
+    return NetworkState(await read_records(client, NETWORKS, records.VMS, records.OWNERS))
 
 
 async def read_moves(client: "Client", vm: str) -> tuple[Move, ...]:
