@@ -118,6 +118,16 @@ def test_a_guest_rewrites_a_bad_block_sector_by_sector_across_crashes(replicas, 
     assert replicas.scrub() == {}
 
 
+def test_a_rebuild_sends_a_block_that_was_unreadable_only_for_a_while(replicas, monkeypatch):
+    replicas.volumes[1].write(0, SIZE, None)
+    (unreadable := BadSectors(monkeypatch).blocks).add((replicas.paths[0].stat().st_ino, 0))
+    replicas.resync(1)
+    assert replicas.volumes[1].read_intact(0, BLOCK) is None
+    unreadable.clear()
+    share_findings(replicas.primary, *replicas.group.links(replicas.primary))
+    assert (replicas.intact(), replicas.volumes[1].damage.blocks) == ([True] * 3, {})
+
+
 def test_a_copied_bad_block_overwrites_neither_an_intact_one_nor_the_other_side_of_a_conflict(replicas):
     replicas.volumes[1].write(0, 5, b"other")
     replicas.link(1)

@@ -33,7 +33,11 @@ def recover_chunk(
 ) -> tuple[bytes, bytes]:
     """Repair a chunk, and return it as `Volume.read_blocks` does. A guest is about to see the ``used`` blocks."""
     local = read_local(volume, chunk)
-    suspects = [index for index in range(len(local.blocks)) if local.trust_in(index) >= Trust.DOUBTFUL]
+    suspects = [
+        index
+        for index in range(len(local.blocks))
+        if local.trust_in(index) >= Trust.DOUBTFUL or chunk * CHUNK_BLOCKS + index in volume.damage.blocks
+    ]
     remote = read_secondaries(volume, links, chunk, cached=True) if suspects else {}
     silent = [link for link in links if link not in remote] if suspects else []
     doubts = _doubts(volume, chunk, local, frozenset(link.server for link in silent if link.strict))
@@ -76,7 +80,15 @@ def ask_replica(volume: Volume, link: Link) -> None:
 
 
 def share_findings(volume: Volume, link: Link) -> None:
-    """Tell a resynced secondary which of its blocks are doubtful. Do not hold the lock. Raises ``OSError``."""
+    """Tell a resynced secondary which of its blocks are doubtful. Do not hold the lock. Raises ``OSError``.
+
+    Unreadable blocks are tried again first, because the drive may only have had a brief outage.
+    """
+    if Problem.UNREADABLE in volume.damage.unrepaired.copy().values():
+        is_complete = not volume.damage.is_full
+        ask_replica(volume, link)
+        if not is_complete:
+            raise OSError(errno.EIO, "the primary's drive has failed to read too many blocks")
     blocks = sorted(volume.damage.doubts)
     for start in range(0, len(blocks), _DOUBTS_PER_MESSAGE):
         with volume.lock:
