@@ -9,10 +9,12 @@ from msgspec.structs import replace
 from nbd_client import Failed
 from replica_rig import OPEN, write
 
+from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.model.records import Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
+    Attach,
     CloseIncoming,
     Detach,
     MirrorState,
@@ -68,6 +70,22 @@ async def test_a_secondary_that_lost_power_is_intact_only_after_a_resync(tmp_pat
         assert not secondary.disk.replica_state().intact
         await primary.replicate_to(secondary, epoch=2)
         assert secondary.disk.replica_state().intact
+
+
+@pytest.mark.parametrize("has_rebooted", [False, True])
+@asynchronous
+async def test_a_secondary_that_lost_power_stays_in_sync_only_if_the_primary_did_too(tmp_path, has_rebooted):
+    async with (
+        server_with(tmp_path / "b", boot_id="earlier boot", copied=True) as secondary,
+        server_with(tmp_path / "a", unflushed=("earlier boot" if has_rebooted else boot_id(), 1)) as primary,
+    ):
+        await secondary.do(OpenIncoming(1, SIZE, in_sync=True))
+        await primary.do(Attach(replica="b", address=str(secondary.address), epoch=1, in_sync=True))
+
+        async def outcome():
+            return {primary.disk.mirrors()["b"].state} & {MirrorState.READY, MirrorState.BROKEN}
+
+        assert await wait_until_async(outcome) == {MirrorState.READY if has_rebooted else MirrorState.BROKEN}
 
 
 @asynchronous

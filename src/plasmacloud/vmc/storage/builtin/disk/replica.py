@@ -68,6 +68,7 @@ class Replica:
         self._failed = metadata.failed
         self._cannot_write = False
         self._hangs = False
+        self._was_intact = True  # whether it had its unflushed writes at its last takeover
         self.lacks_space = False
         self._is_syncing = self._is_tending = False
         self._detector = HangDetector()
@@ -325,7 +326,7 @@ class Replica:
         if not self.mirrors:
             self._cannot_write = False  # Nothing has diverged, and the next write will tell.
             await self.use_again()
-        pool = self._pool
+        pool, unflushed = self._pool, self.files.metadata.unflushed
         self.mirrors[step.replica] = Mirror(
             self.files.name,
             self.files.group,
@@ -335,6 +336,7 @@ class Replica:
             self._changed,
             lambda: self._synced,
             self._sync_point,
+            has_unflushed=unflushed[0] == boot_id() if unflushed else self._was_intact,
         )
 
     async def _detach(self, server: str) -> None:
@@ -381,6 +383,7 @@ class Replica:
             return  # The disk is handed back, or waits for the operator.
         if step.forced:
             await in_thread(self._disown, Knowledge.ALL)
+        self._was_intact = self.state().intact
         unflushed = ("", step.lost_generation) if step.lost_generation else None
         role = {"epoch": step.epoch, "boot_id": "", "copied": False, "unflushed": unflushed}
         await in_thread(self.files.write_history, step.record, failed=False, suspect=False, **role)

@@ -23,9 +23,11 @@ from plasmacloud.vmc.model.records import copy_name
 from plasmacloud.vmc.model.site_roles import JOURNAL
 from plasmacloud.vmc.model.storage_records import ROOT, ResyncProgress, volume_export_name
 from plasmacloud.vmc.storage.builtin.decisions.state import Attach, MirrorState
+from plasmacloud.vmc.storage.builtin.engine import queries
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.link import Link, NoSuchExport, dial
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
+from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.engine.volume_repair import share_findings
 from plasmacloud.vmc.storage.builtin.replication.resync import Progress, VolumeResync, finish
@@ -59,6 +61,7 @@ class Mirror:
     """Keeps a secondary equal to ``group``, from its creation until `close`. ``changed`` follows each new state.
 
     ``synced`` returns the number of the disk's in-sync secondaries. ``sync_point`` records one, in a thread.
+    ``has_unflushed`` says that a guest may rely on acknowledged writes that it has not flushed yet.
     """
 
     def __init__(
@@ -71,7 +74,10 @@ class Mirror:
         changed: Callable[[], None],
         synced: Callable[[], int] = int,
         sync_point: Callable[[Volume], object] = id,
+        *,
+        has_unflushed: bool = False,
     ) -> None:
+        self._has_unflushed = has_unflushed
         self.to = to
         self.progress = Progress()
         self.created_at = time.monotonic()
@@ -174,6 +180,8 @@ class Mirror:
         new = {name: volume for name, volume in volumes.items() if volume not in self._links}
         for name, volume in new.items():
             await self._connect(name, volume)
+        if self.to.in_sync and self._has_unflushed and not self._linked:
+            await in_thread(_check_kept_power, self._links[volumes[ROOT]])
         self._linked = True
         self._changed()
         if self.to.in_sync and self._equal is None:
@@ -253,6 +261,13 @@ class Mirror:
         link = self._links[volume] = Link(channel, broke, strict=self._strict)
         link.server = self.to.replica
         await in_thread(self._group.link, volume, link)
+
+
+def _check_kept_power(link: Link) -> None:
+    """Refuse a secondary that has lost unflushed writes, because it would confirm their flush before its resync."""
+    copy = queries.receive(queries.send(link, queries.ReadChunk(0, cached=True)), ChunkCopy, 3 * _OPEN_S)
+    if copy.has_flushed and not copy.is_current:
+        raise ConnectionError("it has lost power, and with it the unflushed writes")
 
 
 def _flush(links: list[Link]) -> None:
