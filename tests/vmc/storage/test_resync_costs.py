@@ -235,6 +235,19 @@ def test_a_large_stage_is_listed_outside_the_lock_and_resumes_with_its_bad_block
         assert (pair.differing(), pair.volumes[1].read_intact(bad, BLOCK)) == (set(), None)
 
 
+def test_a_resync_ends_before_its_stage_is_freed(tmp_path, monkeypatch):
+    may_free = threading.Event()
+    monkeypatch.setattr(staged_resync, "_FREED_BYTES", BLOCK)
+    monkeypatch.setattr(staged_resync, "_free", lambda *_: may_free.wait(DEADLINE_S))
+    with Pair(tmp_path) as pair:
+        pair.restart()
+        pair.scatter()
+        pair.begin()()
+        assert pair.paths[1].with_suffix(".stage-old").exists()
+        may_free.set()
+        wait_until(lambda: not list(tmp_path.rglob("*.stage*")))
+
+
 def test_applying_a_stage_times_out_only_without_progress(monkeypatch):
     link, progress, shares = mock.Mock(), Progress(), [step / 10 for step in range(10)]
     answer, progress.applied = link.control.return_value, 0.0

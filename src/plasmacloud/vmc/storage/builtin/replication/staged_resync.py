@@ -7,11 +7,12 @@ that copy if the index exists. Either way the disk is whole. Without an index, t
 hold instead of sending it again, and trusts none of it.
 
 Between the seal and the end of the copy, writes go to both files, so repeating the copy undoes none of them. Now and
-then, the blocks that are durable in the volumes are removed from the index, and then freed in the stages.
+then, the blocks that are durable in the volumes are removed from the index and, if space is short, from the stages.
 
 A stage respects the reserve (`engine.reserve`). If it does not fit, the next resync writes to the volumes directly.
 """
 
+import contextlib
 import os
 import threading
 from collections import Counter
@@ -30,13 +31,16 @@ from plasmacloud.vmc.storage.builtin.engine.staging import Stage
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, block_crcs
 from plasmacloud.vmc.storage.builtin.files.links import data_path
+from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared import reserve
-from plasmacloud.vmc.storage.shared.chunks import REGION_BYTES, Range, read_at, sparse_parts, write_at
+from plasmacloud.vmc.storage.shared.chunks import Range, allocated_units, read_at, sparse_parts, write_at
 from plasmacloud.vmc.storage.shared.nbd import wire
+from plasmacloud.vmc.storage.shared.workers import spawn
 
 LISTED_BLOCKS = 1 << 14
 """The most blocks that are listed while writes wait. Those of a larger stage are written to a map beforehand."""
 _LEG_BYTES: Final = 1 << 30
+_FREED_BYTES: Final = 1 << 20
 _SUFFIXES: Final = (".stage", ".stage-crc", ".stage-map")
 
 
@@ -177,34 +181,27 @@ class StagedResync:
     def _copy(self, index: dict[str, _Entry], *, is_recovery: bool) -> None:
         stages = [(index[name], it, it.stage) for name, it in self._group.volumes.items() if it.stage is not None]
         total_bytes, evictor = sum(len(stage.blocks) for _, _, stage in stages) * BLOCK_BYTES, Evictor()
+        copied_bytes = 0
         for entry, volume, stage in stages:
-            copied_bytes = 0
             for batch in batches(stage.blocks.ranges(entry.start, volume.size_bytes)):
                 prefetch(stage.file, batch)
                 with self._group.lock:
                     if volume.stage is None:
                         break
                     _copy_batch(volume, stage, batch, is_recovery=is_recovery)
+                entry.start = sum(batch[-1]) + -sum(batch[-1]) % BLOCK_BYTES
                 evictor.count(volume, batch)
                 copied_bytes += (batch_bytes := sum(length for _, length in batch))
                 self.applied += batch_bytes / total_bytes
                 free_bytes, reserve_bytes = reserve.space(stage.file.fileno())
                 if copied_bytes >= (min(free_bytes // 4, _LEG_BYTES) if free_bytes < reserve_bytes else _LEG_BYTES):
-                    self._free(index, entry, stage, sum(batch[-1]))
+                    self._group.sync()
+                    self._write_index(index)  # In this order, a repeated copy never reads the holes.
+                    for done, _, each in stages if free_bytes < reserve_bytes else ():
+                        _free(each.file, done.start)
                     copied_bytes = 0
-            if copied_bytes and len(index) > 1:
-                self._free(index, entry, stage, volume.size_bytes)
         self._group.sync()
         self._remove()
-
-    def _free(self, index: dict[str, _Entry], entry: _Entry, stage: Stage, end: int) -> None:
-        """Free a stage up to an offset. In this order, a repeated copy never reads the holes."""
-        self._group.sync()
-        start, entry.start = entry.start, end + -end % BLOCK_BYTES
-        self._write_index(index)
-        for offset, length in pieces([(start, end - start)], REGION_BYTES):  # A guest's write waits for each call.
-            if offset // REGION_BYTES in stage.blocks.bits:
-                write_at(stage.file.fileno(), offset, length, None)
 
     def abandon_kept(self) -> None:
         while self._kept:
@@ -225,7 +222,30 @@ class StagedResync:
         if self._has_overflowed or not keeps:
             self.abandon_kept()
             for path in paths:
-                path.unlink(missing_ok=True)
+                _delete(path)
+
+
+def _free(file: SharedFile, end: int) -> None:
+    """Free a file up to an offset, in steps, because a write to the file and the end of the process wait for each."""
+    for unit in allocated_units(file.fileno(), 0, end, _FREED_BYTES):
+        write_at(file.fileno(), unit * _FREED_BYTES, min(_FREED_BYTES, end - unit * _FREED_BYTES), None)
+
+
+def _delete(path: Path) -> None:
+    """Delete a file, or leave a large one to a thread. A drive may take milliseconds to discard each of its extents."""
+    trash = path.with_name(f"{path.name}-old")
+
+    def shrink() -> None:
+        with contextlib.suppress(OSError):
+            _free(SharedFile(trash), trash.stat().st_size)
+            trash.unlink()
+
+    with contextlib.suppress(OSError):
+        if path.stat().st_blocks * 512 > _FREED_BYTES:
+            path.rename(trash)
+    path.unlink(missing_ok=True)
+    if trash.exists():
+        spawn(shrink)
 
 
 def _copy_batch(volume: Volume, stage: Stage, batch: list[Range], *, is_recovery: bool) -> None:
