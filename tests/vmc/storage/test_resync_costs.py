@@ -248,6 +248,14 @@ def test_a_resync_ends_before_its_stage_is_freed(tmp_path, monkeypatch):
         wait_until(lambda: not list(tmp_path.rglob("*.stage*")))
 
 
+def test_a_kept_stage_is_deleted_with_its_replica(tmp_path):
+    with Replicas(tmp_path, 1) as replicas:
+        replicas.files[0].staged.begin()
+        replicas.files[0].staged.recover(keeps=True)
+        replicas.files[0].remove()
+        assert not list(replicas.paths[0].parent.iterdir())
+
+
 def test_applying_a_stage_times_out_only_without_progress(monkeypatch):
     link, progress, shares = mock.Mock(), Progress(), [step / 10 for step in range(10)]
     answer, progress.applied = link.control.return_value, 0.0

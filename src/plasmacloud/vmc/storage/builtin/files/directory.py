@@ -46,7 +46,9 @@ from plasmacloud.vmc.storage.shared.images.volume_io import write_draft
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}")
 _VOLUME = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}")
 _DISK = re.compile(r".+-[0-9a-f]{8}")
-_FILE = re.compile(r"(.+?)\.(?:raw|new|log|changes|crc|sums|staged?|(?:json|history|vm)(?:\.new)?|aside-\d+)")
+_FILE = re.compile(
+    r"(.+?)\.(?:raw|new|log|changes|crc|sums|staged?|stage-[-a-z]+|(?:json|history|vm)(?:\.new)?|aside-\d+)"
+)
 _UNTRUSTED = "cannot read the metadata of a replica, so it is not trusted"
 _METADATA_BYTES = 512
 _ENDING_S = 3.0
