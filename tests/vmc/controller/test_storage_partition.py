@@ -34,6 +34,9 @@ def test_a_confirmed_outage_restarts_the_vm_once_a_handover_has_had_its_time():
     cluster.settle(11)
     assert cluster.owner("web").generation == 1
     cluster.settle(2)
+    cluster.settle(1.9)
+    assert cluster.where() == {"web": "fencing h3"}, "h1 is alive, and gets time to kill its guest"
+    cluster.settle(0.2)
     move = cluster.moves("web")[-1]
     assert (move.to_host, move.cause, move.proof) == ("h3", "cut off from its disk", "export")
 

@@ -90,7 +90,7 @@ def test_a_vm_that_cannot_migrate_restarts_only_if_it_must_and_may(condition, sp
     cluster.run_for(40)
     assert cluster.reason("web") == f"h1 {condition.summary}"
     cluster.put(records.REPORTS + "web", replace(cluster.vm("web").report, state=records.RunState.BLOCKED))
-    cluster.settle()
+    cluster.settle(2)
     assert cluster.where() == {"web": f"running {host}"}
 
 
@@ -103,7 +103,7 @@ def test_resuming_a_paused_vm_on_an_unhealthy_host_restarts_it_only_if_it_is_sta
     cluster.run_for(40)
     assert cluster.where() == {"web": "running h1"}
     cluster.order("web", paused=False)
-    cluster.settle()
+    cluster.settle(2)
     assert cluster.where() == {"web": f"running {host}"}
     cluster.run_for(16)  # The host never resumes the guest.
     assert cluster.where() == {"web": "running h2"}
@@ -120,6 +120,7 @@ def test_a_drain_waits_until_an_evacuated_vm_runs_on_its_new_host():
         assert cluster.where() == {"web": f"{phase} h2"}
         assert progress(cluster.inventory, "h1", ["web"]).leaving == ("web",)
         cluster.work()
+        cluster.now_s += 2
     cluster.decide()
     assert progress(cluster.inventory, "h1", ["web"]).moved == {"web": "h2"}
 
@@ -198,7 +199,7 @@ def test_an_unmanaged_vm_whose_disk_has_moved_restarts_sooner():
     cluster.settle()
     cluster.put(records.EXPORTS + "web", replace(cluster.vm("web").export, address="other:10809"))
     cluster.new_controller()
-    cluster.run_for(6)
+    cluster.run_for(8)
     assert cluster.where() == {"web": "running h2"}
 
 

@@ -26,6 +26,7 @@ def impatient() -> Controller:
 
 def _controller(start_within_s: float) -> Controller:
     rules = Rules(
+        kill_within_s=0.0,
         lapse_s=0.0,
         backoff_s=(0.0,) * 5,
         steady_s=0.0,
