@@ -179,6 +179,13 @@ def test_a_device_needs_a_quota_and_counts_until_its_guest_stops() -> None:
     assert replace(new, name=records.BOOT_CHECK_PREFIX + "1").host_devices == ()
 
 
+def test_a_vm_with_a_device_does_not_take_the_memory_into_which_higher_priorities_pack() -> None:
+    demands = [Demand(vm=f"v{n}", cpus=1, memory_mib=mib, priority=1) for n, mib in enumerate((3, 3, 2, 2, 2))]
+    rooms = [HostCapacity(host=host, cpus=8, memory_mib=6, free_devices={"gpu": 1}) for host in ("h1", "h2")]
+    choices = place([*demands, Demand(vm="low", cpus=1, memory_mib=1, host_devices=("gpu",))], rooms)
+    assert [vm for vm, choice in choices.items() if not choice.host] == ["low"]
+
+
 NAMES = st.lists(st.sampled_from("xy"), max_size=3).map(tuple)
 
 

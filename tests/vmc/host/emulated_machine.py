@@ -23,7 +23,8 @@ from plasmacloud.guests.linux.packages import Packages
 PATIENT_HOST = """
 import runpy
 from plasmacloud.vmc.host.keeper import agent_process
-agent_process.SILENT_S = 300.0
+from plasmacloud.vmc.host.qemu import accelerator
+agent_process.SILENT_S = accelerator.DEADLINE_S = 300.0
 runpy.run_module("plasmacloud", run_name="__main__")
 """
 _MODULES = ("virtio_pci", "virtio_net", "9pnet_virtio", "9p", "kvm_amd", "vhost_net", "bridge")

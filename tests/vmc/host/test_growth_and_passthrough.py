@@ -33,11 +33,12 @@ def test_a_linux_guest_grows_uses_its_new_size_migrates_and_fails_over(tmp_path:
     ):
         cloud.plasma("image", "import", ensure_images()[0], "--as", "shell")
         sizes = ("--memory", f"{MEMORY_MIB}MiB", "--max-cpus", "4", "--max-memory", "2GiB")
-        cloud.plasma("vm", "launch", "shell", "db", *sizes, "--cloud-init", seed)
+        cloud.plasma(
+            "vm", "launch", "shell", "db", *sizes, "--cloud-init", seed, "--disk", "0", "--disk", "8MiB,name=data"
+        )
         cloud.wait_for_boot("db", 1)
-        cloud.plasma("vm", "disk", "add", "db", "8MiB", "--name", "data")
         assert cloud.disk("db", "data") == "/dev/vdb"
-        assert cloud.shell("db", "grep -ls cidata /dev/sr? | cut -c-7") == "/dev/sr"
+        assert cloud.disk("db", "cloud-init") == "/dev/vdc"
         assert (
             cloud.shell("db", "cd /sys/block/vdb/queue; cat physical_block_size discard_granularity") == "4096\n65536"
         )

@@ -44,8 +44,7 @@ echo secret >/key; mkdir /data
 cryptsetup luksFormat -q --type luks2 --pbkdf pbkdf2 --pbkdf-force-iterations 1000 /dev/vda /key
 cryptsetup open --key-file /key /dev/vda data && mkfs.ext4 -q /dev/mapper/data && mount /dev/mapper/data /data
 """
-SERVERS = """
-plasma pool serve --data-dir /data/pool >/shared/pool.log 2>&1 &
+HOST = """
 plasma host run --name h1 --data-dir /data/h1 --lease 120s --memory 512MiB >/shared/h1.log 2>&1 \\
     --device fast=pci:00:10,id=1b36:0010 --device stick=usb:46f4:0001,serial=A1 &
 """
@@ -121,8 +120,9 @@ def test_a_guest_writes_to_a_pool_on_luks_and_to_a_drive_that_the_agent_passes_t
         return ":1.0" in machine.shell("ls /sys/bus/usb/drivers/usbfs")
 
     plasma, within = machine.cli.ok, ("--within", "10m")
-    machine.shell(SERVERS)
+    machine.shell(HOST)
     machine.until(lambda: " ready " in machine.cli("host", "list").output, "the host is ready")
+    machine.shell("plasma pool serve --data-dir /data/pool >/shared/pool.log 2>&1 &")
     machine.until(lambda: "ticker" in machine.cli("pool", "list").output, "the pool is ready")
     assert machine.cli.json("host", "show", "h1")["accelerator"] == "kvm"
     plasma("quota", "set", "default", "--host-device", "fast=1", "--host-device", "stick=1")

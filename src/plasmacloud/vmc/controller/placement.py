@@ -19,6 +19,7 @@ Memory is never overcommitted. CPUs are, by up to `CPUS_SHARED` vCPUs per CPU, b
 has CPUs.
 """
 
+import itertools
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
@@ -134,18 +135,25 @@ def place(demands: Iterable[Demand], rooms: Iterable[HostCapacity]) -> Mapping[s
         # A faster disk for one VM must not leave another without a host.
         plans.append(_place_in_order([msgspec.structs.replace(each, disk_hosts=()) for each in demands], rooms))
     if len(demands) > 1 and not all(choice.host for choice in plans[-1].values()):
-        plans.append(_pack(demands, rooms))
+        plans.append(_pack_around_devices(demands, rooms))
     return min(plans, key=lambda plan: [not choice.host for choice in plan.values()])
+
+
+def _pack_around_devices(demands: Sequence[Demand], rooms: Sequence[HostCapacity]) -> dict[str, Choice]:
+    """Pack each run of VMs without host devices, which `Packing` does not count, and place the others in turn."""
+    choices: dict[str, Choice] = {}
+    free = {room.host: room for room in rooms}
+    for has_devices, group in itertools.groupby(demands, key=lambda demand: bool(demand.host_devices)):
+        run, left = list(group), list(free.values())
+        choices |= _place_in_order(run, left) if has_devices else _pack(run, left)
+        for demand in run:
+            if host := choices[demand.vm].host:
+                free[host] = with_demand(free[host], demand)
+    return choices
 
 
 def _pack(demands: Sequence[Demand], rooms: Sequence[HostCapacity]) -> dict[str, Choice]:
     """Place as many VMs as possible, regardless of the load. No guest is restarted in order to fit another."""
-    if first := [demand for demand in demands if demand.host_devices]:  # `Packing` does not count devices.
-        placed = _place_in_order(first, rooms)
-        for demand in first:
-            rooms = [with_demand(room, demand) if room.host == placed[demand.vm].host else room for room in rooms]
-        placed |= _pack([demand for demand in demands if not demand.host_devices], rooms)
-        return {demand.vm: placed[demand.vm] for demand in demands}
     items = []
     for demand in demands:
         ranked = sorted((drawbacks(demand, room, ()), index) for index, room in enumerate(rooms) if fits(demand, room))

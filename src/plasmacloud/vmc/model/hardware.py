@@ -26,7 +26,7 @@ class Hardware(msgspec.Struct, frozen=True, kw_only=True):
     for_servers: bool = False
     """The VM has fixed PCI addresses, SCSI disks, multiqueue NICs, and the devices of `qemu.platform_options`."""
     resizable: bool = False
-    """The VM has a `board.Board`, host devices, 4 KiB physical blocks, and its cloud-init data on a CD."""
+    """The VM has a `board.Board`, host devices, 4 KiB physical blocks, and its cloud-init disk comes last."""
 
     def __str__(self) -> str:
         devices = {"display adapter": self.display_adapter, "disk serial numbers": self.disk_serials}

@@ -19,6 +19,8 @@ _VFIO: Final = "vfio-pci"
 _BRIDGE_CLASS: Final = "0x0604"
 _STORAGE_CLASSES: Final = ("0x01", "0x0c04")
 """Mass storage and Fibre Channel."""
+_USB_CONTROLLER_CLASS: Final = "0x0c03"
+"""Drives can be plugged into it. The USB-C function of a graphics card does not count."""
 _USB_STORAGE, _USB_HUB = "08", "09"
 _IFF_UP, _IORESOURCE_MEM_64 = 0x1, 0x100000
 _BARS: Final = 6
@@ -109,10 +111,12 @@ class Sysfs:
         bars = [
             [int(it, 16) for it in bar.split()] for at in paths for bar in _read(at / "resource").splitlines()[:_BARS]
         ]
+        classes = [_read(path / "class") for path in paths]
         return Located(
             device,
             files=tuple(self._root / "dev/vfio" / group.name for group in groups),
-            is_storage=any(_read(path / "class").startswith(_STORAGE_CLASSES) for path in paths),
+            is_storage=classes[0].startswith(_USB_CONTROLLER_CLASS)
+            or any(it.startswith(_STORAGE_CLASSES) for it in classes),
             functions=functions,
             bar_bytes=sum(last + 1 - first for first, last, flags in bars if flags & _IORESOURCE_MEM_64),
         )

@@ -1,6 +1,5 @@
 """Plugs vCPUs and memory into a running guest, and finds out whether the guest uses them."""
 
-import contextlib
 from typing import Final
 
 import msgspec
@@ -8,8 +7,8 @@ import msgspec
 from plasmacloud.vmc.host.qemu import guest_agent
 from plasmacloud.vmc.host.qemu.board_options import cpu_device, dimm_device
 from plasmacloud.vmc.host.qemu.guest_agent import GuestAgentError, GuestAgentRefused
-from plasmacloud.vmc.host.qemu.monitor import CommandRefused, GuestMonitor
-from plasmacloud.vmc.model.board import Board, Size
+from plasmacloud.vmc.host.qemu.monitor import GuestMonitor
+from plasmacloud.vmc.model.board import DIMM_SLOTS, Board, Size
 
 UNCONFIRMED: Final = "the guest has accepted the hardware, but no guest agent confirms that it is online"
 _DEVICE_CHECK_SUCCEEDED: Final = (1, 0)
@@ -44,13 +43,13 @@ async def grow(monitor: GuestMonitor, board: Board, size: Size) -> None:
     board = await read_board(monitor, board)
     present = {each["name"] for each in await monitor.execute("qom-list", {"path": "/machine/peripheral"})}
     if (more_mib := size.memory_mib - board.size.memory_mib) > 0:
-        dimms = (dimm_device(board, slot) for slot in range(len(board.dimms_mib) + 1))
-        dimm = next(each for each in dimms if each["id"] not in present)
-        with contextlib.suppress(CommandRefused):  # An interrupted pass, or a DIMM that the guest ejected, leaves it.
-            await monitor.execute("object-del", {"id": dimm["memdev"]})
-        backend = {"qom-type": "memory-backend-ram", "id": dimm["memdev"], "size": more_mib << 20}
-        await monitor.execute("object-add", backend)
-        await monitor.execute("device_add", dimm)
+        absent = [each for slot in range(DIMM_SLOTS + 1) if (each := dimm_device(board, slot))["id"] not in present]
+        # The memory of DIMMs that the guest has ejected must be freed before it gets more.
+        for backend in {it["memdev"] for it in absent} & {it["id"] for it in await monitor.execute("query-memdev")}:
+            await monitor.execute("object-del", {"id": backend})
+        memory = {"qom-type": "memory-backend-ram", "id": absent[0]["memdev"], "size": more_mib << 20}
+        await monitor.execute("object-add", memory)
+        await monitor.execute("device_add", absent[0])
     driver = (await monitor.execute("query-hotpluggable-cpus"))[0]["type"]
     for number in range(board.boot.cpus, size.cpus):
         if (cpu := cpu_device(board, number, driver))["id"] not in present:

@@ -20,7 +20,6 @@ from plasmacloud.vmc.host.qemu import nbd_connection
 from plasmacloud.vmc.host.qemu.board_options import board_options
 from plasmacloud.vmc.host.qemu.device_options import (
     BRIDGE,
-    DRIVER_CD_CONTROLLER,
     Drive,
     RootSlot,
     as_option,
@@ -105,7 +104,7 @@ def qemu_command(
             for word in _nodes(drive, export, tls_id, local_socket, sizes, arrives=arrives)
         ),
         *(word for device in root_devices(devices, hardware) for word in as_option(device)),
-        *(() if hardware.resizable else _seed(spec, hardware, run)),
+        *_seed(spec, hardware, run),
         *slot_options(devices, run, 0x1D if hardware.resizable else 0x1E),
         *(word for nic in nics_of(spec) if not nic.slot for word in nic_options(spec, nic, run, taps)),
         # After the disks and the NIC, which thereby have the same PCI addresses and names in versions 1 to 3.
@@ -113,7 +112,6 @@ def qemu_command(
         *_screen(spec, hardware, run),
         *(_configurable(spec, run, taps) if hardware.hot_plug else ()),
         *(platform_options(spec, program.accelerator) if hardware.for_servers else ()),
-        *(_seed(spec, hardware, run) if hardware.resizable else ()),
         *("-chardev", f"socket,id=serial,path={run}.tty,server=on,wait=off,logfile={kept},logappend=on"),
         *("-serial", "chardev:serial"),
         *("-chardev", f"socket,id=rescue,path={run}.qmp,server=on,wait=off"),
@@ -138,17 +136,16 @@ def _address(hardware: Hardware, slot: RootSlot) -> str:
 def _seed(spec: VmSpec, hardware: Hardware, run: str) -> tuple[str, ...]:
     """Return the options for the cloud-init disk of `seed_disk`.
 
-    As a CD, it takes no name from the data disks. Linux's cloud kernels lack SATA, and Windows lacks virtio-scsi.
+    From version 5 on it is on the last PCI bus, so Linux names it after all data disks. It is not a CD, because
+    cloud-init disables itself if the guest's initramfs has no driver for the drive.
     """
     if not spec.cloud_init:
         return ()
     node = {"driver": "file", "node-name": "seed", "filename": f"{run}.seed", "read-only": True}
-    if hardware.resizable and spec.devices.guest_type == "windows":
-        return (*_blockdev(node), "-device", f"ide-cd,id=disk1,drive=seed,bus={DRIVER_CD_CONTROLLER}.1")
-    if hardware.resizable:
-        controller = f"virtio-scsi-pci,id=seed0,num_queues=1{_address(hardware, RootSlot.SEED)}"
-        return (*_blockdev(node), "-device", controller, "-device", "scsi-cd,id=disk1,drive=seed,bus=seed0.0")
     device = "virtio-blk-pci,id=disk1,drive=seed" + (",serial=cloud-init" if hardware.disk_serials else "")
+    if hardware.resizable:
+        bridge = "i82801b11-bridge,id=seedbus,addr=0x1f.4"
+        return (*_blockdev(node), "-device", bridge, "-device", f"{device},bus=seedbus,addr=0x1")
     return (*_blockdev(node), "-device", device + _address(hardware, RootSlot.SEED))
 
 

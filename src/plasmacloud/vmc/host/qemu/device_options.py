@@ -6,7 +6,8 @@ Hardware versions 4 and 5 have these PCI addresses, in hexadecimal:
   disk, the VGA adapter, the USB controller and the entropy source. 18 is the balloon device, and 19 is the controller
   of the driver CD. 1b to 1d are the guest agent's channel, the PCI bridge and the watchdog.
   1e is the bridge of named NICs. Version 5 moves the watchdog to 1a and that bridge to 1d. Its 1e has the root ports of
-  host devices, which come last so that they change no bus number and so no NIC's name. 0c is their USB controller.
+  host devices, which come later so that they change no bus number and so no NIC's name. 0c is their USB controller.
+  Its cloud-init disk is behind a bridge at 1f.4.
 - On the bridge, 01 to 07 are further NICs, 08 to 17 are virtio disks, and 18 to 1f are the controllers of SCSI disks.
 """
 
