@@ -48,10 +48,11 @@ def apportion(files: Iterable[tuple[Owner, Path]]) -> dict[Path, Portion]:
 
 def _sample(path: Path) -> Iterator[tuple[int, int]]:
     """Yield physical offsets, each with the number of blocks that it stands for."""
-    block, size_bytes = 0, path.stat().st_size
+    block, status = 0, path.stat()
+    heaviest = 1 + status.st_blocks * 512 // _BLOCK_BYTES // _SPACING  # No single sample decides for a sparse file.
     with path.open("rb", buffering=0) as file:
-        while block * _BLOCK_BYTES < size_bytes:
+        while block * _BLOCK_BYTES < status.st_size:
             step = 1 + block // _SPACING
             if (position := physical_offset(file.fileno(), block * _BLOCK_BYTES)) is not None:
-                yield position, step
+                yield position, min(step, heaviest)
             block += step
