@@ -129,7 +129,7 @@ def demote(settings: CloudSettings, selection: object, *, yes: bool, discard: bo
         if not yes:
             confirm(f"Overwrite {', '.join(names)} at this site with the data of the other site?")
         _change(settings, "demote", {"vms": names}, discard=discard)
-    kept = "" if discard else "; any writes that it never sent are kept in a snapshot until you delete it"
+    kept = "" if discard else "; any writes that it never sent will be kept in a snapshot until you delete it"
     show(
         settings,
         names,
