@@ -1,6 +1,6 @@
 """Builds a control API from its routes, with problem documents, an OpenAPI document and a limit on body size."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from litestar import Litestar
@@ -24,6 +24,7 @@ def make_application(
     max_body_bytes: int,
     providers: Mapping[str, Callable[..., object]] | None = None,
     guards: Sequence[Guard] = (),
+    before_request: Callable[[Any], Awaitable[None]] | None = None,
     refusals: Mapping[int | type[Exception], Callable[..., Any]] | None = None,
     operation_id: Callable[[HTTPRouteHandler, Method, list[Any]], str] | None = None,
 ) -> Litestar:
@@ -31,7 +32,7 @@ def make_application(
 
     Route handlers receive ``values`` by parameter name, and ``providers`` compute such a value for each request.
     ``refusals`` maps the service's errors to exception handlers. Without ``operation_id``, operations are named after
-    their paths.
+    their paths. ``before_request`` runs once the guards have admitted a request.
     """
     document = OpenAPIConfig(
         title=title,
@@ -46,6 +47,7 @@ def make_application(
     return Litestar(
         route_handlers=routes,
         guards=list(guards),
+        before_request=before_request,
         dependencies={
             **{name: _always(value) for name, value in values.items()},
             **{name: Provide(provider, sync_to_thread=False) for name, provider in (providers or {}).items()},

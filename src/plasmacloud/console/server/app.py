@@ -8,7 +8,6 @@ from typing import Final, cast
 import msgspec
 from litestar import Response, get
 from litestar.enums import ScopeType
-from litestar.handlers import BaseRouteHandler
 from litestar.response import ServerSentEvent, ServerSentEventMessage
 from litestar.types import ASGIApp, Receive, Scope, Send
 
@@ -162,8 +161,8 @@ def make_app(
     """
     values = {"client": client, "live": live, "waits": waits, "identities": identities, "verifier": verifier, **viewers}
 
-    async def wake(_connection: object, handler: BaseRouteHandler) -> None:
-        if not OPEN.items() <= handler.opt.items():
+    async def wake(request: AnyRequest) -> None:
+        if not OPEN.items() <= request.route_handler.opt.items():
             await live.wake()
 
     pages = make_application(
@@ -172,7 +171,8 @@ def make_app(
         routes=[show_page, follow_page, send_asset, *FORM_ROUTES, *VIEWER_ROUTES, *SESSION_ROUTES],
         values=values,
         max_body_bytes=_MAX_BODY_BYTES,
-        guards=[Callers(access, verifier).admit, wake],
+        guards=[Callers(access, verifier).admit],
+        before_request=wake,
         refusals=ERROR_PAGES,
     )
 

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
 async def check_snapshot_quota(client: "Client", spec: VmSpec, own_key: str = "") -> None:
     """Raise `QuotaExceeded` unless a snapshot of the VM fits. ``own_key`` is its record, if that exists."""
-    view = await read_keys(client, *keys_of(spec.project), prefix=False)
-    if LIMITS + spec.project not in view or (limits := limits_in(view, spec.project)).snapshot_bytes is None:
+    own = await read_keys(client, *keys_of(spec.project), prefix=False)
+    if LIMITS + spec.project not in own or (limits := limits_in(own, spec.project)).snapshot_bytes is None:
         return
     view = await read_records(client, *quotas.PREFIXES, SNAPSHOTS)
     inventory, copies = InventoryReader().read(view), replica_status_in(view).copies
