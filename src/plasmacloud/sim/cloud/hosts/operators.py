@@ -120,7 +120,12 @@ async def keep_undoing(cloud: "HostCloud") -> None:
                 await failover.resume(client)
                 for host in cloud.records(DRAINS, Drain):
                     await hosts.undrain(client, host)
-                failed = [name for name, it in cloud.records(OWNERS, Owner).items() if it.phase is Phase.FAILED]
+                owners = cloud.records(OWNERS, Owner)
+                failed = [name for name, it in owners.items() if it.phase is Phase.FAILED]
+                if cloud.has_old_records:  # The store may have lost a restart whose guest was already shutting down.
+                    failed += [
+                        n for n, it in owners.items() if it.phase is Phase.STOPPED and "powered off" in it.reason
+                    ]
                 for name, spec in cloud.records(VMS, VmSpec).items():
                     if name in cloud.oracles and (spec.paused or not spec.running or name in failed):
                         await vms.start(client, name)
