@@ -11,7 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from plasmacloud.base import pki
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.address import parse_address
+from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.process import free_ports
 from plasmacloud.base.release_levels import LEVEL
 from plasmacloud.client import Client
@@ -24,6 +25,7 @@ from plasmacloud.cluster.join.token_store import make_token
 from plasmacloud.cluster.leave import forget
 from plasmacloud.cluster.machine_api import make_app
 from plasmacloud.cluster.members import list_machines
+from plasmacloud.cluster.membership.requests import send_authority_key
 from plasmacloud.cluster.records import TOKENS
 from plasmacloud.cluster.registration import Machine, keep_certificate, keep_registered
 from plasmacloud.cluster.witness import read_witnesses
@@ -137,6 +139,20 @@ def test_a_witness_gets_no_ca_key_and_its_zone_lasts_until_it_leaves(store, tmp_
             await assign_zone(cluster.client, "near", ["n1", "n1"])
             await forget(cluster.client, "n2")
             assert await read_zones(cluster.client) == {"n1": "near"}
+
+    asyncio.run(story())
+
+
+def test_the_ca_key_is_sent_only_to_the_machine_with_the_recorded_key(store, tmp_path):
+    async def story():
+        async with a_cluster(store, tmp_path) as cluster:
+            tls, address, key = cluster.machine.tls, parse_address(cluster.machine.url), cluster.machine.pki / "ca.key"
+            copy = key.rename(tmp_path / "copy")
+            with pytest.raises(PlasmaError, match="another machine answers"):
+                await send_authority_key(copy, address, "another key", tls)
+            assert not key.exists()
+            await send_authority_key(copy, address, pki.key_digest(tls.certificate), tls)
+            await ask_to_join(await cluster.token(), newcomer(tmp_path))
 
     asyncio.run(story())
 

@@ -149,7 +149,9 @@ def test_editing_roles_keeps_the_other_settings_and_the_comments(newline):
 @pytest.mark.extended
 @cloud_timeout
 def test_the_store_role_moves_by_command_with_the_ca_key_and_automatically_without_it(tmp_path):
-    with Cloud(tmp_path, {"n1": roles("store"), "n2": roles("cluster"), "n3": roles("cluster")}) as cloud:
+    with Cloud(
+        tmp_path, {"n1": roles(store={"quota-backend-bytes": "9GiB"}), "n2": roles("cluster"), "n3": roles("cluster")}
+    ) as cloud:
 
         def holdings(name):
             machine = cloud.machines[name]
@@ -167,6 +169,7 @@ def test_the_store_role_moves_by_command_with_the_ca_key_and_automatically_witho
         plasma.ok(*store, "set", "--automatic")
         cloud.wait_until(lambda: '"done":true' in plasma("kv", "get", records.MACHINES + "n3").stdout, "n3 votes")
         assert plasma.json(*store, "show")["members"] == ["n1", "n2", "n3"]
+        assert str(9 << 30) in cloud.machines["n3"].config.read_text()
         assert holdings("n3") == (True, False)
         cloud.wait_until(lambda: plasma.json(*store, "show")["ca_key"] == ["n1", "n2"], "n2 reports its key")
         assert "could not survive" in plasma(*store, "remove", "n1").output

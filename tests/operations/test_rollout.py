@@ -12,6 +12,7 @@ from stories import Story, store
 from plasmacloud import __version__
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.cluster import records
+from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.members import ListedMachine
 from plasmacloud.operations.maintenance.machine import NotNow, Site
 from plasmacloud.operations.maintenance.rollout.coordinator import Rollout, Stopped
@@ -135,17 +136,20 @@ async def test_a_wave_holds_the_maintenance_lock_only_as_a_whole_and_until_its_l
     [
         ("h2", "127.0.0.1", "wrong SHA-256"),
         ("it's $HOME", "127.0.0.1", r"reached h2 instead of it's \$HOME"),
+        ("h2", "127.0.0.1", "another cluster"),
         ("h2", "-V", "not a valid address"),
     ],
 )
 @asynchronous
 async def test_a_truncated_copy_another_machine_and_an_invalid_address_are_refused(tmp_path, name, address, error):
     (tmp_path / "server").mkdir()
-    (config := tmp_path / "server.toml").write_text(f'name = "h2"\ndata-dir = "{tmp_path}"')
+    (config := tmp_path / "server.toml").write_text(f'name = "h2"\ndata-dir = "{tmp_path}"\npki = "{tmp_path}"')
+    if error == "another cluster":
+        (tmp_path / "h2.machines").write_text("0123 h1")
     (package := tmp_path / "a package.deb").write_bytes(bytes(100))
     truncating_login = ["sh", "-c", 'head -c 99 | PATH="$0/bin:$PATH" sh -c "$2"', sys.prefix]
     with pytest.raises(PlasmaError, match=error):
-        await Logins(package, "h1", config, truncating_login).stage(
+        await Logins(package, MachineConfig(name="h1"), config, truncating_login).stage(
             ListedMachine(name=name, address=address, state="", roles=())
         )
     assert list((tmp_path / "server").iterdir()) == []

@@ -70,8 +70,8 @@ def add(settings: Settings, name: str) -> None:
 def remove(settings: Settings, name: str, force: bool) -> None:
     """Take the store role and the CA key from a machine.
 
-    The machine deletes its copy of the store, and keeps its other roles. It is never chosen automatically afterwards,
-    so you can also use this command to exclude a machine that is not a member.
+    The machine keeps its other roles. It deletes its copy of the store, except in a data-dir or wal-dir that you have
+    set under [store]. It is never chosen automatically afterwards, so this also excludes a machine that is no member.
     """
     from plasmacloud.cluster.membership.requests import remove_member
 

@@ -64,7 +64,7 @@ def upgrade(
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--ssh") from error
     machine = own_machine(config)
-    logins, flags = Logins(source, machine.name, config, login), (f"--within={within:f}s", f"--steady={steady:f}s")
+    logins, flags = Logins(source, machine, config, login), (f"--within={within:f}s", f"--steady={steady:f}s")
 
     async def work(site: "Site") -> str:
         return await Rollout(site, logins, flags, parallel=parallel, within_s=within).run(dry_run=dry_run, again=again)

@@ -5,11 +5,12 @@ configuration file is the operator's and stays as it is.
 """
 
 import asyncio
+import contextlib
 import os
 import shutil
 import signal
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.files.text_file import decode_text
-from plasmacloud.client import Client
+from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster import records
 from plasmacloud.cluster.join.admission import STORE
 from plasmacloud.cluster.leave import give_up_authority, leave_store
@@ -52,7 +53,7 @@ async def advance_assignment(client: Client, name: str, run_dir: Path) -> bool:
     if record.store.seat.is_member:
         members = (await client.member_list()).members
         own = next((member for member in members if member.name == name), None)
-        await asyncio.to_thread(local.start, endpoints_of(members), is_new=own is None)
+        await asyncio.to_thread(local.start, await _store_table(client, endpoints_of(members)), is_new=own is None)
         if own is None or own.is_learner:
             return False
     else:
@@ -61,10 +62,21 @@ async def advance_assignment(client: Client, name: str, run_dir: Path) -> bool:
             return False
         await leave_store(client, name)  # A starting member may have added itself just before it stopped.
         await asyncio.to_thread(shutil.rmtree, local.data, ignore_errors=True)
+        if local.has_data():
+            raise PlasmaError(f"cannot delete the contents of {local.data}")
         if record.seat is Seat.REMOVED:
             await give_up_authority(client, local.machine)
     done = replace(record, store=replace(record.store, done=True))
     return await swap_record(client, records.MACHINES + name, stored, done)
+
+
+async def _store_table(client: Client, endpoints: Sequence[str]) -> dict[str, object]:
+    """Return the settings of a new member. It needs the others' quota, which the operator may have raised."""
+    for endpoint in endpoints:
+        with contextlib.suppress(ClientError):
+            quota = (await client.status(endpoint)).db_size_quota
+            return {"join": list(endpoints), "quota-backend-bytes": str(quota or "none")}
+    raise PlasmaError("no store member reports its quota")
 
 
 class _LocalMember:
@@ -79,12 +91,15 @@ class _LocalMember:
         self.machine, self._tables = read_machine(self._file, lambda _roles: ())
         self.data = self.machine.directory / STORE
 
-    def start(self, endpoints: Sequence[str], *, is_new: bool) -> None:
+    def has_data(self) -> bool:
+        return self.data.is_dir() and any(self.data.iterdir())
+
+    def start(self, table: Mapping[str, object], *, is_new: bool) -> None:
         """Add the store role, and the backup role with it, as a join does."""
         if STORE not in self._tables:
-            if is_new and self.data.is_dir() and any(self.data.iterdir()):  # A former member's ID is never reused.
+            if is_new and self.has_data():  # A former member's ID is never reused.
                 self.data.rename(self.data.with_suffix(f".former-{time.time_ns()}"))
-            added = {STORE: {"join": list(endpoints)}, "backup": {}}
+            added = {STORE: table, "backup": {}}
             write_machine(self._file, with_tables(decode_text(self._file.read_bytes()), add=added))
         if not self._is_supervised:
             os.kill(self._supervisor, signal.SIGUSR1)

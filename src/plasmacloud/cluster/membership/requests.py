@@ -6,10 +6,15 @@ sends it, from the key file of the machine on which the command runs.
 
 import asyncio
 import contextlib
+import ssl
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Final
 
+import msgspec
+
+from plasmacloud.base import pki
 from plasmacloud.base.address import Address, parse_address
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.tls import TlsFiles
@@ -17,14 +22,15 @@ from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster.join.admission import STORES
 from plasmacloud.cluster.leave import leave_store
-from plasmacloud.cluster.machine_client import MachineClient
 from plasmacloud.cluster.members import ListedMachine, list_machines
 from plasmacloud.cluster.membership.assignments import FEATURE, assign, read_membership
 from plasmacloud.cluster.membership.policy import Change, Membership
 from plasmacloud.cluster.records import Seat
+from plasmacloud.common.http_api.http_client import fetch, parse_url
 from plasmacloud.control.cluster_level import require
 
 _WAIT_S: Final = 180.0
+_SEND_S: Final = 30.0
 _POLL_S: Final = 0.5
 
 
@@ -45,9 +51,29 @@ async def add_member(client: Client, name: str, tls: TlsFiles | None, say: Calla
             say(f"{name} did not get the CA key; repeat this command on {' or '.join(holders) or 'a machine with it'}")
         return
     address = Address(machine.address, parse_address(machine.status.url).port)
-    async with contextlib.aclosing(MachineClient(tls)) as api:
-        await api.send("PUT", f"https://{address}/v1/authority/key", {"pem": key.read_text()})
+    await send_authority_key(key, address, now.machines[name].key, tls)
     say(f"sent the CA key to {name} at {machine.address}")
+
+
+async def send_authority_key(file: Path, address: Address, recipient: str, tls: TlsFiles) -> None:
+    """Send the CA key only to the holder of the machine key ``recipient``. Former machines have certificates too."""
+    try:
+        certificate = await asyncio.to_thread(
+            ssl.get_server_certificate, address, ca_certs=str(tls.authority), timeout=_SEND_S
+        )
+    except OSError as error:
+        raise PlasmaError(f"cannot send the CA key to {address}: {error}", hint="repeat the command") from error
+    if pki.key_digest(ssl.PEM_cert_to_DER_cert(certificate)) != recipient:
+        raise PlasmaError(f"the CA key was not sent, because another machine answers at {address}")
+    pinned = ssl.create_default_context(cadata=certificate)
+    pinned.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    pinned.load_cert_chain(str(tls.certificate), tls.key)
+    url, body = (
+        parse_url(f"https://{address}/v1/authority/key"),
+        msgspec.json.encode({"pem": await asyncio.to_thread(file.read_text)}),
+    )
+    if (answer := await fetch("PUT", url, body=body, timeout_s=_SEND_S, tls=pinned)).status != 204:
+        raise PlasmaError(f"{address} has refused the CA key: {answer.json().get('detail', answer.status)}")
 
 
 async def remove_member(client: Client, name: str, say: Callable[[str], None], *, force: bool) -> None:

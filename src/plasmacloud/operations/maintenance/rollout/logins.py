@@ -16,10 +16,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from plasmacloud.base import pki
 from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.members import ListedMachine
 
-_SSH_OPTIONS: Final = ("-a", "-T", "-oBatchMode=yes", "-oConnectTimeout=20", "-oServerAliveInterval=15")
+_SSH_OPTIONS: Final = ("-axT", "-oBatchMode=yes", "-oConnectTimeout=20", "-oServerAliveInterval=15")
 _SSH_FAILED: Final = 255
 _ADDRESS: Final = re.compile(r"[A-Za-z0-9:][A-Za-z0-9:._-]*")
 _STAGE_S: Final = 3600.0
@@ -37,8 +39,9 @@ class Staged(NamedTuple):
 class Logins:
     """Installs and starts ``source`` on machines. ``ssh`` is a command that takes an address and a shell command."""
 
-    def __init__(self, source: Path, own_name: str, config: Path, ssh: Sequence[str]) -> None:
-        self._source, self._own_name, self._config = source.absolute(), own_name, config.absolute()
+    def __init__(self, source: Path, own: MachineConfig, config: Path, ssh: Sequence[str]) -> None:
+        self._source, self._own_name, self._config = source.absolute(), own.name, config.absolute()
+        self._key = pki.key_digest(Path(own.pki, f"{own.name}.crt")) if own.pki else ""
         self._ssh = [*ssh, *(_SSH_OPTIONS if Path(ssh[0]).name == "ssh" else ())]
         self._program = Path(__file__).with_name("receiver.py").read_text()
         self._digest = ""
@@ -69,7 +72,7 @@ class Logins:
 
     def command(self, machine: ListedMachine, words: Sequence[str]) -> list[str]:
         """Return the command line. Any machine may have written the name and the address, so they are only data."""
-        arguments = ["-I", "-c", self._program, str(self._config), machine.name, *words]
+        arguments = ["-I", "-c", self._program, str(self._config), machine.name, self._key, *words]
         if machine.name == self._own_name:
             return [sys.executable, *arguments]
         if not _ADDRESS.fullmatch(machine.address):

@@ -1,8 +1,8 @@
 """The program that `plasma cluster upgrade` sends to each machine, which need not have the new release yet.
 
 The system's Python runs it, so it imports only the standard library. `_INSTALL` runs in the machine's present release,
-and may use only what the previous release has. Arguments: the configuration file, the machine's name, and either
-``stage SOURCE SHA256`` or ``switch ENVIRONMENT FLAG...``.
+and may use only what the previous release has. Arguments: the configuration file, the machine's name, the digest
+of the caller's key, and either ``stage SOURCE SHA256`` or ``switch ENVIRONMENT FLAG...``.
 """
 
 import fcntl
@@ -80,11 +80,14 @@ def _switch(data: Path, config: str, environment: str, *flags: str) -> int:
             time.sleep(_POLL_S)
 
 
-def _main(config: str, name: str, step: str, *arguments: str) -> int:
+def _main(config: str, name: str, caller: str, step: str, *arguments: str) -> int:
     config = os.environ.get("PLASMA_SERVER_CONFIG", config)
     settings = tomllib.loads(Path(config).read_text(encoding="utf-8-sig"))
     if (own := settings.get("name", socket.gethostname().partition(".")[0])) != name:
         sys.exit(f"the login has reached {own} instead of {name}")
+    roster = Path(settings.get("pki", "/"), f"{own}.machines")
+    if roster.exists() and caller not in roster.read_text().split():
+        sys.exit("the login has reached a machine of another cluster")
     os.chdir("/")  # Python would import modules from the working directory.
     os.umask(0o022)
     data = Path(settings.get("data-dir", "/var/lib/plasma"))

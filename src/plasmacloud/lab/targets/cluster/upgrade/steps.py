@@ -39,7 +39,7 @@ async def drive_upgrade(rig: ClusterRig) -> None:
     async with _previous_cluster(rig) as load:
         await rig.plasma("h1", "cluster", "level", "--hold")
         command = await rig.start_upgrade("h3", package, log="upgrade-killed.log")
-        for line in ("upgrading h1", "upgrading h2", "h2: draining"):
+        for line in ("upgrading h1", "h1: starting", "was accepted", "h2: draining"):
             await rig.until_logged(command, line)
         command.kill()
         log = rig.server("h2").plan.run_dir / "upgrade.log"
