@@ -18,15 +18,13 @@ _VMS = {"measurement|median|maximum|unit|trials|target|met": rf"(.+?){_N * 2}(?:
 _BESIDE_PEER = rf"(.+?){_N} +(-|[\d.]+ \(.+\))"
 _METRICS = {"measurement|FlareDB|VictoriaMetrics": _BESIDE_PEER}
 
-LAYOUTS = {
+LAYOUTS: dict[str, dict[str, str]] = {
     "disk": {
         "system|server|MiB without disks|MiB with idle disks|disks|MiB per disk": (
             r"(\w+), server (\d+): (.+) MiB without disks, (.+) MiB with (\d+) idle disks: (.+) MiB for each"
         )
     },
-    "resync": {
-        "disk|compared|sent|time|peak memory per server": r"(.+): compared (.+), sent (.+) in (.+); peak memory (.+)"
-    },
+    "growth": {},
     "restore": {
         "mode|sent per replica|time|command's peak memory|server's peak memory": (
             r"(.+): sent (.+) per replica in (.+); peak memory (.+) for the command and (.+) for a server"
@@ -103,7 +101,7 @@ def to_markdown(name: str, output: str) -> str:
 def _convert(line: str, layouts: dict[str, str]) -> tuple[str, str]:
     """Return the block that a line belongs to, which for a row is its table's headings, and the line as Markdown."""
     if not line or line.startswith("|"):
-        return _MARKDOWN if line else _BLANK, line
+        return _MARKDOWN if line else _BLANK, re.sub(" +", " ", line).replace("| |", "||")
     for heads, pattern in layouts.items():
         if cells := re.fullmatch(pattern, line):
             return heads, _row(cells.groups(""))
