@@ -14,7 +14,7 @@ from plasmacloud.client import RangeResult, get
 from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.common.authorization.decisions import Decision
 from plasmacloud.console.server.live import LivePages
-from plasmacloud.operations.health import assessor
+from plasmacloud.operations.health import assessor, snapshot_watcher
 from plasmacloud.operations.health.published import read_published
 from plasmacloud.operations.health.snapshot import Member, StoreHealth
 from plasmacloud.operations.health.snapshot_watcher import follow
@@ -168,6 +168,11 @@ async def test_a_console_without_viewers_only_records_events_and_then_shows_the_
             assert "predict_failover" not in await cluster.cost(live.wake())
             assert live.scene.overview.verdict.headline == "r01 stopped responding"
             assert [each.name for each in live.scene.events if each.what == "has lost its lease"] == ["r01", "r00"]
+            await asyncio.sleep(70)
+            cluster.is_reachable, silent = False, StoreHealth(members=(Member("r00", False),), leader="")
+            monkeypatch.setattr(snapshot_watcher, "read_store_health", mock.AsyncMock(return_value=silent))
+            await live.wake()
+            assert live.scene.overview.verdict.headline == "0 of 1 votes left"
 
 
 @pytest.mark.parametrize("fault", [None, "stalled watch", "restored store"])

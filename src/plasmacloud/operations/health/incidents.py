@@ -21,6 +21,7 @@ LEASE_NS: Final = 3_000_000_000
 """The default host lease TTL, and so the time between a host's last renewal and the detection of its loss."""
 _SAME_LOSS_NS: Final = 60_000_000_000
 """Detections this close together are one incident, because a new controller may detect the same loss again."""
+_NAMED_HOSTS: Final = 5
 _NEVER_NS: Final = 1 << 63
 
 
@@ -130,8 +131,9 @@ def steps(incident: Incident, now_ns: int) -> tuple[Step, ...]:
     moving = [each for each in incident.returns if each.way in (RecoveryState.MOVING, RecoveryState.BACK)]
     hosts = sorted({each.to for each in moving if each.to})
     fenced = bool(moving) and all(each.fenced_ns for each in moving)
+    targets = ", ".join(hosts) if len(hosts) <= _NAMED_HOSTS else f"{len(hosts)} hosts"
     says = {
-        "place": f"{_vms(len(moving))} to {', '.join(hosts)}" if hosts else "looking for capacity",
+        "place": f"{_vms(len(moving))} to {targets}" if hosts else "looking for capacity",
         "fence": "proof: the host is fenced from the disks" if fenced else "fencing the host from the disks",
         "boot": f"{incident.back} of {len(moving)} running",
     }
