@@ -302,7 +302,7 @@ def open_api(document):
         if "properties" in node:
             return {name: schema(inner, depth + 1) for name, inner in node["properties"].items()}
         if node.get("type") == "array":
-            return {"[]": schema(node.get("items", {}), depth + 1)}
+            return {"[]": schema(node.get("items") or {}, depth + 1)}  # It is false for a tuple of fixed length.
         return str(node.get("type", "anything"))
 
     found = {}
