@@ -4,6 +4,7 @@ import os
 from unittest import mock
 
 import pytest
+from awscrt.checksums import crc32c
 from replica_rig import BLOCK, DATA, BadSectors, Replicas, checksum, flip, write
 from volume_files import SIZE
 
@@ -126,6 +127,21 @@ def test_a_rebuild_sends_a_block_that_was_unreadable_only_for_a_while(replicas, 
     unreadable.clear()
     share_findings(replicas.primary, *replicas.group.links(replicas.primary))
     assert (replicas.intact(), replicas.volumes[1].damage.blocks) == ([True] * 3, {})
+
+
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_an_older_version_with_the_same_crc_is_kept_but_repairs_nothing(replicas, monkeypatch, is_readable):
+    old, new = (body + crc32c(body).to_bytes(4, "little") for body in (DATA[: BLOCK - 4], DATA[4:BLOCK]))
+    for volume in replicas.volumes:
+        volume.write(0, BLOCK, old)
+        volume.begin_checkpoint(1, pinned=False)()
+    assert not write(replicas.group, 0, new)
+    (flip if is_readable else BadSectors(monkeypatch).add)(replicas.paths[0], 0)
+    replicas.resync(1)
+    for volume in replicas.volumes[:2]:
+        with pytest.raises(BadBlock):
+            volume.read(0, 1)
+    assert replicas.paths[1].read_bytes().startswith(old)
 
 
 def test_a_copied_bad_block_overwrites_neither_an_intact_one_nor_the_other_side_of_a_conflict(replicas):

@@ -153,8 +153,8 @@ def record_damage(volume: Volume, chunk: int, conflicts: list[bool]) -> None:
         copy, bad = read_chunk(volume, chunk, cached=True), {}
         for index, block in enumerate(copy.blocks):
             number, crc = chunk * CHUNK_BLOCKS + index, CONFLICT_CRC if conflicts[index] else copy.crcs[index]
-            if block and crc and (conflicts[index] or copy.trust[index] is Trust.DAMAGED):
-                bad[number] = block_crcs(block), crc
+            if crc and (conflicts[index] or copy.trust[index] is Trust.DAMAGED):
+                bad[number] = block_crcs(block or bytes(BLOCK_BYTES)), crc
             elif copy.trust[index] is Trust.VERIFIED:
                 volume.damage.forget_blocks(range(number, number + 1))
         volume.condemn(bad)

@@ -20,10 +20,12 @@ from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy, Trust, cor
 from plasmacloud.vmc.storage.builtin.engine.volume import Fault, Volume, lost_data
 from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, LOST_CRC, ZERO_CRC, block_crcs
 from plasmacloud.vmc.storage.builtin.files.damage_log import Doubt
-from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, chunk_range
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_CHUNKS, chunk_range
 from plasmacloud.vmc.storage.shared.nbd import wire
 
 _DOUBTS_PER_MESSAGE: Final = 1000
+_FLIPPED_BITS: Final = 2
+"""Two versions with one CRC differ in at least four bits, so a copy this close to a damaged block is its original."""
 _ANSWER_S: Final = 10.0
 """The longest that a guest's writes wait for the secondaries' copies of a chunk."""
 
@@ -43,6 +45,8 @@ def recover_chunk(
     doubts = _doubts(volume, chunk, local, frozenset(link.server for link in silent if link.strict))
     for link in silent if doubts else ():  # It may have the better block, so it must not receive this one.
         link.fail("it does not answer a query")
+    if _dispute_old_versions(volume, chunk, local, remote):
+        local = read_local(volume, chunk)
     others = [*remote.values(), *(_as_outdated(*each) for each in offered.items())]
     blocks = correct_blocks(local, others, doubts)
     doubts = _open_doubts(doubts, local, blocks, others, {*offered, *(link.server for link in remote)})
@@ -124,6 +128,36 @@ def reconcile_chunk(volume: Volume, links: Sequence[Link], chunk: int) -> None:
                 raise OSError(errno.EIO, f"the drive of the secondary at {link.peer} does not return repaired data")
             volume.damage.record_repair(chunk, _problem(copy.trust_in(min(repairs))), link.peer)
         queries.send(link, queries.RecordDamage(chunk, conflicts)).result(_ANSWER_S)
+
+
+def _dispute_old_versions(volume: Volume, chunk: int, local: ChunkCopy, remote: Mapping[Link, ChunkCopy]) -> bool:
+    """Leave a repair to the operator if its only source may have missed a write. Return whether there is one.
+
+    All versions of a block that ends in its own CRC32C have the same CRC, so a match does not prove the version.
+    """
+    outdated = {link: copy for link, copy in remote.items() if not copy.is_current}
+    certain = correct_blocks(local, [copy for copy in remote.values() if copy.is_current], {})
+    conflicts = [False] * len(certain)
+    for link, copy in outdated.items():
+        for index, block in enumerate(correct_blocks(local, [copy], {})):
+            if block and certain[index] is None:
+                flipped = (int.from_bytes(block) ^ int.from_bytes(local.blocks[index] or b"")).bit_count()
+                conflicts[index] |= flipped > _FLIPPED_BITS and _has_missed(volume, link, chunk * CHUNK_BLOCKS + index)
+    if any(conflicts):
+        queries.record_damage(volume, chunk, conflicts)
+        for link in remote:
+            try:
+                queries.send(link, queries.RecordDamage(chunk, conflicts)).result(_ANSWER_S)
+            except OSError:
+                link.fail("it does not answer a query")
+    return any(conflicts)
+
+
+def _has_missed(volume: Volume, link: Link, block: int) -> bool:
+    (point, checkpoint), changes, chunk = link.left_at, volume.changes, block // CHUNK_BLOCKS
+    if changes is not None and (written := changes.recent.since(point)) is not None:
+        return block in written
+    return bool(checkpoint) and chunk in volume.chunks(checkpoint, chunk // REGION_CHUNKS)
 
 
 def _as_outdated(server: str, copy: ChunkCopy) -> ChunkCopy:
