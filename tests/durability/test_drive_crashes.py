@@ -148,9 +148,12 @@ def test_a_staged_resync_leaves_the_old_disk_or_the_new_one(crashes, drive, name
         crashes.verify_restarts(recover)
 
 
-def test_a_large_stage_that_a_killed_process_has_left_is_applied_as_a_whole(crashes, monkeypatch):
+@pytest.mark.parametrize("has_map", [True, False])
+def test_a_large_stage_that_a_killed_process_has_left_is_applied_as_a_whole(crashes, monkeypatch, has_map):
     monkeypatch.setattr(staged_resync, "LISTED_BLOCKS", 0)
     files = Server(crashes.root, "home").files
+    if has_map:
+        (crashes.root / "home" / CONVERSION_MARKER).touch()
     volume = files.create("", SIZE)
     volume.write(0, 1, b"o")
     files.group.checkpoint()

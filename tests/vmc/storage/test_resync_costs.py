@@ -8,6 +8,7 @@ import socket
 import threading
 from unittest import mock
 
+import msgspec
 import pytest
 from awscrt.checksums import crc32c
 from hypothesis import given
@@ -22,6 +23,7 @@ from plasmacloud.vmc.storage.builtin.engine.link import ANSWER_S, Link, dial
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.engine.recent_writes import Knowledge, RecentWrites, Saved, new_point
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
+from plasmacloud.vmc.storage.builtin.files.old_checksums import CONVERSION_MARKER
 from plasmacloud.vmc.storage.builtin.replication import resync, staged_resync
 from plasmacloud.vmc.storage.builtin.replication.mirrors import Mirror
 from plasmacloud.vmc.storage.builtin.replication.resync import Progress, VolumeResync, finish
@@ -232,6 +234,35 @@ def test_a_large_stage_is_listed_outside_the_lock_and_resumes_with_its_bad_block
         pair.files[1].staged.recover()
         pair.offsets.remove(bad)
         assert [len(batch) for _, _, batch in calls] == [64, 36, 36]
+        assert (pair.differing(), pair.volumes[1].read_intact(bad, BLOCK)) == (set(), None)
+
+
+@pytest.mark.parametrize("applied_batches", [0, 1])
+def test_until_the_level_rises_the_previous_release_can_apply_a_stage(tmp_path, monkeypatch, applied_batches):
+    monkeypatch.setattr(staged_resync, "LISTED_BLOCKS", 1)
+    monkeypatch.setattr(staged_resync, "_LEG_BYTES", BLOCK)
+    with Pair(tmp_path) as pair:
+        (tmp_path / "1" / CONVERSION_MARKER).unlink()
+        pair.restart()
+        *intact, bad = sorted(pair.scatter())
+        flip(pair.paths[0], bad)
+        list_blocks = staged_resync._list_blocks
+
+        def write_while_listing(*arguments):
+            for offset in (0, intact[-1]):
+                assert not write(pair.group, offset, b"l" * BLOCK)
+            return list_blocks(*arguments)
+
+        monkeypatch.setattr(staged_resync, "_list_blocks", write_while_listing)
+        interrupt(monkeypatch, staged_resync, "_copy_batch", after=applied_batches)
+        with pytest.raises(ConnectionError):
+            pair.begin()()
+        stored = pair.paths[1].with_suffix(".staged").read_bytes()
+        index = msgspec.msgpack.decode(stored, type=dict[str, list[tuple[int, int]]])
+        assert sorted(index[""]) == [(offset, BLOCK) for offset in (0, *intact)][64 * applied_batches :]
+        pair.restart(1)
+        pair.files[1].staged.recover()
+        pair.offsets = {0, *intact}
         assert (pair.differing(), pair.volumes[1].read_intact(bad, BLOCK)) == (set(), None)
 
 

@@ -52,6 +52,10 @@ class BlockSet:
         for region, bits in other.bits.items():
             self.bits[region] = self.bits[region] | bits if region in self.bits else bits
 
+    def without(self, other: "BlockSet") -> "BlockSet":
+        pairs = ((region, bits, other.bits.get(region, 0)) for region, bits in self.bits.items())
+        return BlockSet({at: bits & ~gone if gone else bits for at, bits, gone in pairs if bits != gone})
+
     def within(self, regions: Iterable[int]) -> "BlockSet":
         return BlockSet({region: self.bits[region] for region in regions if region in self.bits})
 

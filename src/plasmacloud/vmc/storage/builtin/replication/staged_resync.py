@@ -16,7 +16,7 @@ import contextlib
 import os
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
@@ -29,7 +29,7 @@ from plasmacloud.vmc.storage.builtin.engine.comparison import Evictor, prefetch
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup, Writer
 from plasmacloud.vmc.storage.builtin.engine.staging import Stage
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
-from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, block_crcs
+from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CRC_BYTES, block_crcs
 from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared import reserve
@@ -38,25 +38,35 @@ from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.workers import spawn
 
 LISTED_BLOCKS = 1 << 14
-"""The most blocks that are listed while writes wait. Those of a larger stage are written to a map beforehand."""
+"""The blocks of a larger stage are written to a map, unless release 0.5.0 may have to apply the stage."""
 _LEG_BYTES: Final = 1 << 30
 _FREED_BYTES: Final = 1 << 20
 _SUFFIXES: Final = (".stage", ".stage-crc", ".stage-map")
+_BAD: Final = "/bad"
+"""Ends the key under which the index lists a volume's bad blocks. Release 0.5.0 ignores it, and skips those blocks."""
 
 
 class _Entry(msgspec.Struct):
-    """The blocks of one stage from the offset ``start`` on."""
+    """The blocks of one stage from the offset ``start`` on. The ``ranges`` are disjoint, and have no ``bad`` block."""
 
     ranges: list[Range]
     has_map: bool = False
     bad: dict[int, bytes] = {}
     start: int = 0
 
-    def stored(self) -> "list[Range] | _Entry":
-        """Return a plain list if that is enough. Release 0.5.0 can apply it, and refuses anything else."""
-        if self.has_map or self.bad:
-            return self
-        return list(BlockSet.of(self.ranges).ranges(self.start, sum(self.ranges[-1]))) if self.ranges else []
+    def stored(self, name: str) -> "dict[str, list[Range] | _Entry]":
+        """Return plain lists if those are enough. Release 0.5.0 can apply them, and refuses anything else."""
+        if self.has_map:
+            return {name: self}
+        ranges, start = self.ranges, self.start
+        if start:
+            ranges = [(max(at, start), min(size, at + size - start)) for at, size in ranges if at + size > start]
+        bad = [(at, int.from_bytes(crc)) for at, crc in self.bad.items() if at >= start]
+        return {name: ranges, name + _BAD: bad} if bad else {name: ranges}
+
+
+def _blocks_at(offsets: Iterable[int]) -> BlockSet:
+    return BlockSet.of((offset, BLOCK_BYTES) for offset in offsets)
 
 
 def _path(volume: Volume, suffix: str = ".stage") -> Path:
@@ -122,22 +132,25 @@ class StagedResync:
             stages = {name: volume.stage for name, volume in volumes.items() if volume.stage is not None}
             if not stages:
                 return
-            for name, stage in stages.items():
-                if len(BlockSet(stage.blocks.bits)) > LISTED_BLOCKS:
-                    with self._group.lock:
-                        stage.late, early = BlockSet(), BlockSet(stage.blocks.bits)
-                    write_durably(_path(volumes[name], ".stage-map"), msgspec.msgpack.encode(early.pack()))
+            sizes = {name: volume.size_bytes for name, volume in volumes.items()}
+            index, listed = dict[str, _Entry](), dict[str, BlockSet]()
+            for name, stage in stages.items():  # Most blocks are listed here, while writes do not wait.
+                listed[name] = BlockSet(stage.blocks.bits).without(_blocks_at(stage.bad.copy()))
+                index[name] = _list_blocks(volumes[name], listed[name])
                 os.fdatasync(stage.crcs.fileno())
             self._group.sync()  # so that little is left to sync while writes wait
             with self._group.lock:
                 if writer.closed:
                     raise ConnectionAbortedError("the resync was interrupted")
                 self._group.sync()
-                index = {}
                 for name, stage in stages.items():
                     stage.pin()
-                    listed = (stage.blocks if stage.late is None else stage.late).ranges(0, volumes[name].size_bytes)
-                    index[name] = _Entry(list(listed), stage.late is not None, dict(stage.bad))
+                    entry, bad = index[name], _blocks_at(stage.bad)
+                    has_gone_bad = len(bad.without(listed[name])) < len(bad)
+                    if not entry.has_map and (has_gone_bad or volumes[name].size_bytes != sizes[name]):
+                        entry.ranges, listed[name] = [], BlockSet()
+                    entry.ranges += stage.blocks.without(listed[name]).without(bad).ranges(0, volumes[name].size_bytes)
+                    entry.bad = dict(stage.bad)
                 self._write_index(index)
                 for stage in stages.values():
                     stage.sealed = True
@@ -163,7 +176,8 @@ class StagedResync:
             self._remove()
 
     def _write_index(self, index: dict[str, _Entry]) -> None:
-        write_durably(self._index, msgspec.msgpack.encode({name: entry.stored() for name, entry in index.items()}))
+        stored = {key: value for name, entry in index.items() for key, value in entry.stored(name).items()}
+        write_durably(self._index, msgspec.msgpack.encode(stored))
 
     def _load_index(self) -> dict[str, _Entry]:
         stored = msgspec.msgpack.decode(self._index.read_bytes(), type=dict[str, list[Range] | _Entry])
@@ -172,7 +186,10 @@ class StagedResync:
         for name, volume in self._group.volumes.items():
             if name in index:
                 stage = volume.stage = Stage(_path(volume), sealed=True)
+                if bad := index.pop(name + _BAD, None):
+                    index[name].bad = {offset: crc.to_bytes(CRC_BYTES) for offset, crc in bad.ranges}
                 stage.blocks, stage.bad = BlockSet.of(index[name].ranges), index[name].bad
+                stage.blocks.update(_blocks_at(stage.bad))
                 if index[name].has_map:
                     packed = msgspec.msgpack.decode(_path(volume, ".stage-map").read_bytes(), type=dict[int, bytes])
                     stage.blocks.update(BlockSet.unpack(packed))
@@ -223,6 +240,13 @@ class StagedResync:
             self.abandon_kept()
             for path in paths:
                 _delete(path)
+
+
+def _list_blocks(volume: Volume, blocks: BlockSet) -> _Entry:
+    if len(blocks) <= LISTED_BLOCKS or not volume.allows_new_formats():
+        return _Entry(list(blocks.ranges(0, volume.size_bytes)))
+    write_durably(_path(volume, ".stage-map"), msgspec.msgpack.encode(blocks.pack()))
+    return _Entry([], has_map=True)
 
 
 def _free(file: SharedFile, end: int) -> None:
