@@ -68,6 +68,41 @@ def test_a_scrub_reports_verified_copies_that_differ_and_overwrites_neither(tmp_
     assert path.read_bytes() == DATA
 
 
+def without_checksums(directory, *, is_damaged=True, converts=False):
+    crc_path(path := snapshot(directory)).unlink()
+    if is_damaged:
+        flip(path, 0)
+    if converts:
+        list((alone := StoredFiles(directory)).convert(*alone.scan()))
+    return path
+
+
+@pytest.mark.parametrize("converts", [True, False])
+@pytest.mark.parametrize("bad", [[], [0]])
+def test_a_file_that_has_lost_its_checksums_uses_those_of_another_copy(tmp_path, with_peer, converts, bad):
+    path, other = without_checksums(tmp_path / "a"), snapshot(tmp_path / "b")
+    for offset in bad:
+        flip(other, offset + 1)
+    if converts:
+        list(with_peer.convert(*with_peer.scan()))
+    data, crcs = with_peer.read_blocks(path, 0, SIZE)
+    assert (crcs, bad_blocks(0, data, crcs)) == (block_crcs(DATA), bad)
+
+
+@pytest.mark.parametrize(("derived", "original"), ["ab", "ba"])
+def test_checksums_that_were_derived_from_damaged_data_lose_in_a_scrub(tmp_path, with_peer, derived, original):
+    paths = {derived: without_checksums(tmp_path / derived, converts=True), original: snapshot(tmp_path / original)}
+    with with_peer.open(paths["a"]) as file:
+        file.scrub(range(2))
+    assert StoredFiles(tmp_path / "a").read(paths["a"], 0, SIZE) == DATA
+    assert not any(each.unrepaired for each in with_peer.damage.values())
+
+
+def test_derived_checksums_are_not_lent_to_another_copy(tmp_path, with_peer):
+    without_checksums(tmp_path / "b", converts=True)
+    assert with_peer.read(without_checksums(tmp_path / "a", is_damaged=False), 0, SIZE) == DATA
+
+
 def test_the_conversion_resumes_and_neither_approves_damage_nor_invents_it(tmp_path, with_peer, monkeypatch):
     offsets, stored = (0, REGION_BYTES, 2 * REGION_BYTES), StoredFiles(tmp_path / "a")
     flip(path := snapshot(tmp_path / "a", offsets, is_old=True), 0)

@@ -72,6 +72,8 @@ class Header(msgspec.Struct, frozen=True, array_like=True):
     crash: Doubt | None = None
     rewritten: dict[int, tuple[int, bytes]] = {}
     unverified_blocks: int = 0
+    is_derived: bool = False
+    """Whether a snapshot or an image had no checksums, so that these CRCs may describe damage."""
 
 
 class _Progress(msgspec.Struct, frozen=True):
@@ -123,12 +125,14 @@ class CrcFile(SharedFile):
         os.fdatasync(self.fileno())
         write_record(self, 0, _SLOT_BYTES, _Progress(done_bytes, token))
 
-    def seal(self, data: os.stat_result, damage: dict[int, tuple[Problem, bytes]]) -> None:
+    def seal(self, data: os.stat_result, damage: dict[int, tuple[Problem, bytes]], *, is_derived: bool = False) -> None:
         """Record durably that the CRCs describe the synced file with this status, as for a cleanly closed volume."""
         self.truncate(file_bytes := crc_position(data.st_size))
         os.fdatasync(self.fileno())
         inode = os.fstat(self.fileno()).st_ino
-        header = Header(file_bytes=file_bytes, damage=damage, closed_ns=data.st_mtime_ns, inode=inode)
+        header = Header(
+            file_bytes=file_bytes, damage=damage, closed_ns=data.st_mtime_ns, inode=inode, is_derived=is_derived
+        )
         self.write_header(self.write_header(header))  # Both slots get it, so that damage to one does no harm.
         os.fdatasync(self.fileno())
 

@@ -2,6 +2,9 @@
 
 A bad block is replaced by any copy that has its CRC. The CRC itself may be damaged, so the verified copies decide
 otherwise. Verified copies differ only if the data was damaged before it got checksums, and then their majority decides.
+
+A file that has lost its checksums uses those of another copy. Only if none answers are they *derived* from its data.
+Derived CRCs may describe damage, so they never count against a copy that still has its original ones.
 """
 
 import collections
@@ -77,6 +80,7 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
     blocks: list[bytes | None] = []
     checksum: bytes | None = None
     extent_crcs: bytes = b""
+    is_derived: bool = False
 
     @property
     def is_verified(self) -> bool:
@@ -114,10 +118,11 @@ class StoredFile:
         old_identity = f"{status.st_ino} {status.st_mtime_ns}".encode() if is_image else b"snapshot"
         self._old = OldChecksums((self._crc_path if is_image else path).with_suffix(".sums"), old_identity)
         self._crcs: CrcFile | None = None
+        self._is_derived = not self._old.path.exists()
         with contextlib.suppress(FileNotFoundError):
             header = (crcs := CrcFile(self._crc_path, mode=os.O_RDONLY)).header()
             if header.sequence and (header.closed_ns == status.st_mtime_ns or not is_image):
-                self._crcs = crcs
+                self._crcs, self._is_derived = crcs, header.is_derived
         self._peers, self._tls = peers, tls
         self._without_copy: set[str] = set()
         self._damage = damage
@@ -142,6 +147,13 @@ class StoredFile:
             yield from runs(self.data_chunks(region), self.size_bytes)
 
     def crcs(self, offset: int, length: int) -> bytes:
+        return self._borrowed_crcs(offset, length) or self._own_crcs(offset, length)
+
+    def _borrowed_crcs(self, offset: int, length: int) -> bytes:
+        replies = self._ask_peers(extent=(offset, length)) if self._is_derived and not self._crcs else ()
+        return next((it.extent_crcs for it in replies if it.extent_crcs and not it.is_derived), b"")
+
+    def _own_crcs(self, offset: int, length: int) -> bytes:
         return self._crcs.read(offset, length) if self._crcs else self._old.crcs(self._descriptor, offset, length)
 
     def read_blocks(self, offset: int, length: int) -> tuple[bytes, bytes]:
@@ -176,11 +188,12 @@ class StoredFile:
 
     def answer(self, question: Question) -> Reply:
         if question.extent is not None:
-            return Reply(extent_crcs=self.crcs(question.extent[0], min(question.extent[1], REGION_BYTES)))
+            crcs = self._own_crcs(question.extent[0], min(question.extent[1], REGION_BYTES))
+            return Reply(extent_crcs=crcs, is_derived=self._is_derived)
         if question.chunk is None:  # Release 0.5.0 asks for digests, and takes this for an empty set of them.
             return Reply()
-        pairs = self._read_chunk(question.chunk)
-        return Reply([block if block and block_crcs(block) == crc else None for block, crc in pairs])
+        pairs = self._read_chunk(question.chunk, self._own_crcs)
+        return Reply([it if it and block_crcs(it) == crc else None for it, crc in pairs], is_derived=self._is_derived)
 
     def scrub(self, chunks: range) -> int:
         """Check chunks of one region against the checksums of all copies, and return the number of bytes read."""
@@ -234,39 +247,38 @@ class StoredFile:
             crcs, cache = CrcFile(draft, create=True), DropBehind(self)
             if not (done_bytes := crcs.progress(token)):
                 crcs.truncate(0)
-                if not self._old.path.exists():
-                    log.warning(
-                        "a file has no checksums; computing them from its data", file=str(self._identity.subject)
-                    )
+                if self._is_derived:
+                    log.warning("a file has no checksums; rebuilding them", file=str(self._identity.subject))
             for region in (each for each in self.regions() if each * REGION_BYTES >= done_bytes):
                 check_space(draft.parent, 1)
                 for run in runs(chunks := self.data_chunks(region), self.size_bytes):
                     cache.visit(*run)
                     self.read_blocks(*run)  # This repairs what other servers can.
-                    crcs.copy_in(run[0], self._old.crcs(self._descriptor, *run, strict=True))
+                    crcs.copy_in(
+                        run[0], self._borrowed_crcs(*run) or self._old.crcs(self._descriptor, *run, strict=True)
+                    )
                 crcs.record_progress((region + 1) * REGION_BYTES, token)
                 yield len(chunks) * CHUNK_BYTES
             cache.close()
-            crcs.seal(self._status, {})
+            crcs.seal(self._status, {}, is_derived=self._is_derived)
             self._check_unchanged()
             self._crcs = CrcFile(draft.rename(self._crc_path))
         if self._crcs is not None and self._old.path.exists():
             sync_directory(self._crc_path.parent)
             self._old.path.unlink()
 
-    def _read_chunk(self, chunk: int) -> list[tuple[bytes | None, bytes]]:
+    def _read_chunk(self, chunk: int, crcs: Callable[[int, int], bytes]) -> list[tuple[bytes | None, bytes]]:
         """Return each block as the drive has it, or None if it is unreadable, with its CRC."""
         extent = chunk_range(chunk, self.size_bytes)
-        return list(zip(read_blocks(self._descriptor, *extent), split(self.crcs(*extent)), strict=True))
+        return list(zip(read_blocks(self._descriptor, *extent), split(crcs(*extent)), strict=True))
 
     def _repair(self, chunk: int) -> tuple[bytes, bytes]:
         """Repair a chunk as far as possible, and return its data and CRCs."""
-        pairs = self._read_chunk(chunk)
-        replies = [(it.blocks, it.is_verified) for it in self._ask_peers(chunk=chunk) if len(it.blocks) == len(pairs)]
+        pairs = self._read_chunk(chunk, self.crcs)
+        replies = [(it, it.is_verified) for it in self._ask_peers(chunk=chunk) if len(it.blocks) == len(pairs)]
         repairs, repaired, remaining = {}, Problem.CHECKSUM, None
         for index, (block, crc) in enumerate(pairs):
-            others = [(each, is_verified) for blocks, is_verified in replies if (each := blocks[index])]
-            correct = correct_block(block, crc, [it for it, _ in others], [it for it, is_good in others if is_good])
+            correct = self._choose(block, crc, index, replies)
             problem = Problem.CONFLICT if block_crcs(block or b"") == crc else Problem.CHECKSUM
             problem = problem if block else Problem.UNREADABLE
             if correct is None:
@@ -285,6 +297,14 @@ class StoredFile:
         self._damage.record_state(chunk, remaining)
         data, crcs = b"".join(it or bytes(BLOCK_BYTES) for it, _ in pairs), b"".join(crc for _, crc in pairs)
         return data.ljust(CHUNK_BYTES, b"\0"), crcs.ljust(CHUNK_BLOCKS * CRC_BYTES, b"\0")
+
+    def _choose(self, block: bytes | None, crc: bytes, index: int, replies: list[tuple[Reply, bool]]) -> bytes | None:
+        others = [(each, is_good, it.is_derived) for it, is_good in replies if (each := it.blocks[index])]
+        originals = [each for each, is_good, is_derived in others if is_good and not is_derived]
+        if self._is_derived and originals:
+            return correct_block(None, crc, originals, originals)
+        verified = [each for each, is_good, _ in others if is_good] if self._is_derived else originals
+        return correct_block(block, crc, [each for each, _, _ in others], verified)
 
     def _ask_peers(self, *, chunk: int = 0, extent: Range | None = None) -> list[Reply]:
         """Return the answers of the servers that respond and have the same file."""
