@@ -132,6 +132,21 @@ def test_a_move_continues_after_a_restart_with_what_has_changed(tmp_path, monkey
     assert (server.drives_with_data(), server.volume.path.read_bytes()) == ([target], expected)
 
 
+def test_an_unfinished_copy_is_not_resumed_while_a_cancelled_move_still_uses_it(tmp_path, monkeypatch):
+    server = interrupted_move(tmp_path, monkeypatch, "b")
+    mover = Mover(server.drives, {}, None, None)
+
+    def review(_):
+        asyncio.run(mover._review_bookmarks())
+        raise OSError(errno.ECANCELED, "stopped")
+
+    with pytest.raises(OSError, match="stopped"):
+        server.move("b", review)
+    assert not mover._bookmarks
+    asyncio.run(mover._review_bookmarks())
+    assert list(mover._bookmarks) == [server.volume.path]
+
+
 def test_an_unfinished_copy_decides_the_target_and_is_deleted_once_it_is_not_wanted(tmp_path, monkeypatch):
     server = interrupted_move(tmp_path, monkeypatch, "b")
     set_free(server, home=90, a=50, b=50)

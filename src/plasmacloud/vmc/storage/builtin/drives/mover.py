@@ -81,7 +81,7 @@ class Mover:
             target = next((drive for drive in self._drives.all if drive.folder == bookmark.target), None)
             if target is None or not target.is_usable or now > self._wanted_at[path] + _UNWANTED_S:
                 await in_thread(bookmarks.remove, links, bookmark.token)
-            else:
+            elif not links.is_held(bookmark.token):  # Otherwise the thread of a cancelled move may still write to it.
                 self._bookmarks[path] = bookmark
 
     def _target(self, file: _Misplaced, data_bytes: int) -> Drive | None:

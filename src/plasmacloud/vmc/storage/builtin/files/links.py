@@ -103,6 +103,9 @@ class Links:
         """End that protection. This does not block."""
         self._held.discard(entry)
 
+    def is_held(self, token: str) -> bool:
+        return self._trash / token in self._held
+
     def begin(self, parent: Path | None, name: str) -> Draft:
         """Reserve a path below a drive's folder ``parent``, or in the data directory. `release` must follow."""
         entry = self._new_entry()
