@@ -39,7 +39,7 @@ def crash(replicas, *witnesses):
 def test_a_doubt_outlasts_copies_scrubs_and_a_second_crash_until_its_witness_returns(replicas):
     flip(replicas.paths[0], 0)
     crash(replicas, "1")
-    assert (replicas.primary.read_verified(0, SIZE), replicas.scrub()) == (replicas.paths[0].read_bytes(), {})
+    assert (replicas.primary.read_blocks(0, SIZE)[0], replicas.scrub()) == (replicas.paths[0].read_bytes(), {})
     crash(replicas)
     replicas.resync(1)
     assert (replicas.intact(), replicas.primary.damage.doubts) == ([True] * 3, {})

@@ -51,7 +51,7 @@ class Window:
         self.expected[offset - self.start : offset - self.start + length] = data or bytes(length)
 
     def holds(self, content):
-        return self.volume.read_verified(self.start, self.length) == content
+        return self.volume.read(self.start, self.length) == content
 
 
 @pytest.fixture

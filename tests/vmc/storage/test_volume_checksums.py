@@ -450,7 +450,7 @@ def test_damage_that_a_scrub_has_found_still_fails_copies_after_a_failover(repli
     replicas.files.reverse()
     replicas.restart(0)
     with pytest.raises(OSError, match="at offset 0"):
-        replicas.primary.read_verified(0, BLOCK)
+        replicas.primary.read(0, BLOCK)
 
 
 def test_a_scrub_clears_a_resolved_conflict_on_the_secondary(replicas):

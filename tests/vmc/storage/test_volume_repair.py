@@ -121,7 +121,7 @@ def test_a_conflict_that_is_older_than_the_checksums_fails_reads_until_it_is_ove
     with pytest.raises(OSError, match="at offset 0"):
         replicas.primary.read(0, SIZE)
     assert not write(replicas.group, 0, DATA[:BLOCK])
-    assert replicas.primary.read_verified(0, SIZE) == DATA
+    assert replicas.primary.read(0, SIZE) == DATA
 
 
 def test_two_damaged_copies_do_not_outvote_a_verified_one(replicas):

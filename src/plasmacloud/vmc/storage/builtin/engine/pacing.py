@@ -87,10 +87,6 @@ class RateLimit:
             self._free_at[0] = free_at = max(self._free_at[0], now - _BURST_S) + count / rate
         return max(0.0, free_at - now)
 
-    def spend(self, count: int) -> None:
-        if wait_s := self.charge(count):
-            time.sleep(wait_s)
-
 
 class Pacer:
     """Paces one background task, whose steps last from one rest to the next."""
