@@ -41,11 +41,11 @@ class _Limit(ParamType[int | str]):
 _COUNT, _SIZE = _Limit(click.IntRange(min=0)), _Limit(Size())
 
 
-def _device_quotas(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> dict[str, int] | None:
+def _device_quotas(_ctx: click.Context, _param: click.Parameter, values: tuple[str, ...]) -> dict[str, int] | None:
     pairs = [value.partition("=") for value in values]
-    if not all(count.isdecimal() for _, _, count in pairs):
+    if not all(count.isdecimal() and len(count) < 10 for _, _, count in pairs):
         raise click.BadParameter("write NAME=COUNT, such as l4=2")
-    return {name: click.INT.convert(count, param, ctx) for name, _, count in pairs} or None
+    return {name: int(count) for name, _, count in pairs} or None
 
 
 @click.group(cls=LazyGroup, epilog=examples("plasma quota set shop --cpus 16 --memory 64GiB", "plasma quota show"))

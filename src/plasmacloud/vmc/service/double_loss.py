@@ -13,7 +13,7 @@ class DoubleLoss(msgspec.Struct, frozen=True, kw_only=True):
 
     pairs: int
     fatal_pairs: int
-    worst_pair: tuple[str, str]
+    worst_pair: tuple[str, ...]
     worst_disks: int
 
     @property

@@ -39,6 +39,9 @@ class BlockSet:
     def __len__(self) -> int:
         return sum(bits.bit_count() for bits in self.bits.values())
 
+    def __contains__(self, block: int) -> bool:
+        return bool(self.bits.get(block // REGION_BLOCKS, 0) >> block % REGION_BLOCKS & 1)
+
     def add(self, offset: int, length: int) -> None:
         """Add the blocks that a range touches."""
         block, stop = offset // BLOCK_BYTES, -(-(offset + length) // BLOCK_BYTES)
