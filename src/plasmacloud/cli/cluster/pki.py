@@ -66,7 +66,7 @@ def init(directory: Path, name: str, days: int) -> None:
 @option("--host", "hosts", multiple=True, help="DNS name or IP address that clients connect to; repeatable.")
 @option("--client", is_flag=True, help="Issue a client certificate, which cannot be used by a server.")
 @option("--days", type=int, default=365, help="Validity in days.")
-@option("--renew", is_flag=True, help="Replace an existing certificate and its key.")
+@option("--renew", is_flag=True, help="Replace an existing certificate and its key. A machine keeps its key.")
 def issue(name: str, directory: Path, hosts: tuple[str, ...], client: bool, days: int, renew: bool) -> None:
     """Issue a certificate for the member or client NAME, as NAME.crt and NAME.key.
 
