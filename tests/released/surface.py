@@ -302,7 +302,7 @@ def open_api(document):
         if "properties" in node:
             return {name: schema(inner, depth + 1) for name, inner in node["properties"].items()}
         if node.get("type") == "array":
-            return {"[]": schema(node.get("items") or {}, depth + 1)}  # It is false for a tuple of fixed length.
+            return {"[]": schema(node.get("items", {}), depth + 1)}
         return str(node.get("type", "anything"))
 
     found = {}
@@ -465,8 +465,6 @@ def compare(old, new, path=()):
         return  # a list that was empty promises nothing of its elements
     if path[:1] == ("JSON output since 0.2",) and path[-1] == "[]" and new == {} and len(path) > 3:
         return  # a list within an answer may be empty at the moment
-    if "answers" in path and old == "object" and isinstance(new, dict) and "[]" not in new:
-        return  # a response is still an object, whose fields are now described
     if isinstance(old, dict) and isinstance(new, dict):
         for name, value in old.items():
             if name not in new:

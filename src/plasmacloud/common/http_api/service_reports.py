@@ -1,7 +1,7 @@
 """The answers of the routes that list and describe S3 and FlareDB, which the commands share.
 
 No key is required, because a server of the previous release may lack some. Each ``status`` is the document that
-``-o json`` prints unchanged.
+``-o json`` prints unchanged. The routes declare plain mappings, because their released OpenAPI schemas must not change.
 """
 
 from typing import Any, TypedDict

@@ -1,7 +1,7 @@
 """The routes that operate the second site of buckets."""
 
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -64,7 +64,7 @@ class BucketSiteRoutes(Controller):
         scope: Scope,
         bucket: Annotated[str | None, QueryParameter(description="Default: all replicated buckets.")] = None,
         limit: Annotated[int, QueryParameter(ge=1, description="The most refused keys of each bucket.")] = 100,
-    ) -> list[ReplicationRow]:
+    ) -> Sequence[Mapping[str, Any]]:
         """Return the role, the lag and the refused objects of each bucket."""
         actor_of(scope).require_in("s3.read", EVERYWHERE)
         async with open_metadata(client, pools) as store:

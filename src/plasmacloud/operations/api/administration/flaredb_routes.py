@@ -1,6 +1,7 @@
 """The routes under ``/v1/flaredb``: the stores and tenants of FlareDB."""
 
 import asyncio
+from collections.abc import Mapping
 from typing import Annotated, Any
 
 import msgspec
@@ -70,7 +71,7 @@ class FlareDbRoutes(Controller):
     tags = ["flaredb"]  # noqa: RUF012 - Litestar's convention
 
     @get("/status", summary="Get FlareDB's health and tenants", **READ)
-    async def get_flaredb_status(self, client: Client) -> MetricsReport:
+    async def get_flaredb_status(self, client: Client) -> Mapping[str, Any]:
         """Return the stores and tenants, a table of the regions, and each tenant's number of active series."""
         now = await operations.read_map(client)
         facts = {"stores": list(now.stores.values()), "tenants": list(now.tenants.values())}
@@ -78,7 +79,7 @@ class FlareDbRoutes(Controller):
             name: sum(one.series - one.ended for one in map(now.leader, each.regions) if one)
             for name, each in now.tenants.items()
         }
-        return {"status": judge_metrics(now)._asdict() | facts, "rows": region_rows(now), "active_series": series}
+        return MetricsReport(status=judge_metrics(now)._asdict() | facts, rows=region_rows(now), active_series=series)
 
     @post("/drain", summary="Drain a FlareDB store", **CHANGE)
     async def drain_metrics_store(self, data: MetricsStoreDrain, client: Client) -> MetricsStoreDrain:

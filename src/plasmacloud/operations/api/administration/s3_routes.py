@@ -1,6 +1,6 @@
 """The routes under ``/v1/s3``: the disks, buckets and access keys of the object store."""
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Annotated, Any
 
@@ -15,7 +15,7 @@ from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import actor_of
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE, check_name
 from plasmacloud.common.authorization.request_notes import current_notes
-from plasmacloud.common.http_api.service_reports import AccessKeyRow, BucketRow, ObjectsReport
+from plasmacloud.common.http_api.service_reports import AccessKeyRow, BucketRow
 from plasmacloud.common.tasks.recorder import TaskRecorder
 from plasmacloud.lightningstor import operations
 from plasmacloud.lightningstor.health import object_health
@@ -75,7 +75,7 @@ class S3Routes(Controller):
     tags = ["s3"]  # noqa: RUF012 - Litestar's convention
 
     @get("/status", summary="Get the object store's health", **READ)
-    async def get_s3_status(self, client: Client) -> ObjectsReport:
+    async def get_s3_status(self, client: Client) -> Mapping[str, Any]:
         """Return the disks and the progress of healing."""
         return operations.status_report(await operations.read_layout(client))
 
@@ -104,7 +104,7 @@ class S3Routes(Controller):
     @post("/heal", summary="Heal all objects", **CHANGE)
     async def heal_objects(
         self, data: ObjectHealing, client: Client, pools: PoolAccess, request: LongRequest
-    ) -> ObjectsReport:
+    ) -> Mapping[str, Any]:
         """Wait for a complete healing pass, and return the status."""
         async with _following_servers("heal", data, client, pools, request) as (store, task, say):
             if data.accept_orphans:
@@ -129,7 +129,7 @@ class S3Routes(Controller):
         return dict(msgspec.to_builtins(report))
 
     @get("/buckets", summary="List buckets", **READ)
-    async def list_buckets(self, client: Client, pools: PoolAccess, scope: Scope) -> list[BucketRow]:
+    async def list_buckets(self, client: Client, pools: PoolAccess, scope: Scope) -> Sequence[Mapping[str, Any]]:
         """Return all buckets with their usage and replication backlog."""
         actor_of(scope).require_in("s3.read", EVERYWHERE)
         async with open_metadata(client, pools) as store:
@@ -169,7 +169,7 @@ class S3Routes(Controller):
         return {"name": name}
 
     @get("/keys", summary="List access keys", **READ)
-    async def list_access_keys(self, client: Client, pools: PoolAccess, scope: Scope) -> list[AccessKeyRow]:
+    async def list_access_keys(self, client: Client, pools: PoolAccess, scope: Scope) -> Sequence[Mapping[str, Any]]:
         """Return all access keys, without their secrets."""
         actor_of(scope).require_in("s3.admin", EVERYWHERE)
         async with open_metadata(client, pools) as store:
