@@ -10,13 +10,15 @@ from volume_files import SIZE
 
 from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.storage.builtin.engine import volume_checksums
+from plasmacloud.vmc.storage.builtin.engine.recent_writes import Knowledge, new_point
 from plasmacloud.vmc.storage.builtin.engine.volume import Fault
-from plasmacloud.vmc.storage.builtin.engine.volume_repair import share_findings
+from plasmacloud.vmc.storage.builtin.engine.volume_repair import read_local, recover_chunk, share_findings
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images.protocol import BadBlock
 from plasmacloud.vmc.storage.shared.page_cache import cached_pages
 
 SECTOR = 512
+OLD, NEW = (body + crc32c(body).to_bytes(4, "little") for body in (DATA[: BLOCK - 4], DATA[4:BLOCK]))
 
 
 @pytest.fixture
@@ -129,19 +131,66 @@ def test_a_rebuild_sends_a_block_that_was_unreadable_only_for_a_while(replicas, 
     assert (replicas.intact(), replicas.volumes[1].damage.blocks) == ([True] * 3, {})
 
 
-@pytest.mark.parametrize("is_readable", [True, False])
-def test_an_older_version_with_the_same_crc_is_kept_but_repairs_nothing(replicas, monkeypatch, is_readable):
-    old, new = (body + crc32c(body).to_bytes(4, "little") for body in (DATA[: BLOCK - 4], DATA[4:BLOCK]))
+def part_ways(replicas, history):
+    """Give all replicas the block `OLD`, and then a common sync point, a common checkpoint or neither."""
+    point = new_point(())
     for volume in replicas.volumes:
-        volume.write(0, BLOCK, old)
-        volume.begin_checkpoint(1, pinned=False)()
-    assert not write(replicas.group, 0, new)
+        volume.write(0, BLOCK, OLD)
+        if history == "checkpoint":
+            volume.begin_checkpoint(1, pinned=False)()
+        elif history == "point":
+            volume.changes.recent.begin(point, Knowledge.ALL)
+            volume.changes.store_point(point)
+
+
+def bring_back(replicas, way):
+    if way == "resync":
+        replicas.resync(1)
+    else:
+        recover_chunk(replicas.primary, (), 0, offered={"1": read_local(replicas.volumes[1], 0)})
+
+
+@pytest.mark.parametrize("way", ["resync", "offer"])
+@pytest.mark.parametrize("history", ["point", "checkpoint", "unknown"])
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_an_older_version_with_the_same_crc_is_kept_but_repairs_nothing(
+    replicas, monkeypatch, is_readable, history, way
+):
+    part_ways(replicas, history)
+    assert not write(replicas.group, 0, NEW)
     (flip if is_readable else BadSectors(monkeypatch).add)(replicas.paths[0], 0)
-    replicas.resync(1)
-    for volume in replicas.volumes[:2]:
+    bring_back(replicas, way)
+    keeper = replicas.volumes[way == "resync"]
+    for volume in (replicas.primary, keeper):
         with pytest.raises(BadBlock):
             volume.read(0, 1)
-    assert replicas.paths[1].read_bytes().startswith(old)
+    assert keeper.path.read_bytes().startswith(OLD)
+
+
+@pytest.mark.parametrize("way", ["resync", "offer"])
+@pytest.mark.parametrize("history", ["point", "checkpoint", "unknown"])
+def test_an_outdated_replica_repairs_a_block_if_its_history_or_its_content_proves_the_version(
+    replicas, monkeypatch, history, way
+):
+    part_ways(replicas, history)
+    assert not write(replicas.group, BLOCK if history == "point" else CHUNK_BYTES, NEW)
+    if history == "unknown":
+        os.pwrite(replicas.primary.file().fileno(), bytes(SECTOR), 0)
+    else:
+        BadSectors(monkeypatch).add(replicas.paths[0], 0)
+    bring_back(replicas, way)
+    assert replicas.primary.read(0, BLOCK) == OLD
+
+
+def test_a_copied_bad_block_does_not_let_another_version_with_its_crc_pass(replicas):
+    part_ways(replicas, "unknown")
+    assert not write(replicas.group, 0, NEW)
+    flip(replicas.paths[0], 0)
+    for _ in range(2):
+        replicas.volumes[1].write_blocks(0, *replicas.primary.read_blocks(0, BLOCK))
+        with pytest.raises(BadBlock):
+            replicas.volumes[1].read(0, 1)
+        assert replicas.paths[1].read_bytes().startswith(OLD)
 
 
 def test_a_copied_bad_block_overwrites_neither_an_intact_one_nor_the_other_side_of_a_conflict(replicas):

@@ -63,7 +63,8 @@ def test_a_block_that_no_replica_can_read_is_an_error_but_evicts_no_replica(repl
 
 @pytest.mark.parametrize("secondary", ["outdated", "rebooted"])
 def test_a_replica_that_may_lack_a_write_supplies_only_data_that_matches_a_checksum(replicas, sectors, secondary):
-    replicas.primary.begin_checkpoint(1, pinned=False)()
+    for volume in replicas.volumes:
+        volume.begin_checkpoint(1, pinned=False)()
     assert not write(replicas.group, 0, b"newer")
     link = replicas.link(1, in_sync=secondary == "rebooted")
     link.identical = False

@@ -178,7 +178,8 @@ def read_chunk(volume: Volume, chunk: int, *, cached: bool = False) -> ChunkCopy
             crcs[index] = doubt.crc  # The stored CRC may be older than a flushed write.
     if cached and Trust.DAMAGED in trust:
         return read_chunk(volume, chunk)
-    return ChunkCopy(blocks, crcs=crcs, trust=trust)
+    point = b"" if (changes := volume.changes) is None else changes.stored_point
+    return ChunkCopy(blocks, crcs=crcs, trust=trust, position=(point, volume.checkpoints()))
 
 
 def inspect(volume: Volume, chunks: range) -> Inspection:

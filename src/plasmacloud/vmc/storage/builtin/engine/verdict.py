@@ -2,11 +2,15 @@
 
 from collections.abc import Mapping, Sequence
 from enum import IntEnum
+from typing import Final
 
 import msgspec
 
-from plasmacloud.vmc.storage.builtin.files.block_crcs import CONFLICT_CRC, ZERO_CRC, block_crcs
+from plasmacloud.vmc.storage.builtin.files.block_crcs import CONFLICT_CRC, CRC_BYTES, ZERO_CRC, block_crcs, split
 from plasmacloud.vmc.storage.builtin.files.damage_log import Doubt
+
+SECTOR_BYTES: Final = 512
+_FLIPPED_BITS: Final = 2
 
 
 class Trust(IntEnum):
@@ -37,11 +41,26 @@ class ChunkCopy(msgspec.Struct, frozen=True):
     """Whether a resync is overwriting an otherwise sound replica, so that its zeros may be holes."""
     witness: str | None = None
     """The replica's server, if the replica still has all writes that were flushed while it was in sync."""
+    position: tuple[bytes, list[int]] | None = None
+    """The replica's last durable sync point, and its checkpoints. Release 0.5.0 sends none."""
 
     def trust_in(self, index: int) -> Trust:
         if self.blocks[index] is None:
             return Trust.DAMAGED if self.trust[index : index + 1] == [Trust.DAMAGED] else Trust.UNREADABLE
         return self.trust[index] if self.trust else Trust.DOUBTFUL
+
+
+def is_original(intact: bytes, damaged: bytes | None) -> bool:
+    """Return whether a block with the expected CRC is close enough to a damaged one to be the same version.
+
+    All versions of a block that ends in its own CRC32C have the same CRC, so the CRC alone does not prove that. Such
+    versions differ in at least four bits, and in their last four bytes.
+    """
+    if damaged is None or len(damaged) != len(intact):
+        return False
+    difference = int.from_bytes(intact) ^ int.from_bytes(damaged)
+    sectors = sum(map(any, split(difference.to_bytes(len(intact)), SECTOR_BYTES)))
+    return difference.bit_count() <= _FLIPPED_BITS or (sectors == 1 and intact[-CRC_BYTES:] == damaged[-CRC_BYTES:])
 
 
 def correct_blocks(copy: ChunkCopy, others: Sequence[ChunkCopy], doubts: Mapping[int, Doubt]) -> list[bytes | None]:
@@ -70,6 +89,7 @@ def _correct_block(copy: ChunkCopy, others: Sequence[ChunkCopy], index: int, dou
         return None
     matching = [each for each in others if (block := each.blocks[index]) and block_crcs(block) == crc]
     current = [each for each in others if each.is_current and each.trust_in(index) < Trust.DAMAGED]
+    matching.sort(key=lambda each: not each.is_current)
     sources = [each for each in matching if each.is_current or each.has_flushed]
     sources += [each for each in current if each.trust_in(index) is Trust.VERIFIED]
     if trust is Trust.DOUBTFUL:

@@ -8,7 +8,7 @@ import contextlib
 import errno
 import functools
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -16,7 +16,7 @@ import msgspec
 from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.storage.builtin.engine import queries
 from plasmacloud.vmc.storage.builtin.engine.link import Link
-from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy, Trust, correct_blocks
+from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy, Trust, correct_blocks, is_original
 from plasmacloud.vmc.storage.builtin.engine.volume import Fault, Volume, lost_data
 from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, LOST_CRC, ZERO_CRC, block_crcs
 from plasmacloud.vmc.storage.builtin.files.damage_log import Doubt
@@ -24,8 +24,6 @@ from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_CHUNKS, ch
 from plasmacloud.vmc.storage.shared.nbd import wire
 
 _DOUBTS_PER_MESSAGE: Final = 1000
-_FLIPPED_BITS: Final = 2
-"""Two versions with one CRC differ in at least four bits, so a copy this close to a damaged block is its original."""
 _ANSWER_S: Final = 10.0
 """The longest that a guest's writes wait for the secondaries' copies of a chunk."""
 
@@ -45,9 +43,12 @@ def recover_chunk(
     doubts = _doubts(volume, chunk, local, frozenset(link.server for link in silent if link.strict))
     for link in silent if doubts else ():  # It may have the better block, so it must not receive this one.
         link.fail("it does not answer a query")
-    if _dispute_old_versions(volume, chunk, local, remote):
-        local = read_local(volume, chunk)
     others = [*remote.values(), *(_as_outdated(*each) for each in offered.items())]
+    if disputed := _unproven_repairs(volume, chunk, local, others):
+        _record_conflicts(volume, remote, chunk, [index in disputed for index in range(len(local.blocks))])
+        for index, version in disputed.items() if offered else ():  # The offered replica is about to be deleted.
+            volume.store_disputed(chunk * CHUNK_BYTES + index * BLOCK_BYTES, version)
+        local = read_local(volume, chunk)
     blocks = correct_blocks(local, others, doubts)
     doubts = _open_doubts(doubts, local, blocks, others, {*offered, *(link.server for link in remote)})
     for index in [index for index in doubts if chunk * CHUNK_BLOCKS + index in used]:
@@ -130,34 +131,38 @@ def reconcile_chunk(volume: Volume, links: Sequence[Link], chunk: int) -> None:
         queries.send(link, queries.RecordDamage(chunk, conflicts)).result(_ANSWER_S)
 
 
-def _dispute_old_versions(volume: Volume, chunk: int, local: ChunkCopy, remote: Mapping[Link, ChunkCopy]) -> bool:
-    """Leave a repair to the operator if its only source may have missed a write. Return whether there is one.
-
-    All versions of a block that ends in its own CRC32C have the same CRC, so a match does not prove the version.
-    """
-    outdated = {link: copy for link, copy in remote.items() if not copy.is_current}
-    certain = correct_blocks(local, [copy for copy in remote.values() if copy.is_current], {})
-    conflicts = [False] * len(certain)
-    for link, copy in outdated.items():
-        for index, block in enumerate(correct_blocks(local, [copy], {})):
-            if block and certain[index] is None:
-                flipped = (int.from_bytes(block) ^ int.from_bytes(local.blocks[index] or b"")).bit_count()
-                conflicts[index] |= flipped > _FLIPPED_BITS and _has_missed(volume, link, chunk * CHUNK_BLOCKS + index)
-    if any(conflicts):
-        queries.record_damage(volume, chunk, conflicts)
-        for link in remote:
-            try:
-                queries.send(link, queries.RecordDamage(chunk, conflicts)).result(_ANSWER_S)
-            except OSError:
-                link.fail("it does not answer a query")
-    return any(conflicts)
+def _unproven_repairs(volume: Volume, chunk: int, local: ChunkCopy, others: list[ChunkCopy]) -> dict[int, bytes]:
+    """Return the repairs that may be older versions with the same CRC. They are left to the operator."""
+    certain = correct_blocks(local, [copy for copy in others if copy.is_current], {})
+    return {
+        index: block
+        for index, block in enumerate(correct_blocks(local, others, {}))
+        if block and certain[index] is None and not is_original(block, local.blocks[index])
+        if all(
+            _may_have_missed(volume, copy, chunk * CHUNK_BLOCKS + index)
+            for copy in others
+            if copy.blocks[index : index + 1] == [block]
+        )
+    }
 
 
-def _has_missed(volume: Volume, link: Link, block: int) -> bool:
-    (point, checkpoint), changes, chunk = link.left_at, volume.changes, block // CHUNK_BLOCKS
-    if changes is not None and (written := changes.recent.since(point)) is not None:
-        return block in written
-    return bool(checkpoint) and chunk in volume.chunks(checkpoint, chunk // REGION_CHUNKS)
+def _may_have_missed(volume: Volume, copy: ChunkCopy, block: int) -> bool:
+    if copy.position is None:  # Release 0.5.0 cannot be resynced with a bad block, so nobody could choose its version.
+        return False
+    (point, checkpoints), changes, chunk = copy.position, volume.changes, block // CHUNK_BLOCKS
+    if changes is not None and (written := changes.recent.since(point)) is not None and block not in written:
+        return False
+    common = next((each for each in reversed(volume.checkpoints()) if each in checkpoints), 0)
+    return not common or chunk in volume.chunks(common, chunk // REGION_CHUNKS)
+
+
+def _record_conflicts(volume: Volume, links: Iterable[Link], chunk: int, conflicts: list[bool]) -> None:
+    queries.record_damage(volume, chunk, conflicts)
+    for link in links:
+        try:
+            queries.send(link, queries.RecordDamage(chunk, conflicts)).result(_ANSWER_S)
+        except OSError:
+            link.fail("it does not answer a query")
 
 
 def _as_outdated(server: str, copy: ChunkCopy) -> ChunkCopy:

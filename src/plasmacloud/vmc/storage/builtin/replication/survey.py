@@ -79,7 +79,6 @@ class PrimarySurvey:
         knowledge = {} if changes is None else changes.recent.knowledge.copy()
         self.reply = reply = link.control(wire.Survey(checkpoints, list(knowledge))).decode(wire.Surveyed)
         link.knows_blocks = reply.knows_blocks
-        link.left_at = reply.point, reply.checkpoint
         is_exact = reply.has_list or knowledge.get(reply.point) is Knowledge.ALL
         may_defer &= knowledge.get(reply.point) is Knowledge.ACKNOWLEDGED and len(reply.regions) >= DEFERRED_REGIONS
         self._recent = changes.recent.since(reply.point) if changes and (is_exact or may_defer) else None
