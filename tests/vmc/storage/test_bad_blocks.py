@@ -9,7 +9,7 @@ from replica_rig import BLOCK, DATA, BadSectors, Replicas, checksum, flip, write
 from volume_files import SIZE
 
 from plasmacloud.vmc.model.scrubs import Problem
-from plasmacloud.vmc.storage.builtin.engine import volume_checksums
+from plasmacloud.vmc.storage.builtin.engine import moment, volume_checksums
 from plasmacloud.vmc.storage.builtin.engine.recent_writes import Knowledge, new_point
 from plasmacloud.vmc.storage.builtin.engine.volume import Fault
 from plasmacloud.vmc.storage.builtin.engine.volume_repair import read_local, recover_chunk, share_findings
@@ -45,6 +45,14 @@ def test_a_doubt_outlasts_copies_scrubs_and_a_second_crash_until_its_witness_ret
     crash(replicas)
     replicas.resync(1)
     assert (replicas.intact(), replicas.primary.damage.doubts) == ([True] * 3, {})
+
+
+def test_a_copy_of_a_disk_with_a_doubtful_block_is_logged(replicas):
+    flip(replicas.paths[0], 0)
+    crash(replicas, "1")
+    with mock.patch.object(moment, "log") as log:
+        replicas.group.capture([""], "", 0).close()
+    assert log.warning.call_args.kwargs["blocks"] == 1
 
 
 @pytest.mark.parametrize("state", ["partial", "emptied", "suspect"])

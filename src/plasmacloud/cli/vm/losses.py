@@ -25,6 +25,14 @@ async def of_snapshot(cloud: "Cloud", vm: str, name: str, prefix: str = "") -> s
     return f"{prefix}the snapshot {name} of {vm}, taken at {times[0]}" if times else ""
 
 
+async def is_snapshot_damaged(cloud: "Cloud", vm: str, name: str) -> bool:
+    """Return whether a read or a scrub has found a block of the snapshot that it could not repair."""
+    from plasmacloud.vmc.model.replica_status import replica_status_in
+
+    servers = replica_status_in((await cloud.state("replicas")).view).servers.values()
+    return any(each.label == f"{name} of {vm}" for server in servers if server.scrub for each in server.scrub.damage)
+
+
 async def _disks(cloud: "Cloud", vm: str) -> dict[str, str]:
     disks = await cloud.disks(vm)
     return {it.name: f"{it.name} ({format_size(it.size_bytes)})" if it.size_bytes else it.name for it in disks}

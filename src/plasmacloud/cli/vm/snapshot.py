@@ -109,6 +109,9 @@ def rollback(settings: CloudSettings, vm: str, name: str, force: bool, start: bo
             await follow(cloud, vm, ordered, within)
         return ordered.running
 
+    with contextlib.suppress(PlasmaError):  # The caller may have no permission to see the pool.
+        if settings.run(lambda cloud: losses.is_snapshot_damaged(cloud, vm, name)):
+            errors.say(f"warning: the snapshot has bad blocks; afterwards, run `plasma pool bad-blocks {safe(vm)}`")
     confirm_loss(settings, lambda cloud: losses.of_snapshot(cloud, vm, name, "everything written since "), yes=yes)
     began_s = time.monotonic()
     state = "running" if settings.run(work) else "stopped"
