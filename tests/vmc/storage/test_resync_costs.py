@@ -167,6 +167,43 @@ def test_a_crashed_primary_is_in_sync_once_it_has_what_guests_have_written_or_re
         asyncio.run(main(pair))
 
 
+def test_a_scattered_catch_up_neither_rests_nor_waits_for_its_checkpoint(tmp_path, monkeypatch):
+    monkeypatch.setattr(resync, "SCATTERED_REGIONS", 2)
+    monkeypatch.setattr(resync.Pacer, "rest", rest := mock.Mock())
+
+    async def main(pair):
+        pair.restart()
+        pair.scatter()
+        pair.files[1].staged.begin()
+        pair.listener.exports[copy_name("web", 2)], states = pair.listener.exports["1"], []
+        monkeypatch.setattr(pair.group, "checkpoint", lambda: states.append((mirror.state, pair.differing())))
+        mirror = Mirror("web", pair.group, Attach(2, "peer", str(pair.address), False), PoolTls(), RateLimit(0), int)
+        await wait_until_async(lambda: states)
+        await mirror.close()
+        assert states == [(MirrorState.READY, set())]
+        assert {call.kwargs["yields"] for call in rest.call_args_list} == {False}
+
+    with Pair(tmp_path) as pair:
+        asyncio.run(main(pair))
+
+
+def test_a_sealed_stage_takes_only_the_writes_that_its_recovery_would_undo(tmp_path, monkeypatch):
+    with Pair(tmp_path) as pair:
+        pair.restart()
+        first, second, *_ = pair.scatter()
+        interrupt(monkeypatch, staged_resync, "_copy_batch", after=0)
+        with pytest.raises(ConnectionError):
+            pair.begin()()
+        for offset in (0, first - 1, second + BLOCK - 1):
+            for volume in pair.volumes:
+                volume.write(offset, 3, b"new")
+        assert pair.volumes[1].stage.read_intact(0, BLOCK) == bytes(BLOCK)
+        pair.offsets |= {0, first - BLOCK, second + BLOCK}
+        pair.restart(1)
+        pair.files[1].staged.recover()
+        assert not pair.differing()
+
+
 def test_the_sync_point_of_a_replica_that_has_had_another_role_does_not_count(tmp_path):
     with Pair(tmp_path) as pair:
         pair.volumes[1].write(min(pair.offsets), 3, b"own")

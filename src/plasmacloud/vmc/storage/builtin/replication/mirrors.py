@@ -204,12 +204,18 @@ class Mirror:
             for resync in partial:
                 await in_thread(resync.complete)
             await self._finish(volumes[ROOT], new.values(), [])
+        checkpoints_later = not (partial or progress.whole) and any(resync.is_scattered for resync in resyncs)
         if new:
-            await in_thread(self._group.checkpoint)
+            if not checkpoints_later:
+                await in_thread(self._group.checkpoint)
             for volume in new.values():
                 await in_thread(self._sync_point, volume)
             self._report("compared the rest of a former primary replica" if partial else "finished a replica resync")
         self._equal, self.defers = set(volumes.values()), False
+        if checkpoints_later:
+            self._changed()
+            with contextlib.suppress(OSError):  # The replica has been told of a fault.
+                await in_thread(self._group.checkpoint)
 
     async def _finish(self, root: Volume, new: Iterable[Volume], partial: list[VolumeResync]) -> None:
         message = wire.Finish(list(self._group.volumes), is_partial=bool(partial))

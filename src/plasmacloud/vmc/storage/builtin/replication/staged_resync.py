@@ -6,7 +6,7 @@ syncs them, and writes one index of their blocks. Then it copies these blocks to
 that copy if the index exists. Either way the disk is whole. Without an index, the next resync compares what the stages
 hold instead of sending it again, and trusts none of it.
 
-Between the seal and the end of the copy, writes go to both files, so repeating the copy undoes none of them. Now and
+After the seal, writes to staged blocks go to both files, so repeating the copy undoes none of them. Now and
 then, the blocks that are durable in the volumes are removed from the index and, if space is short, from the stages.
 
 A stage respects the reserve (`engine.reserve`). If it does not fit, the next resync writes to the volumes directly.
