@@ -34,7 +34,7 @@ class BlockSet:
             raise OSError(f"a list of blocks is damaged: {error}") from error
 
     def pack(self) -> dict[int, bytes]:
-        return {at: zlib.compress(bits.to_bytes(REGION_BLOCKS // 8), 1) for at, bits in self.bits.items() if bits}
+        return {at: _compress(bits) for at, bits in self.bits.items() if bits}
 
     def __len__(self) -> int:
         return sum(bits.bit_count() for bits in self.bits.values())
@@ -76,6 +76,12 @@ class BlockSet:
                 if at < end:
                     yield at, min(count * BLOCK_BYTES, end - at)
                 at, bits = at + count * BLOCK_BYTES, bits >> count
+
+
+def _compress(bits: int) -> bytes:
+    """Compress a bitmap with zlib's smallest state, because setting up the default one takes most of the time."""
+    compressor = zlib.compressobj(1, wbits=9, memLevel=1)
+    return compressor.compress(bits.to_bytes(REGION_BLOCKS // 8)) + compressor.flush()
 
 
 def pieces(ranges: Iterable[Range], unit_bytes: int) -> Iterator[Range]:
