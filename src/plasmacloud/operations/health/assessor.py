@@ -19,7 +19,7 @@ from plasmacloud.operations.health.published import encode_overview
 from plasmacloud.operations.health.snapshot import PREFIXES, Snapshot, StoreHealth
 from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher, follow
 from plasmacloud.vmc.api.metrics import cluster_page
-from plasmacloud.vmc.model.assessment import FEW_VMS, OVERVIEW, SUMMARY, Summary
+from plasmacloud.vmc.model.assessment import FEW_VMS, OVERVIEW, SUMMARY, Summary, is_accessible
 from plasmacloud.vmc.model.replica_status import SERVER_REPORTS
 
 ELECTION: Final = "/plasmacloud/assessment/v1/assessor"
@@ -29,6 +29,7 @@ _TTL_S: Final = 10
 _ROUND_S: Final = 20.0
 _PAUSE_S: Final = 1.0
 _RETRY_S: Final = 5.0
+_RESTRICTED_S: Final = 600.0
 _REFRESH_S: Final = 30.0
 """Ages and lags grow without any change in the store, so the assessment is also repeated at this interval."""
 
@@ -40,6 +41,10 @@ async def run_assessor(client: Client, identity: str) -> None:
     logged = ""
     while True:
         try:
+            if not await is_accessible(client):
+                log.info("this server assesses the cluster at each scrape, because its store user is restricted")
+                await asyncio.sleep(_RESTRICTED_S)
+                continue
             async with client.election(ELECTION).lead(identity, failure_timeout_s(_TTL_S)) as leadership:
                 log.info("became the assessor of the cluster")
                 await leadership.during(_lead(client, leadership))

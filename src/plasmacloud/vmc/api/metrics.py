@@ -22,7 +22,7 @@ from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.control.conditions import Effect
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.api.usage import usage_metrics
-from plasmacloud.vmc.model.assessment import FEW_VMS, Summary, is_current, read_summary
+from plasmacloud.vmc.model.assessment import FEW_VMS, Summary, is_accessible, is_current, read_summary
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.service.host_status import HOST_STATES, host_statuses
 from plasmacloud.vmc.service.machine_loss import MachineLosses
@@ -109,7 +109,8 @@ async def _visible_page(client: Client, actor: Actor, summary: Summary | None) -
         return summary.metrics.encode()
     losses, site = (await read_protections(client)).losses, SiteState.of(await read_keys(client, SITES))
     # The alerts for lost hosts and VMs must work without an assessor, but all servers must not simulate in its place.
-    return cluster_page(losses, await read_networks(client), site, simulate=len(losses.inventory.vms) <= FEW_VMS)
+    simulate = len(losses.inventory.vms) <= FEW_VMS or not await is_accessible(client)
+    return cluster_page(losses, await read_networks(client), site, simulate=simulate)
 
 
 def cluster_page(losses: MachineLosses, networks: NetworkState, site: SiteState, *, simulate: bool = True) -> bytes:

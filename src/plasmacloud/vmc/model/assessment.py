@@ -41,6 +41,15 @@ async def read_summary(client: "Client") -> tuple[Summary | None, int]:
     return None, 0
 
 
+async def is_accessible(client: "Client") -> bool:
+    """Return whether the store user may read the assessment. One from an earlier release need not."""
+    try:
+        await client.get(SUMMARY, count_only=True)
+    except RequestRefused:
+        return False
+    return True
+
+
 async def is_current(client: "Client", summary: Summary) -> bool:
     """Return whether no assessed record has been written or deleted since. Raises `ClientError`."""
     since = summary.revision + 1
