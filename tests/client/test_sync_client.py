@@ -7,7 +7,7 @@ import pytest
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, DeadlineExceeded, DeadlineNotExecuted, NotExecuted, SyncClient
 
-NEED_A_LOOP = {"mirror"}
+NEED_A_LOOP = {"mirror", "share_watch"}
 
 
 def public(kind: type) -> set[str]:

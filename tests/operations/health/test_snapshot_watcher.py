@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from client_calls import repeat_until_known
@@ -79,6 +80,10 @@ class Busy:
         self.story.run(**{f"v{number}": 1 for number in range(20)})
         self.looks = 0
         self.view = {}
+        self.mirror = Mock(revision=1)
+
+    async def keep_asking(self) -> None:
+        await asyncio.sleep(10 * DEADLINE_S)
 
     def current(self) -> Snapshot:
         self.looks += 1
@@ -98,8 +103,9 @@ def test_events_and_cached_pages_are_bounded_under_constant_change(monkeypatch: 
 
     async def watch() -> LivePages:
         live = LivePages(Busy())  # type: ignore[arg-type]
-        running = asyncio.create_task(live.run())
+        running = asyncio.create_task(live.run(None))
         while live.version < 120:
+            await live.wake()
             before = live.version
             for number in range(30):
                 live.page(audience, f"/vms/nobody-{before}-{number}")

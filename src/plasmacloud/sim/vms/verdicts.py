@@ -15,7 +15,7 @@ from plasmacloud.sim.vms import replication, volume_tasks
 from plasmacloud.sim.vms.replication import NAMES, Decide, World
 from plasmacloud.sim.vms.volume_tasks import missing_at_rest
 from plasmacloud.vmc.model.records import Copies
-from plasmacloud.vmc.storage.builtin.decisions.state import MirrorState, PoolView, ReplicaState, Step
+from plasmacloud.vmc.storage.builtin.decisions.state import Commit, MirrorState, PoolView, ReplicaState, Step
 from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
 from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Vm
 
@@ -24,7 +24,7 @@ __all__ = ["Verdict", "missing_at_rest", "successors", "wrong_state", "wrong_ste
 
 class Verdict(Enum):
     INTERRUPTED = "its links are interrupted"
-    RECONNECTABLE = "an interruption has ended"
+    RECONNECTABLE = "an interruption of its network or power has ended"
     POORLY_CONNECTED = "it is poorly connected"
     UNREACHABLE = "the host cannot reach it"
     RETURNED = "an outdated replica has returned"
@@ -46,7 +46,7 @@ def _inputs(copies: Copies, replica: ReplicaState, view: PoolView) -> dict[Verdi
     dropped = frozenset(copies.holders) - {copies.joining, *copies.complete}
     return {
         Verdict.INTERRUPTED: {"interrupted": frozenset(replica.mirrors)},
-        Verdict.RECONNECTABLE: {"reconnectable": view.linked},
+        Verdict.RECONNECTABLE: {"reconnectable": view.linked, "kept_power": view.linked},
         Verdict.POORLY_CONNECTED: {"poorly_connected": itself, "well_connected": frozenset(view.alive)},
         Verdict.UNREACHABLE: {"host_reaches": dict.fromkeys(view.alive, True) | {view.name: False}},
         Verdict.RETURNED: {"outdated": dropped},
@@ -82,6 +82,10 @@ class _Convinced:
             changes = _inputs(vm.copies, replica, view)[verdict]
             replica = replace(replica, **{name: it for name, it in changes.items() if hasattr(replica, name)})
             view = replace(view, **{name: it for name, it in changes.items() if not hasattr(replica, name)})
+        if view.kept_power and not disk.open:  # The model has the handover after a power cut, but no guest restart.
+            step = self.decide(vm, replace(disk, lost_generation=disk.generation), replica, view)
+            if isinstance(step, Commit):
+                return step
         return self.decide(vm, disk, replica, view)
 
 
