@@ -28,6 +28,9 @@ from plasmacloud.vmc.ec2.listing import Listing, select
 from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.ec2.view import ProjectView
 from plasmacloud.vmc.model.ec2_keys import prefix_of
+from plasmacloud.vmc.model.inventory import InventoryReader
+from plasmacloud.vmc.model.replica_status import replica_status_in
+from plasmacloud.vmc.service.vms.live_inventory import ClusterRecords
 
 few = settings(max_examples=30, deadline=None)
 
@@ -91,8 +94,9 @@ def test_ec2_records_are_listed_only_in_their_project(projects, names):
         for project in projects
         for record_id, record in records[project].items()
     }
+    cluster = ClusterRecords(InventoryReader().read(store), replica_status_in(store), store)
     for project in projects:
-        key_pairs = ProjectView(store, project, UNRESTRICTED).key_pairs.values()
+        key_pairs = ProjectView(cluster, project, UNRESTRICTED).key_pairs.values()
         assert [(it.name, it.description) for it in key_pairs] == [(name, project) for name in names]
 
 
