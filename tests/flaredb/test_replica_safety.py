@@ -102,10 +102,7 @@ def appending(term, index=2, **fields):
 async def test_neither_an_answer_nor_a_checkpoint_precedes_the_sync_of_the_log(tmp_path, message):
     async with running(tmp_path, LEADER, 3) as store:
         store.links.post = mock.Mock()
-        with (
-            mock.patch.object(store.wal, "append_now", return_value=False),
-            mock.patch.object(store.wal, "append") as held,
-        ):
+        with mock.patch.object(store.wal, "append") as held:
             await deliver(store, message)
             await deliver(store, message)
         sealing = asyncio.create_task(store.maintenance.seal())

@@ -11,7 +11,7 @@ from plasmacloud.chainfire.replica.batching import DEFAULT_LIMIT_S
 from plasmacloud.chainfire.snapshots.transfer import TransferConfig
 from plasmacloud.chainfire.state.cluster_version import NEWEST
 from plasmacloud.raft.state import Config as RaftConfig
-from plasmacloud.raft_storage.wal import DEFAULT_QUICK_S, DEFAULT_SEGMENT_BYTES, DEFAULT_WINDOW_BYTES
+from plasmacloud.raft_storage.wal import DEFAULT_SEGMENT_BYTES, DEFAULT_WINDOW_BYTES
 
 
 class Tuning(msgspec.Struct, frozen=True, kw_only=True):
@@ -26,7 +26,7 @@ class Tuning(msgspec.Struct, frozen=True, kw_only=True):
     transfer: TransferConfig = TransferConfig()
     segment_bytes: int = DEFAULT_SEGMENT_BYTES
     window_bytes: int = DEFAULT_WINDOW_BYTES  # the newest log entries, kept in memory
-    quick_sync_s: float = DEFAULT_QUICK_S  # a sync faster than this may be waited for inline
+    quick_sync_s: float = 0.0  # above 0, syncs may block the event loop and its heartbeats; see `Wal.append_now`
     batch_bytes: int = 1 << 20  # a batch of commands is closed beyond this size
     entry_bytes: int = 4 << 20  # an entry of several batches is closed beyond this size
     gather_s: float = DEFAULT_LIMIT_S  # longest wait for more commands to share an entry with

@@ -70,10 +70,7 @@ async def follower(directory):
 @asynchronous
 async def test_neither_an_append_nor_its_repetition_is_acknowledged_before_a_slow_disk_has_it(tmp_path):
     async with follower(tmp_path) as (member, link):
-        with (
-            mock.patch.object(member.wal, "append_now", return_value=False),
-            mock.patch.object(member.wal, "append") as held,
-        ):
+        with mock.patch.object(member.wal, "append") as held:
             for _ in range(2):
                 deliver(
                     member, MessageType.APPEND, index=1, log_term=1, entries=[make_entry(2, 2, EntryKind.EMPTY, b"")]
@@ -84,6 +81,17 @@ async def test_neither_an_append_nor_its_repetition_is_acknowledged_before_a_slo
             member.wal.append(*write.args)
         await wait_until_async(lambda: member.fatal.done() or link.messages(MessageType.APPEND_RESPONSE))
         assert (member.fatal.done(), member.wal.durable_index) == (False, 2)
+
+
+@asynchronous
+async def test_heartbeats_are_answered_while_a_disk_that_was_fast_stalls(tmp_path):
+    async with follower(tmp_path) as (member, link):
+        member.wal.metrics.last_sync_s = 0.0
+        with mock.patch.object(member.wal, "append") as held:
+            deliver(member, MessageType.APPEND, index=1, log_term=1, entries=[make_entry(2, 2, EntryKind.EMPTY, b"")])
+            deliver(member, MessageType.HEARTBEAT)
+            await wait_until_async(lambda: len(link.messages(MessageType.HEARTBEAT_RESPONSE)) == 2)
+        assert (held.called, member.wal.durable_index) == (True, 1), "the event loop has waited for the sync"
 
 
 @pytest.mark.parametrize("end", ["stop", "deadline", "no leader"])

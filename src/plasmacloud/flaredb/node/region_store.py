@@ -188,10 +188,7 @@ class RegionStore:
             writes, messages = self.groups.turn(self.wal.durable_index)
             if writes:
                 entry = make_entry(1, self.groups.sequence, EntryKind.COMMANDS, encode(writes))
-                if not messages and self.wal.append_now(None, [entry]):
-                    self._turn_soon()
-                else:
-                    self.wal.append(None, [entry], self._turn_soon)
+                self.wal.append(None, [entry], self._turn_soon)
         except Exception as error:  # noqa: BLE001 - continuing after a partial turn is unsafe
             self.fail(error)
             return
