@@ -2,9 +2,10 @@
 
 from collections import Counter
 
+import pytest
 from vm_cluster import Cluster
 
-from plasmacloud.vmc.controller.returning_hosts import GRACE_S
+from plasmacloud.vmc.controller.returning_hosts import GRACE_S, STARTING_S
 
 NAMES = "abcdef"
 
@@ -52,6 +53,20 @@ def test_a_host_that_does_not_come_back_is_waited_for_only_for_a_moment() -> Non
     cluster.here_s = GRACE_S
     cluster.settle()
     assert spread(cluster) == {"h1": 3, "h3": 3}
+
+
+@pytest.mark.parametrize(("here_s", "expected"), [(2 * GRACE_S, {"h1": 3, "h2": 3}), (STARTING_S, {"h1": 6})])
+def test_hosts_whose_agents_are_still_starting_are_waited_for_longer(here_s, expected) -> None:
+    cluster = stopped(running_on="h3")
+    cluster.here_s = here_s
+    cluster.boot("h1")
+    for host in ("h2", "h3"):
+        cluster.lives[host] += 1
+        cluster.lease(host)
+    cluster.settle()
+    cluster.boot("h2")
+    cluster.settle(after_s=0.5)
+    assert spread(cluster) == expected
 
 
 def test_hosts_that_get_no_vms_are_not_waited_for() -> None:

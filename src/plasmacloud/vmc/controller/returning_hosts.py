@@ -9,12 +9,15 @@ from typing import Final
 from plasmacloud.vmc.model.inventory import Inventory
 
 GRACE_S: Final = 5.0
-"""The longest delay, counted from when the controller's host got its first lease."""
+"""The delay, counted from when the controller's host got its first lease."""
+STARTING_S: Final = 30.0
+"""The delay while most hosts with a lease are still starting their agents."""
 
 
 def wait_s(inventory: Inventory, here_s: float) -> float:
     """Return how much longer placement should wait, or 0. ``here_s`` is the uptime of the controller's host."""
-    left_s = GRACE_S - here_s
+    are_ready = [host.ready for host in inventory.hosts.values() if host.lease is not None]
+    left_s = (STARTING_S if 2 * sum(are_ready) < len(are_ready) else GRACE_S) - here_s
     return left_s if left_s > 0 and missing_hosts(inventory) else 0.0
 
 
