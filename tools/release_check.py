@@ -8,6 +8,7 @@ Exit status: 0 if all chosen steps have passed, 1 if one failed, 130 after Ctrl-
 
 import argparse
 import hashlib
+import os
 import shlex
 import shutil
 import subprocess
@@ -19,6 +20,7 @@ from pathlib import Path
 from tools.long_command import ROOT, interrupt_on_signals, run
 from tools.manual import figures
 from tools.mutation.sites import KINDS
+from tools.other_load import VERDICT_ONLY, others_cpu_s, why_verdict_only
 from tools.run_canary import MUST_FAIL
 
 from plasmacloud.lab.engine.plan import COMPLETE
@@ -115,8 +117,12 @@ def check(steps: Steps, out: Path, digest: str, *, resume: bool) -> bool:
         (out / step).mkdir(parents=True)
         command = [word.format(out=out / step / "evidence") if word == _OUT else word for word in template]
         print(f"release-check: step {number} of {len(steps)}, {step}: {shlex.join(command)}", flush=True)
-        started_s = time.monotonic()
+        started_s, others_s = time.monotonic(), others_cpu_s()
         outcome = "passed" if run(command, _STEP_S) else "FAILED"
+        reason = why_verdict_only(others_cpu_s() - others_s, time.monotonic() - started_s, os.environ)
+        if reason and step.startswith("lab/"):
+            (out / step / VERDICT_ONLY).write_text(reason)
+            print(f"release-check: the times of {step} will not be published, because {reason}", flush=True)
         (out / step / "result").write_text(f"{outcome} {digest}")
         print(f"release-check: {step} {outcome} after {time.monotonic() - started_s:.0f} s", flush=True)
     failed = [step for step in steps if state_of(step, out, digest) != "passed"]

@@ -16,6 +16,7 @@ from tools.manual.figures import (
     write_benchmark,
     write_results,
 )
+from tools.other_load import VERDICT_ONLY
 
 from plasmacloud import __version__
 from plasmacloud.base.errors import PlasmaError
@@ -66,6 +67,21 @@ def test_the_reports_of_single_steps_are_merged_without_the_canaries(tmp_path):
     steps = [replace(report, results=[result]) for result in (*report.results, canary)]
     write_results(saved(tmp_path, steps), page := tmp_path / "results.md")
     assert page.read_text() == results_page(report)
+
+
+def test_a_step_that_shared_the_machine_publishes_its_verdict_alone(tmp_path):
+    report = read_report(FACTS)
+    first, *others = report.results
+    paths = []
+    for step, results in {"idle": [first], "shared": others}.items():
+        (folder := tmp_path / step / "evidence").mkdir(parents=True)
+        paths += saved(folder, [replace(report, results=results)])
+    (tmp_path / "shared" / VERDICT_ONLY).touch()
+    write_results(paths, page := tmp_path / "results.md")
+    published = read_report(page.with_suffix(".json")).results
+    assert [(it.verdict, it.lost) for it in published] == [(it.verdict, it.lost) for it in report.results]
+    assert [it for it in published if it.distributions] == [first]
+    assert not [text for text in ("named in", "## Network faults", "## IAM faults") if text in page.read_text()]
 
 
 def test_each_partial_failure_gets_a_row_with_its_verdict(tmp_path):

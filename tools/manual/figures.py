@@ -13,11 +13,14 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
+from msgspec.structs import replace
+from tools.other_load import VERDICT_ONLY
 from tools.run_canary import MUST_FAIL
 
 from plasmacloud import __version__
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.lab.engine.evidence import cpu_model
+from plasmacloud.lab.engine.metrics import OF_FAULT
 from plasmacloud.lab.report.behavior import (
     RunReport,
     encode_facts,
@@ -72,11 +75,12 @@ In `plasma lab run iam-failover`, each fault lasts four seconds, and callers obs
 
 def results_page(report: RunReport) -> str:
     states = [state for result in report.results for state in result.degraded]
+    has_faults = any(OF_FAULT in name for result in report.results for name in result.distributions)
     sections = (
         render_page(report),
         _PARTIAL_FAILURES + render_partial_failures(report),
-        _NETWORK_FAULTS + render_faults(report),
-        _IAM_FAULTS + render_states(states),
+        _NETWORK_FAULTS + render_faults(report) if has_faults else "",
+        _IAM_FAULTS + render_states(states) if states else "",
     )
     return without_repetition("".join(sections))
 
@@ -102,7 +106,7 @@ def write_results(reports: Iterable[Path], page: Path = RESULTS) -> None:
 
     After a late fix, only some steps are repeated. The page names each of them with its commit.
     """
-    runs = [read_report(path) for path in reports]
+    runs = [_publishable(path) for path in reports]
     if len({(each.run.plasmacloud, each.run.cpu_count, each.run.cpu_model) for each in runs}) != 1:
         raise PlasmaError("the lab's reports come from different releases or machines")
     first = min((each.run for each in runs), key=lambda run: run.started)
@@ -111,6 +115,18 @@ def write_results(reports: Iterable[Path], page: Path = RESULTS) -> None:
     facts = page.with_suffix(".json")
     facts.write_bytes(encode_facts(RunReport(run=first, results=[result for result, _ in shown], repeated=repeated)))
     page.write_text(results_page(read_report(facts)))
+
+
+def _publishable(path: Path) -> RunReport:
+    """Read ``STEP/evidence/report.json``, without its times if the release check has marked the step."""
+    report = read_report(path)
+    if not (path.parents[1] / VERDICT_ONLY).exists():
+        return report
+    results = [
+        replace(result, distributions={}, degraded=[], checks=[replace(check, measured="-") for check in result.checks])
+        for result in report.results
+    ]
+    return replace(report, results=results)
 
 
 def benchmark_commands(page: Path = BENCHMARKS) -> dict[str, str]:
