@@ -18,6 +18,7 @@ obey() { # Run a command from the console: `fill` writes a file of 16 MiB, and `
     fill) dd if=/dev/random of=/data/filler bs=1M count=16 iflag=fullblock conv=fsync 2>/dev/null ;;
     trim) rm -f /data/filler && sync && fstrim /data ;;
     slow) : >/slow ;; # Commit only twice a second.
+    fast) rm -f /slow ;;
     measure) $reference && measure ;;
     *) return ;;
   esac && echo "DONE $1."

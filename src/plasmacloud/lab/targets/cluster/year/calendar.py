@@ -25,6 +25,11 @@ def stages_of(month: int, months: int, parts: Collection[str]) -> list[list[str]
     return [events for stage in (*yearly, *_STAGES) if (events := [event for event in stage if event in parts])]
 
 
+def is_busy(month: int, events: Collection[str]) -> bool:
+    """Return whether the Linux guest writes at its full rate. Under emulation, that occupies a core."""
+    return month % 3 == 1 or not set(events) <= set(MONTHLY)
+
+
 def events_of(month: int, months: int, parts: Collection[str]) -> list[str]:
     """Return a month's events, without the final power cut."""
     return [event for stage in stages_of(month, months, parts) for event in stage]

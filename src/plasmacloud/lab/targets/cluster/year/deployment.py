@@ -38,7 +38,7 @@ class YearDeployment(Deployment):
     """Three machines. Each host has its pool on an in-memory drive of ``drive_bytes``."""
 
     storage_workers = 1
-    host_memory = "2GiB"
+    host_memory = "2560MiB"
 
     def __init__(self, directory: Path, drive_bytes: int, lease_s: int, *, has_backups: bool) -> None:
         unused_roles = ("objects", "metrics", *(() if has_backups else ("backup",)))

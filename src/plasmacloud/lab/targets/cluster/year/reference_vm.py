@@ -49,7 +49,7 @@ class ReferenceVm:
         self._storm = storm
         self._commits: set[Commit] = set()
         self._positions: dict[Path, int] = {}
-        self._slowed_boots = 0
+        self._pace = (0, "")
 
     async def launch(self, tag: str) -> None:
         """Create the VM, and wait for its first transaction."""
@@ -73,7 +73,7 @@ class ReferenceVm:
             return "" if self._commits else f"{NAME} commits no transaction"
 
         await storm.require("healing/start", booting, BOOT_S)
-        await self.slow_down()
+        await self.set_pace(is_busy=False)
 
     def read_console(self) -> None:
         """Take in the guest's new boots and commits from its console log on every host."""
@@ -93,12 +93,13 @@ class ReferenceVm:
                         storm.journal.observations.acknowledged += 1
                         guest.progress_s = guest.hosts[file.parents[2].name] = time.monotonic()
 
-    async def slow_down(self) -> None:
-        """Limit a guest that has booted to two transactions a second. Under emulation, it would occupy a core."""
+    async def set_pace(self, *, is_busy: bool) -> None:
+        """Let the guest write at its full rate, or limit it to two transactions a second until it boots again."""
         boots = len(self._storm.consoles.guest(self._storm.disks[NAME].uuid).boots)
-        if boots > self._slowed_boots:
-            await self._type("slow")
-            self._slowed_boots = boots
+        command = "fast" if is_busy else "slow"
+        if (boots, command) != self._pace:
+            await self._type(command)
+            self._pace = boots, command
 
     async def trim(self) -> None:
         """Let the guest write, delete and trim a file, which must free its space on every replica."""

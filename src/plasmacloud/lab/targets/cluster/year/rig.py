@@ -110,6 +110,8 @@ class YearRig(DeploymentRig):
 
     async def _run_stage(self, year: Year, events: list[str], restraint: Restraint) -> None:
         self._begin(" and ".join(events))
+        if year.reference is not None:
+            await year.reference.set_pace(is_busy=calendar.is_busy(year.month, events))
         began_s = time.monotonic()
         await run_all(*(_EVENTS[event](year) for event in events))
         await heal(year.storm)
@@ -117,7 +119,7 @@ class YearRig(DeploymentRig):
             await witness.require_protection(year)
         await restraint.judge()
         if year.reference is not None:
-            await year.reference.slow_down()
+            await year.reference.set_pace(is_busy=False)
         year.observations.events += [Event(year.month, it, round(time.monotonic() - began_s, 1)) for it in events]
 
     def _begin(self, activity: str) -> None:

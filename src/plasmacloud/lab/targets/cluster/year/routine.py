@@ -18,6 +18,8 @@ from plasmacloud.lab.targets.cluster.year.state import Year
 
 _TAG: Final = "important"
 _KEPT_BACKUPS: Final = 2
+_MEMORY_MIB: Final = {1: 64, 4: 512, 7: 128, 11: 256, 14: 64}
+"""The residents that are larger than the rest, by their number."""
 _ONE_VOLUME, _TWO_VOLUMES, _THREE_REPLICAS = 200, 0, 210
 """Variants of `launch_vm`."""
 _FIRST_SNAPSHOT, _SECOND_SNAPSHOT = 0, 20
@@ -47,7 +49,8 @@ async def _launch_residents(year: Year) -> None:
         is_important = vm in year.important
         variant = _TWO_VOLUMES if is_important else most_replicas if number % 5 == 2 else _ONE_VOLUME
         labels = {"spread": year.group_of(vm), "tags": [_TAG] if is_important else []}
-        await launch_vm(year.storm, Step(1, "launch", vm, variant=variant), labels=labels)
+        step = Step(1, "launch", vm, variant=variant)
+        await launch_vm(year.storm, step, labels=labels, memory_mib=_MEMORY_MIB.get(number % 20, 32))
 
 
 async def _launch_visitors(year: Year, month: int) -> None:

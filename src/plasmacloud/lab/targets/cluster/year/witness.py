@@ -21,7 +21,7 @@ _ROUND_TRIP_MS: Final = 50
 class WitnessDeployment(YearDeployment):
     """Each machine is a zone, and each server has enough memory for all guests."""
 
-    machine_roles, witness, host_memory = _ROLES, _WITNESS, "4GiB"
+    machine_roles, witness, host_memory = _ROLES, _WITNESS, "5GiB"
 
     async def start(self) -> None:
         await super().start()

@@ -33,11 +33,12 @@ async def launch_vm(
     root_bytes: int = 3 * MIB,
     *,
     labels: Mapping[str, object] | None = None,
+    memory_mib: int = 32,
 ) -> None:
     """Create the step's VM from an image whose content is ``root``. The model ignores the settings in ``labels``."""
     key, equipment = f"vm/{step.vm}", storm.equipment
     network = f"bridge:{BRIDGE}" if Equipment.BRIDGES in equipment and "@" not in step.vm else "none"
-    settings: dict[str, Value] = {"memory_mib": 32, "network": network}
+    settings: dict[str, Value] = {"memory_mib": memory_mib, "network": network}
     settings |= storm.deployment.replica_setting(step.pick(2, 3, digit=1))
     sizes = {ROOT: root_bytes} | step.pick({DATA: 4 * MIB}, {DATA: 3 * MIB}, {}, digit=2)
     disks = {name: {"size_bytes": size} for name, size in sizes.items() if name != ROOT}
