@@ -31,17 +31,24 @@ _STATUS_S: Final = 2.0
 class ClusterRig(OperatorRig):
     """The machines and their `plasma server` processes. Methods raise `WaitTimeout` if the cluster fails a step."""
 
-    def __init__(self, plan: ScenarioPlan, data: Path, recorder: Recorder, role_names: Sequence[str]) -> None:
+    def __init__(
+        self, plan: ScenarioPlan, data: Path, recorder: Recorder, role_names: Sequence[str], others: Sequence[str] = ()
+    ) -> None:
+        """``others`` are further machines on the network, which do not join the cluster."""
         super().__init__(plan, data, recorder)
         self.roles_flag = ("--roles", ",".join(role_names))
         self.names = tuple(f"h{number + 1}" for number in range(plan.nodes))
-        self.machines = Machines(self.names, self._logs)
+        self.machines = Machines((*self.names, *others), self._logs)
         settings = LONG_TIMERS if plan.untimed or plan.nodes > len(NAMES) else {}
         machines = tuple(
             MachinePlan(
-                name, self.machines.address(name), data.absolute() / name, roles(*role_names), environment=settings
+                name,
+                self.machines.address(name),
+                data.absolute() / name,
+                {} if name in others else roles(*role_names),
+                environment=settings,
             )
-            for name in self.names
+            for name in (*self.names, *others)
         )
         self._cloud = LocalCloud(CloudPlan(machines), self._logs, self.machines, timeout_s=2 * plan.recovery_deadline_s)
         self._servers = self._cloud.servers
@@ -65,8 +72,12 @@ class ClusterRig(OperatorRig):
 
     def module(self, host: str, module: str, *arguments: str | Path, log: str | Path) -> ManagedProcess:
         """Return a process that runs a Python module on a machine. A relative ``log`` is part of the evidence."""
-        argv = [*self.machines.inside(host), sys.executable, "-m", module, *map(str, arguments)]
-        return ManagedProcess(module, argv, log_path=self._logs / log, env=self._servers[host].environment())
+        return self._python(host, "-m", module, *arguments, log=log)
+
+    def _python(self, host: str, flag: str, program: str, *arguments: str | Path, log: str | Path) -> ManagedProcess:
+        argv = [*self.machines.inside(host), sys.executable, flag, program, *map(str, arguments)]
+        _, environment = self._cloud.command(on=host)
+        return ManagedProcess(program, argv, log_path=self._logs / log, env=environment)
 
     async def run_module(self, host: str, module: str, *arguments: str | Path) -> tuple[int, str]:
         """Run a Python module on a machine, and return its exit status and output."""
@@ -99,7 +110,9 @@ class ClusterRig(OperatorRig):
         for name, socket in sockets.items():
             if name not in self._shells or not self._shells[name].running:
                 socket.unlink(missing_ok=True)
-                self._shells[name] = self.module(name, remote_shell.__name__, folder, socket.name, log="shells.log")
+                self._shells[name] = self._python(
+                    name, "-I", remote_shell.__file__, folder, socket.name, log="shells.log"
+                )
                 self._shells[name].start()
         await self.until(
             "all machines accept logins", lambda: asyncio.to_thread(all, map(Path.exists, sockets.values()))
@@ -133,6 +146,14 @@ class ClusterRig(OperatorRig):
     async def ask(self, host: str, *words: str) -> Any:
         return msgspec.json.decode(await self.plasma(host, "-o", "json", *words))
 
+    async def pair_sites(self, first: str, second: str) -> None:
+        """Pair the clusters of two machines. The token stays out of the evidence."""
+        try:
+            token = await self._cloud.plasma("site", "token", on=first)
+            await self._cloud.plasma("site", "pair", token.strip(), on=second)
+        except CloudError as error:
+            raise WaitTimeout(str(error)) from error
+
     async def until_protected(self) -> None:
         async def is_protected() -> bool:
             await asyncio.sleep(_STATUS_S)
@@ -156,6 +177,11 @@ class ClusterRig(OperatorRig):
         except CloudError as error:
             raise WaitTimeout(str(error)) from error
 
+    async def init(self, host: str, *flags: str | Path) -> str:
+        """Run `plasma cluster init`, and return what it has printed."""
+        self._servers[host].start("cluster", "init", *self._identity(host), *flags)
+        return await self.until_logged(self._servers[host].process, "nothing is protected")
+
     async def init_and_join(
         self,
         everywhere: Sequence[str | Path],
@@ -167,16 +193,27 @@ class ClusterRig(OperatorRig):
         ``own`` has further flags for each machine.
         """
         own = own or dict.fromkeys(self.names, ())
-        self._servers["h1"].start("cluster", "init", *self._identity("h1"), *everywhere, *own["h1"], *first)
-        tokens = re.findall(
-            r"plasma cluster join (\S+)", await self.until_logged(self._servers["h1"].process, "nothing is protected")
-        )
+        tokens = re.findall(r"plasma cluster join (\S+)", await self.init("h1", *everywhere, *own["h1"], *first))
         for _ in self.names[len(NAMES) :]:
             tokens.append((await self.ask("h1", "cluster", "token"))["token"])
         for host, token in zip(self.names[1:], tokens, strict=True):
             self._servers[host].start("cluster", "join", token, *self._identity(host), *everywhere, *own[host])
         for host in self.names[1:]:
             await self.until_logged(self._servers[host].process, f"{host} at {self.machines.address(host)} ")
+
+    async def restart(self, host: str, python: Path) -> None:
+        """Stop a machine's `plasma server`, start that of another release, and wait until its roles are ready."""
+        server = self._servers[host]
+        await server.process.stop_async(self.plan.recovery_deadline_s)
+        self.use_python(host, python)
+        server.start()
+        await self.until_ready(host)
+
+    async def until_ready(self, *hosts: str) -> None:
+        async def are_ready() -> bool:
+            return not any(self._servers[host].problems() for host in hosts)
+
+        await self.until(f"all roles are ready on {', '.join(hosts)}", are_ready)
 
     async def terminate_all(self) -> None:
         """Send SIGTERM to every `plasma server` at once, as an orderly power-off does, and wait for them to exit."""
@@ -263,5 +300,5 @@ class ClusterRig(OperatorRig):
         return server.log_path.read_text(errors="replace")
 
     def _keep_logs(self) -> None:
-        for log in self.data.glob("h*/server/log/*.log"):
+        for log in self.data.glob("*/server/log/*.log"):
             shutil.copyfile(log, self._logs / f"{log.parents[2].name}-{log.stem}-boot-{self._boots}.log")

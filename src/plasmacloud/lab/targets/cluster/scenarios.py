@@ -23,6 +23,7 @@ from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
 from plasmacloud.lab.targets.cluster.scale_steps import drive_scale
 from plasmacloud.lab.targets.cluster.shutdown_steps import drive_shutdown
 from plasmacloud.lab.targets.cluster.upgrade.steps import drive_plain_upgrade, drive_upgrade
+from plasmacloud.lab.targets.cluster.upgrade.stored_data import SECOND_SITE
 from plasmacloud.lab.targets.vmc.scenarios import find_qemu
 from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.verify.checks import Check, Verdict, shorten
@@ -36,6 +37,7 @@ _DEADLINE_S = 180.0
 _UPGRADE = (
     f"three machines are upgraded from release {PREVIOUS_RELEASE} under Linux guests, S3 uploads and metrics writers"
 )
+_UPGRADE_CHECKS = ("data", "no-restart", "disks-sound", "upgraded")
 
 
 def check_observed(case: Case, name: str) -> Check:
@@ -96,6 +98,7 @@ class _ClusterSuite(OperatorSuite):
     """A suite on one cluster of three machines with these ``roles``."""
 
     roles: ClassVar[tuple[str, ...]] = ("store", "pool", "host")
+    other_machines: ClassVar[tuple[str, ...]] = ()
 
     @abstractmethod
     async def steps(self, rig: ClusterRig) -> None: ...
@@ -104,7 +107,7 @@ class _ClusterSuite(OperatorSuite):
         return machines_problem() or find_qemu()[1]
 
     def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
-        return ClusterRig(plan, data, recorder, self.roles)
+        return ClusterRig(plan, data, recorder, self.roles, self.other_machines)
 
     async def drive(self, rig: AnyRig) -> None:
         assert isinstance(rig, ClusterRig)
@@ -143,10 +146,12 @@ class DisasterRecovery(_ClusterSuite):
 class ClusterUpgrade(_ClusterSuite):
     name = "cluster-upgrade"
     must_hold = (
-        f"{_UPGRADE}, and one loses power and goes back on the way: nothing is lost, and only its guests restart"
+        f"{_UPGRADE}, and one loses power and goes back on the way: nothing is lost, only its guests restart, "
+        "the pool passes a scrub, and backups and the second site need no full copy"
     )
-    checks = ("data", "no-restart", "disks-sound", "upgraded")
-    roles = DisasterRecovery.roles
+    checks: ClassVar[tuple[str, ...]] = (*_UPGRADE_CHECKS, "converted", "backups-continue", "site-continues")
+    roles: ClassVar[tuple[str, ...]] = (*DisasterRecovery.roles, "api")
+    other_machines: ClassVar[tuple[str, ...]] = (SECOND_SITE,)
 
     def missing(self) -> str | None:
         return DisasterRecovery().missing() or why_no_history() or why_no_package()
@@ -158,6 +163,9 @@ class ClusterUpgrade(_ClusterSuite):
 class ClusterUpgradeFromPrevious(ClusterUpgrade):
     name = "cluster-upgrade-previous"
     must_hold = f"{_UPGRADE}, with one `plasma upgrade` each: nothing is lost, and no guest restarts"
+    checks = _UPGRADE_CHECKS
+    roles = DisasterRecovery.roles
+    other_machines = ()
 
     async def steps(self, rig: ClusterRig) -> None:
         await drive_plain_upgrade(rig)
@@ -178,10 +186,10 @@ class ClusterLinks(_ClusterSuite):
 class ClusterScale(_ClusterSuite):
     name = "cluster-scale"
     must_hold = (
-        "twelve machines (--nodes) join at once, replace a lost store member, boot together after a power cut, and are "
-        "upgraded with one command: nothing is lost, and the upgrade restarts no guest"
+        "twelve machines (--nodes) join at once, replace a lost store member, boot together after a power cut, are "
+        "upgraded with one command, and recover from an overload: nothing is lost, and the upgrade restarts no guest"
     )
-    checks = ("members", "data", "upgraded", "no-restart")
+    checks = ("members", "data", "upgraded", "no-restart", "starved")
     when_asked = True
 
     def missing(self) -> str | None:

@@ -20,6 +20,7 @@ from plasmacloud.lab.targets.cluster.releases import (
     previous_environment,
 )
 from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
+from plasmacloud.lab.targets.cluster.upgrade.stored_data import StoredData
 from plasmacloud.lab.targets.cluster.upgrade.workload import Workload
 
 
@@ -37,6 +38,8 @@ async def drive_upgrade(rig: ClusterRig) -> None:
     rig.track_writes("store", "pool", "objects", "metrics", hosts=("h2",))
     package = await asyncio.to_thread(current_package, rig.data.resolve() / "package")
     async with _previous_cluster(rig) as load:
+        stored = StoredData(rig)
+        await stored.create(_environment(rig, "old") / "bin" / "python")
         await rig.plasma("h1", "cluster", "level", "--hold")
         command = await rig.start_upgrade("h3", package, log="upgrade-killed.log")
         for line in ("upgrading h1", "h1: starting", "was accepted", "h2: draining"):
@@ -62,6 +65,7 @@ async def drive_upgrade(rig: ClusterRig) -> None:
         await _resume(rig, load, package, "h2")
         await _finish(rig, load)
         await load.audit(restarted=victims)
+        await stored.audit(_environment(rig, "new") / "bin" / "python")
 
 
 @contextlib.asynccontextmanager
