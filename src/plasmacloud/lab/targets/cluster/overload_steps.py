@@ -35,7 +35,7 @@ async def drive_overload(rig: ClusterRig) -> None:
 
     rig.progress.doing = "starving the machines"
     rig.record(FaultInjected, fault="cpu-starved", nodes=NAMES)
-    await run_all(_check_connections(rig, "during", STARVED_S, idle), *(_starve(rig, host) for host in NAMES))
+    await run_all(_check_connections(rig, "during", STARVED_S, idle), *(starve(rig, host) for host in NAMES))
     ended_s = time.monotonic()
     for vm in _VMS:
         await until_ticking(rig, vm)
@@ -45,7 +45,7 @@ async def drive_overload(rig: ClusterRig) -> None:
     await check_ticks(rig, _VMS)
 
 
-async def _starve(rig: ClusterRig, host: str) -> None:
+async def starve(rig: ClusterRig, host: str) -> None:
     rng, began_s, paused_s = random.Random(f"{rig.plan.seed} {host}"), time.monotonic(), 0.0
     while time.monotonic() < began_s + STARVED_S:
         try:

@@ -1,17 +1,23 @@
-"""The steps of ``cluster-scale``: many machines join at once, lose a store member and their power, and upgrade."""
+"""The steps of ``cluster-scale``: many machines join at once, lose a store member and their power, and upgrade.
+
+The guests write only every two seconds. An emulated BIOS polls its disk, so busier ones would use up a small computer.
+"""
 
 import asyncio
 import re
 import time
 
-from plasmacloud.guests.ticker import find_flaws, read_disk
+from plasmacloud.base.tasks import run_all
+from plasmacloud.guests.scribe import SLOW_BOOT_SECTOR, Report, disk_content, read_log, read_reports
+from plasmacloud.lab.targets.cluster.overload_steps import starve
 from plasmacloud.lab.targets.cluster.releases import PACKAGED_RELEASE, current_package
 from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
-from plasmacloud.lab.targets.cluster.workloads import printed_ticks, until_ticking
+from plasmacloud.verify.events import FaultInjected
 
 _LOST = "h3"
 _ZONES = 3
 _ASK_S = 3.0
+_SMALL = "--memory=32MiB", "--disk=3MiB", "--network=none"
 
 
 async def drive_scale(rig: ClusterRig) -> None:
@@ -21,8 +27,11 @@ async def drive_scale(rig: ClusterRig) -> None:
     await rig.init_and_join((), own=flags)
     await _expect_members(rig, zones, "after the joins")
     vms = [f"vm{number}" for number in range(len(rig.names) // 2)]
+    await rig.until_ready(*rig.names)
+    (image := rig.data.absolute() / "scribe.raw").write_bytes(disk_content(boot_sector=SLOW_BOOT_SECTOR))
+    await rig.plasma("h1", "image", "import", image, "--as=scribe", "--no-cloud-init")
     for vm in vms:
-        await rig.plasma("h1", "vm", "launch", "ticker", vm, "--within", "3m")
+        await rig.plasma("h1", "vm", "launch", "scribe", vm, *_SMALL, "--within=3m")
     await _until_running(rig, vms)
 
     await rig.cut_power(_LOST)
@@ -42,17 +51,32 @@ async def drive_scale(rig: ClusterRig) -> None:
     await rig.power_cycle()
     began_s = time.monotonic()
     await rig.boot_services()
-    for vm in vms:
-        await until_ticking(rig, vm)
+    await _until_writing(rig, vms)
     rig.measure("rto_ms", began_s)
-    await rig.until_protected()
+    await _until_running(rig, vms)
 
+    # Three machines that start all their roles at once can starve the others for longer than the default lease.
+    await rig.plasma("h1", "cluster", "failover", "set", "--lease=30s")
     await _upgrade(rig, vms)
+    await rig.plasma("h1", "cluster", "failover", "reset")
+
+    rig.record(FaultInjected, fault="cpu-starved", nodes=rig.names)
+    await run_all(*(starve(rig, host) for host in rig.names))
+    await _until_running(rig, vms)
     for vm in vms:
-        await rig.plasma("h1", "vm", "stop", vm)
-        printed = printed_ticks(rig, vm)
-        for file in await rig.current_replicas(vm):
-            rig.count_writes(f"ticks of {vm}", len(printed), len(find_flaws(read_disk(file), printed)))
+        await _audit(rig, vm)
+
+
+async def _audit(rig: ClusterRig, vm: str) -> None:
+    await rig.plasma("h1", "vm", "stop", vm)
+    written = {(report.length, report.last_writer) for report in _reports(rig, vm) if report.length}
+    for file in await rig.current_replicas(vm):
+        try:
+            stored = set(enumerate(read_log(0, file.read_bytes(), SLOW_BOOT_SECTOR), 1))
+        except ValueError as error:
+            rig.observe("data", f"a replica of {vm} is damaged: {error}", ok=False)
+        else:
+            rig.count_writes(f"records of {vm}", len(written), len(written - stored))
 
 
 async def _upgrade(rig: ClusterRig, vms: list[str]) -> None:
@@ -93,10 +117,23 @@ def _expect_keys(rig: ClusterRig, expected: set[str]) -> None:
 
 
 async def _until_running(rig: ClusterRig, vms: list[str]) -> None:
-    for vm in vms:
-        await until_ticking(rig, vm)
+    await _until_writing(rig, vms)
+    await rig.until_ready(*rig.names)
     await rig.until_protected()
 
 
+async def _until_writing(rig: ClusterRig, vms: list[str]) -> None:
+    before = {vm: _reports(rig, vm) for vm in vms}
+
+    async def have_written() -> bool:
+        return all(any(it.length > it.first_length for it in _reports(rig, vm) - before[vm]) for vm in vms)
+
+    await rig.until("all guests write", have_written)
+
+
+def _reports(rig: ClusterRig, vm: str) -> set[Report]:
+    return {report for console in rig.consoles(vm) for report in read_reports(console)}
+
+
 def _boots(rig: ClusterRig, vms: list[str]) -> int:
-    return sum(len(re.findall(rb"(?m)^boot", console)) for vm in vms for console in rig.consoles(vm))
+    return len({(vm, report.boot) for vm in vms for report in _reports(rig, vm)})
