@@ -13,6 +13,7 @@ import shutil
 import socket
 import ssl
 import statistics
+import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -158,9 +159,9 @@ async def _measure(cloud: LocalCloud, client: Client, http: aiohttp.ClientSessio
     await asyncio.sleep(_SETTLE_S)
     began = _cpu_s(cloud)
     await asyncio.sleep(_IDLE_S)
-    idle = {
-        f"idle {name} (% of a core)": 100 * (cpu_s - began[name]) / _IDLE_S for name, cpu_s in _cpu_s(cloud).items()
-    }
+    shares = {name: 100 * (cpu_s - began[name]) / _IDLE_S for name, cpu_s in _cpu_s(cloud).items()}
+    print("idle:", "; ".join(f"{name} {share:.1f} %" for name, share in shares.items()), file=sys.stderr)
+    idle = {f"idle {name} (% of a core)": shares[name] for name in cloud.servers}
     return {
         "status: CPU (ms)": 1000 * statistics.median([await _status_cpu_s(cloud) for _ in range(3)]),
         "scrape: CPU (ms)": await median_ms(CLUSTER_PORT, "/metrics", lambda: asyncio.sleep(0.5)),

@@ -36,7 +36,6 @@ LAYOUTS: dict[str, dict[str, str]] = {
         )
     },
     "vm": _VMS,
-    "vm-idle": _VMS,
     "leader-kill": {
         "system|verdict|trials|acknowledged writes|lost|outage p50 ms|p99 ms|maximum ms": (
             rf"(\S+) leader-kill +(\w+){_N * 6}"
