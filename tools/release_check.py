@@ -123,6 +123,9 @@ def check(steps: Steps, out: Path, digest: str, *, resume: bool) -> bool:
         if reason and step.startswith("lab/"):
             (out / step / VERDICT_ONLY).write_text(reason)
             print(f"release-check: the times of {step} will not be published, because {reason}", flush=True)
+        elif reason and step.startswith("figures/") and step != "figures/results":
+            outcome = "FAILED"
+            print(f"release-check: do not commit the table of {step}, because {reason}", flush=True)
         (out / step / "result").write_text(f"{outcome} {digest}")
         print(f"release-check: {step} {outcome} after {time.monotonic() - started_s:.0f} s", flush=True)
     failed = [step for step in steps if state_of(step, out, digest) != "passed"]

@@ -240,7 +240,7 @@ class Wal:
         Handing a request to another thread costs about as much as a fast disk takes to write it. A write counts as
         quick if no other is in flight, no segment has to be opened, and the last sync took less than ``quick_s``. A
         disk that turns slow can therefore block the caller for only one write. Even that is too long for a server,
-        because Raft takes a member that answers no heartbeat for dead.
+        because Raft takes a member that answers no heartbeat for dead. Only the simulator enables it.
 
         Raises the same errors as `append`, and `WriteFailed`.
         """

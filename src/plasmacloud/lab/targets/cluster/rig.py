@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from plasmacloud.base.process import ManagedProcess
+from plasmacloud.base.release_levels import LEVEL
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.status_poller import WaitTimeout
@@ -153,6 +154,12 @@ class ClusterRig(OperatorRig):
             await self._cloud.plasma("site", "pair", token.strip(), on=second)
         except CloudError as error:
             raise WaitTimeout(str(error)) from error
+
+    async def until_level_rises(self, host: str) -> None:
+        async def has_risen() -> bool:
+            return bool((await self.ask(host, "cluster", "level"))["level"] == LEVEL)
+
+        await self.until("the release level rises", has_risen)
 
     async def until_protected(self) -> None:
         async def is_protected() -> bool:

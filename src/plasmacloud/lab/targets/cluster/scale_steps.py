@@ -55,7 +55,7 @@ async def drive_scale(rig: ClusterRig) -> None:
     rig.measure("rto_ms", began_s)
     await _until_running(rig, vms)
 
-    # Three machines that start all their roles at once can starve the others for longer than the default lease.
+    # Three machines that start all their roles at once can starve the others for longer than their lease.
     await rig.plasma("h1", "cluster", "failover", "set", "--lease=30s")
     await _upgrade(rig, vms)
     await rig.plasma("h1", "cluster", "failover", "reset")

@@ -20,8 +20,8 @@ from plasmacloud.lab.targets.cluster.releases import (
     previous_environment,
 )
 from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
-from plasmacloud.lab.targets.cluster.upgrade.stored_data import StoredData
-from plasmacloud.lab.targets.cluster.upgrade.workload import Workload
+from plasmacloud.lab.targets.cluster.upgrade.stored_data import ARCHIVE_VM, StoredData
+from plasmacloud.lab.targets.cluster.upgrade.workload import VMS, Workload
 
 
 async def drive_plain_upgrade(rig: ClusterRig) -> None:
@@ -50,8 +50,8 @@ async def drive_upgrade(rig: ClusterRig) -> None:
         await _expect_level(rig, PREVIOUS_LEVEL, "before h3 is upgraded")
 
         await rig.until_protected()
-        victims = await load.guests_on("h2")
-        rig.observe("no-restart", f"h2 loses power with these guests: {', '.join(victims)}", ok=bool(victims))
+        victims = [vm for vm in (*VMS, ARCHIVE_VM) if (await rig.ask("h1", "vm", "show", vm))["host"] == "h2"]
+        rig.observe("no-restart", f"h2 loses power with these guests: {', '.join(victims)}", ok="db2" in victims)
         await rig.cut_power("h2")
         await load.until_writing()
         await rig.boot("h2")
@@ -65,7 +65,7 @@ async def drive_upgrade(rig: ClusterRig) -> None:
         await _resume(rig, load, package, "h2")
         await _finish(rig, load)
         await load.audit(restarted=victims)
-        await stored.audit(_environment(rig, "new") / "bin" / "python")
+        await stored.audit(_environment(rig, "new"), restarted=victims)
 
 
 @contextlib.asynccontextmanager
@@ -111,10 +111,7 @@ async def _resume(rig: ClusterRig, load: Workload, package: Path, remaining: str
 
 
 async def _finish(rig: ClusterRig, load: Workload) -> None:
-    async def has_risen() -> bool:
-        return bool((await rig.ask("h1", "cluster", "level"))["level"] == LEVEL)
-
-    await rig.until("the release level rises", has_risen)
+    await rig.until_level_rises("h1")
     status, output = await rig.run("h3", "upgrade", "--back")
     is_refused = status == ExitCode.NOT_EXECUTED and f"release level {LEVEL}" in output
     rig.observe("upgraded", f"going back at level {LEVEL} exits with {status}", ok=is_refused)

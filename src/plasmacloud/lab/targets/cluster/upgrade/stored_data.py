@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
@@ -14,9 +15,9 @@ from plasmacloud.lab.targets.cluster.rig import ClusterRig
 from plasmacloud.lab.targets.cluster.workloads import check_ticks, until_ticking
 
 SECOND_SITE: Final = "b1"
-_VM: Final = "archive"
+ARCHIVE_VM: Final = "archive"
 _COLD_BYTES: Final = 64 << 20
-"""The incompressible data behind the guest's ticks. It never changes, so only a full copy reads or sends it."""
+"""The incompressible data behind the guest's ticks. It never changes, so only a full copy sends it."""
 _ASK_S: Final = 2.0
 
 
@@ -26,7 +27,7 @@ class StoredData:
     def __init__(self, rig: ClusterRig) -> None:
         self._rig = rig
         self._backups = rig.data.absolute() / "backups"
-        self._cold = hashlib.shake_128(_VM.encode()).digest(_COLD_BYTES)
+        self._cold = hashlib.shake_128(ARCHIVE_VM.encode()).digest(_COLD_BYTES)
         self._received_bytes = 0
 
     async def create(self, old_python: Path) -> None:
@@ -34,39 +35,51 @@ class StoredData:
         rig.use_python(SECOND_SITE, old_python)
         await rig.init(SECOND_SITE, "--roles=store,pool,host,api")
         image.write_bytes(ticker.IMAGE.ljust(1 << 20, b"\0") + self._cold)
-        await rig.plasma("h1", "image", "import", image, "--as", _VM, "--no-cloud-init")
-        await rig.plasma("h1", "vm", "launch", _VM, _VM, "--memory=32MiB", "--disk=80MiB", "--within=3m")
+        await rig.plasma("h1", "image", "import", image, "--as", ARCHIVE_VM)
+        await rig.plasma("h1", "vm", "launch", ARCHIVE_VM, ARCHIVE_VM, "--memory=32MiB", "--disk=80MiB", "--within=3m")
         await rig.until_protected()
-        await rig.plasma("h1", "vm", "snapshot", "create", _VM, "before")
+        await rig.plasma("h1", "vm", "snapshot", "create", ARCHIVE_VM, "before")
         await self._back_up()
         await rig.pair_sites("h1", SECOND_SITE)
-        await rig.plasma("h1", "site", "add", _VM)
+        await rig.plasma("h1", "site", "add", ARCHIVE_VM)
         sent = await self._catch_up()
         rig.observe("site-continues", f"the first copy sent {format_size(sent)}", ok=sent >= _COLD_BYTES)
+        count = len(self._old_checksums())
+        rig.observe("converted", f"the previous release has written {count} checksum files", ok=count > 0)
 
-    async def audit(self, new_python: Path) -> None:
+    async def audit(self, new_release: Path, restarted: Collection[str]) -> None:
         """Check all three once the release level has risen. The second site is upgraded on the way."""
         rig = self._rig
-        await self._check_standby("while the first site was upgraded")
-        await rig.restart(SECOND_SITE, new_python)
+        await self._check_standby("during the upgrade of the first site")
+        await rig.restart(SECOND_SITE, new_release / "bin" / "python")
+        await rig.expect_release(SECOND_SITE, new_release)
+        await rig.until_level_rises(SECOND_SITE)
         await rig.pair_sites("h1", SECOND_SITE)
-        await self._check_standby("while the second site was upgraded")
+        await self._check_standby("during the upgrade of the second site")
         await self._check_backups()
-        await check_ticks(rig, [_VM])
+        await check_ticks(rig, [ARCHIVE_VM])
+        boots = max(tick.boot for tick in ticker.read_disk((await rig.current_replicas(ARCHIVE_VM))[0]).ring)
+        rig.observe("no-restart", f"{ARCHIVE_VM} has booted {boots} times", ok=boots == 1 + (ARCHIVE_VM in restarted))
+        await self._check_conversion()
+
+    async def _check_conversion(self) -> None:
+        rig = self._rig
         for host in ("h1", SECOND_SITE):
             status, output = await rig.run(host, "pool", "scrub", "--wait=5m")
             rig.observe("converted", f"the scrub on {host} exits with {status}: {output.strip()[-200:]}", ok=not status)
-        left = ", ".join(str(file.relative_to(rig.data)) for file in rig.data.glob("??/pool/**/*.sums"))
-        rig.observe("converted", f"checksum files of the old format: {left or 'none'}", ok=not left)
+        await rig.plasma("h1", "vm", "snapshot", "rollback", ARCHIVE_VM, "before", "--yes")
+        await self._check_cold_data("converted", ARCHIVE_VM)
+        await rig.until("all old checksum files are gone", lambda: asyncio.to_thread(lambda: not self._old_checksums()))
+
+    def _old_checksums(self) -> list[Path]:
+        return list(self._rig.data.glob("??/pool/**/*.sums"))
 
     async def _check_standby(self, when: str) -> None:
         sent = await self._catch_up()
         self._rig.observe("site-continues", f"{format_size(sent)} were sent {when}", ok=sent < _COLD_BYTES // 2)
-        status, output = await self._rig.run("h1", "site", "compare", _VM)
-        self._rig.observe("site-continues", output.strip()[-200:], ok=not status)
 
     async def _catch_up(self) -> int:
-        """Wait until the standby is current, and return the bytes that its machine has received since the last call."""
+        """Wait for the standby, compare it, and return the bytes that its machine has received since the last call."""
 
         async def is_current() -> bool:
             await asyncio.sleep(_ASK_S)
@@ -74,20 +87,21 @@ class StoredData:
             items = msgspec.json.decode(output)["items"] if output.startswith("{") else []
             return any(not item["problem"] and not item["activity"] for item in items)
 
-        await until_ticking(self._rig, _VM)
+        await until_ticking(self._rig, ARCHIVE_VM)
         await self._rig.until("the standby is current", is_current)
+        await self._rig.plasma("h1", "site", "compare", ARCHIVE_VM)
         links = msgspec.json.decode(await self._rig.machines.shell(SECOND_SITE, "ip -json -statistics link"))
         before = self._received_bytes
         self._received_bytes = sum(link["stats64"]["rx"]["bytes"] for link in links if link["ifname"] != "lo")
         return self._received_bytes - before
 
     async def _back_up(self) -> None:
-        await self._rig.plasma("h1", "backup", "run", self._backups, "--machine=h1", "--vms", _VM)
+        await self._rig.plasma("h1", "backup", "run", self._backups, "--machine=h1", "--vms", ARCHIVE_VM)
 
     async def _check_backups(self) -> None:
         rig = self._rig
         await self._back_up()
-        backups = await FolderDestination(self._backups / "vms" / _VM).backups()
+        backups = await FolderDestination(self._backups / "vms" / ARCHIVE_VM).backups()
         newest = max(backups, key=lambda backup: backup.taken_ns)
         rig.observe(
             "backups-continue",
@@ -95,9 +109,12 @@ class StoredData:
             ok=len(backups) == 2 and max(newest.read_bytes, newest.size_bytes) < _COLD_BYTES // 4,
         )
         await rig.plasma("h1", "backup", "verify", self._backups)
-        await rig.plasma("h1", "backup", "restore-vm", self._backups, _VM, "--as=restored", "--start")
+        await rig.plasma("h1", "backup", "restore-vm", self._backups, ARCHIVE_VM, "--as=restored", "--start")
         await until_ticking(rig, "restored")
-        await rig.until_protected()
-        for file in await rig.current_replicas("restored"):
+        await self._check_cold_data("backups-continue", "restored")
+
+    async def _check_cold_data(self, check: str, vm: str) -> None:
+        await self._rig.until_protected()
+        for file in await self._rig.current_replicas(vm):
             is_whole = self._cold in await asyncio.to_thread(file.read_bytes)
-            rig.observe("backups-continue", f"a restored replica has its cold data: {is_whole}", ok=is_whole)
+            self._rig.observe(check, f"a replica of {vm} {'has' if is_whole else 'lacks'} its cold data", ok=is_whole)

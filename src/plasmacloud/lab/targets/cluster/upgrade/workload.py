@@ -50,9 +50,6 @@ class Workload:
     def stop_writers(self) -> None:
         self._writers.kill()
 
-    async def guests_on(self, host: str) -> list[str]:
-        return [vm for vm in VMS if (await self._rig.ask(_CLIENT, "vm", "show", vm))["host"] == host]
-
     async def until_writing(self) -> None:
         """Wait until every guest and both writers have had another write acknowledged."""
         before = self._counts()

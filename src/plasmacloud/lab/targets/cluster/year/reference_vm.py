@@ -94,12 +94,13 @@ class ReferenceVm:
                         guest.progress_s = guest.hosts[file.parents[2].name] = time.monotonic()
 
     async def set_pace(self, *, is_busy: bool) -> None:
-        """Let the guest write at its full rate, or limit it to two transactions a second until it boots again."""
+        """Set the guest's rate of writes. A boot resets it to the full rate."""
         boots = len(self._storm.consoles.guest(self._storm.disks[NAME].uuid).boots)
         command = "fast" if is_busy else "slow"
         if (boots, command) != self._pace:
             await self._type(command)
             self._pace = boots, command
+            self._storm.journal.write(f"    {NAME} is {command} after {len(self._commits)} transactions")
 
     async def trim(self) -> None:
         """Let the guest write, delete and trim a file, which must free its space on every replica."""
