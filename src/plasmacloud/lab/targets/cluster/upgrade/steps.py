@@ -58,7 +58,7 @@ async def drive_upgrade(rig: ClusterRig) -> None:
         await _resume(rig, load, package, "h3")
         await _expect_level(rig, PREVIOUS_LEVEL, "while it is held")
 
-        await rig.plasma("h1", "vm", "migrate", "db2", "--to", "h2", "--within", "3m")
+        await load.place("db2")
         await _switch(rig, load, "h2", "old")
         await rig.plasma("h1", "cluster", "level", "--release")
         await _expect_level(rig, PREVIOUS_LEVEL, "after h2 has gone back")

@@ -8,7 +8,6 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.backup.destinations import FolderDestination
 from plasmacloud.base.units import format_size
 from plasmacloud.guests import ticker
 from plasmacloud.lab.targets.cluster.rig import ClusterRig
@@ -101,12 +100,12 @@ class StoredData:
     async def _check_backups(self) -> None:
         rig = self._rig
         await self._back_up()
-        backups = await FolderDestination(self._backups / "vms" / ARCHIVE_VM).backups()
-        newest = max(backups, key=lambda backup: backup.taken_ns)
+        backups = await rig.ask("h1", "backup", "list", str(self._backups), f"--of=vms/{ARCHIVE_VM}")
+        read, stored = backups[0]["read_bytes"], backups[0]["size_bytes"]
         rig.observe(
             "backups-continue",
-            f"the next backup read {format_size(newest.read_bytes)} and stored {format_size(newest.size_bytes)}",
-            ok=len(backups) == 2 and max(newest.read_bytes, newest.size_bytes) < _COLD_BYTES // 4,
+            f"the next backup read {format_size(read)} and stored {format_size(stored)}",
+            ok=len(backups) == 2 and max(read, stored) < _COLD_BYTES // 4,
         )
         await rig.plasma("h1", "backup", "verify", self._backups)
         await rig.plasma("h1", "backup", "restore-vm", self._backups, ARCHIVE_VM, "--as=restored", "--start")

@@ -29,10 +29,9 @@ class Workload:
         rig = self._rig
         await rig.until_protected()
         await rig.plasma(_CLIENT, "image", "import", image, "--as", "guest")
-        for vm, host in VMS.items():
+        for vm in VMS:
             await rig.plasma(_CLIENT, "vm", "launch", "guest", vm, "--memory", "128MiB", "--within", "3m")
-            if (await rig.ask(_CLIENT, "vm", "show", vm))["host"] != host:
-                await rig.plasma(_CLIENT, "vm", "migrate", vm, "--to", host, "--within", "3m")
+            await self.place(vm)
         output = await rig.plasma(_CLIENT, "s3", "user", "add", "ann", "-o", "json")
         keys = msgspec.json.decode(output[output.index("{") : output.rindex("}") + 1])
         await rig.plasma(_CLIENT, "s3", "bucket", "create", writers.BUCKET, "--owner", "ann")
@@ -46,6 +45,11 @@ class Workload:
         self._file.write_bytes(msgspec.json.encode(load))
         await rig.until_protected()
         self._writers.start()
+
+    async def place(self, vm: str) -> None:
+        """Migrate a guest to its machine in `VMS`, unless it runs there."""
+        if (await self._rig.ask(_CLIENT, "vm", "show", vm))["host"] != VMS[vm]:
+            await self._rig.plasma(_CLIENT, "vm", "migrate", vm, "--to", VMS[vm], "--within", "3m")
 
     def stop_writers(self) -> None:
         self._writers.kill()
