@@ -1,5 +1,7 @@
 """Drive moves and staged resyncs leave one whole volume after a power cut, and no file that is never deleted."""
 
+import os
+
 import pytest
 from disk_rig import SIZE, first_bytes, open_files
 from drive_rig import Server
@@ -83,6 +85,18 @@ def test_a_move_of_a_stored_file_survives_a_kill_and_then_a_power_cut(crashes):
 
     crashes.verify(recover)
     crashes.verify_restarts(recover)
+
+
+def test_a_published_link_never_leads_to_a_file_without_a_durable_name(crashes):
+    server = server_with_volume(crashes.root, "a")
+    links, path = server.drives.links, server.volume.path
+    with crashes.recording("a..."), links.drafting(data_path(path).parents[1], path.name) as draft:
+        with draft.file.open("wb", buffering=0) as file:
+            file.write(b"b".ljust(SIZE, b"\0"))
+            os.fdatasync(file.fileno())
+        links.publish(draft, path)
+        crashes.acknowledge("b...")
+    crashes.verify(lambda: first_bytes(path))
 
 
 def test_a_discarded_file_never_leaves_a_dangling_link(crashes):
