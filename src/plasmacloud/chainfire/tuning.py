@@ -26,7 +26,6 @@ class Tuning(msgspec.Struct, frozen=True, kw_only=True):
     transfer: TransferConfig = TransferConfig()
     segment_bytes: int = DEFAULT_SEGMENT_BYTES
     window_bytes: int = DEFAULT_WINDOW_BYTES  # the newest log entries, kept in memory
-    quick_sync_s: float = 0.0  # above 0, syncs may block the event loop and its heartbeats; see `Wal.append_now`
     batch_bytes: int = 1 << 20  # a batch of commands is closed beyond this size
     entry_bytes: int = 4 << 20  # an entry of several batches is closed beyond this size
     gather_s: float = DEFAULT_LIMIT_S  # longest wait for more commands to share an entry with

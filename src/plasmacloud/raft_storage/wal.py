@@ -51,7 +51,6 @@ DEFAULT_SEGMENT_BYTES = 32 * 1024 * 1024
 MIN_SEGMENT_BYTES = 4096
 MAX_SEGMENT_BYTES = 1024 * 1024 * 1024
 DEFAULT_WINDOW_BYTES = 32 * 1024 * 1024
-DEFAULT_QUICK_S = 0.001
 _BLOCKING_TIMEOUT_S = 60.0
 
 
@@ -72,7 +71,6 @@ class Wal:
         lock: DirectoryLock,
         workers: Workers,
         stopwatch: Callable[[], float],
-        quick_s: float,
         segment_bytes: int,
         window_bytes: int,
     ) -> None:
@@ -84,7 +82,6 @@ class Wal:
         self.metrics = WalMetrics()
         self.recovery = RecoveryReport()
         self._window_bytes = window_bytes
-        self._quick_s = quick_s
         self._lock = lock
         self._workers = workers
         self._pool = SegmentPool(disk, path, segment_bytes)
@@ -112,7 +109,6 @@ class Wal:
         disk: Disk | None = None,
         workers: Workers | None = None,
         stopwatch: Callable[[], float] = time.perf_counter,
-        quick_s: float = DEFAULT_QUICK_S,
         segment_bytes: int = DEFAULT_SEGMENT_BYTES,
         window_bytes: int = DEFAULT_WINDOW_BYTES,
         initial_mark: LogMark | None = None,
@@ -120,7 +116,7 @@ class Wal:
         """Create or recover the log. Blocks for about a second per million entries.
 
         ``initial_mark`` holds the initial configuration at index 0; it is ignored if the log exists. ``stopwatch`` is a
-        thread-safe clock in seconds, for the metrics. For ``quick_s``, see `append_now`; 0 disables inline writes.
+        thread-safe clock in seconds, for the metrics.
 
         Raises `DirectoryInUse`, `WrongIdentity`, `UnsupportedFormat`, `CorruptLog`, `DiskFull` or `WriteFailed`.
         """
@@ -132,9 +128,7 @@ class Wal:
             lock = disk.lock_directory(path)
         except OSError as error:
             raise write_error(f"opening the data directory {path}", error) from error
-        wal = cls(
-            path, identity, disk, lock, workers or ThreadWorkers(), stopwatch, quick_s, segment_bytes, window_bytes
-        )
+        wal = cls(path, identity, disk, lock, workers or ThreadWorkers(), stopwatch, segment_bytes, window_bytes)
         try:
             wal._recover(disk, LogMark() if initial_mark is None else initial_mark)
         except BaseException:
@@ -230,34 +224,12 @@ class Wal:
         An entry at or below the last index first truncates the log there. ``on_durable`` runs on the event loop once
         this and all earlier requests are on disk, and never after a failure. Raises `InvalidAppend` (nothing changed)
         or the `WriteFailed` that stopped the log.
+
+        Even a small write goes to the flusher thread. A sync that stalls on the event loop would stop the heartbeats,
+        and Raft would take the member for dead.
         """
         flusher = self._flusher or self._start()
         self._submit(flusher, self._request(hard_state, entries, None, on_durable))
-
-    def append_now(self, hard_state: HardState | None, entries: Sequence[Entry]) -> bool:
-        """Write durably on the calling thread if that will be quick. Otherwise change nothing and return False.
-
-        Handing a request to another thread costs about as much as a fast disk takes to write it. A write counts as
-        quick if no other is in flight, no segment has to be opened, and the last sync took less than ``quick_s``. A
-        disk that turns slow can therefore block the caller for only one write. Even that is too long for a server,
-        because Raft takes a member that answers no heartbeat for dead. Only the simulator enables it.
-
-        Raises the same errors as `append`, and `WriteFailed`.
-        """
-        self._check_alive()
-        if self._pending or self.metrics.last_sync_s >= self._quick_s or self._flusher is None:
-            return False
-        if not self._writer.has_room(sum([len(entry.record) for entry in entries])):
-            return False
-        request = self._request(hard_state, entries, None, None)
-        self._pending.append(request)
-        try:
-            self._writer.write([request])
-        except WriteFailed as error:
-            self._failure = error
-            raise
-        self._complete(request)
-        return True
 
     def append_blocking(
         self, hard_state: HardState | None, entries: Sequence[Entry], timeout_s: float = _BLOCKING_TIMEOUT_S

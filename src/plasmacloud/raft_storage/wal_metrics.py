@@ -12,7 +12,6 @@ class WalMetrics(msgspec.Struct):
     group_bytes: int = 0
     syncs: int = 0
     sync_seconds: float = 0.0
-    last_sync_s: float = 0.0
     max_sync_s: float = 0.0
     segments_opened: int = 0
     sync_times: LatencyHistogram = msgspec.field(default_factory=LatencyHistogram)

@@ -16,7 +16,6 @@ from plasmacloud.raft_storage.wal_errors import DiskFull, WriteFailed, write_err
 from plasmacloud.raft_storage.wal_format import (
     BLOCK_BYTES,
     GROUP_HEADER_BYTES,
-    HARD_STATE_BYTES,
     SEGMENT_HEADER_BYTES,
     Identity,
     LogMark,
@@ -144,10 +143,6 @@ class SegmentWriter:
     def free_bytes(self) -> int:
         return self._capacity - self._offset
 
-    def has_room(self, payload_bytes: int) -> bool:
-        """Return whether a group with ``payload_bytes`` of entries fits into the open segment."""
-        return self._offset + group_size_bytes(payload_bytes + HARD_STATE_BYTES) <= self._capacity
-
     def write(self, requests: Sequence[AppendRequest]) -> None:
         """Make the requests durable with one write and one sync.
 
@@ -233,7 +228,6 @@ class SegmentWriter:
         metrics = self._metrics
         metrics.syncs += 1
         metrics.sync_seconds += took_s
-        metrics.last_sync_s = took_s
         metrics.sync_times.observe(took_s)
         metrics.max_sync_s = max(metrics.max_sync_s, took_s)
 

@@ -18,7 +18,6 @@ from plasmacloud.chainfire.replica.batching import DEFAULT_LIMIT_S
 from plasmacloud.chainfire.snapshots.transfer import TransferConfig
 from plasmacloud.chainfire.tuning import Tuning
 from plasmacloud.raft.state import Config as RaftConfig
-from plasmacloud.raft_storage.wal import DEFAULT_QUICK_S
 from plasmacloud.rpc.peer.options import PeerOptions
 from plasmacloud.sim.runtime.network import NetworkOptions
 from plasmacloud.sim.runtime.process import DiskOptions
@@ -229,7 +228,7 @@ def _draw_tuning(rng: random.Random, gather_s: float) -> Tuning:
     # Never minimize both: one entry per round trip is below the clients' request rate, so the queue would never drain.
     messages, append_bytes = rng.choice(((1, 1 << 20), (2, 512), (8, 1), (256, 1), (256, 1 << 20)))
     small = rng.random() < 0.5
-    return Tuning(
+    tuning = Tuning(
         raft=RaftConfig(
             id=1,
             hint_stagger_ticks=rng.choice((1, 2, 2)),
@@ -252,10 +251,10 @@ def _draw_tuning(rng: random.Random, gather_s: float) -> Tuning:
         keep_entries=keep,
         max_entries=300 + keep * rng.choice((0, 10)),  # a snapshot must arrive within this many entries
         max_log_bytes=(64 << 10) if small else 512 << 20,
-        quick_sync_s=rng.choice((0.0, DEFAULT_QUICK_S)),
-        slice_keys=rng.choice((1, 5, SLICE_KEYS, SLICE_KEYS)),
         gather_s=gather_s,
     )
+    rng.choice((False, True))  # Without this draw, every recorded seed would get other options from here on.
+    return msgspec.structs.replace(tuning, slice_keys=rng.choice((1, 5, SLICE_KEYS, SLICE_KEYS)))
 
 
 def _draw_network(rng: random.Random, election_s: float) -> NetworkOptions:

@@ -40,7 +40,6 @@ TESTS = (
     "tests/rpc/server/test_rpc_web.py",
     "tests/rpc/peer/test_peer.py",
     "tests/raft_storage/test_wal.py",
-    "tests/raft_storage/test_wal_at_once.py",
     "tests/raft_storage/test_wal_faults.py",
     "tests/raft_storage/test_wal_model.py",
     # Code paths that run rarely or only under load.

@@ -84,9 +84,8 @@ async def test_neither_an_append_nor_its_repetition_is_acknowledged_before_a_slo
 
 
 @asynchronous
-async def test_heartbeats_are_answered_while_a_disk_that_was_fast_stalls(tmp_path):
+async def test_heartbeats_are_answered_while_the_disk_stalls(tmp_path):
     async with follower(tmp_path) as (member, link):
-        member.wal.metrics.last_sync_s = 0.0
         with mock.patch.object(member.wal, "append") as held:
             deliver(member, MessageType.APPEND, index=1, log_term=1, entries=[make_entry(2, 2, EntryKind.EMPTY, b"")])
             deliver(member, MessageType.HEARTBEAT)

@@ -64,7 +64,6 @@ from plasmacloud.rpc.peer.interface import TransportFactory
 from plasmacloud.rpc.peer.wire import PeerRefusal, RefusalCode
 from plasmacloud.rpc.status import StatusCode
 
-_LITTLE_BYTES = 4096  # a leader writes up to this much inline, because a thread handoff would cost more
 _LEADERLESS_S = 0.9  # refuse requests after this long without a leader, or three election timeouts if longer
 _EXPIRE_TICKS = 5
 _FOLLOWER_TICKS = 12  # the most ticks that an idle follower sleeps through: longer than a heartbeat interval
@@ -490,9 +489,7 @@ class Replica:
             self._send(ready.messages)
             if ready.must_sync:
                 self.transport.flush()  # the others' disks need not wait for this one
-            if self._readys_in_flight == 0 and (not ready.must_sync or self._written_now(ready)):
-                self._finish(ready)
-            elif ready.must_sync or ready.number:
+            if ready.must_sync or (ready.number and self._readys_in_flight):
                 self._readys_in_flight += 1
                 self._wal.append(ready.hard_state, ready.entries, partial(self._on_durable, ready))
             else:
@@ -500,13 +497,6 @@ class Replica:
             self._applier.take(ready.committed)
             for context, index in ready.read_states:
                 self._reads.confirmed(context, index)
-
-    def _written_now(self, ready: Ready) -> bool:
-        """Write to the log inline and return True if possible. A leader does so only for small writes."""
-        leads = self.raft.leader_id == self.member_id
-        if leads and sum([len(entry.record) for entry in ready.entries]) > _LITTLE_BYTES:
-            return False
-        return self._wal.append_now(ready.hard_state, ready.entries)
 
     def _on_durable(self, ready: Ready) -> None:
         self._readys_in_flight -= 1
