@@ -172,14 +172,32 @@ def test_a_full_copy_waits_for_the_lease_and_for_announced_maintenance():
     assert waits_s(peers) == 0
 
 
-def test_a_replica_whose_resyncs_keep_failing_stops_interrupting_the_full_copy():
+@pytest.mark.parametrize(("every_s", "attempts"), [(8, 16), (1000, 3)])
+def test_a_replica_stops_interrupting_the_full_copy_after_three_failed_resyncs_and_two_minutes(every_s, attempts):
     memory, copies, offers = DiskPeers(COPIES), ALONE, []
-    for _ in range(3):
+    for now in range(0, attempts * every_s, every_s):
         for target in ("s2", "s3"):
             copies = membership.with_joining(copies, target)
-            memory.observe(copies, ReplicaState(), VIEW, 0)
-        offers.append(memory.outdated(copies))
-    assert offers == [{"s2"}, {"s2"}, set()]
+            memory.observe(copies, ReplicaState(), VIEW, now)
+        offers.append(memory.outdated(copies, now))
+    assert offers == [{"s2"}] * (attempts - 1) + [set()]
+
+
+@pytest.mark.parametrize(
+    ("target", "probe", "wait_s"),
+    [("s2", ANSWERS, 120), ("s2", silent(9), 10), ("s3", ANSWERS, 10)],
+    ids=["outdated and slow", "outdated and unreachable", "never in sync"],
+)
+def test_a_burst_of_failed_resyncs_delays_the_full_copy_only_for_an_outdated_replica_that_answers(
+    target, probe, wait_s
+):
+    memory, copies, peers = DiskPeers(COPIES), ALONE, peers_of_s1(**{target: probe})
+    for now in range(3):
+        joining = membership.with_joining(copies, target)
+        copies = membership.without(joining, [target])
+        for record in (joining, copies):
+            memory.observe(record, ReplicaState(), VIEW, now)
+    assert next(now for now in range(2, 7200) if target not in memory.expected(peers, ("s2", "s3"), now)) == wait_s
 
 
 def test_a_host_probes_only_the_servers_of_its_own_vms():

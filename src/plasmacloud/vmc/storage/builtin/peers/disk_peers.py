@@ -1,18 +1,28 @@
 """What a server remembers about the other replicas of one disk, and about its VM's host. It does no I/O."""
 
-from collections import Counter
 from collections.abc import Collection
-from typing import Final
+from typing import Final, NamedTuple
 
 from plasmacloud.vmc.model.records import Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import PoolView, ReplicaState
 from plasmacloud.vmc.storage.builtin.peers.peers import Peers
 from plasmacloud.vmc.storage.shared.disks.membership import members, secondaries
+from plasmacloud.vmc.storage.shared.nbd.peer_probe import Response
 
 _CATCH_UP_ATTEMPTS: Final = 3
-"""After this many failed resyncs, an outdated replica no longer delays or interrupts a full copy."""
+_CATCH_UP_S: Final = 120.0
+"""An outdated replica stops delaying and interrupting a full copy once its resyncs have failed this often and for this
+long. An overloaded server or store fails several resyncs of every disk within seconds, and full copies would add load.
+"""
 _HOST_RETRY_S: Final = 4.0
 """The time in which a host withdraws its report after an interruption has ended."""
+
+
+class _Attempts(NamedTuple):
+    """The resyncs to one server that have begun since its replica was last in sync."""
+
+    number: int
+    first_at: float
 
 
 class DiskPeers:
@@ -22,7 +32,7 @@ class DiskPeers:
         self.partners: frozenset[str] = frozenset()
         """The servers that have to be probed for this disk."""
         self._once_complete = set(copies.holders) - {copies.joining}
-        self._attempts = Counter[str]()
+        self._attempts: dict[str, _Attempts] = {}
         self._resync = ("", 0)  # the server and the epoch of the last resync
         self._missing_since: dict[str, float] = {}
         self._excused_at: dict[str, float] = {}
@@ -32,9 +42,10 @@ class DiskPeers:
         """Note the current record."""
         if copies.joining and self._resync != (resync := (copies.joining, copies.joined_in(copies.joining))):
             self._resync = resync
-            self._attempts[copies.joining] += 1
+            number, first_at = self._attempts.get(copies.joining, (0, now))
+            self._attempts[copies.joining] = _Attempts(number + 1, first_at)
         for name in copies.complete:
-            del self._attempts[name]
+            self._attempts.pop(name, None)
         self._once_complete = (self._once_complete.intersection(copies.holders) - view.failing) | {*copies.complete}
         missing = set(copies.holders) - members(copies) - copies.diverged.keys()
         self._missing_since = {name: self._missing_since.get(name, now) for name in missing}
@@ -53,21 +64,27 @@ class DiskPeers:
                 usable += name in copies.complete or (is_reachable and is_eligible)
         return (*secondaries(copies), *candidates)
 
-    def outdated(self, copies: Copies) -> frozenset[str]:
+    def _is_given_up(self, name: str, now: float) -> bool:
+        number, first_at = self._attempts.get(name, (0, now))
+        return number >= _CATCH_UP_ATTEMPTS and now >= first_at + _CATCH_UP_S
+
+    def outdated(self, copies: Copies, now: float) -> frozenset[str]:
         """Return the servers whose replica was once in sync, and so needs only the changes."""
         return frozenset(
             name
             for name in self._once_complete.difference(copies.complete, copies.diverged)
-            if self._attempts[name] < _CATCH_UP_ATTEMPTS or name == copies.joining
+            if not self._is_given_up(name, now) or name == copies.joining
         )
 
     def expected(self, peers: Peers, candidates: Collection[str], now: float) -> frozenset[str]:
         """Return the missing servers that are still waited for. A live one must be among the ``candidates``."""
         expected = set()
+        retried = self._once_complete & self._attempts.keys()
         for name, since in self._missing_since.items():
-            if self._attempts[name] >= _CATCH_UP_ATTEMPTS or (name in peers.alive and name not in candidates):
+            if self._is_given_up(name, now) or (name in peers.alive and name not in candidates):
                 continue
-            if peers.is_in_maintenance(name, now - since):
+            awaits_retry = name in retried and name in peers.responding(Response.ANSWERS)
+            if awaits_retry or peers.is_in_maintenance(name, now - since):
                 self._excused_at[name] = now
             if now < max(since, self._excused_at.get(name, since)) + peers.rebuild_delay_s(name):
                 expected.add(name)

@@ -104,7 +104,7 @@ class PeerMonitor:
             view,
             interrupted=interrupted,
             reconnectable=frozenset(name for name, remedy in remedies.items() if remedy is Remedy.RECONNECT),
-            outdated=memory.outdated(copies) & candidates,
+            outdated=memory.outdated(copies, now) & candidates,
             expected=memory.expected(peers, candidates, now),
             host_reaches=host_reaches,
             kept_power=peers.kept_power(disk.name, copies.synced),
