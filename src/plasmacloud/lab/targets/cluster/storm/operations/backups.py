@@ -24,7 +24,7 @@ from plasmacloud.lab.targets.cluster.storm.operations.vms import (
     leave_ovn,
 )
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
-from plasmacloud.lab.targets.cluster.storm.standbys import audit_standbys, prepare_second_site, site_item
+from plasmacloud.lab.targets.cluster.storm.standbys import audit_standbys, site_item
 from plasmacloud.lab.targets.cluster.storm.state import Backup, NotApplicable, Storm
 
 _DESTINATION: Final = "/v1/backup-destinations/default"
@@ -65,9 +65,8 @@ async def restore_backup(storm: Storm, backup: Backup, vm: str) -> None:
     await adopt_vm(storm, vm, backup.capture)
     storm.disks[vm].allow_sizes(backup.sizes)
     if may_be_fenced:
-        await prepare_second_site(storm)
+        await audit_standbys(storm)  # The status asks for attention until this has demoted the retired standby.
         await heal(storm)
-        await audit_standbys(storm)
 
 
 @operation("POST /v1/vms/{name}/backups/{backup}/restore")
