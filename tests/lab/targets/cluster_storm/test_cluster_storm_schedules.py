@@ -12,12 +12,13 @@ from plasmacloud.common.http_api.openapi import operations_of
 from plasmacloud.lab.replay.formats import named_checks, read_schedule
 from plasmacloud.lab.replay.shrink import shrink
 from plasmacloud.lab.scenarios.storm.schedule import encode
-from plasmacloud.lab.targets.cluster.storm.faults import FAULTS
+from plasmacloud.lab.targets.cluster.storm.deployment import Equipment
+from plasmacloud.lab.targets.cluster.storm.faults import FAULTS, equipment_for
 from plasmacloud.lab.targets.cluster.storm.generator import draw_steps
 from plasmacloud.lab.targets.cluster.storm.journal import Execution, Finding, Observations
 from plasmacloud.lab.targets.cluster.storm.operations import EXEMPT_ROUTES, OPERATIONS
 from plasmacloud.lab.targets.cluster.storm.report import judge_coverage, judge_properties, write_reports
-from plasmacloud.lab.targets.cluster.storm.schedule import AUDIT, ClusterHeader, ClusterSchedule
+from plasmacloud.lab.targets.cluster.storm.schedule import AUDIT, ClusterHeader, ClusterSchedule, Step
 from plasmacloud.operations.api.app import make_app
 
 ROOT = Path(__file__).parents[4]
@@ -83,6 +84,14 @@ def test_a_failure_is_saved_as_the_beginning_of_its_round_and_shrinks_to_its_cau
     result = shrink(saved, lambda candidate: cause <= {step.do for step in candidate.faults}, 1, lambda _: None)
     assert str(result) == "2 steps in 1 round: failed in 1 of 1 run"
     assert named_checks(result.schedule) == {"data/volume"}
+
+
+def test_a_saved_failure_keeps_the_second_site_that_only_a_later_step_needs(tmp_path):
+    schedule = ClusterSchedule(ClusterHeader("cluster"), (Step(1, "restore"), Step(1, "rehearse")))
+    write_reports(tmp_path, schedule, Observations([Finding("healing/unprotected", "retired", 1, 1)], []))
+    saved = read_schedule(tmp_path / "failures/healing-unprotected.jsonl")
+    assert saved.faults == (Step(1, "restore"),)
+    assert equipment_for(saved.kinds_in(saved.faults)) == Equipment.SECOND_SITE
 
 
 def test_a_property_passes_only_if_it_was_tested_and_never_violated():

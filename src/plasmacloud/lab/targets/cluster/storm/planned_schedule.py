@@ -29,6 +29,8 @@ def decode_cluster_schedule(text: str, file: str) -> ClusterSchedule:
     """Parse a schedule. Raises `ConfigError` with the number of the invalid line."""
     first, *rest = content_lines(text, file)
     header, steps = decode_line(file, *first, ClusterHeader), []
+    for name in header.equipped_for:
+        check_step_name(name, f"{file}: line {first[0]}")
     for number, line in rest:
         steps.append(step := decode_line(file, number, line, Step))
         check_step_name(step.do, f"{file}: line {number}")

@@ -49,8 +49,9 @@ def write_reports(directory: Path, schedule: ClusterSchedule, observations: Obse
     (directory / COVERAGE).write_text(_coverage_table(observations), encoding="utf-8")
     for rule, findings in _by_rule(observations).items():
         finding = min(findings, key=lambda each: each.steps)
-        steps = schedule.rounds[finding.round - 1][: finding.steps or None]
-        shortened = ClusterSchedule(replace(schedule.header, finding=rule), ()).with_faults(steps)
+        steps = schedule.rounds[finding.round - 1]
+        header = replace(schedule.header, finding=rule, equipped_for=tuple(sorted(schedule.kinds_in(steps))))
+        shortened = ClusterSchedule(header, ()).with_faults(steps[: finding.steps or None])
         file = directory / _failure_file(rule)
         file.parent.mkdir(exist_ok=True)
         file.write_text(f"# {' '.join(finding.text.split())}\n{encode(shortened)}", encoding="utf-8")

@@ -40,8 +40,8 @@ class StormRig(DeploymentRig):
             if self._cluster is None:
                 await self._form_cluster(self._new_deployment(python))
             self.progress.doing = f"{len(steps)} steps; {len(self.workload.findings)} findings in earlier rounds"
-            storm = self._new_state(step.do for step in steps)
-            if released or self._schedule.header.ceph or any(step.do == RESTORE_STORE for step in steps):
+            storm = self._new_state(kinds := self._schedule.kinds_in(steps))
+            if released or self._schedule.header.ceph or RESTORE_STORE in kinds:
                 storm.equipment &= ~Equipment.SECOND_SITE
             if storm.is_replicated:
                 try:
@@ -60,7 +60,7 @@ class StormRig(DeploymentRig):
             write_reports(self._recorder.directory, self._schedule, self.workload)
 
     def _new_deployment(self, python: str) -> Deployment:
-        steps = {step.do for step in self._schedule.faults}
+        steps = self._schedule.kinds_in(self._schedule.faults)
         unused_roles = [] if self._schedule.header.data_services else ["objects", "metrics"]
         if steps.isdisjoint(("run-backup-job", "rebuild-backup-catalog", "prune-backups")):
             unused_roles.append("backup")

@@ -56,6 +56,8 @@ class ClusterHeader(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     finding: str = ""
     ceph: bool = False
     """Whether the default pool is in a Ceph cluster."""
+    equipped_for: tuple[str, ...] = ()
+    """Further kinds of step for which each round is set up. A site operation, for example, replicates every VM."""
 
 
 class ClusterSchedule(msgspec.Struct, frozen=True):
@@ -67,6 +69,10 @@ class ClusterSchedule(msgspec.Struct, frozen=True):
     @property
     def rounds(self) -> list[tuple[Step, ...]]:
         return [tuple(steps) for _, steps in groupby(self.faults, key=lambda step: step.round)]
+
+    def kinds_in(self, steps: Iterable[Step]) -> set[str]:
+        """Return the kinds of step that decide how a cluster or a round is set up for these steps."""
+        return {*self.header.equipped_for, *(step.do for step in steps)}
 
     def with_faults(self, faults: Iterable[Step]) -> "ClusterSchedule":
         """Return a copy with other steps, whose rounds are numbered from 1."""
