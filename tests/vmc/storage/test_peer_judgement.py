@@ -185,7 +185,7 @@ def test_a_replica_stops_interrupting_the_full_copy_after_three_failed_resyncs_a
 
 @pytest.mark.parametrize(
     ("target", "probe", "wait_s"),
-    [("s2", ANSWERS, 120), ("s2", silent(9), 10), ("s3", ANSWERS, 10)],
+    [("s2", ANSWERS, 120), ("s2", silent(9), 10), ("s3", ANSWERS, 2)],
     ids=["outdated and slow", "outdated and unreachable", "never in sync"],
 )
 def test_a_burst_of_failed_resyncs_delays_the_full_copy_only_for_an_outdated_replica_that_answers(
@@ -198,6 +198,16 @@ def test_a_burst_of_failed_resyncs_delays_the_full_copy_only_for_an_outdated_rep
         for record in (joining, copies):
             memory.observe(record, ReplicaState(), VIEW, now)
     assert next(now for now in range(2, 7200) if target not in memory.expected(peers, ("s2", "s3"), now)) == wait_s
+
+
+def test_the_two_minutes_of_a_long_catch_up_begin_at_its_first_failure():
+    memory, copies = DiskPeers(COPIES), ALONE
+    for began, failed in ((0, 600), (601, 604), (606, 609)):
+        joining = membership.with_joining(copies, "s2")
+        copies = membership.without(joining, ["s2"])
+        memory.observe(joining, ReplicaState(), VIEW, began)
+        memory.observe(copies, ReplicaState(), VIEW, failed)
+    assert (memory.outdated(copies, 719), memory.outdated(copies, 720)) == ({"s2"}, set())
 
 
 def test_a_host_probes_only_the_servers_of_its_own_vms():

@@ -21,7 +21,7 @@ async def site_item(storm: Storm, vm: str, at: str = "") -> dict[str, Any]:
 
 
 async def audit_standbys(storm: Storm) -> dict[str, Capture]:
-    """Require that the standbys of a healed cluster catch up, and return the states that they have at least reached.
+    """Require that the standbys catch up after the faults, and return the states that they have at least reached.
 
     Raises `RoundFailed`.
     """

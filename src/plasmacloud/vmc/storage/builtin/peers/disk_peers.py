@@ -1,7 +1,8 @@
 """What a server remembers about the other replicas of one disk, and about its VM's host. It does no I/O."""
 
+from collections import Counter
 from collections.abc import Collection
-from typing import Final, NamedTuple
+from typing import Final
 
 from plasmacloud.vmc.model.records import Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import PoolView, ReplicaState
@@ -18,13 +19,6 @@ _HOST_RETRY_S: Final = 4.0
 """The time in which a host withdraws its report after an interruption has ended."""
 
 
-class _Attempts(NamedTuple):
-    """The resyncs to one server that have begun since its replica was last in sync."""
-
-    number: int
-    first_at: float
-
-
 class DiskPeers:
     """Follows the record of one disk. After a restart, every holder of a file is assumed to have a whole replica."""
 
@@ -32,7 +26,8 @@ class DiskPeers:
         self.partners: frozenset[str] = frozenset()
         """The servers that have to be probed for this disk."""
         self._once_complete = set(copies.holders) - {copies.joining}
-        self._attempts: dict[str, _Attempts] = {}
+        self._attempts = Counter[str]()
+        self._first_failed_at: dict[str, float] = {}  # by server with an outdated replica
         self._resync = ("", 0)  # the server and the epoch of the last resync
         self._missing_since: dict[str, float] = {}
         self._excused_at: dict[str, float] = {}
@@ -42,11 +37,15 @@ class DiskPeers:
         """Note the current record."""
         if copies.joining and self._resync != (resync := (copies.joining, copies.joined_in(copies.joining))):
             self._resync = resync
-            number, first_at = self._attempts.get(copies.joining, (0, now))
-            self._attempts[copies.joining] = _Attempts(number + 1, first_at)
+            self._attempts[copies.joining] += 1
         for name in copies.complete:
-            self._attempts.pop(name, None)
+            del self._attempts[name]
         self._once_complete = (self._once_complete.intersection(copies.holders) - view.failing) | {*copies.complete}
+        self._first_failed_at = {
+            name: self._first_failed_at.get(name, now)
+            for name in self._once_complete
+            if self._attempts[name] > (name == copies.joining)  # A running attempt has not failed.
+        }
         missing = set(copies.holders) - members(copies) - copies.diverged.keys()
         self._missing_since = {name: self._missing_since.get(name, now) for name in missing}
         self.partners = frozenset(self._partners(copies, replica, view)) - {view.name}
@@ -65,8 +64,8 @@ class DiskPeers:
         return (*secondaries(copies), *candidates)
 
     def _is_given_up(self, name: str, now: float) -> bool:
-        number, first_at = self._attempts.get(name, (0, now))
-        return number >= _CATCH_UP_ATTEMPTS and now >= first_at + _CATCH_UP_S
+        has_time_left = name in self._first_failed_at and now < self._first_failed_at[name] + _CATCH_UP_S
+        return self._attempts[name] >= _CATCH_UP_ATTEMPTS and not has_time_left
 
     def outdated(self, copies: Copies, now: float) -> frozenset[str]:
         """Return the servers whose replica was once in sync, and so needs only the changes."""
@@ -79,11 +78,10 @@ class DiskPeers:
     def expected(self, peers: Peers, candidates: Collection[str], now: float) -> frozenset[str]:
         """Return the missing servers that are still waited for. A live one must be among the ``candidates``."""
         expected = set()
-        retried = self._once_complete & self._attempts.keys()
         for name, since in self._missing_since.items():
             if self._is_given_up(name, now) or (name in peers.alive and name not in candidates):
                 continue
-            awaits_retry = name in retried and name in peers.responding(Response.ANSWERS)
+            awaits_retry = name in self._first_failed_at and name in peers.responding(Response.ANSWERS)
             if awaits_retry or peers.is_in_maintenance(name, now - since):
                 self._excused_at[name] = now
             if now < max(since, self._excused_at.get(name, since)) + peers.rebuild_delay_s(name):
