@@ -1,6 +1,7 @@
-"""Real storage servers on simulated machines, of which one answers its probes but acts late on the records."""
+"""Real storage servers on simulated machines, of which one answers its probes but cannot take a resync."""
 
 import asyncio
+import errno
 
 import pytest
 
@@ -8,6 +9,7 @@ from plasmacloud.sim.cloud.scripted_vm import ScriptedVm
 from plasmacloud.sim.cloud.server_cloud import ServerCloud
 from plasmacloud.sim.cloud.storage_steps import replicas
 from plasmacloud.sim.kernel import Kernel, current_process
+from plasmacloud.vmc.storage.builtin.disk.replica import Replica
 from plasmacloud.vmc.storage.builtin.server.server import PoolServer
 
 LAG_S = 6
@@ -26,14 +28,22 @@ class OneSpareServer(ServerCloud):
         return [self.vm.guest]
 
 
-@pytest.mark.parametrize(("slow_s", "is_copied"), [(60, False), (180, True)])
-def test_a_slow_secondary_is_replaced_by_a_full_copy_only_if_it_stays_slow(slow_s, is_copied):
-    kernel, execute, slow_machines, resyncs = Kernel(1), PoolServer._execute, [], []
+@pytest.mark.parametrize(
+    ("cause", "lasts_s", "is_copied"), [("slow", 60, False), ("slow", 180, True), ("broken", 40, True)]
+)
+def test_a_secondary_is_replaced_by_a_full_copy_only_if_it_is_broken_or_stays_slow(cause, lasts_s, is_copied):
+    kernel, affected, resyncs = Kernel(1), [], []
+    execute, prepare_root = PoolServer._execute, Replica._prepare_root
 
     async def execute_late(*arguments):
-        if current_process().machine in slow_machines:
+        if cause == "slow" and current_process().machine in affected:
             await asyncio.sleep(LAG_S)
         await execute(*arguments)
+
+    def prepare_broken_root(*arguments):
+        if cause == "broken" and current_process().machine in affected:
+            raise OSError(errno.EISDIR, "Is a directory")
+        prepare_root(*arguments)
 
     def observe(_process, event, facts):
         if event in ("starting a replica resync", "replica resync failed; it will be retried"):
@@ -41,15 +51,16 @@ def test_a_slow_secondary_is_replaced_by_a_full_copy_only_if_it_stays_slow(slow_
 
     async def main():
         kernel.patch(PoolServer, "_execute", execute_late)
+        kernel.patch(Replica, "_prepare_root", prepare_broken_root)
         await (cloud := OneSpareServer(kernel)).start()
         primary, secondary = next(replicas(cloud))[2]
         (spare,) = set(cloud.servers) - {primary, secondary}
         kernel.on_log.append(observe)
-        slow_machines.append(secondary.machine)
+        affected.append(secondary.machine)
         secondary.process.kill()
-        await asyncio.sleep(slow_s)
+        await asyncio.sleep(lasts_s)
         assert resyncs.count((secondary.name, "failed")) >= 3, resyncs
-        slow_machines.clear()
+        affected.clear()
         await cloud.finish()
         assert ((spare.name, "whole disk") in resyncs) == is_copied, resyncs
 

@@ -77,6 +77,7 @@ SERVER = DiskServer(
     moving=VolumeMove(disk=DISKS[-1], volume="", target="/b"),
     file_systems=(FileSystemUsage(mount="/", free_bytes=0, total_bytes=0, margins={}, replicas=USED, snapshots=USED),),
     uncopied_snapshots=tuple(DISKS),
+    faulty_replicas=tuple(DISKS),
     stranded=dict.fromkeys(DISKS, ""),
     scrub=ScrubStatus(last=ScrubRun(started_ns=1, skipped=tuple(DISKS)), damage=tuple(DAMAGE)),
 )

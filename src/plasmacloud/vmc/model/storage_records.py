@@ -85,6 +85,7 @@ class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
     file_systems: tuple[FileSystemUsage, ...] = ()  # empty for Ceph
     uncopied_snapshots: tuple[str, ...] = ()  # the disks of which it has a snapshot that another replica still lacks
     lost_power: tuple[str, ...] | None = None  # the disks whose secondary here lacks unflushed writes; None if unknown
+    faulty_replicas: tuple[str, ...] = ()  # the disks whose replica here has met a local error
     moving: VolumeMove | None = None
     stranded: dict[str, str] = {}  # by disk, or "snapshots on PATH": why it cannot move to another of its drives
     backend: str = ""  # the system, such as Ceph, that stores the data; any server of the pool can then serve any disk

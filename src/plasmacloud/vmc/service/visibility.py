@@ -207,6 +207,7 @@ def _visible_server(
         ),
         uncopied_snapshots=tuple(filter(sees_disk, server.uncopied_snapshots)),
         lost_power=server.lost_power and tuple(filter(sees_disk, server.lost_power)),
+        faulty_replicas=tuple(filter(sees_disk, server.faulty_replicas)),
         moving=server.moving if server.moving and sees_disk(server.moving.disk) else None,
         stranded={disk: reason for disk, reason in server.stranded.items() if sees_disk(disk)},
         scrub=server.scrub if server.scrub is None or sees_cluster(actor) else _visible_scrub(server.scrub, sees_disk),

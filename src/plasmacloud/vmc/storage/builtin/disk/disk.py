@@ -139,6 +139,7 @@ class Disk:
             has_history=bool(files.history),
             has_unsaved_record=files.has_unsaved_record,
             lacks_space=self.replica.lacks_space,
+            is_faulty=self.replica.is_faulty,
         )
 
     def mirrors(self) -> dict[str, MirrorStatus]:

@@ -49,6 +49,7 @@ class FileStatus(msgspec.Struct, frozen=True, kw_only=True):
     has_history: bool = False
     has_unsaved_record: bool = False
     lacks_space: bool = False  # a write has just been refused
+    is_faulty: bool = False  # see `Replica.is_faulty`
 
 
 class DiskFiles:

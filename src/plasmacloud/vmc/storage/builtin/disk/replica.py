@@ -104,6 +104,11 @@ class Replica:
             suspect=metadata.suspect,
         )
 
+    @property
+    def is_faulty(self) -> bool:
+        """Whether a local error, rather than a slow server, explains a failed resync to this replica."""
+        return self._failed or self._cannot_write or self._hangs or bool(self._problem)
+
     def receivers(self) -> list[Receiver]:
         return list(self._incoming.values())
 

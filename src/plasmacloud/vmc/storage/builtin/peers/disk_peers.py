@@ -14,6 +14,7 @@ _CATCH_UP_ATTEMPTS: Final = 3
 _CATCH_UP_S: Final = 120.0
 """An outdated replica stops delaying and interrupting a full copy once its resyncs have failed this often and for this
 long. An overloaded server or store fails several resyncs of every disk within seconds, and full copies would add load.
+A replica whose server reports a local error gets the attempts, but not the time.
 """
 _HOST_RETRY_S: Final = 4.0
 """The time in which a host withdraws its report after an interruption has ended."""
@@ -27,14 +28,16 @@ class DiskPeers:
         """The servers that have to be probed for this disk."""
         self._once_complete = set(copies.holders) - {copies.joining}
         self._attempts = Counter[str]()
-        self._first_failed_at: dict[str, float] = {}  # by server with an outdated replica
+        self._first_failed_at: dict[str, float] = {}  # by server whose outdated replica may only be slow
         self._resync = ("", 0)  # the server and the epoch of the last resync
         self._missing_since: dict[str, float] = {}
         self._excused_at: dict[str, float] = {}
         self._host_cut_off_since: float | None = None
 
-    def observe(self, copies: Copies, replica: ReplicaState, view: PoolView, now: float) -> None:
-        """Note the current record."""
+    def observe(
+        self, copies: Copies, replica: ReplicaState, view: PoolView, now: float, faulty: Collection[str] = ()
+    ) -> None:
+        """Note the current record, and the servers that report their replica as ``faulty``."""
         if copies.joining and self._resync != (resync := (copies.joining, copies.joined_in(copies.joining))):
             self._resync = resync
             self._attempts[copies.joining] += 1
@@ -43,7 +46,7 @@ class DiskPeers:
         self._once_complete = (self._once_complete.intersection(copies.holders) - view.failing) | {*copies.complete}
         self._first_failed_at = {
             name: self._first_failed_at.get(name, now)
-            for name in self._once_complete
+            for name in self._once_complete.difference(faulty)
             if self._attempts[name] > (name == copies.joining)  # A running attempt has not failed.
         }
         missing = set(copies.holders) - members(copies) - copies.diverged.keys()

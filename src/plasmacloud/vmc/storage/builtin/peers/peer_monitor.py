@@ -82,7 +82,7 @@ class PeerMonitor:
         if copies is None or copies.deleted:
             return view
         memory = self._by_disk.get(disk.name) or self._by_disk.setdefault(disk.name, DiskPeers(copies))
-        memory.observe(copies, replica, view, now)
+        memory.observe(copies, replica, view, now, peers.with_faulty_replica(disk.name))
         if not memory.partners <= self._needed_at.keys():
             self._changed()
         self._needed_at.update(dict.fromkeys(memory.partners, now))

@@ -80,6 +80,10 @@ class Peers:
         reports = {name: self.alive[name].lost_power for name in names if name in self.alive}
         return frozenset(name for name, disks in reports.items() if disks is not None and disk not in disks)
 
+    def with_faulty_replica(self, disk: str) -> frozenset[str]:
+        """Return the live servers that report a local error of their replica of a disk."""
+        return frozenset(name for name, peer in self.alive.items() if disk in peer.faulty_replicas)
+
     def _response(self, name: str) -> Response:
         return self.observations[name].response if name in self.observations else Response.PENDING
 

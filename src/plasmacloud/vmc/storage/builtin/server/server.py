@@ -239,6 +239,7 @@ class PoolServer:
             file_systems=self._usage.report(),
             uncopied_snapshots=self.snapshots.follower.uncopied,
             lost_power=tuple(name for name, disk in self.disks.items() if not disk.replica_state().intact),
+            faulty_replicas=tuple(name for name, disk in self.disks.items() if disk.file_status().is_faulty),
         )
         return self._drives.describe(server)
 
