@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.waiting import Polling
@@ -122,7 +122,8 @@ async def on_primary(
         try:
             for place in places:
                 if place.server == copies.server:
-                    return await while_registered(client, copies, attempt(place, disk))
+                    registration = await find_registration(client, copies.pool, place.server)
+                    return await while_registered(client, registration, attempt(place, disk))
             raise ConnectionLost(f"the storage server {copies.server} is offline", hint="see `plasma pool list`")
         except ImageRefused as error:
             deadline = deadline or time.monotonic() + _FAILOVER_S
@@ -136,18 +137,31 @@ async def on_primary(
         await asyncio.sleep(_RETRY_S)
 
 
-async def while_registered(client: "Client", copies: Copies, work: Awaitable[T]) -> T:
-    """Await ``work`` until the primary loses its lease, since a machine without power closes no connection."""
+class Registration(NamedTuple):
+    """The lease under which a storage server was registered at one time, or None if it was offline."""
+
+    pool: str
+    server: str
+    lease: int | None
+
+
+async def find_registration(client: "Client", pool: str, server: str) -> Registration:
+    stored = (await client.get(f"{SERVERS}{pool}/{server}")).first
+    return Registration(pool, server, None if stored is None else stored.lease)
+
+
+async def while_registered(client: "Client", registration: Registration, work: Awaitable[T]) -> T:
+    """Await ``work`` until the server loses this lease, since a machine without power closes no connection.
+
+    Find the registration before connecting. A server that restarts may be back before its absence is noticed.
+    """
     task = asyncio.ensure_future(work)
     try:
         while not (await asyncio.wait({task}, timeout=1.0))[0]:
             with contextlib.suppress(ClientError):
-                if not await _is_registered(client, copies) and not task.done():
-                    raise ConnectionLost(f"the storage server {copies.server} has gone offline")
+                current = await find_registration(client, registration.pool, registration.server)
+                if (current.lease is None or current != registration) and not task.done():
+                    raise ConnectionLost(f"the storage server {registration.server} has gone offline")
         return task.result()
     finally:
         await cancel_all(task)
-
-
-async def _is_registered(client: "Client", copies: Copies) -> bool:
-    return (await client.get(f"{SERVERS}{copies.pool}/{copies.server}")).first is not None

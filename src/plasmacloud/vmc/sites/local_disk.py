@@ -6,9 +6,9 @@ from typing import Final
 
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
-from plasmacloud.vmc.model.records import Copies, VmSpec
+from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.site_roles import Role, SiteLink
-from plasmacloud.vmc.service.disk_reader import find_copies, on_primary, while_registered
+from plasmacloud.vmc.service.disk_reader import Registration, find_registration, on_primary, while_registered
 from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint
 from plasmacloud.vmc.storage.shared.images.protocol import ReceiveRounds, SendRounds
 
@@ -19,12 +19,12 @@ _REPLY_S: Final = 6 * 3600.0
 class DiskChannel:
     """A `Channel` that takes one call at a time."""
 
-    def __init__(self, client: Client, copies: Copies, connection: Connection) -> None:
-        self._client, self._copies, self._connection = client, copies, connection
+    def __init__(self, client: Client, server: Registration, connection: Connection) -> None:
+        self._client, self._server, self._connection = client, server, connection
         self._reply = b""
 
     async def send(self, frame: bytes) -> None:
-        self._reply = await while_registered(self._client, self._copies, self._connection.exchange(frame, _REPLY_S))
+        self._reply = await while_registered(self._client, self._server, self._connection.exchange(frame, _REPLY_S))
 
     async def receive(self) -> bytes:
         return self._reply
@@ -42,8 +42,9 @@ async def open_disk_channel(
     async with contextlib.AsyncExitStack() as stack:
 
         async def attempt(place: ImageEndpoint, _disk: str) -> DiskChannel:
+            server = await find_registration(client, spec.pool, place.server)
             connection = await stack.enter_async_context(Connection(place))
             await connection.ask(request)
-            return DiskChannel(client, (await find_copies(client, spec))[1], connection)
+            return DiskChannel(client, server, connection)
 
         yield await on_primary(client, spec, tls, attempt)
