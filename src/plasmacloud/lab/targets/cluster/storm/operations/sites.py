@@ -98,13 +98,15 @@ async def promote_standby(storm: Storm, step: Step) -> None:
         role, state = (await site_item(storm, vm, loser))["role"], await storm.get(f"/v1/vms/{vm}", to=loser)
         if (role, state["status"]["state"]) != ("fenced", STOPPED):
             return f"{vm} is {role} and {state['status']['state']} at the site that must give way"
-        for name, spans in storm.follow(vm, rival if withdraws else disk).items():
+        unsent.update(storm.follow(vm, rival if withdraws else disk))
+        for name, spans in unsent.items():
             title = f"the {name} volume of the fenced {vm}"
             judge_content(storm, "data/fenced", title, name, await download(storm, vm, name, at=loser), spans)
         return ""
 
     vm, disk, withdraws = step.vm, storm.disks[step.vm], step.pick(False, False, True, digit=1)
     loser = SECOND_SITE if withdraws else _FIRST_SITE
+    unsent: Capture = {}
     reached = await _catch_up(storm, vm)
     await _expect_role_change(storm, vm)
     if step.pick(True, False):
@@ -128,6 +130,24 @@ async def promote_standby(storm: Storm, step: Step) -> None:
         await _guest_writes(storm, vm, disk.uuid, _FIRST_SITE)
     else:
         await _hand_over(storm, vm, SECOND_SITE, _FIRST_SITE)
+        await _discard_unsent(storm, vm, unsent)
+
+
+async def _discard_unsent(storm: Storm, vm: str, unsent: Capture) -> None:
+    """Require that the demotion has saved the fenced VM's data in one snapshot, and delete that snapshot."""
+
+    async def unreadable() -> str:
+        for name, spans in unsent.items():
+            title = f"the {name} volume in the snapshot {snapshot} of {vm}"
+            judge_content(storm, "data/fenced", title, name, await download(storm, vm, name, snapshot), spans)
+        return ""
+
+    await heal(storm)
+    saved = [it["name"] for it in await storm.get(f"/v1/vms/{vm}/snapshots") if it["name"].startswith("unsent-")]
+    storm.journal.check("data/fenced", "" if len(saved) == 1 else f"the demotion of {vm} took {len(saved)} snapshots")
+    for snapshot in saved:
+        await storm.require("data/unreadable", unreadable)
+        await demand(storm, f"DELETE /v1/vms/{vm}/snapshots/{snapshot}")
 
 
 @operation("POST /v1/site/rehearsal", "DELETE /v1/site/rehearsal", slow=True, staged=True)
