@@ -83,6 +83,7 @@ class SnapshotFollower:
         self._has_replica = has_replica
         self._servers = f"{SERVERS}{pool}/"
         self._users = collections.Counter[str]()  # by snapshot ID
+        self._writers: set[str] = set()  # the IDs of the snapshots whose draft has a writer
         self._releases = 0
         self._awaits_clones = False  # whether a clone, which may be on any server, still needs a local snapshot
         self._wake = asyncio.Event()
@@ -107,8 +108,15 @@ class SnapshotFollower:
 
     @contextlib.asynccontextmanager
     async def writing(self, snapshot_id: str, disk: str, *, resumes: bool = False) -> AsyncIterator[None]:
-        """Create a draft for the block to fill, and publish it unless the block fails. Raises `OSError`."""
-        with self.in_use(snapshot_id):
+        """Create a draft for the block to fill, and publish it unless the block fails. Raises `OSError`.
+
+        A second writer gets `ImageRefused`. It would replace the draft, which the first would then publish unfinished.
+        """
+        if snapshot_id in self._writers:
+            raise ImageRefused(f"the snapshot {snapshot_id} is already being written on {self._server}")
+        self._writers.add(snapshot_id)
+        with self.in_use(snapshot_id), contextlib.ExitStack() as stack:
+            stack.callback(self._writers.remove, snapshot_id)
             if sweep := self._sweeping.get(snapshot_id):
                 await asyncio.wait([sweep])
             try:
