@@ -210,6 +210,19 @@ def test_the_two_minutes_of_a_long_catch_up_begin_at_its_first_failure():
     assert (memory.outdated(copies, 719), memory.outdated(copies, 720)) == ({"s2"}, set())
 
 
+def test_a_fault_that_comes_and_goes_does_not_renew_the_two_minutes():
+    memory, copies, offers = DiskPeers(COPIES), ALONE, []
+    for now in range(3):
+        joining = membership.with_joining(copies, "s2")
+        copies = membership.without(joining, ["s2"])
+        for record in (joining, copies):
+            memory.observe(record, ReplicaState(), VIEW, now)
+    for now, faulty in ((10, ()), (20, ("s2",)), (30, ()), (300, ("s2",)), (305, ())):
+        memory.observe(copies, ReplicaState(), VIEW, now, faulty)
+        offers.append("s2" in memory.outdated(copies, now))
+    assert offers == [True, False, True, False, False]
+
+
 def test_a_host_probes_only_the_servers_of_its_own_vms():
     targets, stored = ProbeTargets("n9"), msgspec.defstruct("Stored", ["value"])
 

@@ -28,7 +28,8 @@ class DiskPeers:
         """The servers that have to be probed for this disk."""
         self._once_complete = set(copies.holders) - {copies.joining}
         self._attempts = Counter[str]()
-        self._first_failed_at: dict[str, float] = {}  # by server whose outdated replica may only be slow
+        self._first_failed_at: dict[str, float] = {}  # by server with an outdated replica
+        self._faulty: Collection[str] = ()
         self._resync = ("", 0)  # the server and the epoch of the last resync
         self._missing_since: dict[str, float] = {}
         self._excused_at: dict[str, float] = {}
@@ -44,9 +45,10 @@ class DiskPeers:
         for name in copies.complete:
             del self._attempts[name]
         self._once_complete = (self._once_complete.intersection(copies.holders) - view.failing) | {*copies.complete}
+        self._faulty = faulty
         self._first_failed_at = {
             name: self._first_failed_at.get(name, now)
-            for name in self._once_complete.difference(faulty)
+            for name in self._once_complete
             if self._attempts[name] > (name == copies.joining)  # A running attempt has not failed.
         }
         missing = set(copies.holders) - members(copies) - copies.diverged.keys()
@@ -66,8 +68,11 @@ class DiskPeers:
                 usable += name in copies.complete or (is_reachable and is_eligible)
         return (*secondaries(copies), *candidates)
 
+    def _may_be_slow(self, name: str) -> bool:
+        return name in self._first_failed_at and name not in self._faulty
+
     def _is_given_up(self, name: str, now: float) -> bool:
-        has_time_left = name in self._first_failed_at and now < self._first_failed_at[name] + _CATCH_UP_S
+        has_time_left = self._may_be_slow(name) and now < self._first_failed_at[name] + _CATCH_UP_S
         return self._attempts[name] >= _CATCH_UP_ATTEMPTS and not has_time_left
 
     def outdated(self, copies: Copies, now: float) -> frozenset[str]:
@@ -84,7 +89,7 @@ class DiskPeers:
         for name, since in self._missing_since.items():
             if self._is_given_up(name, now) or (name in peers.alive and name not in candidates):
                 continue
-            awaits_retry = name in self._first_failed_at and name in peers.responding(Response.ANSWERS)
+            awaits_retry = self._may_be_slow(name) and name in peers.responding(Response.ANSWERS)
             if awaits_retry or peers.is_in_maintenance(name, now - since):
                 self._excused_at[name] = now
             if now < max(since, self._excused_at.get(name, since)) + peers.rebuild_delay_s(name):
