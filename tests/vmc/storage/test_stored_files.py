@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import errno
+import os
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock, Mock
 
@@ -20,6 +21,7 @@ from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.images.server import ImageRequestHandler
 from plasmacloud.vmc.storage.builtin.integrity import stored_file
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
+from plasmacloud.vmc.storage.builtin.scrub.walks import walk_file
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, digest
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint
@@ -96,6 +98,26 @@ def test_checksums_that_were_derived_from_damaged_data_lose_in_a_scrub(tmp_path,
         file.scrub(range(2))
     assert StoredFiles(tmp_path / "a").read(paths["a"], 0, SIZE) == DATA
     assert not any(each.unrepaired for each in with_peer.damage.values())
+
+
+@pytest.mark.parametrize("action", ["clone", "convert", "scrub", "scrub after a conversion without peers"])
+def test_data_that_was_lost_together_with_its_checksums_is_restored_from_another_copy(tmp_path, with_peer, action):
+    offsets = 0, 20 << 20, 3 * REGION_BYTES
+    path, size_bytes = snapshot(tmp_path / "a", offsets), snapshot(tmp_path / "b", offsets).stat().st_size
+    crc_path(path).unlink()
+    for length in (SIZE, size_bytes):
+        os.truncate(path, length)
+    (subject,), alone = with_peer.scan(), StoredFiles(tmp_path / "a")
+    if action == "clone":
+        (clone := SnapshotFiles(tmp_path / "a").path("1" * 16, "")).parent.mkdir()
+        with with_peer.open(path) as file:
+            list(file.clone(path := clone, size_bytes, strict=True))
+    elif action == "convert":
+        list(with_peer.convert(subject))
+    else:
+        list(alone.convert(subject) if action != "scrub" else ())
+        list(walk_file(with_peer, subject))
+    assert [alone.read(path, offset, SIZE) == DATA for offset in offsets] == [True] * 3
 
 
 def test_derived_checksums_are_not_lent_to_another_copy(tmp_path, with_peer):

@@ -11,6 +11,7 @@ import collections
 import contextlib
 import errno
 import fcntl
+import functools
 import os
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -58,6 +59,7 @@ from plasmacloud.vmc.storage.shared.tls import PoolTls, parse_server
 
 _ANSWER_S: Final = 30.0
 _MAX_OTHER_COPIES: Final = 3
+_CHUNK_CRC_BYTES: Final = CHUNK_BLOCKS * CRC_BYTES
 _READ_BEFORE_CLONE_BYTES: Final = 4 << 30
 """A file with less data is read before it is cloned, because other servers can then still repair it."""
 
@@ -65,7 +67,10 @@ log = get_logger("pool")
 
 
 class Question(msgspec.Struct, frozen=True):
-    """Asks for the CRCs of ``extent``, which release 0.5.0 ignores, or else for the blocks of ``chunk``."""
+    """Asks for the CRCs of ``extent``, which release 0.5.0 ignores, or else for the blocks of ``chunk``.
+
+    An empty extent asks for the regions that hold data.
+    """
 
     subject: ScrubSubject
     version: str
@@ -80,6 +85,7 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
     blocks: list[bytes | None] = []
     checksum: bytes | None = None
     extent_crcs: bytes = b""
+    regions: list[int] = []
     is_derived: bool = False
 
     @property
@@ -130,17 +136,30 @@ class StoredFile:
     def fileno(self) -> int:
         return self._descriptor
 
-    def regions(self) -> list[int]:
-        """Return the regions that hold data, or that should."""
+    def regions(self, *, of_all_copies: bool = False) -> list[int]:
+        """Return the regions that hold data, or that should. Without checksums, only another copy can tell."""
+        borrowed = self._borrowed_regions if of_all_copies or not self._crcs else ()
+        return sorted(self._own_regions().union(borrowed))
+
+    def _own_regions(self) -> set[int]:
         described = self._crcs.regions(self.size_bytes) if self._crcs else self._old.regions()
-        return sorted({*allocated_units(self._descriptor, 0, self.size_bytes, REGION_BYTES), *described})
+        return {*allocated_units(self._descriptor, 0, self.size_bytes, REGION_BYTES), *described}
+
+    @functools.cached_property
+    def _borrowed_regions(self) -> set[int]:
+        replies = self._ask_peers(extent=(0, 0)) if self._is_derived else ()
+        return {region for it in replies if not it.is_derived for region in it.regions}
 
     def data_chunks(self, region: int) -> list[int]:
         """Return the chunks of a region that hold data, or that should."""
         chunks = region_chunks(region, self.size_bytes)
         if len(allocated := self._scan.chunks(self._descriptor, chunks)) == len(chunks):
             return allocated
-        return sorted((self._crcs or self._old).data_chunks(chunks).union(allocated))
+        described = (self._crcs or self._old).data_chunks(chunks)
+        if not self._crcs and region in self._borrowed_regions:
+            crcs = split(self._borrowed_crcs(region * REGION_BYTES, len(chunks) * CHUNK_BYTES), _CHUNK_CRC_BYTES)
+            described.update(chunk for chunk, each in zip(chunks, crcs, strict=False) if any(each))
+        return sorted(described.union(allocated))
 
     def extents(self) -> Iterator[Range]:
         for region in self.regions():
@@ -187,6 +206,8 @@ class StoredFile:
         ]
 
     def answer(self, question: Question) -> Reply:
+        if question.extent == (0, 0):
+            return Reply(regions=sorted(self._own_regions()), is_derived=self._is_derived)
         if question.extent is not None:
             crcs = self._own_crcs(question.extent[0], min(question.extent[1], REGION_BYTES))
             return Reply(extent_crcs=crcs, is_derived=self._is_derived)
@@ -197,10 +218,11 @@ class StoredFile:
 
     def scrub(self, chunks: range) -> int:
         """Check chunks of one region against the checksums of all copies, and return the number of bytes read."""
-        extent, width = (chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES), CHUNK_BLOCKS * CRC_BYTES
-        with_data = [chunk for chunk in self.data_chunks(chunks.start // REGION_CHUNKS) if chunk in chunks]
+        extent, width = (chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES), _CHUNK_CRC_BYTES
+        region = chunks.start // REGION_CHUNKS
+        with_data = [chunk for chunk in self.data_chunks(region) if chunk in chunks]
         suspects = {it for it in with_data if not self._read_intact(it * CHUNK_BYTES, CHUNK_BYTES, read_uncached)}
-        for reply in self._ask_peers(extent=extent) if with_data else ():
+        for reply in self._ask_peers(extent=extent) if with_data or region in self._borrowed_regions else ():
             versions = zip(chunks, split(self.crcs(*extent), width), split(reply.extent_crcs, width), strict=False)
             suspects.update(chunk for chunk, own, theirs in versions if own != theirs)
         for chunk in sorted(suspects):
@@ -296,7 +318,7 @@ class StoredFile:
             raise
         self._damage.record_state(chunk, remaining)
         data, crcs = b"".join(it or bytes(BLOCK_BYTES) for it, _ in pairs), b"".join(crc for _, crc in pairs)
-        return data.ljust(CHUNK_BYTES, b"\0"), crcs.ljust(CHUNK_BLOCKS * CRC_BYTES, b"\0")
+        return data.ljust(CHUNK_BYTES, b"\0"), crcs.ljust(_CHUNK_CRC_BYTES, b"\0")
 
     def _choose(self, block: bytes | None, crc: bytes, index: int, replies: list[tuple[Reply, bool]]) -> bytes | None:
         others = [(each, is_good, it.is_derived) for it, is_good in replies if (each := it.blocks[index])]

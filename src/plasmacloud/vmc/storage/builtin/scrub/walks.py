@@ -47,7 +47,7 @@ def walk_file(stored: StoredFiles, subject: ScrubSubject, first_region: int = 0)
     """Scrub this server's copy of a snapshot's volume or of an image."""
     stored.damage_of(subject).unrepaired.clear()
     with stored.open(stored.path(subject)) as file:
-        for region, chunks in _steps(file.regions(), first_region, file.size_bytes):
+        for region, chunks in _steps(file.regions(of_all_copies=True), first_region, file.size_bytes):
             yield region, file.scrub(chunks)
 
 
