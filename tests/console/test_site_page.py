@@ -79,6 +79,14 @@ def test_the_page_names_buckets_and_tenants_only_to_their_readers(story, kind, a
         assert "payroll" not in page(story, replicated_services=services)
 
 
+def test_only_an_administrator_sees_what_a_takeover_would_lack(story):
+    services = (Replicated(kind="bucket", name="payroll", role="primary", lacks=("the key of ann",)),)
+    assert "the key of ann" in page(story, replicated_services=services)
+    with denied("cluster.admin *"):
+        shown = page(story, replicated_services=services)
+    assert ("payroll" in shown, "the key of ann" in shown) == (True, False)
+
+
 def test_the_open_page_of_an_unpaired_cluster_lists_buckets_and_metrics_while_they_can_be_read(monkeypatch):
     items = [Replicated(kind=kind, name=f"my-{kind}", role="primary", lag_s=7.0) for kind in ("bucket", "metrics")]
     monkeypatch.setattr(site_polling, "read_services", read := mock.AsyncMock(return_value=tuple(items)))

@@ -162,6 +162,14 @@ def test_a_new_bucket_belongs_to_a_project_in_which_the_user_may_create_it(realm
     assert project_for_new(request_by(IAM_KEY, "PUT /files", realm=realm), "files") == "blog"
 
 
+def test_the_admin_of_a_project_cannot_report_on_the_replication_of_its_primary_bucket(realm):
+    request = request_by(IAM_KEY, "PUT /bucket?plasma-site", realm=realm)
+    request.found_bucket = replace(BUCKET, project="blog")
+    request.catalog.client.get.return_value.first = None
+    with pytest.raises(S3Error, match="may report only to a standby"):
+        respond(request)
+
+
 def test_temporary_credentials_expire_with_the_api_token_that_requested_them(realm):
     realm.now_s = time.time()
     token, expires_s = secret_tokens.make_token(secret_tokens.API), int(realm.now_s) + 60

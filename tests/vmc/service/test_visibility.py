@@ -29,6 +29,7 @@ from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaM
 from plasmacloud.vmc.model.scrubs import DataDamage, Problem, ScrubRun, ScrubStatus, ScrubSubject
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot
 from plasmacloud.vmc.model.storage_records import Copies, DiskServer, PoolRecord, ResyncProgress
+from plasmacloud.vmc.service.double_loss import DoubleLoss
 from plasmacloud.vmc.service.events import InventoryEvent
 from plasmacloud.vmc.service.host_details import HostDetails
 from plasmacloud.vmc.service.machine_loss import Kind, Risk
@@ -75,8 +76,11 @@ SERVER = DiskServer(
     resyncs=dict.fromkeys(DISKS, ResyncProgress(to="s2")),
     drives=(DriveStatus(path="/a", volumes=dict.fromkeys(DISKS, ("",))),),
     moving=VolumeMove(disk=DISKS[-1], volume="", target="/b"),
-    file_systems=(FileSystemUsage(mount="/", free_bytes=0, total_bytes=0, margins={}, replicas=USED, snapshots=USED),),
+    file_systems=(
+        FileSystemUsage(mount="/", free_bytes=0, total_bytes=0, margins={}, replicas=USED, snapshots=USED, shared=USED),
+    ),
     uncopied_snapshots=tuple(DISKS),
+    lost_power=tuple(DISKS),
     faulty_replicas=tuple(DISKS),
     stranded=dict.fromkeys(DISKS, ""),
     scrub=ScrubStatus(last=ScrubRun(started_ns=1, skipped=tuple(DISKS)), damage=tuple(DAMAGE)),
@@ -147,6 +151,12 @@ def test_a_task_is_hidden_without_the_read_permission_of_its_service(kind, subje
     tasks = [TaskRecord(id="", kind=kind, subject="a", subject_type=subject_type)]
     assert visible_tasks(tasks, ADMIN, {}) == tasks
     assert visible_tasks(tasks, actor_with(lambda action, _: action != permission), {}) == []
+
+
+def test_only_a_reader_of_all_projects_learns_which_two_machines_would_lose_disks():
+    loss = DoubleLoss(pairs=3, fatal_pairs=1, worst_pair=("h1", "h2"), worst_disks=7)
+    outlook = Outlook(may_die=True, store_waits_for=[], hosts=[], double_loss=loss)
+    assert [visible_outlook(outlook, actor).double_loss for actor in (ADMIN, MEMBER)] == [loss, None]
 
 
 def test_roles_in_all_existing_projects_do_not_extend_to_future_projects():
