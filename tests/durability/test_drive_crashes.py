@@ -1,13 +1,14 @@
 """Drive moves and staged resyncs leave one whole volume after a power cut, and no file that is never deleted."""
 
 import os
+from contextlib import nullcontext
 
 import pytest
 from disk_rig import SIZE, first_bytes, open_files
 from drive_rig import Server
 from replica_rig import OPEN, write
 
-from plasmacloud.vmc.storage.builtin.drives import bookmarks
+from plasmacloud.vmc.storage.builtin.drives import bookmarks, move
 from plasmacloud.vmc.storage.builtin.engine.sidecar_copy import SidecarCopy
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile
@@ -57,11 +58,15 @@ def test_a_move_keeps_the_writes_before_and_after_its_switch(crashes, monkeypatc
     crashes.verify(recover)
 
 
-@pytest.mark.parametrize("target", ["home", "b"])
-def test_a_bookmark_never_claims_more_than_its_draft_has(crashes, monkeypatch, target):
-    monkeypatch.setattr("plasmacloud.vmc.storage.builtin.drives.move._SYNC_BYTES", 1)
+@pytest.mark.parametrize(("target", "is_busy"), [("home", False), ("b", False), ("b", True)])
+def test_a_bookmark_never_claims_more_than_its_draft_has(crashes, monkeypatch, target, is_busy):
+    if is_busy:
+        monkeypatch.setattr(move, "_BUSY_S", -1)
+        monkeypatch.setattr(move.Move, "_switch", lambda *_: False)
+    else:
+        monkeypatch.setattr(move, "_SYNC_BYTES", 1)
     server = server_with_volume(crashes.root, "a")
-    with crashes.recording("a..."):
+    with crashes.recording("a..."), pytest.raises(OSError, match="keeps using") if is_busy else nullcontext():
         server.move(target)
 
     def recover():
@@ -160,6 +165,28 @@ def test_a_staged_resync_leaves_the_old_disk_or_the_new_one(crashes, drive, name
     crashes.verify(recover)
     if not others:
         crashes.verify_restarts(recover)
+
+
+def test_a_stage_is_applied_completely_after_a_power_cut_between_two_legs_of_its_copy(crashes, monkeypatch):
+    monkeypatch.setattr(staged_resync, "_LEG_BYTES", 1)
+    files = Server(crashes.root, "home").files
+    volume = files.create("", SIZE)
+    volume.write(0, 1, b"o")
+    files.group.checkpoint()
+    with crashes.recording("o..."):
+        files.staged.begin()
+        volume.write(0, 1, b"n")
+        files.staged.apply(OPEN)
+        crashes.acknowledge("n...")
+
+    def recover():
+        restarted = open_files(crashes.root / "home")
+        was_sealed = restarted.staged.is_sealed()
+        restarted.staged.recover()
+        assert first_bytes(volume.path) == "n..." or not was_sealed
+        return first_bytes(volume.path)
+
+    crashes.verify(recover)
 
 
 @pytest.mark.parametrize("has_map", [True, False])

@@ -5,14 +5,18 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from disk_rig import DISK, SIZE, DiskServer, first_bytes, open_files
-from replica_rig import flip, write
+from replica_rig import BLOCK, checksum, flip, write
 
 from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.vmc.model.bad_blocks import Resolution
 from plasmacloud.vmc.model.scrubs import ScrubSubject
 from plasmacloud.vmc.storage.builtin.decisions.state import Adopt
+from plasmacloud.vmc.storage.builtin.replication.resync import finish
+from plasmacloud.vmc.storage.builtin.scrub.bad_blocks import examine
 from plasmacloud.vmc.storage.builtin.scrub.checksummer import checksum_volume
 from plasmacloud.vmc.storage.builtin.scrub.disk_scrub import scrub_volume
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 
 
 @pytest.mark.parametrize("mode", ["flush", "fua", "write-through"])
@@ -42,15 +46,22 @@ def test_a_durable_write_survives_on_the_primary_and_on_both_secondaries(crashes
     crashes.verify(lambda: set(map(first_bytes, paths)), accepts=lambda allowed, found: found <= {*allowed})
 
 
-def test_a_new_secondary_counts_as_complete_only_when_its_data_is_durable(crashes, tmp_path):
+def test_a_new_secondary_counts_as_complete_only_when_its_data_is_durable(crashes, tmp_path, monkeypatch):
     async def record():
         async with DiskServer(tmp_path / "a") as primary, DiskServer(crashes.root) as secondary:
+
+            def write_and_finish(*arguments):
+                """Write after the flush that follows the copy."""
+                write(primary.files.group, CHUNK_BYTES, b"b")
+                finish(*arguments)
+
+            monkeypatch.setattr("plasmacloud.vmc.storage.builtin.replication.mirrors.finish", write_and_finish)
             await primary.serve()
             async with primary.client() as guest:
                 await guest.write(0, b"a")
             with crashes.recording():
                 await primary.replicate_to(secondary)
-                crashes.acknowledge("a...")
+                crashes.acknowledge("ab..")
             await secondary.wait_for_checkpoint_of(primary)
 
     def recover():
@@ -98,6 +109,27 @@ def test_a_server_that_stops_also_syncs_the_writes_of_its_killed_predecessor(cra
         asyncio.run(start_and_stop())
         crashes.acknowledge("a...")
     crashes.verify(lambda: first_bytes(volume.path))
+
+
+def test_the_zeros_that_an_operator_writes_over_a_bad_block_survive(crashes):
+    async def record():
+        async with DiskServer(crashes.root) as server:
+            await server.serve()
+            volume = server.files.group.volumes[""]
+            write(server.files.group, 0, b"a")
+            checksum(volume)
+            flip(server.path, 1)
+            volume.read_blocks(0, BLOCK)
+            with crashes.recording("a..."):
+                report, _ = await examine(
+                    server.disk, Mock(complete=(), synced=(), awaited=()), Resolution(action="zero")
+                )
+                assert report.resolved == 1
+                crashes.acknowledge("....")
+        return server.path
+
+    path = asyncio.run(record())
+    crashes.verify(lambda: first_bytes(path))
 
 
 def test_a_crashed_primary_reads_for_no_backup_scrub_or_checksum_before_its_secondary_is_linked(tmp_path):

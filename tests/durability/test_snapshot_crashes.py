@@ -1,6 +1,7 @@
 """Snapshots, images and the volumes that are made from them are whole or absent after a power cut."""
 
 import asyncio
+import os
 import shutil
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -79,6 +80,29 @@ def test_a_snapshot_is_whole_from_its_publication_until_its_removal(crashes, sou
     crashes.verify(lambda: [(disk, read_checked(files.path(name, ""))) for name, (disk, _) in files.stored().items()])
 
 
+def test_a_snapshot_is_published_with_the_names_of_its_files(crashes):
+    files = SnapshotFiles(crashes.root)
+    files.begin(SNAPSHOT, DISK)
+    with crashes.recording([]):
+        with files.path(SNAPSHOT, "", draft=True).open("wb", buffering=0) as file:
+            file.write(DATA)
+            os.fdatasync(file.fileno())
+        files.publish(SNAPSHOT)
+        crashes.acknowledge([DATA])
+    crashes.verify(lambda: [read(files.path(name, "")) for name in files.stored()])
+
+
+def test_a_snapshot_that_moves_to_the_data_directory_keeps_its_checksums(crashes, source):
+    server = Server(crashes.root, "a")
+    files, stored = SnapshotFiles(crashes.root / "home", server.drives), StoredFiles(crashes.root / "home")
+    files.begin(SNAPSHOT, DISK)
+    asyncio.run(stored.clone(source, files.allocate(SNAPSHOT, DISK, {"": len(DATA)})[""], 0, CopyProgress()))
+    files.publish(SNAPSHOT)
+    with crashes.recording(DATA):
+        server.mover("home").stored_file(path := files.path(SNAPSHOT, ""), stored)
+    crashes.verify(lambda: read_checked(path))
+
+
 def test_a_repair_of_a_snapshot_survives(crashes):
     (path := SnapshotFiles(crashes.root).path(SNAPSHOT, "")).parent.mkdir(parents=True)
     path.write_bytes(b"damaged")
@@ -88,10 +112,10 @@ def test_a_repair_of_a_snapshot_survives(crashes):
     crashes.verify(path.read_bytes)
 
 
-@pytest.mark.parametrize("image", ["", "linux"])
-def test_a_new_volume_has_its_content_and_its_full_size(crashes, monkeypatch, source, image):
+@pytest.mark.parametrize(("image", "has_drives"), [("", False), ("linux", False), ("linux", True)])
+def test_a_new_volume_has_its_content_and_its_full_size(crashes, monkeypatch, source, image, has_drives):
     monkeypatch.setattr(provisioning, "obtain_linux_image", AsyncMock(return_value=source))
-    files = open_files(crashes.root)
+    files = Server(crashes.root, "home").files if has_drives else open_files(crashes.root)
 
     async def make():
         async with files.making("") as target:

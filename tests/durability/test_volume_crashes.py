@@ -42,6 +42,16 @@ def test_writes_and_discards_survive_once_they_are_synced(crashes, files, persis
     crashes.verify(lambda: first_bytes(volume.path))
 
 
+def test_the_disputed_version_of_a_block_is_durable_before_its_replica_is_deleted(crashes, files):
+    volume = files.group.volumes[""]
+    write(files.group, 0, b"a" * BLOCK)
+    checksum(volume)
+    with crashes.recording("a..."):
+        volume.store_disputed(0, b"b" * BLOCK)
+        crashes.acknowledge("b...")
+    crashes.verify(lambda: first_bytes(volume.path))
+
+
 def test_a_flush_after_a_restart_covers_the_writes_of_the_killed_process(crashes, files):
     with crashes.recording("...."):
         write(files.group, 0, b"a")
