@@ -37,8 +37,8 @@ async def status_when(pool, condition):
 
 
 def copies_on(pool):
-    """Return a server's files of the volume, the snapshot and the image that hold `DATA`."""
-    patterns = ("disks/web-*@data.raw", "snapshots/*/volume-data.raw", "images/noise*")
+    """Return a server's files of the volume, the snapshot and the image that hold `DATA`, but no draft."""
+    patterns = ("disks/web-*@data.raw", f"snapshots/{'?' * 16}/volume-data.raw", "images/noise*")
     return [path for pattern in patterns for path in (pool.directory / "pool").glob(pattern)]
 
 
