@@ -11,6 +11,7 @@ from plasmacloud.guests.ticker import Tick
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.registry.suites import headlines
 from plasmacloud.lab.targets.vmc.failovers import PARTS, printed_ticks, split
+from plasmacloud.lab.targets.vmc.linux.scenarios import VmMigrationUnderLoad
 from plasmacloud.lab.targets.vmc.migration_scenarios import VmLiveMigration, check_gap
 from plasmacloud.lab.targets.vmc.observations import GuestProcess
 from plasmacloud.lab.targets.vmc.scenarios import VmHostFreeze
@@ -228,7 +229,11 @@ def test_only_some_trials_also_hit_the_store_leader(tmp_path: Path) -> None:
     ],
 )
 def test_a_pause_for_the_copy_is_excused_only_if_qemu_needs_it(accelerator, qemu, copy_ms, verdict):
-    stored = {"hosts/h1": {"accelerator": accelerator, "qemu": qemu}, "departures/vm1": {"elapsed_ms": copy_ms}}
+    stored = {
+        "hosts/h1": {"accelerator": accelerator, "qemu": qemu},
+        "departures/vm1": {"generation": 2, "elapsed_ms": copy_ms},
+        "moves/vm1/2": {"generation": 2, "cause": "migrated", "stopped_ns": 50 * MS, "running_ns": 850 * MS},
+    }
     evidence = Mock(
         changes=[Change(MS, 1, PREFIX + key, msgspec.Raw(msgspec.json.encode(it))) for key, it in stored.items()],
         situations=[Mock(trial=1, at_ns=0, vms={"vm1": Mock()})],
@@ -236,3 +241,9 @@ def test_a_pause_for_the_copy_is_excused_only_if_qemu_needs_it(accelerator, qemu
     )
     case = Mock(trials=[Mock(number=1, closed_ns=900 * MS)], plan=Mock(threshold=VmLiveMigration.thresholds.get))
     assert check_gap(case, evidence).verdict is verdict
+
+    next_copy = msgspec.Raw(msgspec.json.encode({"generation": 3, "elapsed_ms": 700}))
+    evidence.changes.append(Change(1000 * MS, 2, PREFIX + "departures/vm1", next_copy))
+    case.plan.threshold = VmMigrationUnderLoad.thresholds.get
+    migration = Mock(vm="vm1", before=Mock(generation=1), owner=Mock(generation=2))
+    assert VmMigrationUnderLoad().check_running(case, [migration], evidence).verdict is verdict

@@ -26,15 +26,13 @@ from plasmacloud.lab.targets.vmc.checks import (
 from plasmacloud.lab.targets.vmc.failovers import Evidence, Failover, boot_of, failovers
 from plasmacloud.lab.targets.vmc.host_faults import HostFault
 from plasmacloud.lab.targets.vmc.migration_faults import Drain, Migrate, MigrateAndFail
+from plasmacloud.lab.targets.vmc.paused_copy import PAUSES, pausing_qemu
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
-from plasmacloud.lab.targets.vmc.store_records import HostSeen
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.statistics import summarize
 
 if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import ScenarioResult
-
-_PAUSES = "without KVM pauses the guest for the whole copy"
 
 
 class _MigrationSuite(VmHostDeath):
@@ -86,7 +84,7 @@ class VmLiveMigration(_MigrationSuite):
             return ""
         summary = summarize(gaps)
         times = f"{summary.p50:.0f} ms (p50 of {summary.n}), {summary.maximum:.0f} ms at most"
-        note = f" (this QEMU {_PAUSES})" if any(_PAUSES in check.measured for check in judgement.checks) else ""
+        note = f" (this QEMU {PAUSES})" if any(PAUSES in check.measured for check in judgement.checks) else ""
         return f"VM live-migrated: {times} between writes{note}; no write lost, never two instances"
 
 
@@ -135,7 +133,7 @@ class VmMigrationFaults(_MigrationSuite):
 
 def check_gap(case: Case, evidence: Evidence) -> Check:
     """Check the maximum and the median of the guests' longest gaps between writes."""
-    pausing = _pausing_qemu(evidence)
+    pausing = pausing_qemu(evidence)
     gaps = tick_gaps_ms(case, evidence, without_copy=bool(pausing))
     median, most = case.plan.threshold("gap_p50_ms"), case.plan.threshold("gap_max_ms")
     threshold = f"p50 <= {median:g} ms, max <= {most:g} ms"
@@ -148,14 +146,8 @@ def check_gap(case: Case, evidence: Evidence) -> Check:
     verdict, findings = bad_if(problems)
     measured = f"p50 {summary.p50:.0f} ms, max {summary.maximum:.0f} ms between writes, n {summary.n}"
     if pausing:
-        measured += f", without the copy: QEMU {pausing} {_PAUSES}"
+        measured += f", without the copy: QEMU {pausing} {PAUSES}"
     return Check("gap", verdict, measured, threshold, findings)
-
-
-def _pausing_qemu(evidence: Evidence) -> str:
-    """Return the hosts' version of QEMU if it would lose the writes of a running guest, or an empty string."""
-    hosts = (change.read(HostSeen) for change in evidence.changes if change.of("hosts") and not change.deleted)
-    return next((it.qemu for it in hosts if it.accelerator != "kvm" and int(it.qemu.partition(".")[0]) < 9), "")
 
 
 def check_moved(found: list[Failover], evidence: Evidence) -> Check:

@@ -63,6 +63,7 @@ class HostSeen(msgspec.Struct, frozen=True):
 class DepartureSeen(msgspec.Struct, frozen=True):
     """The record ``departures/VM``. ``elapsed_ms`` is QEMU's time for the copy of the memory."""
 
+    generation: int = 0
     elapsed_ms: int = 0
 
 

@@ -35,6 +35,7 @@ from plasmacloud.lab.targets.vmc.linux.reference.observations import (
 )
 from plasmacloud.lab.targets.vmc.linux.reference.rig import ReferenceRig
 from plasmacloud.lab.targets.vmc.migration_scenarios import check_live_fence, check_moved
+from plasmacloud.lab.targets.vmc.paused_copy import PAUSES, copy_ms, pausing_qemu
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.scenarios import MIN_TICKS, VmHostDeath
 from plasmacloud.verify.checks import Check
@@ -118,6 +119,9 @@ class VmPowerCut(VmHostDeath):
         """Return the time until each VM ran again."""
         return until_running(recoveries, evidence)
 
+    def check_running(self, case: Case, recoveries: list[Failover], evidence: Evidence) -> Check:
+        return check_times(case, "running", self.running_times(recoveries, evidence), "ran again")
+
     def writing_times(self, case: Case, recoveries: list[Failover], evidence: Evidence) -> Times:
         """Return the time until each guest's application wrote again."""
         return [(each, each.took_ms) for each in recoveries]
@@ -175,7 +179,7 @@ class VmPowerCut(VmHostDeath):
             data = [vm_checks.check_rpo(recoveries, evidence), vm_checks.check_one_writer(recoveries, evidence)]
         wrote = "committed again" if _is_linux(case.plan) else "wrote again"
         return [
-            check_times(case, "running", self.running_times(recoveries, evidence), "ran again"),
+            self.check_running(case, recoveries, evidence),
             check_times(case, "rto", self.writing_times(case, recoveries, evidence), wrote),
             *data,
             *self.reference_checks(case, directory, evidence),
@@ -267,6 +271,14 @@ class VmMigrationUnderLoad(VmPowerCut):
 
     def running_times(self, recoveries: list[Failover], evidence: Evidence) -> Times:
         return paused_by_migration(recoveries, evidence)
+
+    def check_running(self, case: Case, recoveries: list[Failover], evidence: Evidence) -> Check:
+        if not (qemu := pausing_qemu(evidence)):
+            return super().check_running(case, recoveries, evidence)
+        pauses = self.running_times(recoveries, evidence)
+        rest: Times = [(each, None if ms is None else ms - copy_ms(evidence, each)) for each, ms in pauses]
+        check = check_times(case, "running", rest, "ran again")
+        return replace(check, measured=f"{check.measured}, without the copy: QEMU {qemu} {PAUSES}")
 
     def writing_times(self, case: Case, recoveries: list[Failover], evidence: Evidence) -> Times:
         gaps_ms = dict(vm_checks.tick_gaps_ms(case, evidence))
