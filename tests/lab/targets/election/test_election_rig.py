@@ -21,7 +21,7 @@ from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.planner import make_plans
 from plasmacloud.lab.registry.scenarios import SCENARIOS
 from plasmacloud.lab.targets.election.val13.scenarios import Val13
-from plasmacloud.lab.targets.election.writers import FencedWrites, trial_prefix
+from plasmacloud.lab.targets.election.writers import MIN_CLIENTS, FencedWrites, trial_prefix
 from plasmacloud.verify.history import Op, Outcome, broken_assumptions
 from support.wait import DEADLINE_S
 
@@ -131,6 +131,23 @@ def test_writers_follow_the_leader_and_record_unanswered_writes_as_unknown(tmp_p
         unknown = {op.key.rpartition("/")[2] for op in ops if op.outcome is Outcome.INFO and op.node == "a"}
         assert unanswered <= unknown
         assert any(op.key.startswith(trial_prefix(1)) for op in ops)
+
+    asyncio.run(life())
+
+
+def test_several_clients_write_even_if_the_server_answers_at_once(tmp_path: Path) -> None:
+    async def answer(method: str, path: str) -> tuple[int, bytes]:
+        return 200, b'{"key": "k", "value": "v", "epoch": "1.1", "version": 1}'
+
+    async def life() -> None:
+        given = msgspec.structs.replace(plan(), clients=30, rate_per_s=10, op_timeout_ms=DEADLINE_S * 1000)
+        recorder = Recorder(tmp_path / "evidence", given)
+        async with Stub(answer) as stub:
+            writes = FencedWrites({"a": (HOST, stub.port)}, recorder, given)
+            writes.start()
+            assert await writes.wait(lambda: writes.acknowledged >= MIN_CLIENTS, timeout=DEADLINE_S)
+            await writes.stop()
+        assert len({op.client for op in history(recorder)}) >= MIN_CLIENTS
 
     asyncio.run(life())
 

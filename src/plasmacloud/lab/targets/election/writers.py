@@ -23,6 +23,8 @@ from plasmacloud.verify.history import Op, Outcome
 
 KEY_PREFIX = "lab."
 MAX_OPS = 500_000
+MIN_CLIENTS = 2
+"""The number of clients that must write during a fault. They take turns, even if one could send every write."""
 _SUSPICIOUS_TURNS = 5
 
 
@@ -132,7 +134,8 @@ class FencedWrites:
             if not self._free:
                 self.skipped_turns += 1  # only if the lab falls behind, given clients >= timeout / tick
                 continue
-            task = asyncio.create_task(self._write(self._free.pop(), self._next_server()))
+            writer = self._free.pop(max(0, len(self._free) - MIN_CLIENTS))
+            task = asyncio.create_task(self._write(writer, self._next_server()))
             self._tasks.add(task)
             task.add_done_callback(self._ended)
 

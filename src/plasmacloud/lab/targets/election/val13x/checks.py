@@ -24,13 +24,11 @@ from plasmacloud.lab.targets.election.val13x.observations import (
     StaleAttempt,
     Standby,
 )
+from plasmacloud.lab.targets.election.writers import MIN_CLIENTS
 from plasmacloud.verify.checks import Check, Verdict, shorten
 from plasmacloud.verify.history import Op, Outcome
 from plasmacloud.verify.ledger import Disagreement
 from plasmacloud.verify.registers import Kind, RegisterOp
-
-MIN_CLIENTS = 2
-"""The number of clients that must write during a fault for the trial to test concurrency."""
 
 
 class Scenario:
