@@ -14,13 +14,15 @@ _KERNEL_THREAD = 0x00200000
 def others_cpu_s(proc: Path = Path("/proc")) -> float:
     """Return the CPU time of all other processes and their finished children. Call this while no step runs.
 
-    Kernel threads and the children that process 1 has adopted are left out, because they also do a step's own work.
+    Kernel threads and the finished children that process 1 has adopted are left out, because they also do a step's own
+    work. Some programs that run as process 1 leave those children as zombies for a while.
     """
     ticks = 0
     for file in proc.glob("[0-9]*/stat"):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
             pid, fields = int(file.parent.name), file.read_bytes().rpartition(b")")[2].split()
-            if pid != os.getpid() and not int(fields[6]) & _KERNEL_THREAD:
+            is_adopted_zombie = fields[:2] == [b"Z", b"1"]
+            if pid != os.getpid() and not int(fields[6]) & _KERNEL_THREAD and not is_adopted_zombie:
                 ticks += sum(map(int, fields[11 : 13 if pid == 1 else 15]))
     return ticks / os.sysconf("SC_CLK_TCK")
 
