@@ -28,7 +28,7 @@ from plasmacloud.vmc.controller.start_order import held_back
 from plasmacloud.vmc.model.host_health import AGENT, affecting
 from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause, Event
-from plasmacloud.vmc.model.records import Phase, RunState
+from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.model.transactions import Edit
 
 _MIGRATION_BEGINS_WITHIN_S: Final = 10.0
@@ -62,7 +62,7 @@ class Evacuations:
             (name, kind, subject): age_s - (lease_s if kind == AGENT else 0)
             for (name, kind, subject, _), age_s in self._durations.look(() if paused else present, now.s).items()
         }
-        resuming = [name for name, vm in inventory.vms.items() if _is_resuming(vm)] if present else []
+        resuming = [name for name, vm in inventory.vms.items() if vm.is_resuming] if present else []
         self._resuming_s = self._resumes.look(resuming, now.s)
         ages_s = (*self._ages_s.values(), *self._resuming_s.values())
         counting = any(age_s < self._rules.unmanaged_s for age_s in ages_s)
@@ -174,12 +174,6 @@ def _is_stuck(vm: Vm, reasons: list[Condition], age_s: float) -> bool:
     target_waits = state.arrival is not None and not (state.departure and state.departure.copied_bytes)
     urgent = any(each.effect is Effect.EVACUATE for each in reasons)
     return urgent and target_waits and age_s >= _MIGRATION_BEGINS_WITHIN_S
-
-
-def _is_resuming(vm: Vm) -> bool:
-    """Return whether a guest is paused, and only waits for its host to resume it."""
-    report = vm.current_report
-    return report is not None and report.state is RunState.PAUSED and not report.stall and not vm.matches_spec
 
 
 def _is_widespread(kind: str, inventory: Inventory) -> bool:

@@ -173,6 +173,12 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
         return (paused or state is RunState.RUNNING) and not (self.current_report and self.current_report.stall)
 
     @property
+    def is_resuming(self) -> bool:
+        """Whether the guest is paused, and only waits for its host to resume it."""
+        report = self.current_report
+        return report is not None and report.state is RunState.PAUSED and not report.stall and not self.matches_spec
+
+    @property
     def current_report(self) -> Report | None:
         """The host's report, if it is for the owner's generation."""
         return self.report if self.owner and self.report and _same(self.owner, self.report) else None

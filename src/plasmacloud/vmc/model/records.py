@@ -134,7 +134,7 @@ class RunState(Enum):
     """The state of a VM's process, as its host reports it."""
 
     RUNNING = "running"
-    PAUSED = "paused"  # by its user, or by the keeper while the host has no lease
+    PAUSED = "paused"  # by its user, for a move of its primary replica, or while the host has no lease
     BLOCKED = "io-error"  # the disk is unreachable, so the guest is stalled
     ENDED = "ended"  # the process has exited; see `Report.status`
 

@@ -7,6 +7,7 @@ A QEMU that was told to stop its guest waits for outstanding I/O and meanwhile a
 first step is to have the keeper break the old connections.
 """
 
+import contextlib
 import os
 from collections.abc import Callable
 
@@ -18,7 +19,7 @@ from plasmacloud.vmc.host.firmware.launcher import StateProcesses
 from plasmacloud.vmc.host.protocol import DisconnectDisk, GuestState, GuestView
 from plasmacloud.vmc.host.qemu import nbd_connection
 from plasmacloud.vmc.host.qemu.device_options import drives
-from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, connect
+from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError, connect
 from plasmacloud.vmc.model.records import Export
 
 log = get_logger("agent")
@@ -58,6 +59,16 @@ class DiskFollower:
         self._firmware.locate(stem_of(guest), self._plugged.of(guest).devices, export)
         keep = nbd_connection.node_prefix(export)
         await self._keeper.request(DisconnectDisk, vm=guest.vm, generation=guest.generation, keep=keep)
+
+    async def wait_for_flush(self, guest: GuestView) -> None:
+        """Wait until a guest that has just paused has no I/O in flight, or until its monitor times out.
+
+        QEMU announces a pause before it drains and flushes the disks, but answers the next command only afterwards.
+        """
+        if _exists(path := self._monitor_path(guest)):
+            with contextlib.suppress(MonitorError):
+                async with connect(path) as monitor:
+                    await monitor.execute("query-status")
 
     async def follow(self, guest: GuestView, export: Export) -> None:
         """Connect the guest to the export, unless it is connected already.

@@ -7,6 +7,7 @@ The disks live in worker processes (see `processes`), or else in threads of this
 import asyncio
 import contextlib
 import functools
+import math
 import time
 from collections.abc import Coroutine, Mapping
 from typing import Final
@@ -170,7 +171,7 @@ class PoolServer:
         self._pool_view = PoolView(name=self._server, pool=own.pool, address=own.address, tls=tls.required)
         self._quarantine = Quarantine(files.directory / "quarantine", time.monotonic())
         self._repairs, self._moves = RepairQueue(), MoveQueue(own.pool)
-        self._moving: dict[str, float] = {}  # by disk that may move: when to do so even if its guest has not paused
+        self._moving: dict[str, float] = {}  # by disk that may move: the deadline of its guest's pause, or infinity
         self._recheck_at = 0.0  # when to check all its own VMs again
 
     async def run(self) -> None:
@@ -384,7 +385,14 @@ class PoolServer:
         now = time.monotonic()  # Ordering the moves takes a pass over all disks, so only a server with one does it.
         turns = self._moves.turns(self._placement, now) if self._needs_all_records else set()
         self._due.update(vm_of(COPIES + disk) for disk in (*(turns ^ self._moving.keys()), *self._repairs.waiting))
-        self._moving = {disk: self._moving.get(disk, now + _PAUSE_WITHIN_S) for disk in turns}
+        self._moving = {disk: self._moving.get(disk, math.inf) for disk in turns}
+
+    def _may_hand_over(self, vm: Vm, disk: str) -> bool:
+        """Return whether the guest has paused or missed its deadline, which begins with the request to pause."""
+        if disk in self._moving:
+            is_asked, now = vm.export is not None and vm.export.moving, time.monotonic()
+            self._moving[disk] = min(self._moving[disk], now + _PAUSE_WITHIN_S) if is_asked else math.inf
+        return self._placement.is_still(vm.name) or time.monotonic() > self._moving.get(disk, 0.0)
 
     def _awaits_placement(self, name: str) -> bool:
         """Return whether a VM's disk has yet to be created, or waits for its turn to move from this primary."""
@@ -466,7 +474,7 @@ class PoolServer:
             failing=view.failing | self._drives.failing_servers(disk),
             order=self._placement.order(vm.name) if needs_order else (),
             may_move=vm.disk in self._moving,
-            guest_is_idle=self._placement.is_still(vm.name) or time.monotonic() > self._moving.get(disk.name, 0.0),
+            guest_is_idle=self._may_hand_over(vm, disk.name),
         )
         view = self._monitor.for_disk(vm, disk, replica, view, self._placement)
         if is_member and copies is not None and copies.epoch >= replica.epoch:
