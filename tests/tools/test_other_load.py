@@ -13,8 +13,9 @@ def test_the_work_of_a_step_does_not_count_as_other_load(tmp_path):
         (folder := tmp_path / str(pid)).mkdir()
         times = f"{own_s * second} 0 0 {children_s * second}"
         (folder / "stat").write_text(f"{pid} (a) b) S 0 0 0 0 -1 {flags} 9 9 9 9 {times} 20 0")
-    (zombie := tmp_path / str(os.getpid() + 2)).mkdir()
-    (zombie / "stat").write_text(f"{zombie.name} (qemu) Z 1 0 0 0 -1 0 9 9 9 9 {500 * second} 0 0 0 20 0")
+    for pid, state in enumerate("ZI", os.getpid() + 2):  # a zombie, and the exiting init of a PID namespace
+        (folder := tmp_path / str(pid)).mkdir()
+        (folder / "stat").write_text(f"{pid} (qemu) {state} 1 0 0 0 -1 {0x400004} 9 9 9 9 {500 * second} 0 0 0 20 0")
     assert others_cpu_s(tmp_path) == 7
 
 
