@@ -119,10 +119,8 @@ def test_a_migration_that_is_requested_during_the_pause_waits_for_its_end():
     kernel.run(main)
 
 
-@pytest.mark.parametrize(
-    ("moving", "cause"), [(True, "its primary replica is moving"), (False, "its host has no lease")]
-)
-def test_the_event_names_the_cause_of_a_pause(moving, cause):
+@pytest.mark.parametrize(("moving", "cause"), [(True, ": its primary replica is moving"), (False, "")])
+def test_the_event_names_the_cause_of_a_pause_only_if_it_is_known(moving, cause):
     kernel = Kernel(1)
 
     async def main():
@@ -132,6 +130,6 @@ def test_the_event_names_the_cause_of_a_pause(moving, cause):
         running = Vm(name="db", spec=spec, owner=owner, export=replace(export, moving=moving), report=report)
         paused = replace(running, report=replace(report, state=RunState.PAUSED))
         before, after = (Inventory(hosts={}, pools={}, vms={"db": vm}) for vm in (running, paused))
-        assert [event.what for event in events_between(before, after)] == [f"is paused: {cause}"]
+        assert [event.what for event in events_between(before, after)] == [f"is paused{cause}"]
 
     kernel.run(main)

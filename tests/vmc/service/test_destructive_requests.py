@@ -37,6 +37,7 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS
 from plasmacloud.vmc.model.devices import Devices, Disk, GuestStatus, Plugged
 from plasmacloud.vmc.model.ec2_keys import instance_id, prefix_of
+from plasmacloud.vmc.model.hardware import FIRST_WITH_HOT_PLUG
 from plasmacloud.vmc.model.records import (
     ALIVE,
     DEATHS,
@@ -69,6 +70,7 @@ from plasmacloud.vmc.service.requests.rename import rename
 from plasmacloud.vmc.service.snapshots.copies import clone_vm
 from plasmacloud.vmc.service.snapshots.operations import create_snapshot, delete_snapshot
 from plasmacloud.vmc.service.snapshots.rollback import request_rollback
+from plasmacloud.vmc.service.vms import actions
 from plasmacloud.vmc.storage.shared.images.protocol import DeleteImage, ReadDisk, TakeSnapshot
 from support.virtual_time import in_virtual_time
 
@@ -497,6 +499,31 @@ async def test_a_vm_chooses_whether_and_for_how_long_it_is_frozen(settings, expe
 
     asyncio.get_running_loop().call_later(1, respond)
     assert await while_frozen(cloud, replace(cloud.spec, **settings), lambda it: asyncio.sleep(5, it)) == expected
+
+
+@pytest.mark.parametrize("by_user", [False, True])
+@in_virtual_time
+async def test_a_freeze_outlasts_the_pause_for_a_disk_move_but_does_not_wait_for_a_user(by_user):
+    paused = replace(REPORT, state=RunState.PAUSED, guest=GuestStatus(agent=True))
+    cloud = VirtualCloud(edit(SPEC_KEY, paused=by_user), write(REPORTS + "web", paused))
+
+    def resume():
+        if request := cloud.read(records.FREEZES + "web"):
+            cloud.edit(REPORTS + "web", state="running", guest={"agent": True, "frozen": request["id"]})
+
+    asyncio.get_running_loop().call_later(1, resume)
+    async with frozen(cloud, "web") as is_quiesced:
+        assert is_quiesced != by_user
+
+
+@in_virtual_time
+async def test_a_paused_guest_can_be_reset_unless_its_user_has_paused_it():
+    paused = replace(REPORT, state=RunState.PAUSED, hardware=FIRST_WITH_HOT_PLUG)
+    cloud = VirtualCloud(start, GUESTS["running"], write(REPORTS + "web", paused))
+    assert (await actions.reset(cloud, "web")).reset
+    cloud.edit(SPEC_KEY, paused=True)
+    with pytest.raises(PlasmaError, match="only a running VM can be reset"):
+        await actions.reset(cloud, "web")
 
 
 @in_virtual_time

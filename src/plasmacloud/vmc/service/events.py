@@ -79,8 +79,9 @@ def _vm(before: Vm | None, after: Vm | None) -> str:
     if after.owner is not None and _step(after.owner) != _step(before.owner):
         return _phase(after, after.owner, after.spec)
     if _state(after) != _state(before) and after.owner is not None and after.owner.phase is Phase.RUNNING:
+        is_moving = not after.spec.paused and any(vm.export and vm.export.moving for vm in (before, after))
         return {
-            RunState.PAUSED: "is paused" + ("" if after.spec.paused else f": {_why_paused(before, after)}"),
+            RunState.PAUSED: "is paused: its primary replica is moving" if is_moving else "is paused",
             RunState.BLOCKED: "is stalled: its disk is unreachable",
             RunState.RUNNING: "has resumed",
         }.get(_state(after), "")  # type: ignore[arg-type]
@@ -89,11 +90,6 @@ def _vm(before: Vm | None, after: Vm | None) -> str:
     if after.spec.deleted and not before.spec.deleted:
         return "is being deleted"
     return ""
-
-
-def _why_paused(before: Vm, after: Vm) -> str:
-    is_moving = any(vm.export is not None and vm.export.moving for vm in (before, after))
-    return "its primary replica is moving" if is_moving else "its host has no lease"
 
 
 def _has_lost_power(before: Vm, after: Vm) -> bool:

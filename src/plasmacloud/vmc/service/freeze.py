@@ -45,7 +45,7 @@ async def frozen(client: "Client", vm: str, timeout_s: float = 0.0) -> AsyncIter
     caller. Raises `ClientError`.
     """
     report = await _report(client, vm)
-    if report is None or not _can_freeze(report):
+    if report is None or not await _can_freeze(client, vm, report):
         yield False
         return
     key, request = records.FREEZES + vm, Freeze(uuid=report.uuid, id=secrets.token_hex(8), timeout_s=timeout_s)
@@ -55,7 +55,10 @@ async def frozen(client: "Client", vm: str, timeout_s: float = 0.0) -> AsyncIter
         yield requested and await _becomes_frozen(client, vm, request)
 
 
-def _can_freeze(report: Report) -> bool:
+async def _can_freeze(client: "Client", vm: str, report: Report) -> bool:
+    """Return whether the guest can answer. One that is paused for a disk move does so when it has resumed."""
+    if report.state is RunState.PAUSED and (spec := (await client.get(records.VMS + vm)).first):
+        return report.guest.agent and not records.decode_record(spec.value, VmSpec).paused
     return report.state is RunState.RUNNING and report.guest.agent
 
 
@@ -65,10 +68,13 @@ async def _becomes_frozen(client: "Client", vm: str, request: Freeze) -> bool:
             asyncio.timeout(request.begins_within_s + _REPORT_S),
             client.mirror([key := records.REPORTS + vm]) as mirror,
         ):
-            while key in mirror.view and _can_freeze(report := records.decode_record(mirror.view[key].value, Report)):
+            while key in mirror.view:
+                revision, report = mirror.revision, records.decode_record(mirror.view[key].value, Report)
+                if not await _can_freeze(client, vm, report):
+                    break
                 if request.id in (report.guest.frozen, report.guest.not_frozen):
                     return report.guest.not_frozen != request.id
-                await mirror.changed(mirror.revision)
+                await mirror.changed(revision)
     return False
 
 

@@ -76,7 +76,8 @@ async def reset(client: "Client", name: str) -> VmSpec:
 
     async def requested(spec: VmSpec, owner: Owner | None) -> tuple[VmSpec, Txn]:
         report = decode_or_none((await client.get(records.REPORTS + name)).first, Report)
-        if not (owner and owner.phase is Phase.RUNNING and report and report.state is RunState.RUNNING) or spec.paused:
+        states = () if spec.paused else (RunState.RUNNING, RunState.PAUSED)  # The pause for a disk move is brief.
+        if not (owner and owner.phase is Phase.RUNNING and report and report.state in states):
             raise VmStopped(f"only a running VM can be reset, and {name} is not", hint=f"see `plasma vm show {name}`")
         if not has_hot_plug(report.hardware):
             raise VmError(f"the hardware version of {name} has no reset", hint="stop it with --force, and start it")
