@@ -41,6 +41,10 @@ PARTS = {
 _DEBIAN_PACKAGES = {
     "package": ("systemd-container", "debootstrap", "e2fsprogs"),
     "third-party/tests": ("mmdebstrap", "fdisk", "e2fsprogs", "dosfstools"),
+    "figures/disk": ("fio", "nbdkit"),
+    "figures/growth": ("nbdkit", "libnbd-bin"),
+    "figures/metrics": ("victoria-metrics",),
+    "figures/metrics-churn": ("victoria-metrics",),
 }
 _STEP_S = 3 * 3600.0
 _OUT = "--out={out}"

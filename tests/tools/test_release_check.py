@@ -59,3 +59,7 @@ def test_an_uncommitted_change_counts_as_other_sources(tmp_path):
 def test_the_tools_that_build_the_cloud_image_are_installed_only_for_its_part():
     assert {"mmdebstrap", "fdisk", "dosfstools"} <= set(preparation(select(all_steps(), ["third-party"])))
     assert preparation(select(all_steps(), ["lab"])) == [".ci/prepare"]
+
+
+def test_the_peers_of_the_published_benchmarks_are_installed():
+    assert {"fio", "nbdkit", "libnbd-bin", "victoria-metrics"} <= set(preparation(select(all_steps(), ["figures"])))
