@@ -110,5 +110,8 @@ async def connect(path: str, *, within_s: float = _CONNECT_S) -> AsyncIterator[G
 
 
 async def _disconnect(client: QMPClient) -> None:
-    with contextlib.suppress(QMPError, OSError, EOFError):  # QEMU has already closed the connection.
-        await client.disconnect()
+    async def disconnect() -> None:
+        with contextlib.suppress(QMPError, OSError, EOFError):  # QEMU has already closed the connection.
+            await client.disconnect()
+
+    await asyncio.shield(disconnect())  # If this is cancelled, the library leaves its reader's error uncollected.
