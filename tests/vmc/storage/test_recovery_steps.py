@@ -151,6 +151,14 @@ def test_the_wait_for_a_peer_ends_by_command_or_by_timeout():
     assert settle(vm.copies, shared, server=replace(SERVER, awaits_peers=False))[1] == Open(3)
 
 
+def test_a_wait_that_began_under_the_former_store_id_continues_although_the_old_link_is_open():
+    waiting = replace(BACKUP, holders=("s1", "s2"), awaited=("s2",))
+    vm, _ = settle(waiting, waiting, incoming=frozenset({4}))
+    assert (vm.copies.store_id, vm.copies.awaited) == (SERVER.store_id, ("s2",))
+    vm, _ = settle(vm.copies, waiting, server=replace(SERVER, name="s2"))
+    assert vm.copies.awaited == ()
+
+
 @pytest.mark.parametrize("chosen", ["s1", "s2"])
 def test_the_operator_chooses_between_diverged_replicas(chosen):
     other = replace(BACKUP, server="s2", epoch=20, history=(*BACKUP.history, ("c", 20)), store_id=2)
