@@ -52,6 +52,7 @@ class HostCloud(ServerCloud):
         self.hosts: list[Host] = []
         self.qemus = qemus or Guests(self.note)
         self._backups: list[Backup] = []
+        self._deposed: dict[tuple[object, str], Process] = {}  # by disk and server: primaries that do not know it yet
         self._frozen: list[Process] = []
         self._is_aimed = False
         self.has_old_records = False
@@ -130,6 +131,11 @@ class HostCloud(ServerCloud):
         super()._observe(process, event, facts)
         if event in _LOGGED_STATES:
             self.note(_LOGGED_STATES[event])
+        if event == "taking over as the primary of a disk":
+            former = (it for it in self.servers if it.name == facts["before"])
+            self._deposed |= {(facts["disk"], it.name): it.process for it in former if it.process}
+        elif event == "another server has taken over as the primary of this disk":
+            self._deposed.pop((facts["disk"], process.machine.name), None)
 
     # Faults of hosts
 
@@ -235,6 +241,8 @@ class HostCloud(ServerCloud):
 
     def _old_backup(self, rng: random.Random, state: str) -> Backup:
         self.note(state)
+        if any(process.is_alive for process in self._deposed.values()):
+            self.note("restore-with-two-primaries")
         self.has_old_records = True
         self.void_leases(math.inf)
         return self._backups[int(rng.random() ** 2 * len(self._backups))]
