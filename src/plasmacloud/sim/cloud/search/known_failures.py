@@ -16,7 +16,7 @@ class KnownFailure(NamedTuple):
 
 KNOWN_FAILURES: dict[str, KnownFailure] = {
     # A serving primary skips the roll call, so one that missed its replacement can continue, and the others diverge.
-    "deposed-primary-continues": KnownFailure(("redundancy-returns",), "restore-with-two-primaries"),
+    "deposed-primary-continues": KnownFailure(("redundancy-returns",), "two-primaries-diverge"),
 }
 
 
