@@ -18,13 +18,16 @@ from plasmacloud.vmc.model.records import (
     EXPORTS,
     OWNERS,
     REPORTS,
+    SERVERS,
     VMS,
     Copies,
+    DiskServer,
     Export,
     Owner,
     Report,
     RunState,
     VmSpec,
+    encode_record,
 )
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.events import events_between
@@ -114,6 +117,24 @@ def test_a_migration_that_is_requested_during_the_pause_waits_for_its_end():
         await asyncio.sleep(5)
         owner = cloud.records(OWNERS, Owner)["db"]
         assert (owner.host, owner.stayed) == (source, "")
+        await cloud.finish()
+
+    kernel.run(main)
+
+
+def test_a_guest_returns_to_its_primary_after_a_restored_record_has_named_another_server():
+    kernel = Kernel(1)
+
+    async def main():
+        cloud, _, _ = await start(kernel, target_has_replica=True)
+        export = cloud.records(EXPORTS, Export)["db"]
+        other = next(it.address for it in cloud.records(SERVERS, DiskServer).values() if it.address != export.address)
+        events = []
+        kernel.on_log.append(lambda _process, event, _facts: events.append(event))
+        await cloud._client.put(EXPORTS + "db", encode_record(replace(export, address=other)))
+        await asyncio.sleep(20)
+        assert "reconnecting guest to its disk" in events
+        assert cloud.records(EXPORTS, Export)["db"] == export
         await cloud.finish()
 
     kernel.run(main)

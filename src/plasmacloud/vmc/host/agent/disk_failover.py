@@ -9,7 +9,10 @@ first step is to have the keeper break the old connections.
 
 import contextlib
 import os
+import time
 from collections.abc import Callable
+
+from msgspec.structs import replace
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.host.agent.disk_connectors import DiskConnectors
@@ -42,6 +45,7 @@ class DiskFollower:
         self._plugged = plugged
         self._firmware = firmware
         self._known: dict[str, object] = {}  # by VM: see `_connection_key`
+        self._abandoned: dict[str, object] = {}  # by VM: the key of connections that may be broken but not yet replaced
 
     def is_behind(self, guest: GuestView | None, export: Export | None) -> bool:
         """Return whether the guest may be using an outdated storage server, size or certificate."""
@@ -56,6 +60,8 @@ class DiskFollower:
 
     async def disconnect_disk(self, guest: GuestView, export: Export) -> None:
         """Break the guest's connections to previous storage servers. Raises the errors of `KeeperClient.request`."""
+        if guest.vm in self._known:
+            self._abandoned[guest.vm] = self._known.pop(guest.vm)
         self._firmware.locate(stem_of(guest), self._plugged.of(guest).devices, export)
         keep = nbd_connection.node_prefix(export)
         await self._keeper.request(DisconnectDisk, vm=guest.vm, generation=guest.generation, keep=keep)
@@ -77,11 +83,15 @@ class DiskFollower:
         """
         connection_key = self._connection_key(export)
         await self.disconnect_disk(guest, export)
+        if self._abandoned.get(guest.vm) == connection_key:
+            # A restored store has briefly named another server. QEMU never revives a broken node, so name a new one.
+            export = replace(export, opened_ns=time.time_ns())
         path = self._monitor_path(guest)
         if _exists(path):  # guests started by an older release keep their connection
             async with connect(path) as monitor:
                 await self.connect(monitor, guest, export)
         self._known[guest.vm] = connection_key
+        self._abandoned.pop(guest.vm, None)
 
     async def connect(self, monitor: GuestMonitor, guest: GuestView, export: Export) -> None:
         """Connect each drive, and tell the guest of new sizes. Raises `MonitorError` or `NoCertificate`."""
