@@ -145,7 +145,8 @@ class DiskOracle:
             return origin
         times = [each.began_s for each, written in history if written == data]
         block = sector * SECTOR_BYTES // BLOCK_BYTES
-        is_unwritten = not times or (self._is_damaged(sector) and times[0] > until_s)  # A guest has read it since.
+        reads_since = [it for it, written in history if written == data and it.began_s > until_s and not it.extent[1]]
+        is_unwritten = len(reads_since) == len(times)
         if is_unwritten and (block in self.lost or from_s <= self.doubtful_until_s.get(block, -math.inf)):
             if from_s == until_s:  # Only a guest's read ends a doubt.
                 self.lost.add(block)
