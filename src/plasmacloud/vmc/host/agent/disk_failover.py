@@ -45,7 +45,7 @@ class DiskFollower:
         self._plugged = plugged
         self._firmware = firmware
         self._known: dict[str, object] = {}  # by VM: see `_connection_key`
-        self._abandoned: dict[str, object] = {}  # by VM: the key of connections that may be broken but not yet replaced
+        self._followed: dict[str, list[tuple[str, int]]] = {}  # by VM: see `_note_server`
 
     def is_behind(self, guest: GuestView | None, export: Export | None) -> bool:
         """Return whether the guest may be using an outdated storage server, size or certificate."""
@@ -60,11 +60,21 @@ class DiskFollower:
 
     async def disconnect_disk(self, guest: GuestView, export: Export) -> None:
         """Break the guest's connections to previous storage servers. Raises the errors of `KeeperClient.request`."""
-        if guest.vm in self._known:
-            self._abandoned[guest.vm] = self._known.pop(guest.vm)
         self._firmware.locate(stem_of(guest), self._plugged.of(guest).devices, export)
         keep = nbd_connection.node_prefix(export)
+        self._note_server(guest.vm, keep)
         await self._keeper.request(DisconnectDisk, vm=guest.vm, generation=guest.generation, keep=keep)
+
+    def _note_server(self, vm: str, prefix: str) -> None:
+        """List the node prefixes that the guest may still have, each with a salt for the names of its new nodes.
+
+        A restored store can briefly name another server. QEMU never revives a broken node, so a return needs new names.
+        """
+        followed = self._followed.setdefault(vm, [])
+        prefixes = [each for each, _ in followed]
+        if prefixes[-1:] != [prefix]:
+            followed.append((prefix, time.time_ns() if prefix in prefixes else 0))
+            self._known.pop(vm, None)
 
     async def wait_for_flush(self, guest: GuestView) -> None:
         """Wait until a guest that has just paused has no I/O in flight, or until its monitor times out.
@@ -83,15 +93,14 @@ class DiskFollower:
         """
         connection_key = self._connection_key(export)
         await self.disconnect_disk(guest, export)
-        if self._abandoned.get(guest.vm) == connection_key:
-            # A restored store has briefly named another server. QEMU never revives a broken node, so name a new one.
-            export = replace(export, opened_ns=time.time_ns())
+        followed = self._followed[guest.vm]
+        export = replace(export, opened_ns=export.opened_ns + followed[-1][1])
         path = self._monitor_path(guest)
         if _exists(path):  # guests started by an older release keep their connection
             async with connect(path) as monitor:
                 await self.connect(monitor, guest, export)
         self._known[guest.vm] = connection_key
-        self._abandoned.pop(guest.vm, None)
+        del followed[:-1]
 
     async def connect(self, monitor: GuestMonitor, guest: GuestView, export: Export) -> None:
         """Connect each drive, and tell the guest of new sizes. Raises `MonitorError` or `NoCertificate`."""
