@@ -96,14 +96,15 @@ def test_each_partial_failure_gets_a_row_with_its_verdict(tmp_path):
     assert "`completed`" not in page.read_text()
 
 
-def test_a_step_that_was_repeated_after_a_fix_is_named_with_its_commit(tmp_path):
+@pytest.mark.parametrize("day", ["2000-01-02", "2099-01-02"])
+def test_a_step_from_an_earlier_or_later_commit_is_named_with_it(tmp_path, day):
     report = read_report(FACTS)
     again, *others = report.results
-    later = RunReport(run=replace(report.run, started="2099-01-02T03", commit="abc"), results=[again])
-    write_results(saved(tmp_path, [later, replace(report, results=others)]), page := tmp_path / "results.md")
+    single = RunReport(run=replace(report.run, started=f"{day}T03", commit="abc"), results=[again])
+    write_results(saved(tmp_path, [single, replace(report, results=others)]), page := tmp_path / "results.md")
     assert f"this page from {report.run}," in page.read_text()
     named = [line for line in page.read_text().splitlines() if " comes from the run " in line]
-    assert named == [f"- `{again.scenario} ({again.target})` comes from the run of 2099-01-02 on abc."]
+    assert named == [f"- `{again.scenario} ({again.target})` comes from the run of {day} on abc."]
 
 
 @pytest.mark.parametrize("difference", [{"plasmacloud": "0.1.0"}, {"cpu_model": "another"}, {"cpu_count": 999}])

@@ -10,6 +10,7 @@ import re
 import shlex
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -104,16 +105,17 @@ def without_repetition(page: str) -> str:
 def write_results(reports: Iterable[Path], page: Path = RESULTS) -> None:
     """Write the page, and its data beside it. Failed scenarios are shown, except the canaries, which must fail.
 
-    After a late fix, only some steps are repeated. The page names each of them with its commit.
+    The steps may come from several commits. The page describes the one with most results, and names the other steps.
     """
     runs = [_publishable(path) for path in reports]
     if len({(each.run.plasmacloud, each.run.cpu_count, each.run.cpu_model) for each in runs}) != 1:
         raise PlasmaError("the lab's reports come from different releases or machines")
-    first = min((each.run for each in runs), key=lambda run: run.started)
     shown = [(result, each.run) for each in runs for result in each.results if result.target not in MUST_FAIL]
-    repeated = {f"{result.scenario} ({result.target})": run for result, run in shown if run.commit != first.commit}
+    counts = Counter(run.commit for _, run in shown)
+    base = min((each.run for each in runs), key=lambda run: (-counts[run.commit], run.started))
+    repeated = {f"{result.scenario} ({result.target})": run for result, run in shown if run.commit != base.commit}
     facts = page.with_suffix(".json")
-    facts.write_bytes(encode_facts(RunReport(run=first, results=[result for result, _ in shown], repeated=repeated)))
+    facts.write_bytes(encode_facts(RunReport(run=base, results=[result for result, _ in shown], repeated=repeated)))
     page.write_text(results_page(read_report(facts)))
 
 
