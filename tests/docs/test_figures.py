@@ -28,8 +28,7 @@ FACTS = RESULTS.with_suffix(".json")
 
 
 def test_the_page_matches_the_committed_report() -> None:
-    generated = RESULTS.read_text().partition("\n## Conditions of this run\n")[0]
-    assert results_page(read_report(FACTS)) == generated
+    assert results_page(read_report(FACTS)) == RESULTS.read_text()
 
 
 def test_the_page_comes_from_a_complete_run_of_one_release() -> None:
@@ -46,6 +45,25 @@ def test_a_scenario_that_was_run_again_has_its_new_result_and_says_so() -> None:
     assert f"`{again.scenario}` comes from the run of 2030-01-02 on abc." in page
     (row,) = [line for line in page.splitlines() if line.startswith(f"| `{again.scenario}` |")]
     assert "**FAIL**" in row
+
+
+@pytest.mark.parametrize(
+    ("difference", "computer"),
+    [
+        ({}, ""),
+        ({"cpu_model": None}, ""),
+        ({"cpu_model": "fast"}, ", on another computer with 2 CPUs (fast)"),
+        ({"cpu_count": 8}, ", on another computer with 8 CPUs (slow)"),
+    ],
+)
+def test_a_later_run_is_listed_once_and_with_its_computer_if_that_differs(difference, computer):
+    run = RunIdentity("2030-01-01T03", "abc", cpu_count=2, cpu_model="slow")
+    first, second, *_ = results = read_report(FACTS).results
+    later = RunReport(run=replace(run, started="2030-01-02T03", **difference), results=[first, second])
+    page = render_page(with_later(RunReport(run=run, results=results), later))
+    assert page.partition("## Results from other runs\n\n")[2] == (
+        f"- `{first.scenario}`, `{second.scenario}` come from the run of 2030-01-02 on abc{computer}.\n"
+    )
 
 
 def test_a_repeated_description_is_left_out_but_no_failure_or_figure():

@@ -132,7 +132,7 @@ COMPONENTS: Final = (
         ("prismnet",),
         "**Not survived**: if the cluster store or the OVN databases lose quorum, traffic keeps flowing but changes "
         "are not applied, so a VM that starts or migrates has no network. NAT connections may break when their gateway "
-        "fails.\n\n"
+        "fails. Without KVM, QEMU 7.2 pauses a migrating guest for the whole copy, which can take more than 1 s.\n\n"
         "**What to do**: restart the host. If it is permanently lost, run `plasma network remove-host`; if two hosts "
         "are, run `plasma network rebuild`. [More](failure-behaviour.md)",
     ),
@@ -191,14 +191,13 @@ def encode_facts(report: RunReport) -> bytes:
 def render_page(report: RunReport) -> str:
     results = [result for result in report.results if not result.reference]
     run = report.run
-    machine = f" with {run.cpu_count} CPUs ({run.cpu_model})" if run.cpu_count and run.cpu_model else ""
     release = f", which measured release {run.plasmacloud}" if run.plasmacloud else ""
     passed = sum(result.verdict is Verdict.PASS for result in results)
     text = (
         "# Measured failures\n\n"
         f"`plasma lab docs` generated this page from {run}{release}. In the tables, {passed} of {len(results)} "
         "scenarios passed. [The lab](../standalone/lab.md) ran all machines, guests and clients on one "
-        f"computer{machine}. `plasma lab run SCENARIO` repeats a row. If the name appears in several tables, add "
+        f"computer{_cpus(run)}. `plasma lab run SCENARIO` repeats a row. If the name appears in several tables, add "
         "`--target lightningstor` or `--target flaredb` for those components.\n\n"
         "Each time is the median, followed by the maximum and the number of measurements. An "
         "[outage](../standalone/lab.md#outage-rto) lasts until the next acknowledged write, so for a VM "
@@ -215,8 +214,7 @@ def render_page(report: RunReport) -> str:
     if untested := [each for each in omitted if report.repeated.keys().isdisjoint(each.name.split("/"))]:
         text += "\n## Not tested\n\n" + "".join(f"- {_plain(str(each))}\n" for each in untested)
     if report.repeated:
-        text += "\n## Results from other runs\n\n"
-        text += "".join(f"- `{scenario}` comes from {later}.\n" for scenario, later in report.repeated.items())
+        text += f"\n## Results from other runs\n\n{_other_runs(report)}"
     return text
 
 
@@ -241,6 +239,22 @@ def render_partial_failures(report: RunReport) -> str:
     cases = (check for result in report.results for check in _partial_failures(result))
     rows = (f"| `{_plain(case.name)}` | {case.verdict.value} | {_plain(case.measured)} |\n" for case in cases)
     return "| case | verdict | measured |\n|---|---|---|\n" + "".join(rows)
+
+
+def _cpus(run: RunIdentity) -> str:
+    return f" with {run.cpu_count} CPUs ({run.cpu_model})" if run.cpu_count and run.cpu_model else ""
+
+
+def _other_runs(report: RunReport) -> str:
+    """List each other run with its scenarios. Its computer is named if it differs, because the times depend on it."""
+    scenarios: dict[str, list[str]] = {}
+    for scenario, run in report.repeated.items():
+        computer = f", on another computer{_cpus(run)}" if _cpus(run) not in ("", _cpus(report.run)) else ""
+        scenarios.setdefault(f"{run}{computer}", []).append(f"`{scenario}`")
+    return "".join(
+        f"- {', '.join(names)} {'comes' if len(names) == 1 else 'come'} from {source}.\n"
+        for source, names in scenarios.items()
+    )
 
 
 def _partial_failures(result: Result) -> list[Check]:
