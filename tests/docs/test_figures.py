@@ -52,8 +52,8 @@ def test_a_scenario_that_was_run_again_has_its_new_result_and_says_so() -> None:
     [
         ({}, ""),
         ({"cpu_model": None}, ""),
-        ({"cpu_model": "fast"}, ", on another computer with 2 CPUs (fast)"),
-        ({"cpu_count": 8}, ", on another computer with 8 CPUs (slow)"),
+        ({"cpu_model": "fast"}, ", on a computer with 2 CPUs (fast)"),
+        ({"cpu_count": 8}, ", on a computer with 8 CPUs (slow)"),
     ],
 )
 def test_a_later_run_is_listed_once_and_with_its_computer_if_that_differs(difference, computer):
@@ -62,8 +62,16 @@ def test_a_later_run_is_listed_once_and_with_its_computer_if_that_differs(differ
     later = RunReport(run=replace(run, started="2030-01-02T03", **difference), results=[first, second])
     page = render_page(with_later(RunReport(run=run, results=results), later))
     assert page.partition("## Results from other runs\n\n")[2] == (
-        f"- `{first.scenario}`, `{second.scenario}` come from the run of 2030-01-02 on abc{computer}.\n"
+        f"- `{first.scenario}` and `{second.scenario}` come from the run of 2030-01-02 on abc{computer}.\n"
     )
+
+
+def test_a_row_that_is_replaced_again_names_only_its_latest_run():
+    report = read_report(FACTS)
+    again = report.results[0]
+    report = replace(report, repeated={f"{again.scenario} ({again.target})": RunIdentity("2030-01-01T03", "old")})
+    latest = RunIdentity("2030-01-02T03", "new")
+    assert with_later(report, RunReport(run=latest, results=[again])).repeated == {again.scenario: latest}
 
 
 def test_a_repeated_description_is_left_out_but_no_failure_or_figure():

@@ -29,6 +29,7 @@ from plasmacloud.lab.report.behavior import (
     render_faults,
     render_page,
     render_partial_failures,
+    result_label,
 )
 from plasmacloud.lab.targets.iam.table import render_states
 
@@ -113,7 +114,7 @@ def write_results(reports: Iterable[Path], page: Path = RESULTS) -> None:
     shown = [(result, each.run) for each in runs for result in each.results if result.target not in MUST_FAIL]
     counts = Counter(run.commit for _, run in shown)
     base = min((each.run for each in runs), key=lambda run: (-counts[run.commit], run.started))
-    repeated = {f"{result.scenario} ({result.target})": run for result, run in shown if run.commit != base.commit}
+    repeated = {result_label(result): run for result, run in shown if run.commit != base.commit}
     facts = page.with_suffix(".json")
     facts.write_bytes(encode_facts(RunReport(run=base, results=[result for result, _ in shown], repeated=repeated)))
     page.write_text(results_page(read_report(facts)))

@@ -132,9 +132,11 @@ COMPONENTS: Final = (
         ("prismnet",),
         "**Not survived**: if the cluster store or the OVN databases lose quorum, traffic keeps flowing but changes "
         "are not applied, so a VM that starts or migrates has no network. NAT connections may break when their gateway "
-        "fails. Without KVM, QEMU 7.2 pauses a migrating guest for the whole copy, which can take more than 1 s.\n\n"
+        "fails.\n\n"
         "**What to do**: restart the host. If it is permanently lost, run `plasma network remove-host`; if two hosts "
-        "are, run `plasma network rebuild`. [More](failure-behaviour.md)",
+        "are, run `plasma network rebuild`. [More](failure-behaviour.md)\n\n"
+        "Without KVM, QEMU 7.2 pauses a migrating guest while it copies the memory, so `prismnet-migration` can fail. "
+        "QEMU 10 copies a running guest.",
     ),
     Component(
         "IAM",
@@ -167,11 +169,17 @@ def read_report(path: Path) -> RunReport:
         raise UnreadableEvidence(f"{path} is not a lab report: {error}") from error
 
 
+def result_label(result: Result) -> str:
+    """Name a result unambiguously, because some scenarios run on several targets."""
+    return f"{result.scenario} ({result.target})"
+
+
 def with_later(report: RunReport, later: RunReport) -> RunReport:
     """Merge in the results of a later run, which replace those of the same scenarios, and record which they are."""
     results = {(result.target, result.scenario): result for result in (*report.results, *later.results)}
     known = {result.target for result in report.results}
-    repeated = report.repeated | {
+    replaced = {result_label(each) for each in later.results}
+    repeated = {name: run for name, run in report.repeated.items() if name not in replaced} | {
         each.scenario if each.target in known else each.target: later.run for each in later.results
     }
     return RunReport(run=report.run, results=[*results.values()], repeated=repeated)
@@ -203,6 +211,8 @@ def render_page(report: RunReport) -> str:
         "[outage](../standalone/lab.md#outage-rto) lasts until the next acknowledged write, so for a VM "
         "it includes the guest's boot. A *tick* is one write of a [test guest](../standalone/lab.md#built-in-guests).\n"
     )
+    if report.repeated:
+        text += "\nSome rows come from [other runs](#results-from-other-runs).\n"
     for component in COMPONENTS:
         own = [result for result in results if _component(result) is component]
         if own:
@@ -249,12 +259,13 @@ def _other_runs(report: RunReport) -> str:
     """List each other run with its scenarios. Its computer is named if it differs, because the times depend on it."""
     scenarios: dict[str, list[str]] = {}
     for scenario, run in report.repeated.items():
-        computer = f", on another computer{_cpus(run)}" if _cpus(run) not in ("", _cpus(report.run)) else ""
+        computer = f", on a computer{_cpus(run)}" if _cpus(run) not in ("", _cpus(report.run)) else ""
         scenarios.setdefault(f"{run}{computer}", []).append(f"`{scenario}`")
-    return "".join(
-        f"- {', '.join(names)} {'comes' if len(names) == 1 else 'come'} from {source}.\n"
-        for source, names in scenarios.items()
-    )
+    text = ""
+    for source, (*others, last) in scenarios.items():
+        subject = f"{', '.join(others)} and {last} come" if others else f"{last} comes"
+        text += f"- {subject} from {source}.\n"
+    return text
 
 
 def _partial_failures(result: Result) -> list[Check]:
