@@ -91,6 +91,7 @@ class Process:
         self.loops: list[ProcessLoop] = []
         self.loop = ProcessLoop(self)
         self._main = self.loop.create_task(self._run(main))
+        self._is_stopping = False
         self._tasks: set[asyncio.Task[Any]] = set()
         machine.processes.append(self)
         self.kernel.processes.append(self)
@@ -155,8 +156,9 @@ class Process:
             self.runnable.pop().wake()
 
     def terminate(self) -> None:
-        """Cancel the main coroutine, as a server does on SIGTERM."""
-        self.loop.call_soon_threadsafe(self._main.cancel)
+        """Act as a server does on SIGTERM: cancel the main coroutine, and exit without cleanup on a second signal."""
+        self.loop.call_soon_threadsafe(self.kill if self._is_stopping else self._main.cancel)
+        self._is_stopping = True
 
     def kill(self) -> None:
         if not self.is_alive:
