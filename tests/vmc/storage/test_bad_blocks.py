@@ -67,6 +67,23 @@ def test_a_witness_that_is_resynced_in_place_counts_unless_it_has_lost_data(repl
     assert replicas.intact(DATA if state == "partial" else doubtful)[:2] == [True, True]
 
 
+def test_a_witness_still_counts_if_the_disk_grows_before_its_resync_has_ended(replicas):
+    flip(replicas.paths[0], 0)
+    crash(replicas, "1")
+    replicas.compare(1)
+    replicas.group.grow(replicas.primary, 2 * SIZE)
+    assert replicas.primary.read(0, BLOCK) == DATA[:BLOCK]
+
+
+def test_a_truncated_replica_is_no_witness_although_its_link_restores_its_size(replicas):
+    flip(replicas.paths[0], BLOCK)
+    doubtful = replicas.paths[0].read_bytes()
+    crash(replicas, "1")
+    replicas.volumes[1].resize_for_resync(BLOCK)
+    replicas.compare(1)
+    assert replicas.primary.read(0, SIZE) == doubtful
+
+
 def test_a_doubt_is_replicated_and_its_witness_repairs_all_replicas_after_a_failover(replicas):
     flip(replicas.paths[0], 0)
     crash(replicas, "1")
