@@ -181,6 +181,17 @@ def test_a_guest_that_powers_off_stays_off_until_it_is_started() -> None:
     assert cluster.where() == {"web": "running h1"}
 
 
+def test_a_guest_that_its_host_has_killed_without_a_request_in_the_store_is_restarted() -> None:
+    cluster = Cluster()
+    cluster.launch("web")
+    cluster.settle()
+    cluster.guest_ends("web", records.POWER_CUT, clean=True)
+    cluster.settle()
+    owner = cluster.owner("web")
+    assert (cluster.where(), owner.generation, owner.failures) == ({"web": "running h1"}, 2, 0)
+    assert owner.cause == "store restored"
+
+
 def test_a_powered_off_guest_stays_off_when_its_host_dies() -> None:
     cluster = Cluster()
     cluster.launch("web")
