@@ -3,8 +3,8 @@
 import asyncio
 import contextlib
 import socket
-import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 from plasmacloud.base import pki
 from plasmacloud.base.address import Address
@@ -47,7 +47,7 @@ def test_a_tls_connection_to_a_stalled_server_does_not_outlive_its_event_loop(tm
 
 
 def test_requests_for_grants_share_connections_within_the_servers_limit_of_options():
-    address, holder, threads = Address("127.0.0.1", free_ports(1)[0]), GrantHolder(PoolTls()), set()
+    address, holder = Address("127.0.0.1", free_ports(1)[0]), GrantHolder(PoolTls())
 
     async def main():
         for number in range(50):
@@ -55,6 +55,7 @@ def test_requests_for_grants_share_connections_within_the_servers_limit_of_optio
         await holder._ask_while_wanted()
 
     with contextlib.closing(NbdListener(address)) as listener:
-        listener.options[GRANT_OPTION] = lambda request: (threads.add(threading.current_thread()), request)[1]
-        asyncio.run(main())
-    assert len(threads) == 2
+        listener.options[GRANT_OPTION] = lambda request: request
+        with mock.patch.object(listener, "_admit", wraps=listener._admit) as admit:
+            asyncio.run(main())
+    assert admit.call_count == 2
