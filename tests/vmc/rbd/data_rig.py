@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 import secrets
 
 from msgspec.structs import replace
@@ -23,8 +24,10 @@ from plasmacloud.vmc.model.records import (
 from plasmacloud.vmc.model.storage_records import ROOT, volume_export_name
 from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.snapshots.operations import read_spec
+from plasmacloud.vmc.storage.shared.ceph import close_guard
 from plasmacloud.vmc.storage.shared.ceph.disk_record import register_guest
 from plasmacloud.vmc.storage.shared.ceph.librbd import open_image
+from plasmacloud.vmc.storage.shared.ceph.pool_files import socket_name
 from support.wait import wait_until_async
 
 MIB = 1 << 20
@@ -61,14 +64,18 @@ class RbdGuest:
 
 
 class ScriptedVm:
-    """``data`` is what its volumes should contain. ``admin`` is a connection to Ceph, or None for a built-in pool."""
+    """``data`` is what its volumes should contain. ``admin`` is a connection to Ceph, or None for a built-in pool.
 
-    def __init__(self, client, admin, name, data=(), **fields):
+    The hosts have their data directories in ``directory``.
+    """
+
+    def __init__(self, client, admin, directory, name, data=(), **fields):
         self.client, self.admin, self.name, self.data = client, admin, name, dict(data)
         self.spec = VmSpec(
             **{"name": name, "uuid": secrets.token_hex(16), "image": "blank", "running": False, **fields}
         )
         self.generation, self.guests = 0, {}
+        self._directory, self._host = directory, ""
         self._connections = contextlib.AsyncExitStack()
 
     async def export(self, condition):
@@ -85,6 +92,7 @@ class ScriptedVm:
         if not self.generation:
             await self.client.put(VMS + self.name, encode_record(self.spec))
         self.generation += bool(host)
+        self._host = host
         phase = Phase.FENCING if host else Phase.STOPPED
         owner = Owner(uuid=self.spec.uuid, generation=self.generation, host=host, phase=phase)
         await self.client.put(OWNERS + self.name, encode_record(owner))
@@ -119,7 +127,25 @@ class ScriptedVm:
             self.guests[volume] = RbdGuest(stack.enter_context(open_image(ceph, name, namespace)))
 
     async def disconnect(self):
-        await self._connections.aclose()
+        try:
+            if self.admin is not None and self.guests:
+                await wait_until_async(self.close_images, "the guest may close its images")
+        finally:
+            self.guests = {}
+            await self._connections.aclose()
+
+    async def close_images(self):
+        """Close the guest's RBD images under the same guard as a host, and return whether it allowed that."""
+        data_dir = os.open(self._directory / self._host, os.O_PATH)
+        path = f"/proc/self/fd/{data_dir}/{socket_name(self.spec.pool, close_guard.SOCKET)}"
+        try:
+            async with close_guard.safe_to_close(path, self.spec.disk):
+                await self._connections.aclose()
+        except close_guard.ImageBusy:
+            return False
+        finally:
+            os.close(data_dir)
+        return True
 
     async def write(self, volume, offset, data):
         guest, sector = self.guests[volume], offset // SECTOR

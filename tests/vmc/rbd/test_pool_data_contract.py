@@ -7,6 +7,7 @@ import itertools
 import json
 import random
 import subprocess
+import threading
 
 import msgspec
 import pytest
@@ -33,7 +34,7 @@ from plasmacloud.vmc.service.vms import QuotaExceeded
 from plasmacloud.vmc.storage.rbd.data import writing
 from plasmacloud.vmc.storage.rbd.data.library import read_library
 from plasmacloud.vmc.storage.rbd.health import CephHealth
-from plasmacloud.vmc.storage.shared.ceph import librbd
+from plasmacloud.vmc.storage.shared.ceph import close_guard, librbd
 from plasmacloud.vmc.storage.shared.ceph.disk_record import Fenced, read_record
 from plasmacloud.vmc.storage.shared.ceph.librados import CephError
 from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
@@ -66,7 +67,7 @@ def run(vm_store, tmp_path, request, monkeypatch):
                 return counts == [1, 2 if admin else 1]
 
             def new_vm(*arguments, **fields):
-                vm = ScriptedVm(client, admin, *arguments, **fields)
+                vm = ScriptedVm(client, admin, tmp_path, *arguments, **fields)
                 stack.push_async_callback(vm.disconnect)
                 return vm
 
@@ -230,6 +231,33 @@ async def makes_independent_copies(vm, new_vm):
     await clone.verify()
     await clone.delete()
     await vm.wait_for_no_keys(SNAPSHOTS)
+
+
+def test_a_guest_may_not_close_its_images_while_a_snapshot_is_being_deleted(run, monkeypatch):
+    remove, deleting, resume = librbd.Image.remove_snapshot, threading.Event(), threading.Event()
+
+    def held(image, name):
+        deleting.set()
+        resume.wait(DEADLINE_S)
+        remove(image, name)
+
+    async def scenario(new_vm):
+        vm = new_vm("web", disk_bytes=MIB)
+        await vm.start()
+        await vm.write(ROOT, 0, b"a" * 512)
+        await snapshot_of(vm, "brief")
+        monkeypatch.setattr(librbd.Image, "remove_snapshot", held)
+        await delete_snapshot(vm.client, vm.name, "brief")
+        await wait_until_async(deleting.is_set)
+        with monkeypatch.context() as patch:
+            patch.setattr(close_guard, "WAIT_S", 0.5)
+            assert not await vm.close_images()
+        resume.set()
+        await vm.disconnect()
+        assert not read_record(vm.admin, vm.spec.disk).snapshots
+        await vm.delete()
+
+    run(scenario)
 
 
 def test_work_that_fails_halfway_is_finished_or_undone(run, monkeypatch):

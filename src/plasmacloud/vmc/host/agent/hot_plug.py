@@ -202,7 +202,7 @@ class _Pass:
             return
         if len(others) < len(self._devices.disks):
             await asyncio.sleep(_FINALIZED_S)
-            await nbd_connection.close_drive(self._monitor, drive)
+            await self._connector.close(drive)
             await self._record(disks=in_order(others))
         if wanted is not None:
             await self._open(disk_drive(wanted))

@@ -12,9 +12,10 @@ from plasmacloud.vmc.host.guest_files import CREDENTIALS
 from plasmacloud.vmc.host.protocol import GuestView
 from plasmacloud.vmc.host.qemu.device_options import Drive, volume_suffix
 from plasmacloud.vmc.host.qemu.monitor import CommandRefused, GuestMonitor, MonitorError
-from plasmacloud.vmc.host.qemu.nbd_connection import Node, access_options, node_prefix, node_sizes
+from plasmacloud.vmc.host.qemu.nbd_connection import Node, access_options, close_drive, node_prefix, node_sizes
 from plasmacloud.vmc.model.ceph_pools import Admission, Reply
 from plasmacloud.vmc.model.records import Export
+from plasmacloud.vmc.storage.shared.ceph import close_guard
 from plasmacloud.vmc.storage.shared.ceph.pool_files import socket_name
 from plasmacloud.vmc.tls_credentials import add_credentials
 
@@ -72,6 +73,14 @@ class RbdConnector:
         except (OSError, EOFError) as error:
             problem = str(error) or "its server does not respond"
             raise MonitorError(f"cannot open a disk of the pool {self._access.pool}: {problem}") from error
+
+    async def close(self, drive: Drive) -> None:
+        path = self._data_dir.socket_path(socket_name(self._access.pool, close_guard.SOCKET))
+        try:
+            async with close_guard.safe_to_close(path, self._access.disk):
+                await close_drive(self._monitor, drive)
+        except close_guard.ImageBusy as error:
+            raise MonitorError(str(error)) from error
 
     async def _open_and_register(self, node: Node, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         async def ask(message: bytes) -> Reply:

@@ -39,6 +39,9 @@ class Connector(Protocol):
     async def add(self, node: Node) -> None:
         """Make a node ready to be attached. This is safe to interrupt and repeat. Raises `MonitorError`."""
 
+    async def close(self, drive: Drive) -> None:
+        """Remove the nodes of an unplugged drive that the guest may have written to. Raises `MonitorError`."""
+
 
 class NbdConnector(NamedTuple):
     """The `Connector` for the export of a storage server."""
@@ -54,6 +57,9 @@ class NbdConnector(NamedTuple):
     async def add(self, node: Node) -> None:
         if node["node-name"] not in await node_sizes(self.monitor):
             await self.monitor.execute("blockdev-add", node)
+
+    async def close(self, drive: Drive) -> None:
+        await close_drive(self.monitor, drive)
 
 
 def node_prefix(export: Export) -> str:

@@ -1,9 +1,10 @@
 """Runs the server of an RBD pool, which reports an unreachable Ceph instead of exiting."""
 
 import asyncio
-import contextlib
 import errno
+import functools
 from collections.abc import Callable
+from contextlib import closing
 from typing import Final
 
 from plasmacloud.base.errors import PlasmaError
@@ -17,6 +18,7 @@ from plasmacloud.vmc.storage.rbd.ownership import check_owner
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.rbd.registration import Registration
 from plasmacloud.vmc.storage.rbd.server import RbdServer
+from plasmacloud.vmc.storage.shared.ceph import close_guard
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError, ignoring, in_thread
 from plasmacloud.vmc.storage.shared.ceph.pool_files import socket_name
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
@@ -38,7 +40,11 @@ async def serve(connect: Callable[[], RbdPool], registration: Registration, data
         guests = await serve_guests(pool.ceph, pool.directory, f"{data_dir}/{socket_name(pool.config.name)}")
         grants = Grants(pool.ceph, registration.store.store_id, server.disk_of)
         keeper = await asyncio.start_unix_server(grants.answer, f"{data_dir}/{socket_name(pool.config.name, 'grants')}")
-        with contextlib.closing(pool.ceph), contextlib.closing(guests), contextlib.closing(keeper):
+        guard = await asyncio.start_unix_server(
+            functools.partial(close_guard.lend_lock, pool.lock_of),
+            f"{data_dir}/{socket_name(pool.config.name, close_guard.SOCKET)}",
+        )
+        with closing(pool.ceph), closing(guests), closing(keeper), closing(guard):
             await run_until_first_ends(server.run(), contents.run(), _watch_health(pool.ceph, registration))
 
     await run_until_first_ends(registration.run(), connect_and_serve())

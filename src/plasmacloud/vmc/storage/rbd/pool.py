@@ -1,5 +1,6 @@
 """What the parts of an RBD pool's server share."""
 
+import asyncio
 from dataclasses import dataclass, field
 
 from plasmacloud.base.address import Address
@@ -19,3 +20,7 @@ class RbdPool(PoolAccess):
     server_tls: ServerTls | None = None
     disks: dict[str, RbdDisk] = field(default_factory=dict)
     """The disks that this server has taken over as their primary, by name."""
+
+    def lock_of(self, disk: str) -> asyncio.Lock | None:
+        """Return the `RbdDisk.lock` of a disk, or None if this server is not its primary."""
+        return self.disks[disk].lock if disk in self.disks else None

@@ -5,6 +5,7 @@
     ceph/POOL/pool.json     the `CephPool`, with its key
     ceph/POOL/server.sock   where the pool's server answers the agent; see `guest_socket`
     ceph/POOL/grants.sock   where it answers the keeper; see `rbd.grants`
+    ceph/POOL/close.sock    where the agent asks before a running guest closes an image; see `close_guard`
     ceph/POOL/clients/      the local Ceph clients; see `client_ledger`
 """
 
