@@ -150,9 +150,11 @@ def _register_plugins(config: pytest.Config) -> None:
                 raise pytest.UsageError(f"--record-costs needs performance counters ({error}); run as root") from error
     if config.pluginmanager.hasplugin("xdist"):  # the environments of tools/try_versions do not have it
         from runner.parallel_run import Controller, Worker
+        from runner.worker_crashes import CrashRecorder, CrashReports
 
         workerinput = getattr(config, "workerinput", None)
         config.pluginmanager.register(Worker(workerinput) if workerinput else Controller(), "parallel-run")
+        config.pluginmanager.register(CrashRecorder(workerinput) if workerinput else CrashReports(), "worker-crashes")
     if config.getoption("quick"):
         config.pluginmanager.register(QuickTests(config.rootpath), "quick-tests")
     elif kernel.is_supported() and not config.getoption("real_starts") and runs_tests:

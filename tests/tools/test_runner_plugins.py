@@ -69,6 +69,12 @@ def test_every_test_runs_once_and_only_computing_tests_have_a_low_priority(run_p
     assert " 12 passed" in run_pytest(modules, "-n4", "--all")
 
 
+def test_the_failure_of_a_crashed_worker_shows_where_it_crashed(run_pytest):
+    modules = {"test_a": "def calls_a_library(): os.abort()\ndef test_a(): calls_a_library()"}
+    output = run_pytest(modules, "-n1", "--all", "--max-worker-restart=0", status=1)
+    assert re.search(r"FAILURES.*crashed while running.*Aborted.* in calls_a_library", output, re.DOTALL)
+
+
 def test_the_recorded_cost_includes_processes_that_nobody_waits_for(run_pytest, tmp_path, pytestconfig):
     if not pytestconfig.pluginmanager.hasplugin("cpu-meter"):
         pytest.skip("this user may not open performance counters")
