@@ -10,7 +10,6 @@ import pytest
 
 from plasmacloud.vmc.host.ceph.rbd_connector import RbdConnector
 from plasmacloud.vmc.host.qemu.device_options import Drive
-from plasmacloud.vmc.host.qemu.monitor import MonitorError
 from plasmacloud.vmc.model.storage_records import Export, RbdAccess
 from plasmacloud.vmc.storage.shared.ceph import close_guard
 from support.virtual_time import in_virtual_time, listen
@@ -46,7 +45,8 @@ class Host:
 @in_virtual_time
 async def test_an_image_is_closed_between_two_snapshots(monkeypatch):
     host = Host(monkeypatch)
-    first, closing = asyncio.create_task(host.take_snapshot(5)), asyncio.create_task(host.connector.close(DRIVE))
+    first = asyncio.create_task(host.take_snapshot(close_guard.WAIT_S / 2))
+    closing = asyncio.create_task(host.connector.close(DRIVE))
     assert not await first
     assert not await host.take_snapshot(5)
     assert closing.done()
@@ -57,7 +57,7 @@ async def test_an_image_is_closed_between_two_snapshots(monkeypatch):
 async def test_an_image_stays_open_during_a_long_snapshot_and_is_closed_by_a_later_attempt(monkeypatch):
     host = Host(monkeypatch)
     snapshot = asyncio.create_task(host.take_snapshot(1.5 * close_guard.WAIT_S))
-    with pytest.raises(MonitorError, match="finish a snapshot"):
+    with pytest.raises(close_guard.ImageBusy, match="finish a snapshot"):
         await host.connector.close(DRIVE)
     await host.connector.close(DRIVE)
     assert not await snapshot
@@ -70,7 +70,7 @@ async def test_an_image_stays_open_unless_the_local_server_is_the_primary(monkey
     host = Host(monkeypatch, disks=())
     if obstacle == "no server":
         monkeypatch.setattr(asyncio, "open_unix_connection", mock.AsyncMock(side_effect=FileNotFoundError))
-    with pytest.raises(MonitorError, match="server of the Ceph pool"):
+    with pytest.raises(close_guard.ImageBusy, match="server on this host"):
         await host.connector.close(DRIVE)
     assert not host.closed
 

@@ -1,11 +1,16 @@
 """Real guests use the VM features of a Ceph pool through the command line, with the documented capabilities."""
 
+import contextlib
+import socket
+
 import pytest
 from device_guest import ensure_images
 from guest_shell import DEFINE_INDEX, INDEX, OWNER, READ_INDEX, VARIABLE, ShellCluster, tpm
 
 from plasmacloud.guests import ticker
-from plasmacloud.vmc.model.records import COPIES, Copies, decode_record
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, Copies, Export, decode_record
+from plasmacloud.vmc.storage.shared.ceph import close_guard
+from plasmacloud.vmc.storage.shared.ceph.pool_files import socket_name
 from support.wait import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.release("third-party"), pytest.mark.timeout(10 * DEADLINE_S)]
@@ -129,3 +134,25 @@ def test_disks_uefi_variables_and_the_tpm_follow_a_migration_and_a_rollback(clus
     boot(2)
     assert read() == {"2222"}
     cluster.plasma("vm", "delete", "safe", "--force")
+
+
+def test_a_disk_is_closed_only_once_the_server_lends_its_lock(cluster):
+    cluster.plasma("image", "import", ensure_images()[1], "--as", "shell")
+    options = "--memory", "512MiB", "--disk", "8MiB", "--cdrom", "shell", "--firmware", "uefi"
+    cluster.plasma("vm", "launch", "blank", "web", *options)
+    cluster.wait_for_boot("web", 1)
+    cluster.plasma("vm", "disk", "add", "web", "8MiB", "--name", "data")
+    cluster.shell("web", f"echo kept | dd of={cluster.disk('web', 'data')} conv=fsync")
+    with cluster.store.client() as client:
+        disk = decode_record(client.get(EXPORTS + "web").first.value, Export).rbd.disk
+    with socket.socket(socket.AF_UNIX) as loan:
+        loan.settimeout(DEADLINE_S)
+        with contextlib.chdir(cluster.directory / cluster.show("web")["host"]):
+            loan.connect(socket_name("default", close_guard.SOCKET))
+        loan.sendall(f"{disk}\n".encode())
+        assert loan.recv(1)
+        assert "waiting for Ceph to finish" in cluster.cli.fails("vm", "disk", "detach", "web", "data")
+    wait_until(lambda: "waiting for Ceph" not in cluster.plasma("vm", "show", "web"), "the disk is closed")
+    cluster.plasma("vm", "disk", "attach", "web", "data")
+    assert cluster.shell("web", f"head -n 1 {cluster.disk('web', 'data')}") == "kept"
+    cluster.plasma("vm", "delete", "web", "--force")

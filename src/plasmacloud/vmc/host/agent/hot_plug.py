@@ -42,9 +42,10 @@ from plasmacloud.vmc.model.devices import NIC_SLOTS, Devices, Disk, Nic, hot_plu
 from plasmacloud.vmc.model.hardware import VERSIONS, has_hot_plug
 from plasmacloud.vmc.model.network_names import bridge_of, tap_name, uses_switch
 from plasmacloud.vmc.model.records import Export, Owner, VmSpec
+from plasmacloud.vmc.storage.shared.ceph.close_guard import ImageBusy
 
 RELEASE_WITHIN_S: Final = 20.0
-"""After this time, a guest that keeps a device is reported. The request is still repeated."""
+"""After this time, a device that is still not removed is reported. The attempts continue."""
 _AGAIN_S: Final = 2.0
 _FINALIZED_S: Final = 0.1
 """QEMU releases a device's block node a moment after the device has gone."""
@@ -115,12 +116,15 @@ class HotPlug:
             work = _Pass(monitor, guest, connector, self._plugged, self._vms)
             await work.run(*attempt.target)
         problems = work.problems
-        if work.awaited and time.monotonic() > attempt.began_s + RELEASE_WITHIN_S:
+        is_late = time.monotonic() > attempt.began_s + RELEASE_WITHIN_S
+        if work.awaited and is_late:
             problems.append(f"the guest has not released {', '.join(work.awaited)}; it is removed at the next restart")
+        if is_late:
+            problems += work.postponed
         if problems and "; ".join(problems) != self._plugged.of(guest).problem:
             log.warning("cannot change the guest's devices", vm=guest.vm, problem="; ".join(problems))
         self._plugged.update(guest, problem="; ".join(problems))
-        if not problems and not work.awaited and attempt.again_s == again_s:
+        if not problems and not work.awaited and not work.postponed and attempt.again_s == again_s:
             attempt.again_s = None
 
 
@@ -143,6 +147,7 @@ class _Pass:
         self._present: set[str] = set()
         self.problems: list[str] = []
         self.awaited: list[str] = []  # the devices that the guest has been asked to release
+        self.postponed: list[str] = []  # why disks that it has released cannot be closed yet
 
     @property
     def _devices(self) -> Devices:
@@ -177,6 +182,8 @@ class _Pass:
         for what, step in steps:
             try:
                 await step
+            except ImageBusy as error:
+                self.postponed.append(f"{what}: {error}")
             except (MonitorError, ConfigError, OSError) as error:
                 self.problems.append(f"{what}: {error}")
 

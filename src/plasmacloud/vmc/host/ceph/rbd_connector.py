@@ -76,11 +76,8 @@ class RbdConnector:
 
     async def close(self, drive: Drive) -> None:
         path = self._data_dir.socket_path(socket_name(self._access.pool, close_guard.SOCKET))
-        try:
-            async with close_guard.safe_to_close(path, self._access.disk):
-                await close_drive(self._monitor, drive)
-        except close_guard.ImageBusy as error:
-            raise MonitorError(str(error)) from error
+        async with close_guard.safe_to_close(path, self._access.disk):
+            await close_drive(self._monitor, drive)
 
     async def _open_and_register(self, node: Node, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         async def ask(message: bytes) -> Reply:

@@ -40,7 +40,7 @@ class Connector(Protocol):
         """Make a node ready to be attached. This is safe to interrupt and repeat. Raises `MonitorError`."""
 
     async def close(self, drive: Drive) -> None:
-        """Remove the nodes of an unplugged drive that the guest may have written to. Raises `MonitorError`."""
+        """Remove the nodes of an unplugged disk. Raises `MonitorError`, or `ImageBusy` if that has to wait."""
 
 
 class NbdConnector(NamedTuple):

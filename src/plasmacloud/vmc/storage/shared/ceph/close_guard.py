@@ -18,10 +18,10 @@ from typing import Final
 from plasmacloud.base.errors import PlasmaError
 
 SOCKET: Final = "close"
-WAIT_S: Final = 10.0
-"""How long a host waits for a running request. It occupies the guest's monitor meanwhile."""
-HOLD_S: Final = 120.0
-"""After this time, the server no longer waits for a host that has frozen."""
+WAIT_S: Final = 1.0
+"""How long one attempt waits for a running request. The host does nothing else for the guest meanwhile."""
+HOLD_S: Final = 30.0
+"""After this time, the server no longer waits for a host that has frozen. A snapshot can wait for that long."""
 
 
 class ImageBusy(PlasmaError):
@@ -53,5 +53,5 @@ async def safe_to_close(socket_path: str, disk: str) -> AsyncIterator[None]:
         except TimeoutError:
             raise ImageBusy("waiting for Ceph to finish a snapshot or a resize of the VM's disks") from None
         except (OSError, EOFError) as error:
-            raise ImageBusy("waiting for this host's server of the Ceph pool to manage the VM's disks") from error
+            raise ImageBusy("waiting for the Ceph pool's server on this host; check `plasma pool list`") from error
         yield
