@@ -2,12 +2,14 @@
 
 import asyncio
 import contextlib
+import errno
 import functools
 import itertools
 import json
 import random
 import subprocess
 import threading
+from unittest import mock
 
 import msgspec
 import pytest
@@ -31,16 +33,16 @@ from plasmacloud.vmc.service.snapshots.operations import create_snapshot, delete
 from plasmacloud.vmc.service.snapshots.rollback import await_rollback, request_rollback
 from plasmacloud.vmc.service.snapshots.upload import SnapshotData, upload_snapshot
 from plasmacloud.vmc.service.vms import QuotaExceeded
-from plasmacloud.vmc.storage.rbd.data import writing
+from plasmacloud.vmc.storage.rbd.data import snapshot_requests, snapshots, writing
 from plasmacloud.vmc.storage.rbd.data.library import read_library
 from plasmacloud.vmc.storage.rbd.health import CephHealth
-from plasmacloud.vmc.storage.shared.ceph import close_guard, librbd
+from plasmacloud.vmc.storage.shared.ceph import librbd
 from plasmacloud.vmc.storage.shared.ceph.disk_record import Fenced, read_record
 from plasmacloud.vmc.storage.shared.ceph.librados import CephError
 from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
 from plasmacloud.vmc.storage.shared.ceph.pool_files import pool_directory
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ImportImage, WriteExtents
-from support.wait import DEADLINE_S, wait_until_async
+from support.wait import DEADLINE_S, wait_until, wait_until_async
 
 SYSTEM = ticker.IMAGE.ljust(4096, b"\0") + b"s" * (5 * MIB - 4096)
 DATA = (Volume(name="data", size_bytes=MIB),)
@@ -248,13 +250,48 @@ def test_a_guest_may_not_close_its_images_while_a_snapshot_is_being_deleted(run,
         await snapshot_of(vm, "brief")
         monkeypatch.setattr(librbd.Image, "remove_snapshot", held)
         await delete_snapshot(vm.client, vm.name, "brief")
-        await wait_until_async(deleting.is_set)
-        with monkeypatch.context() as patch:
-            patch.setattr(close_guard, "WAIT_S", 0.5)
+        try:
+            await wait_until_async(deleting.is_set)
             assert not await vm.close_images()
-        resume.set()
+        finally:
+            resume.set()
         await vm.disconnect()
         assert not read_record(vm.admin, vm.spec.disk).snapshots
+        await vm.delete()
+
+    run(scenario)
+
+
+def test_a_snapshot_that_hangs_is_fenced_and_the_guest_writes_again(run, monkeypatch):
+    limit_s, hangs, errors = 10 * DEADLINE_S, threading.Event(), []
+    monkeypatch.setattr(snapshot_requests, "_CAPTURE_S", limit_s)
+
+    def hang_once(group, record, _name):
+        monkeypatch.setattr(snapshots, "_create_group_snapshot", create)
+        with open_owned(group._ceph, record.volumes[ROOT]) as image:
+            hangs.set()
+            try:
+                wait_until(lambda: image.write(MIB, bytes(512)), "the writer is blocklisted")
+            except CephError as error:
+                errors.append(error.errno)
+                raise
+
+    create = snapshots._create_group_snapshot
+    monkeypatch.setattr(snapshots, "_create_group_snapshot", hang_once)
+
+    async def scenario(new_vm):
+        vm, loop = new_vm("web", disk_bytes=4 * MIB, volumes=DATA), asyncio.get_running_loop()
+        await vm.start()
+        with mock.patch.object(loop, "call_later", wraps=loop.call_later) as timers:
+            taking = asyncio.create_task(snapshot_of(vm, "hangs"))
+            await wait_until_async(hangs.is_set)
+        (expire,) = (call.args[1] for call in timers.call_args_list if call.args[0] == limit_s)
+        expire()
+        with contextlib.suppress(ImageRefused):
+            await taking
+        assert errors == [errno.ESHUTDOWN]
+        await vm.write(ROOT, 0, b"a" * 512)
+        await vm.verify()
         await vm.delete()
 
     run(scenario)

@@ -5,7 +5,7 @@ import contextlib
 import os
 import secrets
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeVar
@@ -92,6 +92,20 @@ class RbdDisk:
         finally:
             self._pool.changed(self.name)
         return record
+
+    @contextlib.contextmanager
+    def fenced_after(self, limit_s: float) -> Iterator[None]:
+        """End the term if the block takes too long. Only the next term's fence can interrupt a writer's call."""
+
+        def end_term() -> None:
+            self.needs_takeover = True
+            self._pool.changed(self.name)
+
+        timer = asyncio.get_running_loop().call_later(limit_s, end_term)
+        try:
+            yield
+        finally:
+            timer.cancel()
 
     @contextlib.asynccontextmanager
     async def writer(self) -> AsyncIterator[Ceph]:

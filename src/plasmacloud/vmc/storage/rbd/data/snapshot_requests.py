@@ -83,7 +83,9 @@ class SnapshotRequests:
             raise ImageRefused(NOT_HERE)
         try:
             async with asyncio.timeout(_CAPTURE_S), disk.lock:
-                return await take_snapshot(disk, snapshot_id, template)
+                # librbd can wait for one image's lock forever, and the guest cannot write to the others meanwhile.
+                with disk.fenced_after(_CAPTURE_S):
+                    return await take_snapshot(disk, snapshot_id, template)
         except TimeoutError:
             hint = "check Ceph's health with `plasma pool list`, and try again"
             raise ImageRefused(f"Ceph did not take the snapshot within {_CAPTURE_S:.0f} s", hint=hint) from None
