@@ -124,7 +124,9 @@ class ScriptedVm:
         ceph = stack.enter_context(connect_as(self.admin, export.rbd.user))
         register_guest(self.admin, export.rbd.disk, export.generation, [ceph.address])
         for volume, (namespace, name) in export.rbd.images.items():
-            self.guests[volume] = RbdGuest(stack.enter_context(open_image(ceph, name, namespace)))
+            image = stack.enter_context(open_image(ceph, name, namespace))
+            image.refresh_clients()
+            self.guests[volume] = RbdGuest(image)
 
     async def disconnect(self):
         try:

@@ -191,6 +191,16 @@ def test_a_locked_image_is_deleted_once_its_writer_is_gone(ceph, admin, has_snap
     assert entry.name not in ceph.run("rbd", "ls", f"{ceph.pool}/{entry.namespace}")
 
 
+def test_a_client_that_has_missed_a_change_of_the_header_sees_it_after_a_refresh(ceph, admin, disk):
+    entry, size = disk.record.volumes[""], (2 << 20).to_bytes(8, "little").decode()
+    with administrator(ceph) as guest, open_image(guest, entry.name) as image:
+        ceph.run("rados", "-p", ceph.pool, "-N", entry.namespace, "setomapval", entry.header, "size", stdin=size)
+        assert image.size() == 1 << 20
+        with open_image(admin, entry.name, read_only=True) as reader:
+            reader.refresh_clients()
+        wait_until(lambda: image.size() == 2 << 20, "the client has read the header")
+
+
 def test_a_server_that_was_frozen_in_a_takeover_does_not_displace_its_successor(pool, disk):
     with pytest.raises(Fenced):
         asyncio.run(RbdDisk(pool, disk.name).take_over(functools.partial(take_over, pool, disk.name)))

@@ -195,8 +195,9 @@ async def test_a_host_is_told_only_of_recorded_grants_and_the_fence_outlasts_the
 @in_virtual_time
 async def test_qemu_is_admitted_only_once_the_next_fence_knows_its_address(pool, monkeypatch, event):
     disk, watchers = await disk_with(pool, open_generation=1), {"backup"}
-    image = contextlib.nullcontext(SimpleNamespace(watchers=watchers.copy))
-    monkeypatch.setattr(guest_socket, "open_image", mock.Mock(return_value=image))
+    refreshed = set()
+    image = SimpleNamespace(watchers=watchers.copy, refresh_clients=lambda: refreshed.update(watchers))
+    monkeypatch.setattr(guest_socket, "open_image", mock.Mock(return_value=contextlib.nullcontext(image)))
     monkeypatch.chdir(pool.directory)  # The path of a socket must be short.
     async with await guest_socket.serve_guests(pool.ceph, pool.directory, "socket"):
         reader, writer = await asyncio.open_unix_connection("socket")
@@ -210,6 +211,7 @@ async def test_qemu_is_admitted_only_once_the_next_fence_knows_its_address(pool,
             is_admitted = not msgspec.json.decode(await reader.read())["problem"]
     assert is_admitted == (event == "QEMU connects")
     assert read_record(pool.ceph, disk.name).guests == ("qemu",) * is_admitted
+    assert "qemu" in refreshed or not is_admitted
 
 
 @pytest.mark.parametrize("is_left_over", [False, True])

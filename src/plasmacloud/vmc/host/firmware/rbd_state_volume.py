@@ -66,6 +66,7 @@ class RbdStateVolume:
         if (entry := read_record(ceph, self._disk).volumes.get(self._volume)) is None:
             raise Fenced(f"the disk {self._disk} has no volume {self._volume}")
         self._image = self._opened.enter_context(open_owned(ceph, entry))
+        self._image.refresh_clients()
 
     def _call(self, function: Callable[[], T]) -> T:
         result: concurrent.futures.Future[T] = concurrent.futures.Future()

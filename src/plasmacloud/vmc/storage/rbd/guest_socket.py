@@ -5,7 +5,7 @@ QEMU does not tell its client address. So the server lists the image's watchers 
     > Admission      the agent is about to open a volume
     < Reply          the key and the options for QEMU
     > (empty line)   QEMU has opened the image
-    < Reply          its address is registered, so the connection may be attached to a drive
+    < Reply          it is registered and knows all snapshots, so the connection may be attached to a drive
 """
 
 import asyncio
@@ -51,7 +51,7 @@ async def _answer(ceph: Ceph, directory: Path, reader: asyncio.StreamReader, wri
                 )
                 send(Reply(key=key, options={**ceph.config.options, **CLIENT_OPTIONS, **_GUEST_OPTIONS}))
                 await reader.readexactly(1)
-                clients = await in_thread(_unregistered_watchers, ceph, request) - before
+                clients = await in_thread(_unregistered_watchers, ceph, request, refresh=True) - before
                 if len(clients) != 1 or boottime_s() > deadline_s:
                     raise PlasmaError(f"cannot identify QEMU among the {len(clients)} new clients of its RBD image")
                 await in_thread(register_guest, ceph, request.disk, request.generation, clients)
@@ -61,8 +61,10 @@ async def _answer(ceph: Ceph, directory: Path, reader: asyncio.StreamReader, wri
             send(Reply(problem=str(error)))
 
 
-def _unregistered_watchers(ceph: Ceph, request: Admission) -> set[str]:
+def _unregistered_watchers(ceph: Ceph, request: Admission, *, refresh: bool = False) -> set[str]:
     with open_image(ceph, request.image, request.namespace, read_only=True) as image:
+        if refresh:
+            image.refresh_clients()
         watchers = image.watchers()
     record = read_record(ceph, request.disk)
     check_open(record, request.disk, request.generation)

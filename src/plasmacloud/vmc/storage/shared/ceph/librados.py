@@ -224,6 +224,14 @@ class Ceph:
         with ignoring(errno.ENOENT):
             self.call("delete an object in Ceph", self._library.rados_remove, self.context(namespace), name.encode())
 
+    def notify(self, namespace: str, name: str, timeout_s: float) -> None:
+        """Send an empty notification to an object's watchers, and wait a limited time for all of them to handle it."""
+        arguments = self.context(namespace), name.encode(), None, 0, c_uint64(int(timeout_s * 1000)), None, None
+        with self.in_use():
+            result = self._library.rados_notify2(*arguments)
+        if result < 0 and result != -errno.ETIMEDOUT:
+            raise CephError(-result, "notify the clients of an image")
+
     def lockers(self, namespace: str, name: str, lock: str) -> list[Locker]:
         """Return the holders of a lock on an object."""
         buffers = [create_string_buffer(4096) for _ in ("tag", *Locker._fields)]
