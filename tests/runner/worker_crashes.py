@@ -24,6 +24,8 @@ class CrashReports:
 
     def pytest_handlecrashitem(self, report):
         stacks = Path(report.node.workerinput["crash_file"]).read_text(errors="replace")
+        parts = sorted(stacks.split("\n\n"), key=lambda part: part.startswith("Thread "))  # the current one first
+        stacks = "\n\n".join(parts)
         report.longrepr += "\n" + (stacks[:_MOST_CHARACTERS] or "It left no stacks, so it exited or was killed.")
 
     def pytest_unconfigure(self):
