@@ -269,6 +269,7 @@ def test_a_snapshot_that_hangs_is_fenced_and_the_guest_writes_again(run, monkeyp
     def hang_once(group, record, _name):
         monkeypatch.setattr(snapshots, "_create_group_snapshot", create)
         with open_owned(group._ceph, record.volumes[ROOT]) as image:
+            image.write(MIB, bytes(512))  # This takes the image's lock.
             hangs.set()
             try:
                 wait_until(lambda: image.write(MIB, bytes(512)), "the writer is blocklisted")

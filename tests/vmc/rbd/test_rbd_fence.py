@@ -1,10 +1,12 @@
 """The fence and the confinement of RBD clients, against a real Ceph with cephx."""
 
 import asyncio
+import contextlib
 import errno
 import functools
 import os
 import secrets
+import signal
 import subprocess
 from types import SimpleNamespace
 from unittest import mock
@@ -26,7 +28,7 @@ from plasmacloud.vmc.storage.shared.ceph import fence
 from plasmacloud.vmc.storage.shared.ceph.client_ledger import AFTER_EXIT_S, forget_dead_clients, note_client
 from plasmacloud.vmc.storage.shared.ceph.disk_record import Fenced, read_record, register_guest, update_record
 from plasmacloud.vmc.storage.shared.ceph.fence import read_blocklist
-from plasmacloud.vmc.storage.shared.ceph.librados import CephError, Locker
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError, Locker
 from plasmacloud.vmc.storage.shared.ceph.librbd import create_image, open_image
 from plasmacloud.vmc.storage.shared.ceph.owned_images import delete_owned, planned_image
 from support.wait import wait_until
@@ -199,6 +201,27 @@ def test_a_client_that_has_missed_a_change_of_the_header_sees_it_after_a_refresh
         with open_image(admin, entry.name, read_only=True) as reader:
             reader.refresh_clients()
         wait_until(lambda: image.size() == 2 << 20, "the client has read the header")
+
+
+def test_a_refresh_tolerates_a_frozen_client_but_not_a_frozen_ceph(ceph, admin, disk):
+    entry = disk.record.volumes[""]
+    watch = "rbd", "-c", ceph.config, "--keyring", ceph.keyring, "watch", f"{ceph.pool}/{entry.namespace}/{entry.name}"
+    with (
+        open_image(admin, entry.name, read_only=True) as image,
+        subprocess.Popen(watch, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as client,
+    ):
+        try:
+            wait_until(image.watchers, "the client watches the image")
+            client.send_signal(signal.SIGSTOP)
+            image.refresh_clients()
+        finally:
+            client.kill()
+    with contextlib.closing(Ceph(admin.config, timeout_s=1)) as impatient:
+        ceph.freeze()
+        try:
+            assert error_of(impatient.notify, entry.namespace, entry.header, 2) == errno.ETIMEDOUT
+        finally:
+            ceph.thaw()
 
 
 def test_a_server_that_was_frozen_in_a_takeover_does_not_displace_its_successor(pool, disk):

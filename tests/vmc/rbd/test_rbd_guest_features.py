@@ -8,7 +8,7 @@ from device_guest import ensure_images
 from guest_shell import DEFINE_INDEX, INDEX, OWNER, READ_INDEX, VARIABLE, ShellCluster, tpm
 
 from plasmacloud.guests import ticker
-from plasmacloud.vmc.model.records import COPIES, EXPORTS, Copies, Export, decode_record
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, REPORTS, Copies, Export, Report, decode_record
 from plasmacloud.vmc.storage.shared.ceph import close_guard
 from plasmacloud.vmc.storage.shared.ceph.pool_files import socket_name
 from support.wait import DEADLINE_S, wait_until
@@ -137,6 +137,11 @@ def test_disks_uefi_variables_and_the_tpm_follow_a_migration_and_a_rollback(clus
 
 
 def test_a_disk_is_closed_only_once_the_server_lends_its_lock(cluster):
+    def is_open():
+        with cluster.store.client() as client:
+            report = decode_record(client.get(REPORTS + "web").first.value, Report)
+        return any(disk.volume == "data" for disk in report.plugged.devices.disks)
+
     cluster.plasma("image", "import", ensure_images()[1], "--as", "shell")
     options = "--memory", "512MiB", "--disk", "8MiB", "--cdrom", "shell", "--firmware", "uefi"
     cluster.plasma("vm", "launch", "blank", "web", *options)
@@ -151,8 +156,9 @@ def test_a_disk_is_closed_only_once_the_server_lends_its_lock(cluster):
             loan.connect(socket_name("default", close_guard.SOCKET))
         loan.sendall(f"{disk}\n".encode())
         assert loan.recv(1)
-        assert "waiting for Ceph to finish" in cluster.cli.fails("vm", "disk", "detach", "web", "data")
-    wait_until(lambda: "waiting for Ceph" not in cluster.plasma("vm", "show", "web"), "the disk is closed")
+        assert cluster.cli("vm", "disk", "detach", "web", "data", "--within", "5s").exit_code
+        assert is_open()
+    wait_until(lambda: not is_open(), "the disk is closed")
     cluster.plasma("vm", "disk", "attach", "web", "data")
     assert cluster.shell("web", f"head -n 1 {cluster.disk('web', 'data')}") == "kept"
     cluster.plasma("vm", "delete", "web", "--force")

@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import finish_all
 from plasmacloud.vmc.model.ceph_pools import CephPool
 from plasmacloud.vmc.storage.rbd import guest_users
@@ -26,6 +27,7 @@ _WRITER_TIMEOUT_S: Final = 120
 """Ceph takes about half a minute to replace a frozen OSD."""
 
 T = TypeVar("T")
+log = get_logger("pool")
 
 
 @dataclass(kw_only=True)
@@ -98,6 +100,7 @@ class RbdDisk:
         """End the term if the block takes too long. Only the next term's fence can interrupt a writer's call."""
 
         def end_term() -> None:
+            log.warning("an operation in Ceph has exceeded its time limit; fencing it", disk=self.name, limit_s=limit_s)
             self.needs_takeover = True
             self._pool.changed(self.name)
 

@@ -5,7 +5,7 @@ QEMU does not tell its client address. So the server lists the image's watchers 
     > Admission      the agent is about to open a volume
     < Reply          the key and the options for QEMU
     > (empty line)   QEMU has opened the image
-    < Reply          it is registered and knows all snapshots, so the connection may be attached to a drive
+    < Reply          QEMU is registered and knows all snapshots, so its connection may be attached to a drive
 """
 
 import asyncio

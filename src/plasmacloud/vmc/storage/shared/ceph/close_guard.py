@@ -21,7 +21,7 @@ SOCKET: Final = "close"
 WAIT_S: Final = 1.0
 """How long one attempt waits for a running request. The host does nothing else for the guest meanwhile."""
 HOLD_S: Final = 30.0
-"""After this time, the server no longer waits for a host that has frozen. A snapshot can wait for that long."""
+"""After this time, the server no longer waits for a host that has frozen. It is less than a snapshot's limit."""
 
 
 class ImageBusy(PlasmaError):

@@ -224,12 +224,15 @@ class Ceph:
         with ignoring(errno.ENOENT):
             self.call("delete an object in Ceph", self._library.rados_remove, self.context(namespace), name.encode())
 
-    def notify(self, namespace: str, name: str, timeout_s: float) -> None:
+    def notify(self, namespace: str, name: str, timeout_s: int) -> None:
         """Send an empty notification to an object's watchers, and wait a limited time for all of them to handle it."""
-        arguments = self.context(namespace), name.encode(), None, 0, c_uint64(int(timeout_s * 1000)), None, None
+        reply, size = c_void_p(), c_size_t()
+        arguments = self.context(namespace), name.encode(), None, 0, c_uint64(timeout_s * 1000)
         with self.in_use():
-            result = self._library.rados_notify2(*arguments)
-        if result < 0 and result != -errno.ETIMEDOUT:
+            result = self._library.rados_notify2(*arguments, byref(reply), byref(size))
+        self._library.rados_buffer_free(reply)
+        was_sent = result == -errno.ETIMEDOUT and size.value  # The OSD lists the watchers that did not answer.
+        if result < 0 and not was_sent:
             raise CephError(-result, "notify the clients of an image")
 
     def lockers(self, namespace: str, name: str, lock: str) -> list[Locker]:

@@ -15,7 +15,7 @@ _FAST_DIFF: Final = 16
 _OPTION_FEATURES, _OPTION_CLONE_FORMAT = 1, 12
 _MAX_WATCHERS: Final = 1024
 _MAX_SNAPSHOTS: Final = 4096
-_REFRESH_S: Final = 2.0
+_REFRESH_S: Final = 2
 """A frozen client of the image delays a refresh by this long."""
 _ExtentCallback: Final = ctypes.CFUNCTYPE(c_int, c_uint64, c_size_t, c_int, c_void_p)
 
@@ -231,9 +231,9 @@ class Image:
         return extents
 
     def refresh_clients(self) -> None:
-        """Make all clients that have the image open for writing read its header again. Do this after opening one.
+        """Make the image's writers read its header again before their next I/O. Call this when a guest has opened it.
 
-        librbd reads the header before it watches it, and so misses a snapshot that is taken in between. That client's
+        librbd reads the header before it watches it, and so misses a snapshot that is taken in between. The guest's
         writes would change the snapshot, and it can deadlock when it gives up the image's lock.
         """
         self._ceph.notify(self._namespace, f"rbd_header.{self._text('rbd_get_id')}", _REFRESH_S)
