@@ -28,6 +28,8 @@ from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, all
 
 _SLOT_BYTES: Final = 16 << 20
 _CRCS_AT: Final = 2 * _SLOT_BYTES
+_PAGE_SPAN: Final = BLOCK_BYTES // CRC_BYTES * BLOCK_BYTES
+"""One page of CRCs describes this much data."""
 _PREFIX: Final = struct.Struct("<II")
 
 T = TypeVar("T")
@@ -98,6 +100,10 @@ def crc_position(offset: int) -> int:
 class CrcFile(SharedFile):
     """An open checksum file. Offsets and sizes are those of the data, and ranges begin at a block."""
 
+    def __init__(self, path: Path, *, create: bool = False, mode: int = os.O_RDWR) -> None:
+        super().__init__(path, create=create, mode=mode)
+        self._allocated = bytearray()  # by page of CRCs: 1 if it is known not to be a hole
+
     def header(self) -> Header:
         """Return the newer header, or an empty one. One unreadable slot counts as torn."""
         headers = []
@@ -141,7 +147,20 @@ class CrcFile(SharedFile):
 
     def store(self, offset: int, length: int, crcs: bytes | None) -> None:
         """Write the CRCs of a range. None stands for those of zeros."""
+        if crcs is None:
+            pages = slice(offset // _PAGE_SPAN, -(-(offset + length) // _PAGE_SPAN))
+            self._allocated[pages] = bytes(len(self._allocated[pages]))
         self.write(crc_position(offset), -(-length // BLOCK_BYTES) * CRC_BYTES, crcs)
+
+    def allocate(self, offset: int, length: int) -> None:
+        """Take the space for the CRCs of any range, without changing them. No `store` may run at the same time."""
+        known, page = self._allocated, offset // _PAGE_SPAN
+        while (start := page * _PAGE_SPAN) < offset + length:
+            if page >= len(known) or not known[page]:
+                self.write(crc_position(start), CRC_BYTES, self.read(start, BLOCK_BYTES))
+                known += bytes(max(0, page + 1 - len(known)))
+                known[page] = 1
+            page += 1
 
     def copy_in(self, offset: int, crcs: bytes) -> None:
         """Write CRCs, and leave those of a hole unallocated."""
