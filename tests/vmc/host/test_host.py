@@ -1,14 +1,17 @@
 """A host with a real guest, while its agent, keeper, store or storage server fails."""
 
+import contextlib
 import functools
 import os
 import signal
+import socket
 from pathlib import Path
 
 import msgspec
 import pytest
 from host_rig import MEDIUM_LEASE, SHORT_LEASE, Host, World
 
+from plasmacloud.base.hang_clock import is_stopped
 from plasmacloud.client import SyncClient
 from plasmacloud.guests.ticker import find_flaws, read_disk
 from plasmacloud.vmc.host.config import StoreConfig
@@ -16,9 +19,11 @@ from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
 from plasmacloud.vmc.model.records import (
     ALIVE,
     DEATHS,
+    DEPARTURES,
     HOST_STOPPED,
     HOSTS,
     ConfirmedDeath,
+    Departure,
     HostRecord,
     Phase,
     RunState,
@@ -124,6 +129,39 @@ def test_a_vm_pauses_during_a_store_outage_and_then_resumes(world: World) -> Non
     assert find_flaws(log) == ()
     assert {tick.boot for tick in log.ring} == {1}, "the guest was not restarted"
     assert log.ring[-1].counter > ticks
+
+
+@pytest.mark.parametrize("store", [(ChainFire, 1)], ids=["chainfire"], indirect=True)
+@SHORT_LEASE
+def test_a_failed_switchover_does_not_resume_the_guest_until_the_host_has_a_lease(world: World) -> None:
+    world.launch()
+    qemu = world.wait_until(RunState.RUNNING).pid
+    departure = Departure(uuid=world.uuid, generation=0, host="h1")  # With it, the agent does not resume the guest.
+    world.client.put(DEPARTURES + world.vm, encode_record(departure))
+    world.set_phase(Phase.MIGRATING)
+    world.wait_for_ticks()
+    capabilities = [{"capability": name, "state": True} for name in ("events", "return-path")]
+    world.ask_qemu("migrate-set-capabilities", capabilities=capabilities)
+    member = world.store.nodes[0].process
+    with socket.create_server(("127.0.0.1", 0)) as target:  # It receives the state, and never confirms it.
+        target.settimeout(DEADLINE_S)
+        world.ask_qemu("migrate", uri=f"tcp:127.0.0.1:{target.getsockname()[1]}")
+        with target.accept()[0] as stream:
+
+            def is_in_switchover() -> bool:
+                with contextlib.suppress(BlockingIOError):
+                    while stream.recv(1 << 20, socket.MSG_DONTWAIT):
+                        pass
+                return world.status() == "finish-migrate"
+
+            wait_until(is_in_switchover, "QEMU has stopped the guest for the switchover")
+            member.signal(signal.SIGSTOP)
+            wait_until(lambda: is_stopped(qemu), "QEMU is frozen")
+
+    member.signal(signal.SIGCONT)
+    world.set_phase(Phase.RUNNING)
+    world.wait_for_ticks()
+    assert world.wait_until(RunState.RUNNING).pid == qemu
 
 
 @pytest.mark.extended

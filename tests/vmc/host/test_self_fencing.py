@@ -92,6 +92,40 @@ async def test_a_guest_that_another_program_resumes_without_a_lease_is_stopped_a
         assert not host.qemu.executes
 
 
+def begin_switchover(qemu):
+    qemu.send({"event": "MIGRATION", "data": {"status": "active"}})
+    qemu.set_resumed(False)
+
+
+@pytest.mark.parametrize("outcome", ["pending", "completed"])
+@pytest.mark.parametrize("granting", ["", "ab"])
+@in_virtual_time
+async def test_a_guest_in_a_switchover_needs_a_lease_or_grants_because_it_may_resume(tmp_path, granting, outcome):
+    async with VirtualHost(tmp_path) as host:
+        await host.start_guest()
+        await host.use_grants()
+        begin_switchover(host.qemu)
+        if outcome == "completed":
+            host.qemu.send({"event": "MIGRATION", "data": {"status": outcome}})
+        host.qemu.hangs, host.granting = True, set(granting)
+        await lose_store(host)
+        assert host.qemu.is_frozen == (outcome == "pending" and not granting)
+
+
+@in_virtual_time
+async def test_a_thawed_guest_that_is_still_in_its_switchover_is_frozen_again(tmp_path):
+    async with VirtualHost(tmp_path) as host:
+        await host.start_guest()
+        begin_switchover(host.qemu)
+        host.qemu.hangs = True
+        await lose_store(host)
+        await regain_store(host)
+        await host.request(Confirm, epoch=host.keeper.view.epoch)
+        assert not host.qemu.is_frozen
+        await lose_store(host)
+        assert host.qemu.is_frozen
+
+
 @in_virtual_time
 async def test_a_thawed_guest_that_still_ignores_its_pause_is_frozen_again(tmp_path):
     async with VirtualHost(tmp_path) as host:

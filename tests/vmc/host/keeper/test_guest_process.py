@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import cast
 from unittest.mock import Mock
 
+import pytest
+
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.vmc.host.agent.reconcile import how_it_ended
 from plasmacloud.vmc.host.data_dir import DataDir
@@ -113,6 +115,49 @@ def test_a_guest_that_qemu_can_never_resume_has_crashed() -> None:
         receive(guest, {"id": "query-status", "return": {"status": status}})
         assert guest.view().killed == is_dead
     assert how_it_ended(guest.view(), "") == ("QEMU stopped the guest permanently: internal-error", False)
+
+
+def migration(status):
+    return {"event": "MIGRATION", "data": {"status": status}}
+
+
+def run_state(status):
+    return {"id": "query-status", "return": {"status": status}}
+
+
+@pytest.mark.parametrize(
+    ("messages", "may_execute"),
+    [
+        ([], True),
+        ([run_state("finish-migrate")], True),
+        ([migration("failed")], True),
+        ([migration("failed"), {"event": "RESUME"}, {"event": "STOP"}], False),
+        ([migration("completed")], False),
+        ([run_state("paused")], False),
+        ([run_state("io-error")], False),
+    ],
+)
+def test_a_guest_that_stops_during_a_migration_may_resume_until_qemu_rules_that_out(messages, may_execute) -> None:
+    guest = running_guest()
+    receive(guest, migration("active"), {"event": "STOP"}, *messages)
+    assert (guest.state, guest.may_execute) == (GuestState.PAUSED, may_execute)
+
+
+def test_neither_a_refused_resumption_nor_an_older_run_state_ends_a_switchover() -> None:
+    guest = running_guest()
+    receive(guest, migration("active"), {"event": "STOP"})
+    guest.run()
+    receive(guest, run_state("paused"), {"id": "cont", "error": {"class": "GenericError"}}, run_state("finish-migrate"))
+    assert guest.may_execute
+
+
+@pytest.mark.parametrize("migrates", [False, True])
+def test_a_pause_during_a_migration_is_verified_immediately(migrates) -> None:
+    guest = running_guest()
+    guest.pause(for_lease=True)
+    receive(guest, *[migration("active")] * migrates, {"event": "STOP"}, {"id": "stop", "return": {}})
+    assert commands(guest) == ["stop", *["query-status"] * migrates]
+    assert guest.may_execute == migrates
 
 
 def test_a_sleeping_guest_is_woken_without_losing_a_pause() -> None:

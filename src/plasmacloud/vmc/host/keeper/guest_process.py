@@ -8,6 +8,9 @@ monitor that is already open, such as this one (`Guest.disconnect_disk`).
 
 With ioeventfd, even the STOP event waits for the disk. A guest that has not confirmed its pause in time is therefore
 frozen with SIGSTOP. That stops it as surely as SIGKILL would, but it can continue if it still belongs to this host.
+
+The same applies during the switchover of a live migration. QEMU has then stopped the guest, but ignores `stop`, and
+resumes the guest by itself if the migration fails.
 """
 
 import contextlib
@@ -62,7 +65,7 @@ _decoder = msgspec.json.Decoder(_Message)
 FACTS: Final = (
     *("changed_s", "ready", "resets", "_started_ns", "_running_ns", "_cause", "_ordered", "_killed", "_disk_failed"),
     *("_quit_at_s", "_kill_at_s", "_press_at_s", "_keep_way", "_unanswered", "_migrates"),
-    *("stop_timeout_s", "_host_stops", "_qemu", "_query_at_s", "_queried_s", "_silent"),
+    *("stop_timeout_s", "_host_stops", "_qemu", "_query_at_s", "_queried_s", "_silent", "may_switch_over"),
 )
 """The mutable, serializable attributes of a `Guest`. Their names are part of the handover format."""
 
@@ -116,6 +119,7 @@ class Guest:
         self._silent = False  # that query is overdue
         self._held_back = False  # it was paused only because it had neither a lease nor grants
         self._migrates = False  # an outgoing migration has begun, and has not failed
+        self.may_switch_over = False  # it has stopped during a migration, and QEMU may resume it by itself
         self._started_ns = time.time_ns()
         self._running_ns = 0
         self._cause = ""
@@ -210,6 +214,11 @@ class Guest:
     def log_files(self) -> set[str]:
         """The files to which its output is relayed."""
         return {str(self._directory.path / file) for file in _log_files(self._order)}
+
+    @property
+    def may_execute(self) -> bool:
+        """Whether the guest runs, or can begin to without a command."""
+        return self.state is GuestState.RUNNING or self.may_switch_over
 
     @property
     def waits_for_grants(self) -> bool:
@@ -324,7 +333,7 @@ class Guest:
                 self.ready = True
             elif message.id == self._unanswered:
                 self._unanswered = ""
-                if message.id == "cont" and message.error:
+                if self.may_switch_over or (message.id == "cont" and message.error):
                     self._say("query-status")
             elif message.id == "query-status":
                 self._queried_s, self._silent = 0.0, False
@@ -355,13 +364,15 @@ class Guest:
         if event == "RESUME":
             self.state = GuestState.RUNNING
             self._running_ns = self._running_ns or time.time_ns()
-            self._disk_failed = False
+            self._disk_failed = self.may_switch_over = False
         elif event == "STOP" and self._running_ns:
             self.state = GuestState.BLOCKED if self._disk_failed else GuestState.PAUSED
+            self.may_switch_over = self._migrates  # The event does not tell its cause, but the next run state does.
         elif event == "BLOCK_IO_ERROR":
             self._disk_failed = self._disk_failed or data.get("action") == "stop"
         elif event == "MIGRATION" and self._running_ns:
             self._migrates = data.get("status") not in ("failed", "cancelled")
+            self.may_switch_over &= data.get("status") != "completed"
         elif event == "SUSPEND":  # Nothing else would wake a guest that has suspended itself to RAM.
             self._say("system_wakeup")
             if self._unanswered == "stop":  # QEMU ignores a pause while the guest sleeps.
@@ -372,8 +383,11 @@ class Guest:
             self.resets += 1
 
     def _on_run_state(self, reply: object) -> None:
-        """Treat a guest that QEMU has stopped permanently, as after a KVM internal error, as crashed."""
-        if isinstance(reply, dict) and reply.get("status") in DEAD_STATES and self._cause != "guest-shutdown":
+        """Follow QEMU's run state. A guest that is stopped permanently, as after a KVM internal error, has crashed."""
+        if not isinstance(reply, dict):
+            return
+        self.may_switch_over &= reply.get("status") == "finish-migrate" or self._unanswered == "cont"
+        if reply.get("status") in DEAD_STATES and self._cause != "guest-shutdown":
             self._cause = reply["status"]
             self.kill(ordered=False)
 

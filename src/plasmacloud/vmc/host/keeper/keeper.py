@@ -178,7 +178,7 @@ class Keeper:
                 guest.kill(ordered=True)
 
     def _thaw(self, guest: Guest) -> None:
-        if guest.frozen and guest.state is GuestState.RUNNING:
+        if guest.frozen and guest.may_execute:
             self._guard.set_running(guest.vm)  # until QEMU confirms the pause
         guest.thaw()
 
@@ -197,14 +197,14 @@ class Keeper:
     def _hear_guest(self, guest: Guest, now_s: float) -> None:
         if guest.monitor.fileno() < 0:
             return
-        before, was_ready, resets = guest.state, guest.ready, guest.resets
+        before, could_execute, was_ready, resets = guest.state, guest.may_execute, guest.ready, guest.resets
         try:
             guest.hear(now_s)
         except Disconnected:  # QEMU is exiting; `_on_exit` follows
             self._close_monitor(guest)
         if guest.state is GuestState.RUNNING is not before:
             self._guard.set_running(guest.vm)
-        elif before is GuestState.RUNNING is not guest.state:
+        elif could_execute and not guest.may_execute:
             self._guard.set_stopped(guest.vm)
         if guest.ready and not was_ready and not guest.arrives:
             if self._refusal(guest.epoch):
