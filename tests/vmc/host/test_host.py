@@ -132,14 +132,14 @@ def test_a_vm_pauses_during_a_store_outage_and_then_resumes(world: World) -> Non
 
 
 @pytest.mark.parametrize("store", [(ChainFire, 1)], ids=["chainfire"], indirect=True)
-@SHORT_LEASE
-def test_a_failed_switchover_does_not_resume_the_guest_until_the_host_has_a_lease(world: World) -> None:
+@MEDIUM_LEASE
+def test_a_guest_in_a_switchover_is_frozen_during_a_store_outage_and_then_resumes(world: World) -> None:
     world.launch()
     qemu = world.wait_until(RunState.RUNNING).pid
+    world.wait_for_ticks()
     departure = Departure(uuid=world.uuid, generation=0, host="h1")  # With it, the agent does not resume the guest.
     world.client.put(DEPARTURES + world.vm, encode_record(departure))
     world.set_phase(Phase.MIGRATING)
-    world.wait_for_ticks()
     capabilities = [{"capability": name, "state": True} for name in ("events", "return-path")]
     world.ask_qemu("migrate-set-capabilities", capabilities=capabilities)
     member = world.store.nodes[0].process

@@ -112,6 +112,29 @@ async def test_a_guest_in_a_switchover_needs_a_lease_or_grants_because_it_may_re
         assert host.qemu.is_frozen == (outcome == "pending" and not granting)
 
 
+@pytest.mark.parametrize("by_keeper", [False, True])
+@in_virtual_time
+async def test_a_guest_that_was_resumed_during_its_migration_is_frozen_in_the_switchover(tmp_path, by_keeper):
+    async with VirtualHost(tmp_path) as host:
+        await host.start_guest()
+        host.qemu.send({"event": "MIGRATION", "data": {"status": "active"}})
+        await host.request(Pause)
+        await asyncio.sleep(0.2)
+        host.qemu.send({"id": "query-status", "return": {"status": "paused"}})
+        await asyncio.sleep(0.2)
+        assert host.handover_state() is not None
+        if by_keeper:
+            await host.request(Resume, epoch=1)
+            await asyncio.sleep(0.2)
+        host.qemu.set_resumed(True)
+        host.qemu.set_resumed(False)
+        host.qemu.hangs = True
+        await asyncio.sleep(0.2)
+        assert host.handover_state() is None, "the handover's guard could only kill it"
+        await lose_store(host)
+        assert host.qemu.is_frozen
+
+
 @in_virtual_time
 async def test_a_thawed_guest_that_is_still_in_its_switchover_is_frozen_again(tmp_path):
     async with VirtualHost(tmp_path) as host:

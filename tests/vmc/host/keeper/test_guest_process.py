@@ -131,7 +131,8 @@ def run_state(status):
         ([], True),
         ([run_state("finish-migrate")], True),
         ([migration("failed")], True),
-        ([migration("failed"), {"event": "RESUME"}, {"event": "STOP"}], False),
+        ([migration("failed"), {"event": "RESUME"}, {"event": "STOP"}], True),
+        ([run_state("running")], True),
         ([migration("completed")], False),
         ([run_state("paused")], False),
         ([run_state("io-error")], False),
@@ -147,7 +148,9 @@ def test_neither_a_refused_resumption_nor_an_older_run_state_ends_a_switchover()
     guest = running_guest()
     receive(guest, migration("active"), {"event": "STOP"})
     guest.run()
-    receive(guest, run_state("paused"), {"id": "cont", "error": {"class": "GenericError"}}, run_state("finish-migrate"))
+    receive(guest, run_state("paused"), migration("completed"))
+    assert guest.may_execute
+    receive(guest, {"id": "cont", "error": {"class": "GenericError"}}, run_state("finish-migrate"))
     assert guest.may_execute
 
 

@@ -9,8 +9,9 @@ monitor that is already open, such as this one (`Guest.disconnect_disk`).
 With ioeventfd, even the STOP event waits for the disk. A guest that has not confirmed its pause in time is therefore
 frozen with SIGSTOP. That stops it as surely as SIGKILL would, but it can continue if it still belongs to this host.
 
-The same applies during the switchover of a live migration. QEMU has then stopped the guest, but ignores `stop`, and
-resumes the guest by itself if the migration fails.
+A guest is also frozen if it must pause during the switchover of a live migration. QEMU has then stopped it, but ignores
+`stop`, and resumes it if the migration fails. The STOP event does not tell its cause, and may even follow the failure.
+So once a guest has begun a migration, only its run state or the migration's completion proves that a pause will last.
 """
 
 import contextlib
@@ -65,7 +66,8 @@ _decoder = msgspec.json.Decoder(_Message)
 FACTS: Final = (
     *("changed_s", "ready", "resets", "_started_ns", "_running_ns", "_cause", "_ordered", "_killed", "_disk_failed"),
     *("_quit_at_s", "_kill_at_s", "_press_at_s", "_keep_way", "_unanswered", "_migrates"),
-    *("stop_timeout_s", "_host_stops", "_qemu", "_query_at_s", "_queried_s", "_silent", "may_switch_over"),
+    *("stop_timeout_s", "_host_stops", "_qemu", "_query_at_s", "_queried_s", "_silent"),
+    *("_has_migrated", "may_resume_itself"),
 )
 """The mutable, serializable attributes of a `Guest`. Their names are part of the handover format."""
 
@@ -119,7 +121,8 @@ class Guest:
         self._silent = False  # that query is overdue
         self._held_back = False  # it was paused only because it had neither a lease nor grants
         self._migrates = False  # an outgoing migration has begun, and has not failed
-        self.may_switch_over = False  # it has stopped during a migration, and QEMU may resume it by itself
+        self._has_migrated = False  # an outgoing migration has ever begun
+        self.may_resume_itself = False  # it has stopped, perhaps for a switchover
         self._started_ns = time.time_ns()
         self._running_ns = 0
         self._cause = ""
@@ -218,7 +221,7 @@ class Guest:
     @property
     def may_execute(self) -> bool:
         """Whether the guest runs, or can begin to without a command."""
-        return self.state is GuestState.RUNNING or self.may_switch_over
+        return self.state is GuestState.RUNNING or self.may_resume_itself
 
     @property
     def waits_for_grants(self) -> bool:
@@ -333,7 +336,7 @@ class Guest:
                 self.ready = True
             elif message.id == self._unanswered:
                 self._unanswered = ""
-                if self.may_switch_over or (message.id == "cont" and message.error):
+                if self.may_resume_itself or (message.id == "cont" and message.error):
                     self._say("query-status")
             elif message.id == "query-status":
                 self._queried_s, self._silent = 0.0, False
@@ -364,15 +367,17 @@ class Guest:
         if event == "RESUME":
             self.state = GuestState.RUNNING
             self._running_ns = self._running_ns or time.time_ns()
-            self._disk_failed = self.may_switch_over = False
+            self._disk_failed = self.may_resume_itself = False
         elif event == "STOP" and self._running_ns:
             self.state = GuestState.BLOCKED if self._disk_failed else GuestState.PAUSED
-            self.may_switch_over = self._migrates  # The event does not tell its cause, but the next run state does.
+            self.may_resume_itself = self._has_migrated
         elif event == "BLOCK_IO_ERROR":
             self._disk_failed = self._disk_failed or data.get("action") == "stop"
         elif event == "MIGRATION" and self._running_ns:
             self._migrates = data.get("status") not in ("failed", "cancelled")
-            self.may_switch_over &= data.get("status") != "completed"
+            self._has_migrated = True
+            if data.get("status") == "completed":
+                self._trust_pause()
         elif event == "SUSPEND":  # Nothing else would wake a guest that has suspended itself to RAM.
             self._say("system_wakeup")
             if self._unanswered == "stop":  # QEMU ignores a pause while the guest sleeps.
@@ -386,10 +391,15 @@ class Guest:
         """Follow QEMU's run state. A guest that is stopped permanently, as after a KVM internal error, has crashed."""
         if not isinstance(reply, dict):
             return
-        self.may_switch_over &= reply.get("status") == "finish-migrate" or self._unanswered == "cont"
+        if reply.get("status") not in ("finish-migrate", "running"):  # A STOP event can overtake a reply.
+            self._trust_pause()
         if reply.get("status") in DEAD_STATES and self._cause != "guest-shutdown":
             self._cause = reply["status"]
             self.kill(ordered=False)
+
+    def _trust_pause(self) -> None:
+        """Note that the guest stays stopped, unless it has already been told to continue."""
+        self.may_resume_itself &= self._unanswered == "cont"
 
     def _on_power_button(self, now_s: float, said: str) -> None:
         value = _PORT_VALUE.search(said)

@@ -125,7 +125,7 @@ class Handover:
     def _begin_trial(self, now_s: float) -> None:
         inheritance = self._look()
         if inheritance is None:
-            self._stay("the host has no lease, or a command to a guest is still being sent")
+            self._stay("the host has no lease, or a guest is busy with a command or a migration's switchover")
             return
         log.info("starting handover to a new keeper version")
         file, argv = _command(inheritance)

@@ -202,7 +202,7 @@ class Keeper:
             guest.hear(now_s)
         except Disconnected:  # QEMU is exiting; `_on_exit` follows
             self._close_monitor(guest)
-        if guest.state is GuestState.RUNNING is not before:
+        if guest.state is GuestState.RUNNING is not before or (guest.may_execute and not could_execute):
             self._guard.set_running(guest.vm)
         elif could_execute and not guest.may_execute:
             self._guard.set_stopped(guest.vm)
@@ -429,9 +429,9 @@ class Keeper:
             log.info("the new keeper version has taken over", guests=len(self._guests))
 
     def _leave(self) -> HandoverState | None:
-        """Return the state to hand over, or None if the lease does not cover all guests or a QMP command is unsent."""
+        """Return the state to hand over, or None if the lease does not cover all guests or one cannot be paused now."""
         lease = self._lease.held
-        busy = any(guest.monitor.wants_to_write or guest.frozen for guest in self._alive())
+        busy = any(it.monitor.wants_to_write or it.frozen or it.may_resume_itself for it in self._alive())
         if lease is None or not self._guard.may_run or self._guard.on_grants or busy:
             return None
         return msgspec.structs.replace(

@@ -153,7 +153,7 @@ class CrcFile(SharedFile):
         self.write(crc_position(offset), -(-length // BLOCK_BYTES) * CRC_BYTES, crcs)
 
     def allocate(self, offset: int, length: int) -> None:
-        """Take the space for the CRCs of any range, without changing them. No `store` may run at the same time."""
+        """Allocate space for the CRCs of any range, without changing them. No `store` may run at the same time."""
         known, page = self._allocated, offset // _PAGE_SPAN
         while (start := page * _PAGE_SPAN) < offset + length:
             if page >= len(known) or not known[page]:
