@@ -43,7 +43,7 @@ from plasmacloud.vmc.model.scrubs import (
     ScrubStatus,
     ScrubSubject,
 )
-from plasmacloud.vmc.service import vm_devices
+from plasmacloud.vmc.service import task_history, vm_devices
 from plasmacloud.vmc.service.task_history import TaskFilter, history_in, read_history, read_task, visible_tasks
 from plasmacloud.vmc.tasks import goals
 from plasmacloud.vmc.tasks.tracker import Tracker
@@ -328,6 +328,27 @@ def test_a_task_without_its_lease_is_interrupted_until_its_process_reports_a_res
             assert (await read_task(client, task_id)).task.state == "interrupted"
         assert not await store.commit(client, store.saving(task.entry))
         assert (await read_task(client, task_id)).task.state == "succeeded"
+
+    with_client(vm_store, main)
+
+
+@pytest.mark.parametrize("has_tracker", [False, True])
+def test_a_reader_waits_briefly_for_a_result_that_a_later_request_hides(vm_store, monkeypatch, has_tracker):
+    entry = goals.with_goal(new_task("migrate", "gone", "vm"), goals.VmGoal("u", True, 0, 0, 1, ""), "requested")
+    monkeypatch.setattr(task_history, "_RESULT_S", 0)
+
+    async def read_then_track(client, *prefixes):
+        view = await store.read_records(client, *prefixes)
+        if has_tracker and records.PREFIX in prefixes:
+            await store.commit(client, store.saving(entry.with_result(TaskState.SUCCEEDED, "migrated", 1)))
+        return view
+
+    async def main(client):
+        await store.commit(client, store.saving(entry))
+        monkeypatch.setattr(task_history, "read_records", read_then_track)
+        tasks = await read_history(client, TaskFilter(subject="gone"), 9)
+        await client.delete(PREFIX, prefix=True)
+        assert [task.state for task in tasks] == ["succeeded" if has_tracker else "running"]
 
     with_client(vm_store, main)
 

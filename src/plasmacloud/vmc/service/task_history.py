@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.waiting import Polling
 from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE, PROJECTS, Project
@@ -36,6 +37,9 @@ if TYPE_CHECKING:
 
 _BACKUP_KINDS: Final = ("backup", "restore", "verify", "prune", "fetch")
 _SERVICE_ACTIONS: Final = {"bucket": ["s3.read"], "tenant": ["metrics.read"]}
+_RESULT_S: Final = 2.0
+"""How long a reader waits for the tracker, which stores a result after a pause of one second."""
+_POLL_S: Final = 0.1
 
 
 class NoSuchTask(VmError):
@@ -131,7 +135,7 @@ async def read_history(
 ) -> list[TaskRecord]:
     """Return the first ``limit`` matching tasks in the order of `history_in`. Raises `ClientError`."""
     spec_key = VMS + qualify(wanted.subject, "" if wanted.project == EVERYWHERE else wanted.project)
-    view = await _read(client, actor, OPEN, ALIVE, DONE, *([spec_key] if wanted.subject else []))
+    view = await _read_with_results(client, actor, OPEN, ALIVE, DONE, *([spec_key] if wanted.subject else []))
     vm = record_at(view, spec_key, VmSpec)
     return [task for task in visible_tasks(history_in(view), actor, view) if wanted.matches(task, vm)][:limit]
 
@@ -145,7 +149,7 @@ async def read_running(client: "Client", actor: Actor = UNRESTRICTED) -> list[Ta
 async def read_task(client: "Client", task_id: str, actor: Actor = UNRESTRICTED) -> TaskDetails:
     """Return a task with its log. Raises `NoSuchTask` or `ClientError`."""
     if task_id.isascii() and task_id.isalnum():
-        view = await _read(client, actor, *(prefix + task_id for prefix in (OPEN, ALIVE, DONE, LOGS)))
+        view = await _read_with_results(client, actor, *(prefix + task_id for prefix in (OPEN, ALIVE, DONE, LOGS)))
         for task in visible_tasks(history_in(view), actor, view):
             if task.id == task_id:
                 return TaskDetails(task, log_in(view, task_id, time.time_ns()))
@@ -156,6 +160,23 @@ def log_in(view: View, task_id: str, now_ns: int) -> tuple[LogLine, ...]:
     """Return the log of an open or finished task."""
     logs = [each.log for each in current_tasks(view, now_ns) if each.task.id == task_id]
     return next(iter(logs or decode_all(view, LOGS + task_id, tuple[LogLine, ...])), ())
+
+
+async def _read_with_results(client: "Client", actor: Actor, *prefixes: str) -> View:
+    """Like `_read`, but wait briefly for the results that only the tracker knows, because later requests hide them."""
+    from plasmacloud.vmc.tasks.tracker import observe
+
+    view, reader = await _read(client, actor, *prefixes), InventoryReader()
+    hidden = {
+        OPEN + entry.task.id
+        for entry in open_tasks(view)
+        if (goal := goal_of(entry)) is not None and observe(view, reader, entry.task, goal).state is TaskState.CANCELLED
+    }
+    if hidden:
+        async for _ in Polling(_RESULT_S, _POLL_S):
+            if hidden.isdisjoint(await read_records(client, OPEN)):
+                return await _read(client, actor, *prefixes)
+    return view
 
 
 async def _read(client: "Client", actor: Actor, *prefixes: str) -> View:
