@@ -16,7 +16,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import Adopt, Commit, PoolV
 from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
 from plasmacloud.vmc.storage.builtin.decisions.volume_steps import recorded_sizes
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
-from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Make, Open, Remove, Vm, Write
+from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Make, Note, Open, Remove, Vm, Write
 from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec, MakeVolume, RemoveVolume, Restore
 
 SPEC = VmSpec(name="web", uuid="u", image="ticker")
@@ -58,6 +58,18 @@ def settle(stored, own, spec=SPEC, owner=OWNER, server=SERVER, **state):
             case _:
                 return vm, step
     raise AssertionError(f"the steps do not end: {step}")
+
+
+@pytest.mark.parametrize(("peers_generation", "expected"), [(0, Open(3)), (3, Open(3)), (4, Note(4))])
+def test_the_roll_call_keeps_a_replaced_guest_fenced(peers_generation, expected):
+    waiting = replace(BACKUP, holders=("s1", "s2"), store_id=SERVER.store_id, awaited=("s2",))
+    replica = ReplicaState(sizes=recorded_sizes(BACKUP), history=BACKUP.history, record=BACKUP)
+    vm, disk = (
+        Vm(name="web", spec=SPEC, owner=OWNER, copies=waiting),
+        DiskState(exists=True, generation=peers_generation),
+    )
+    answered = next_step(vm, disk, replica, replace(SERVER, name="s2")).copies
+    assert (answered.awaited, settle(answered, BACKUP)[1]) == ((), expected)
 
 
 def with_data(copies, volume_id):
