@@ -72,6 +72,20 @@ def test_the_roll_call_keeps_a_replaced_guest_fenced(peers_generation, expected)
     assert (answered.awaited, settle(answered, BACKUP)[1]) == ((), expected)
 
 
+def test_a_replica_that_reclaims_the_disk_reports_its_generation():
+    assert settle(BACKUP, LATER)[0].copies.seen_generation == 3
+
+
+def test_a_primary_that_cannot_note_a_reported_generation_says_so_and_stays_closed():
+    record = replace(BACKUP, store_id=SERVER.store_id, seen_generation=4)
+    replica = ReplicaState(sizes=recorded_sizes(record), history=record.history, record=record, term=record.term)
+    vm, disk = Vm(name="web", spec=SPEC, owner=OWNER, copies=record), DiskState(exists=True, generation=3)
+    assert next_step(vm, disk, replica, SERVER) == Note(4)
+    export = next_step(vm, failing := replace(disk, problem="EIO", problem_of=3), replica, SERVER).export
+    assert (export.name, export.problem) == ("", "EIO")
+    assert next_step(replace(vm, export=export), failing, replica, SERVER) is None
+
+
 def with_data(copies, volume_id):
     return replace(copies, volumes={"data": 512}, volume_ids={"data": volume_id})
 

@@ -256,7 +256,7 @@ def test_a_rollback_is_recorded_before_it_begins_and_never_runs_under_a_guest():
     begun = before_start(copies, copy, rollback="7:x").copies
     assert (begun.restoring, before_start(begun, copy)) == ("7:x", Restore("7:x"))
     assert before_start(begun, replace(copy, restored="6:w")) == Restore("7:x")
-    assert serving(begun, copy) is None
+    assert serving(begun, copy, store_id=1) is None
     assert step(copies, copy, vm=Vm(name="web", spec=replace(SPEC, rollback="7:x"), owner=OWNER)) == Open(3)
 
 

@@ -44,8 +44,10 @@ def serve(now: Situation) -> Step | None:
     if broken := replica.mirrors_in(MirrorState.BROKEN):
         # No export may open now: a mirror that broke before it had linked a volume would not hold that volume's writes.
         return None if broken & server.interrupted else StepDown(now.disk.open, reconnects=True)
-    if now.disk.exists and (seen := max(now.vm.published_generation, copies.seen_generation)) > now.disk.generation:
-        return Note(seen)  # A previous primary has fenced all lower generations.
+    if now.disk.exists and now.vm.published_generation > now.disk.generation:
+        return Note(now.vm.published_generation)  # The previous primary has fenced all lower generations.
+    if now.disk.exists and copies.seen_generation > now.disk.generation:
+        return steps.report_problem(now.vm, now.disk.problem) if now.disk.problem else Note(copies.seen_generation)
     return _export(now, _move(copies, replica, server))
 
 
