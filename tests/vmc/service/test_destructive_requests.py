@@ -446,6 +446,13 @@ async def test_an_adoption_continues_the_newest_replica_above_every_generation()
 
 
 @in_virtual_time
+async def test_ending_the_wait_for_a_replica_ends_the_guests_generation():
+    cloud = VirtualCloud(edit(COPIES_KEY, awaited=["b"]), edit(OWNER_KEY, generation=7))
+    assert await promote_replica(cloud, "web") == "a"
+    assert has(COPIES_KEY, awaited=[], seen_generation=8)(cloud)
+
+
+@in_virtual_time
 async def test_a_dry_run_promotes_no_replica():
     cloud = VirtualCloud(*REQUESTS["promote an outdated replica"].setup)
     assert await promote_replica(cloud, "web", dry_run=True) == "b"

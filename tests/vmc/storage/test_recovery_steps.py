@@ -9,10 +9,19 @@ from plasmacloud.vmc.controller import next_step as controller
 from plasmacloud.vmc.model import inventory
 from plasmacloud.vmc.model.devices import CD_PREFIX, Devices
 from plasmacloud.vmc.model.disk_history import MAX_BRANCHES, extended, includes, spliced, supersedes
-from plasmacloud.vmc.model.records import Copies, Owner, Phase, VmSpec, Volume
+from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec, Volume
 from plasmacloud.vmc.service.promotion import plan_promotion
 from plasmacloud.vmc.service.vms import VmError
-from plasmacloud.vmc.storage.builtin.decisions.state import Adopt, Commit, PoolView, ReplicaState, SaveHistory
+from plasmacloud.vmc.storage.builtin.decisions.state import (
+    Adopt,
+    Commit,
+    MirrorState,
+    MirrorView,
+    PoolView,
+    ReplicaState,
+    SaveHistory,
+    StepDown,
+)
 from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
 from plasmacloud.vmc.storage.builtin.decisions.volume_steps import recorded_sizes
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
@@ -21,6 +30,8 @@ from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec, MakeV
 
 SPEC = VmSpec(name="web", uuid="u", image="ticker")
 OWNER = Owner(uuid="u", generation=3, phase=Phase.RUNNING, host="h1")
+STARTING = replace(OWNER, generation=4, phase=Phase.FENCING)
+OPEN = frozenset({3})
 BACKUP = Copies(
     vm="web",
     uuid="u",
@@ -43,8 +54,11 @@ def settle(stored, own, spec=SPEC, owner=OWNER, server=SERVER, **state):
     """Apply the steps that change only records and metadata. Return the records, and the step that follows."""
     vm = Vm(name="web", spec=spec, owner=owner, copies=stored)
     copy = replace(ReplicaState(sizes=recorded_sizes(own), history=own.history, record=own), **state)
+    disk = DiskState(exists=True, generation=3)
     for _ in range(20):
-        match step := next_step(vm, DiskState(exists=True, generation=3), copy, server):
+        match step := next_step(vm, disk, copy, server):
+            case Note(generation):
+                disk = replace(disk, generation=generation)
             case Commit(copies):
                 vm, copy = replace(vm, copies=copies), replace(copy, term=copies.term)
             case SaveHistory(record):
@@ -60,7 +74,7 @@ def settle(stored, own, spec=SPEC, owner=OWNER, server=SERVER, **state):
     raise AssertionError(f"the steps do not end: {step}")
 
 
-@pytest.mark.parametrize(("peers_generation", "expected"), [(0, Open(3)), (3, Open(3)), (4, Note(4))])
+@pytest.mark.parametrize(("peers_generation", "expected"), [(0, Open(3)), (3, Open(3)), (4, None)])
 def test_the_roll_call_keeps_a_replaced_guest_fenced(peers_generation, expected):
     waiting = replace(BACKUP, holders=("s1", "s2"), store_id=SERVER.store_id, awaited=("s2",))
     replica = ReplicaState(sizes=recorded_sizes(BACKUP), history=BACKUP.history, record=BACKUP)
@@ -72,6 +86,49 @@ def test_the_roll_call_keeps_a_replaced_guest_fenced(peers_generation, expected)
     assert (answered.awaited, settle(answered, BACKUP)[1]) == ((), expected)
 
 
+@pytest.mark.parametrize("owner", [OWNER, STARTING, replace(STARTING, phase=Phase.STOPPED, host="", generation=3)])
+def test_the_number_of_a_forgotten_guest_is_not_opened_for_another(owner):
+    record = replace(BACKUP, store_id=SERVER.store_id, seen_generation=4)
+    vm, step = settle(record, record, owner=owner)
+    assert (step, vm.export.generation, vm.export.name) == (None, 5, "")
+    assert settle(record, record, owner=replace(STARTING, generation=5))[1] == Open(5)
+
+
+PAIRED = replace(BACKUP, replica="s2", in_sync=True, holders=("s1", "s2"), joined={"s2": 5})
+
+
+@pytest.mark.parametrize("own", [PAIRED, replace(PAIRED, history=(("", 0), ("a", 6)))], ids=["equal", "newer"])
+@pytest.mark.parametrize("mirror", [MirrorState.READY, MirrorState.BROKEN])
+def test_a_serving_primary_does_not_continue_without_a_secondary_that_may_have_replaced_it(own, mirror):
+    replica = ReplicaState(sizes=recorded_sizes(own), history=own.history, record=own, term=5, shared=True)
+    replica = replace(replica, mirrors={"s2": MirrorView(5, mirror)})
+    vm, disk = Vm(name="web", spec=SPEC, owner=OWNER, copies=PAIRED), DiskState(exists=True, generation=3, open=OPEN)
+    waiting = next_step(vm, disk, replica, SERVER).copies
+    assert waiting.awaited == ("s2",)
+    step = next_step(replace(vm, copies=waiting), disk, replica, SERVER)
+    assert step == (None if mirror is MirrorState.READY else StepDown(OPEN))
+
+
+def test_a_serving_primary_does_not_wait_for_a_secondary_that_it_has_dropped():
+    replica = ReplicaState(sizes=recorded_sizes(PAIRED), history=PAIRED.history, record=PAIRED, term=5)
+    vm, disk = Vm(name="web", spec=SPEC, owner=OWNER, copies=PAIRED), DiskState(exists=True, generation=3, open=OPEN)
+    assert next_step(vm, disk, replica, SERVER).copies.awaited == ()
+
+
+def test_a_linked_secondary_does_not_take_over_from_a_primary_that_may_have_dropped_it():
+    secondary = replace(SERVER, name="s2")
+    vm, step = settle(PAIRED, PAIRED, server=secondary, incoming=frozenset({5}), epoch=5, was_secondary=True)
+    assert (step, vm.copies.server, vm.copies.awaited) == (None, "s1", ("s1",))
+
+
+def test_a_primary_that_cannot_note_a_published_generation_waits_and_keeps_the_proof():
+    record = replace(BACKUP, store_id=SERVER.store_id, before="s2")
+    replica = ReplicaState(sizes=recorded_sizes(record), history=record.history, record=record, term=record.term)
+    vm = Vm(name="web", spec=SPEC, owner=OWNER, copies=record, export=Export(uuid="u", generation=3, name="x"))
+    assert next_step(vm, DiskState(exists=True), replica, SERVER) == Note(3)
+    assert next_step(vm, DiskState(exists=True, problem="EIO", problem_of=3), replica, SERVER) is None
+
+
 def test_a_replica_that_reclaims_the_disk_reports_its_generation():
     assert settle(BACKUP, LATER)[0].copies.seen_generation == 3
 
@@ -80,7 +137,7 @@ def test_a_primary_that_cannot_note_a_reported_generation_says_so_and_stays_clos
     record = replace(BACKUP, store_id=SERVER.store_id, seen_generation=4)
     replica = ReplicaState(sizes=recorded_sizes(record), history=record.history, record=record, term=record.term)
     vm, disk = Vm(name="web", spec=SPEC, owner=OWNER, copies=record), DiskState(exists=True, generation=3)
-    assert next_step(vm, disk, replica, SERVER) == Note(4)
+    assert next_step(vm, disk, replica, SERVER) == Note(5)
     export = next_step(vm, failing := replace(disk, problem="EIO", problem_of=3), replica, SERVER).export
     assert (export.name, export.problem) == ("", "EIO")
     assert next_step(replace(vm, export=export), failing, replica, SERVER) is None
@@ -123,10 +180,10 @@ def test_an_ejected_cd_stays_ejected():
     assert (step, vm.spec.devices) == (Open(3), Devices(driver_cdrom=drivers.name))
 
 
-@pytest.mark.parametrize(("restored", "expected"), [("", Restore("7:x")), ("7:x", Open(3)), ("8:y", Open(3))])
+@pytest.mark.parametrize(("restored", "expected"), [("", Restore("7:x")), ("7:x", Open(4)), ("8:y", Open(4))])
 def test_a_rollback_is_carried_out_once(restored, expected):
-    spec, starting = replace(SPEC, rollback="7:x"), replace(OWNER, phase=Phase.FENCING)
-    assert settle(BACKUP, replace(LATER, restored=restored), spec, starting)[1] == expected
+    spec = replace(SPEC, rollback="7:x")
+    assert settle(BACKUP, replace(LATER, restored=restored), spec, STARTING)[1] == expected
 
 
 def test_a_half_restored_replica_is_finished_although_the_store_has_no_request():
@@ -243,13 +300,12 @@ def test_an_upgraded_primary_does_not_count_its_own_epochs_as_untracked():
 
 def test_the_command_in_the_status_cancels_a_rollback_that_cannot_finish():
     spec, stuck = replace(SPEC, rollback="7:x"), replace(LATER, restoring="7:x")
-    starting = replace(OWNER, phase=Phase.FENCING)
-    vm, _ = settle(stuck, stuck, spec, starting, task_problem="the snapshot is damaged", task_may_retry=False)
+    vm, _ = settle(stuck, stuck, spec, STARTING, task_problem="the snapshot is damaged", task_may_retry=False)
     assert "pool promote web --server s1" in vm.export.problem
     with pytest.raises(VmError, match="up-to-date"):  # A rollback that makes progress is not cancelled.
         plan_promotion(vm.copies, ["s1"], "s1", is_unusable=False)
     _, cancelled = plan_promotion(vm.copies, ["s1"], "s1", is_unusable=False, rollback_fails=vm.export.rollback_fails)
-    assert settle(cancelled, stuck, spec, starting)[1] == Open(3)
+    assert settle(cancelled, stuck, spec, STARTING)[1] == Open(4)
 
 
 def test_a_newer_replica_that_is_truncated_is_kept_but_does_not_win():

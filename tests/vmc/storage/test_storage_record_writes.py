@@ -23,6 +23,7 @@ from plasmacloud.vmc.model.records import (
     VmSpec,
     disk_name,
 )
+from plasmacloud.vmc.model.store_identity import ROLLBACK_MARK
 from plasmacloud.vmc.storage.builtin.decisions.state import Commit
 from plasmacloud.vmc.storage.builtin.server import grant_server
 from plasmacloud.vmc.storage.builtin.server.registration import Registration
@@ -48,6 +49,7 @@ class Server(PoolServer):
         (cluster := Cluster()).launch("web")
         cluster.settle()
         cluster.put(COPIES + DISK, Copies(vm="web", uuid=UUID, pool="default", epoch=1, server="a"))
+        cluster.store.put(ROLLBACK_MARK, b"1")
         self.store, self._server, self._records = cluster.store, "b", RecordView(self, grants and grants.before_write)
         self.store.transactions, self.timeline = 0, Timeline()
         self.disk = SimpleNamespace(name=DISK, incarnation="1", confirm=AsyncMock(return_value=True), run=AsyncMock())
@@ -74,6 +76,7 @@ class Server(PoolServer):
         pytest.param(Commit(TAKEN_OVER), COPIES + DISK, id="replicas"),
         pytest.param(Commit(TAKEN_OVER, takes_over=True), COPIES + DISK, id="takeover by a dropped replica"),
         pytest.param(Commit(TAKEN_OVER, takes_over=True), OWNERS + "web", id="takeover for an old generation"),
+        pytest.param(Commit(TAKEN_OVER), ROLLBACK_MARK, id="store that has gone back in time"),
         pytest.param(AmendSpec(VmSpec(name="web", uuid=UUID, image="")), VMS + "web", id="specification"),
     ],
 )
@@ -144,3 +147,21 @@ async def test_a_server_with_a_copy_of_another_servers_directory_is_not_register
     await Guarded(
         register, is_registered, (servers(was_registered=False),), until_commit={"the original": original}
     ).check()
+
+
+@in_virtual_time
+async def test_a_server_commits_only_while_its_mirror_shows_its_registration(tmp_path, monkeypatch):
+    monkeypatch.setattr(workers, "spawn", lambda job: job())
+    key, own = SERVERS + "default/b", DiskServer(name="b", pool="default", address="own:1")
+    server, client, commit = Server(), VirtualClient(), Commit(TAKEN_OVER)
+    server._registration = registration = Registration(client, own, tmp_path, PoolSettings(), lambda: own)
+    server._serials, server._rollbacks = SimpleNamespace(unchecked={}), SimpleNamespace(is_pending=False)
+    server._disk, server._choose_step = lambda vm: SimpleNamespace(name=DISK, is_ready=True), lambda vm, disk: commit
+    async with running(registration.run()):
+        await asyncio.sleep(1)
+        stored = (await client.get(key)).first
+        registration.watched = {key: SimpleNamespace(lease=stored.lease + 1)}
+        assert server._next(None) is None
+        registration.watched = {key: stored}
+        assert server._next(None) == commit
+    assert server._next(None) is None

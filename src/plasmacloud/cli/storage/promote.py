@@ -26,8 +26,8 @@ def promote(settings: CloudSettings, vm: str, server: str, accept_data_loss: boo
     data is kept as a diverged replica. The command is refused while an up-to-date replica is online.
 
     It also chooses between diverged replicas: the data on --server is kept, and the others are overwritten. After a
-    restore of the store, it ends the wait for a server that will not return. With the current primary as --server, it
-    cancels a rollback that cannot finish.
+    restore of the store, it ends the wait for a server that will not return, and restarts the VM. With the current
+    primary as --server, it cancels a rollback that cannot finish.
     """
     from plasmacloud.vmc.model.replica_status import replica_status_in
     from plasmacloud.vmc.service.requests.pool_requests import PromotionAnswer, PromotionRequest

@@ -140,7 +140,7 @@ class Copies(msgspec.Struct, frozen=True, kw_only=True):
     recovered: tuple[str, ...] = ()  # volumes that were added or deleted later than the VM's spec was written
     restoring: str = ""  # the rollback that has begun to overwrite the volumes
     backend: str = ""  # see `DiskServer.backend`; the primary then only manages the disk
-    seen_generation: int = 0  # the highest generation that a replica has reported after a restore of the store
+    seen_generation: int = 0  # the highest generation that may have been in use before a restore of the store
 
     @property
     def known_history(self) -> History:

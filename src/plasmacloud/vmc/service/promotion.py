@@ -17,9 +17,11 @@ from plasmacloud.vmc.model.invariants import Grounds, judge
 from plasmacloud.vmc.model.records import (
     COPIES,
     EXPORTS,
+    OWNERS,
     VMS,
     Copies,
     Export,
+    Owner,
     VmSpec,
     decode_record,
 )
@@ -47,6 +49,10 @@ async def promote_replica(client: "Client", vm: str, server: str = "", *, dry_ru
     export = None if exported is None else decode_record(exported.value, Export)
     is_unusable, rollback_fails = (export.data_missing, export.rollback_fails) if export else (False, False)
     server, promoted = plan_promotion(copies, set(live), server, is_unusable=is_unusable, rollback_fails=rollback_fails)
+    if copies.awaited and (owned := (await client.get(OWNERS + vm)).first):
+        # An absent server may have replaced the guest, or have given it newer data, so the guest must restart.
+        unseen = decode_record(owned.value, Owner).generation + 1
+        promoted = replace(promoted, seen_generation=max(copies.seen_generation, unseen))
     if violation := judge(vm, copies, promoted, Grounds(has_consent=True)):
         await refuse(client, violation)
     commit = Txn().when(mod_revision(key) == stored.mod_revision).then(put(key, rewrite(stored, promoted)))

@@ -52,8 +52,6 @@ class HostCloud(ServerCloud):
         self.hosts: list[Host] = []
         self.qemus = qemus or Guests(self.note)
         self._backups: list[Backup] = []
-        self._deposed: dict[tuple[object, str], Process] = {}  # by disk and server: primaries that do not know it yet
-        self._contested: set[object] = set()  # the disks that had such a primary when the store was restored
         self._frozen: list[Process] = []
         self._is_aimed = False
         self.has_old_records = False
@@ -132,13 +130,6 @@ class HostCloud(ServerCloud):
         super()._observe(process, event, facts)
         if event in _LOGGED_STATES:
             self.note(_LOGGED_STATES[event])
-        if event == "taking over as the primary of a disk":
-            former = (it for it in self.servers if it.name == facts["before"])
-            self._deposed |= {(facts["disk"], it.name): it.process for it in former if it.process}
-        elif event == "another server has taken over as the primary of this disk":
-            self._deposed.pop((facts["disk"], process.machine.name), None)
-        elif event.startswith("the local replica has writes that") and facts["disk"] in self._contested:
-            self.note("two-primaries-diverge")
 
     # Faults of hosts
 
@@ -244,7 +235,6 @@ class HostCloud(ServerCloud):
 
     def _old_backup(self, rng: random.Random, state: str) -> Backup:
         self.note(state)
-        self._contested |= {disk for (disk, _), process in self._deposed.items() if process.is_alive}
         self.has_old_records = True
         self.void_leases(math.inf)
         return self._backups[int(rng.random() ** 2 * len(self._backups))]

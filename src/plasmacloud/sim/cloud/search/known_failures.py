@@ -14,10 +14,7 @@ class KnownFailure(NamedTuple):
     cause: str  # a state of `Cloud.note`, or empty if the rule alone identifies the defect
 
 
-KNOWN_FAILURES: dict[str, KnownFailure] = {
-    # A serving primary skips the roll call, so one that missed its replacement can continue, and the others diverge.
-    "deposed-primary-continues": KnownFailure(("redundancy-returns",), "two-primaries-diverge"),
-}
+KNOWN_FAILURES: dict[str, KnownFailure] = {}
 
 
 def known_failure(rule: str, states: Collection[str]) -> str:

@@ -6,6 +6,7 @@ from plasmacloud.vmc.model.records import Copies, Export, Phase, VmSpec
 from plasmacloud.vmc.model.site_roles import AWAITS_PEER
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.decisions.phases import Health, Role, Situation
+from plasmacloud.vmc.storage.builtin.decisions.recovery_steps import lowest_generation
 from plasmacloud.vmc.storage.builtin.decisions.site_steps import may_start, with_journal
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
@@ -45,9 +46,10 @@ def serve(now: Situation) -> Step | None:
         # No export may open now: a mirror that broke before it had linked a volume would not hold that volume's writes.
         return None if broken & server.interrupted else StepDown(now.disk.open, reconnects=True)
     if now.disk.exists and now.vm.published_generation > now.disk.generation:
-        return Note(now.vm.published_generation)  # The previous primary has fenced all lower generations.
-    if now.disk.exists and copies.seen_generation > now.disk.generation:
-        return steps.report_problem(now.vm, now.disk.problem) if now.disk.problem else Note(copies.seen_generation)
+        # The previous primary has fenced all lower generations. A report of a problem would erase that proof.
+        return None if now.disk.problem else Note(now.vm.published_generation)
+    if now.disk.exists and (lowest := lowest_generation(copies, now.owner)) > now.disk.generation:
+        return steps.report_problem(now.vm, now.disk.problem) if now.disk.problem else Note(lowest)
     return _export(now, _move(copies, replica, server))
 
 

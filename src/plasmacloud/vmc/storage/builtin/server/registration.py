@@ -59,6 +59,7 @@ class Registration:
         """The cluster ID of the store in which the server is registered."""
         self.watched: Mapping[str, KeyValue] = {}
         """The server's mirror, which saves polling the pool's record."""
+        self._lease: Lease | None = None
         self._held_since = 0.0
         self._first_held_at: float | None = None
         self._client = client
@@ -74,6 +75,12 @@ class Registration:
         )
         self._pool = with_images(self._pool, self._images.scan(inspect=False))
         self._errors = ErrorThrottle("register with the pool")
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the server is registered and its mirror shows that, so that both are of the same store."""
+        own, lease = self.watched.get(f"{SERVERS}{self._name}/{self._server}"), self._lease
+        return self.held.is_set() and own is not None and lease is not None and own.lease == lease.id
 
     @property
     def held_s(self) -> float:
@@ -112,7 +119,7 @@ class Registration:
     async def _keep(self, lease: Lease) -> None:
         published: tuple[DiskServer, PoolRecord] | None = None
         reported: DiskServer | None = None
-        name = f"{self._name}/{self._server}"
+        self._lease, name = lease, f"{self._name}/{self._server}"
         while not lease.lost.is_set():
             server = latest = replace(self._describe(), images=self._pool.images)
             if published and latest == reported:

@@ -297,7 +297,7 @@ class PoolServer:
 
     def _dispatch(self) -> None:
         """Start a task for each VM that needs a step. Changed VMs are checked at once, and its own periodically."""
-        if not self._registration.held.is_set():
+        if not self._registration.is_current:
             self._recheck_at = 0.0
             self._monitor.peers.restart_absences(time.monotonic())
             return
@@ -454,7 +454,9 @@ class PoolServer:
         disk = self._disk(vm)
         if disk is None or not disk.is_ready or disk.name in self._serials.unchecked or self._rollbacks.is_pending:
             return None
-        return self._choose_step(vm, disk)
+        step = self._choose_step(vm, disk)
+        # A server without its lease may have been replaced. A restored store would accept its commit nonetheless.
+        return None if isinstance(step, Commit) and not self._registration.is_current else step
 
     def _choose_step(self, vm: Vm, disk: DiskHandle) -> Step | None:
         copies, (state, replica) = vm.copies, read_states(disk)
@@ -572,7 +574,8 @@ class PoolServer:
         if isinstance(step, Write):  # The export record of a replaced primary would prove no fence.
             return [self._records.as_seen(f"{COPIES}{vm.disk}")]
         needs_owner = step.takes_over or vm.copies is None  # A first record must not follow a rename of its VM.
-        return [self._records.as_seen(key) for key in (f"{COPIES}{vm.disk}", *[OWNERS + vm.name] * needs_owner)]
+        keys = (f"{COPIES}{vm.disk}", ROLLBACK_MARK, *[OWNERS + vm.name] * needs_owner)
+        return [self._records.as_seen(key) for key in keys]
 
     async def _commit(self, vm: Vm, disk: DiskHandle, step: Commit, seen: list[Compare], incarnation: str) -> None:
         copies, before = step.copies, vm.copies
