@@ -67,6 +67,20 @@ async def run_overlapped(
             pass
 
 
+async def run_cleanup(work: Coroutine[Any, Any, object]) -> None:
+    """Run a coroutine with a deadline of its own to its end. A cancellation of the caller takes effect afterwards.
+
+    Timeouts also work in it. In a task that was cancelled, `asyncio.timeout` of Python 3.11.2 (Debian 12) raises
+    `CancelledError` instead of `TimeoutError`, which skips the rest of a cleanup.
+    """
+    task = asyncio.create_task(work)
+    try:
+        await asyncio.shield(task)
+    except asyncio.CancelledError:
+        await asyncio.gather(task, return_exceptions=True)
+        raise
+
+
 async def cancel_all(*tasks: asyncio.Future[Any]) -> None:
     """Cancel the tasks and wait for them to finish, ignoring their exceptions."""
     for task in tasks:

@@ -16,6 +16,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import run_cleanup
 from plasmacloud.client import Client, ClientError
 from plasmacloud.vmc.host.agent.tls import HostTls, NoCertificate
 from plasmacloud.vmc.host.protocol import GuestView
@@ -149,7 +150,7 @@ class OutgoingMigrations:
                         await self._limit_bandwidth(monitor)
             except (asyncio.CancelledError, MonitorError):  # It is no longer wanted, or QEMU is blocked in sending.
                 with contextlib.suppress(MonitorError):
-                    await _cancel(monitor)
+                    await run_cleanup(_cancel(monitor))
                 raise
 
     async def _limit_bandwidth(self, monitor: GuestMonitor) -> None:
