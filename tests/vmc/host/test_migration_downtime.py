@@ -58,7 +58,8 @@ class ScriptedQemu:
 @in_virtual_time
 async def test_passes_raise_the_downtime_and_futile_ones_end_the_migration(passes, throttles, limits, aborted_in):
     qemu = ScriptedQemu(passes, throttles or ())
-    *_, last = [status async for status in migration_source._follow(qemu, throttle=throttles is not None)]
+    statuses = migration_source._follow(qemu, lambda: None, throttle=throttles is not None)
+    *_, last = [status async for status in statuses]
     assert qemu.limits == limits
     if aborted_in:
         assert (qemu.number, qemu.commands) == (aborted_in, ["yank", "migrate_cancel"])

@@ -24,7 +24,8 @@ from plasmacloud.vmc.model.records import DEPARTURES, Departure, MigrationTarget
 from support.virtual_time import in_virtual_time
 from support.wait import wait_until, wait_until_async
 
-GUEST = GuestView(vm="web", uuid="u", generation=1, state=GuestState.RUNNING, pid=7, started_ns=1, running_ns=2)
+NO_PID = 1 << 22
+GUEST = GuestView(vm="web", uuid="u", generation=1, state=GuestState.RUNNING, pid=NO_PID, started_ns=1, running_ns=2)
 ARRIVAL = MigrationTarget(uuid="u", generation=2, host="h2", address="127.0.0.1:1")
 MIGRATING = Owner(uuid="u", generation=1, phase=Phase.MIGRATING, host="h1", next_host="h2", next_generation=2)
 

@@ -5,6 +5,7 @@ PLASMA_QEMU selects the version, and with it multifd or a single stream.
 
 import asyncio
 import contextlib
+import functools
 import os
 import random
 import signal
@@ -19,7 +20,8 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.vmc.host.agent.migration_source import _begin, _cancel, _follow, must_pause
 from plasmacloud.vmc.host.agent.migration_target import listen
 from plasmacloud.vmc.host.agent.tls import MIGRATION_PRIORITY
-from plasmacloud.vmc.host.qemu.monitor import MonitorError, connect
+from plasmacloud.vmc.host.qemu.migration_sockets import shut_down_sockets
+from plasmacloud.vmc.host.qemu.monitor import connect
 from plasmacloud.vmc.host.qemu.multifd import multifd_options, set_channels
 from plasmacloud.vmc.tls_credentials import TlsCredentials, add_credentials
 from support.wait import wait_until_async
@@ -92,6 +94,7 @@ def test_a_busy_guest_survives_aborted_migrations_and_then_arrives_intact(tmp_pa
 
     async def migrate(source, target, fault):
         address = await listen("target", "127.0.0.1", tls, channels)
+        disconnect = functools.partial(shut_down_sockets, process.pid, address)
         if fault == "refuse":
             target.kill()
         await set_channels(source, channels)
@@ -108,11 +111,9 @@ def test_a_busy_guest_survives_aborted_migrations_and_then_arrives_intact(tmp_pa
             os.kill(target.pid, signal.SIGSTOP)
             await asyncio.sleep(0.3)
         if fault in ("cancel", "hang"):
-            with contextlib.suppress(MonitorError):
-                await _cancel(source)
-            target.kill()  # Its host does that, and nothing else ends a TLS handshake.
+            await _cancel(source, disconnect)
         async with asyncio.timeout(60 if fault else 600):
-            return [status async for status in _follow(source)][-1]
+            return [status async for status in _follow(source, disconnect)][-1]
 
     async def main():
         await verifies("source", MEMORY_MIB)
@@ -129,5 +130,5 @@ def test_a_busy_guest_survives_aborted_migrations_and_then_arrives_intact(tmp_pa
                     await arrived.execute("cont")
                 await verifies("target", MEMORY_MIB)
 
-    with machine("source"):
+    with machine("source") as process:
         asyncio.run(main())

@@ -22,6 +22,7 @@ from plasmacloud.vmc.host.agent.tls import HostTls, NoCertificate
 from plasmacloud.vmc.host.protocol import GuestView
 from plasmacloud.vmc.host.qemu.convergence import FIRST_PAUSE_MS, Convergence
 from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
+from plasmacloud.vmc.host.qemu.migration_sockets import shut_down_sockets
 from plasmacloud.vmc.host.qemu.monitor import FINAL, GuestMonitor, MonitorError, connect
 from plasmacloud.vmc.host.qemu.multifd import set_channels
 from plasmacloud.vmc.model.migration_settings import MAX_BANDWIDTH, read_bandwidth
@@ -117,9 +118,13 @@ class OutgoingMigrations:
 
     async def _give_up(self, guest: GuestView, arrival: MigrationTarget) -> None:
         """Cancel a migration started by a previous agent process, since its progress is unknown."""
-        with contextlib.suppress(MonitorError):
-            async with connect(self._monitor_path(guest)) as monitor:
-                await _cancel(monitor)
+        disconnect = functools.partial(shut_down_sockets, guest.pid, arrival.address)
+        try:
+            with contextlib.suppress(MonitorError):
+                async with connect(self._monitor_path(guest)) as monitor:
+                    await run_cleanup(_cancel(monitor, disconnect))
+        finally:
+            disconnect()  # A blocked QEMU accepts no monitor connection.
         await self._say(guest, _departure(arrival, self._host, problem="the agent was restarted during the migration"))
 
     async def _copy(self, guest: GuestView, arrival: MigrationTarget, *, throttle: bool) -> None:
@@ -131,6 +136,7 @@ class OutgoingMigrations:
         log.info(
             "starting live migration", vm=guest.vm, to=arrival.host, address=arrival.address, channels=arrival.channels
         )
+        disconnect = functools.partial(shut_down_sockets, guest.pid, arrival.address)
         async with connect(self._monitor_path(guest)) as monitor:
             try:
                 credentials = await self._tls.add_for_source(monitor, guest, arrival)
@@ -141,7 +147,7 @@ class OutgoingMigrations:
                 await set_channels(monitor, arrival.channels)
                 stopped_ns = await _begin(monitor, arrival.address, credentials, pause=pause, throttle=throttle)
                 samples = senders = 0
-                async for status in _follow(monitor, throttle=throttle):
+                async for status in _follow(monitor, disconnect, throttle=throttle):
                     samples += 1
                     senders += sum(not task.done() for _, task in self._copies.values())
                     departure = _read(arrival, self._host, status, stopped_ns)
@@ -150,7 +156,7 @@ class OutgoingMigrations:
                         await self._limit_bandwidth(monitor)
             except (asyncio.CancelledError, MonitorError):  # It is no longer wanted, or QEMU is blocked in sending.
                 with contextlib.suppress(MonitorError):
-                    await run_cleanup(_cancel(monitor))
+                    await run_cleanup(_cancel(monitor, disconnect))
                 raise
 
     async def _limit_bandwidth(self, monitor: GuestMonitor) -> None:
@@ -175,14 +181,15 @@ class OutgoingMigrations:
                 await asyncio.sleep(_AGAIN_S)
 
 
-async def _cancel(monitor: GuestMonitor) -> None:
-    """Cancel the migration. ``migrate_cancel`` alone would wait for multifd channels whose peer does not read."""
+async def _cancel(monitor: GuestMonitor, disconnect: Callable[[], None]) -> None:
+    """Cancel the migration. Its sockets are shut down first, because QEMU may be blocked on a silent target."""
     # During the setup, the channels synchronize, and those that are still connecting would stay open.
     with contextlib.suppress(TimeoutError, MonitorError):
         async with asyncio.timeout(_SETUP_S):
             while (await monitor.execute("query-migrate")).get("status") == "setup":
                 await monitor.migration_status(within_s=_AGAIN_S)
-    await monitor.break_migration()
+    disconnect()
+    await monitor.break_migration()  # This covers established connections even without ptrace permission.
     await monitor.execute("migrate_cancel")
 
 
@@ -204,7 +211,9 @@ async def _begin(
     return stopped_ns
 
 
-async def _follow(monitor: GuestMonitor, *, throttle: bool = True) -> AsyncIterator[dict[str, Any]]:
+async def _follow(
+    monitor: GuestMonitor, disconnect: Callable[[], None], *, throttle: bool = True
+) -> AsyncIterator[dict[str, Any]]:
     """Yield the migration status every second, and finally its outcome.
 
     The migration is cancelled if the guest's disk fails, because the guest cannot be resumed during a migration, if
@@ -228,7 +237,7 @@ async def _follow(monitor: GuestMonitor, *, throttle: bool = True) -> AsyncItera
             elif guest == "running":
                 problem = convergence.observe(status, now_s)
             if problem:
-                await _cancel(monitor)
+                await _cancel(monitor, disconnect)
         if now_s >= told_s + _PROGRESS_S:
             told_s = now_s
             yield status

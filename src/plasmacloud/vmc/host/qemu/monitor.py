@@ -52,7 +52,7 @@ class GuestMonitor:
             raise MonitorError(f"QEMU did not answer {command} within {ANSWER_S:g} s") from None
 
     async def break_migration(self) -> None:
-        """Close the connection of a migration, if there is one. This works even while QEMU is blocked in sending."""
+        """Close the established connections of a migration. This works even while QEMU is blocked in sending."""
         with contextlib.suppress(QMPError, TimeoutError):
             async with asyncio.timeout(_CONNECT_S):
                 yank = self._client.make_execute_msg("yank", {"instances": [{"type": "migration"}]}, oob=True)
