@@ -28,6 +28,19 @@ async def test_each_rollback_is_marked_once_however_many_clients_notice_it():
     assert len(ids) == 3
 
 
+@in_virtual_time
+async def test_the_return_to_the_store_from_before_a_restore_is_marked():
+    client = VirtualClient()
+    copy, first = client.store.backup(), await read_store_id(client)
+    async with running(RollbackMarker(client).run()):
+        for go_back, is_marked in ((client.store.restore, False), (client.store.put_back, True)):
+            await asyncio.sleep(10)
+            go_back(copy)
+            await asyncio.sleep(10)
+            assert await read_store_id(client) != first
+            assert bool((await client.get(ROLLBACK_MARK)).first) == is_marked
+
+
 @pytest.mark.parametrize("is_put_back", [False, True])
 @in_virtual_time
 async def test_a_server_notices_a_rollback_that_happened_while_it_was_down(tmp_path, monkeypatch, is_put_back):

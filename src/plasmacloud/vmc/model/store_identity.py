@@ -39,11 +39,11 @@ async def read_store_id(client: Client) -> int:
     return (await read_identity(client)).store_id
 
 
-async def mark_rollback(client: Client, before: StoreIdentity) -> int:
-    """Give the store a later identity than ``before`` unless it has one, and return a revision that shows it."""
+async def mark_rollback(client: Client, *seen: StoreIdentity) -> int:
+    """Give the store a later identity than those ``seen``, unless it has one, and return a revision that shows it."""
     answer = await client.get(ROLLBACK_MARK)
-    is_known = answer.header.cluster_id != before.cluster_id or mark_of(answer.first) > before.mark
-    if is_known or not await allows(client, "rollback-marks"):
+    before = max((each for each in seen if each.cluster_id == answer.header.cluster_id), default=None)
+    if before is None or mark_of(answer.first) > before.mark or not await allows(client, "rollback-marks"):
         return answer.header.revision
     unchanged = mod_revision(ROLLBACK_MARK) == (answer.first.mod_revision if answer.first else 0)
     raised = put(ROLLBACK_MARK, str(max(time.time_ns(), before.mark + 1)))
@@ -56,7 +56,7 @@ class RollbackMarker:
     def __init__(self, client: Client) -> None:
         self._client = client
         self._rollbacks = client.timeline.rollbacks
-        self._identity = StoreIdentity(0, 0)
+        self._seen: set[StoreIdentity] = set()  # After a restore, the operator may return to the former store.
 
     @property
     def is_pending(self) -> bool:
@@ -67,9 +67,9 @@ class RollbackMarker:
         """Follow a change of a mirror that includes `ROLLBACK_MARK`. Raises `ClientError`."""
         while self.is_pending:
             rollbacks = self._client.timeline.rollbacks
-            if await mirror.reached(await mark_rollback(self._client, self._identity), timeout=1.0):
+            if await mirror.reached(await mark_rollback(self._client, *self._seen), timeout=1.0):
                 self._rollbacks = rollbacks
-        self._identity = StoreIdentity(mirror.cluster_id, mark_of(mirror.current.get(ROLLBACK_MARK)))
+        self._seen.add(StoreIdentity(mirror.cluster_id, mark_of(mirror.current.get(ROLLBACK_MARK))))
 
     async def run(self) -> None:
         """Follow the store until cancelled. Raises `ClientError`, after which it may be called again."""
