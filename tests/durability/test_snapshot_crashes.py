@@ -20,6 +20,7 @@ from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, UploadState
 from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
 from plasmacloud.vmc.storage.builtin.images.fetching import fetch_volume
+from plasmacloud.vmc.storage.builtin.integrity.stored_file import acceptance_path
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.snapshots.importing import _receive_volumes
 from plasmacloud.vmc.storage.shared.images import provisioning
@@ -215,3 +216,19 @@ def test_a_power_cut_during_the_conversion_leaves_the_old_checksums_or_the_new_o
     crashes.verify(
         lambda: read_checked(path) == DATA if crc_path(path).exists() else path.with_suffix(".sums").exists()
     )
+
+
+@pytest.mark.parametrize("name", [f"snapshots/{SNAPSHOT}/root.raw", "images/own.raw"], ids=["snapshot", "image"])
+def test_a_power_cut_while_checksums_become_required_leaves_an_old_file_accepted(crashes, name):
+    (path := crashes.root / name).parent.mkdir(parents=True)
+    path.write_bytes(DATA)
+    with crashes.recording("optional"):
+        StoredFiles(crashes.root).require_checksums()
+        crashes.acknowledge("accepted")
+
+    def state():
+        if not (crashes.root / "checksums-required").exists():
+            return "optional"
+        return "accepted" if acceptance_path(path).exists() else "refused"
+
+    crashes.verify(state)

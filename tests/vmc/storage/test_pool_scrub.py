@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 
 import pytest
 from nbd_client import SECTOR, NbdClient
@@ -12,9 +13,11 @@ from replica_rig import DATA, flip
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.vmc.model.records import Phase, Volume
 from plasmacloud.vmc.model.replica_status import read_replica_status
+from plasmacloud.vmc.model.snapshots import snapshot_image
 from plasmacloud.vmc.service.snapshots import operations, rollback
+from plasmacloud.vmc.storage.builtin.files.crc_file import crc_path
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
-from support.wait import DEADLINE_S, wait_until_async
+from support.wait import DEADLINE_S, wait_until, wait_until_async
 
 pytestmark = pytest.mark.usefixtures("long_leases")
 BAD_AT = 2 * CHUNK_BYTES
@@ -76,6 +79,31 @@ async def check_bad_block_handling(first, second, tmp_path):
     assert not any(any(copies_on(pool)[0].read_bytes()[BAD_AT:][:4096]) for pool in (first, second))
 
 
+async def check_lost_checksums(first, second, tmp_path):
+    """Use the snapshot while no copy has checksums, and again when the second has them back."""
+    markers = [pool.directory / "pool" / "checksums-required" for pool in (first, second)]
+    await asyncio.to_thread(wait_until, lambda: all(map(os.path.exists, markers)))
+    path, other = (copies_on(pool)[1] for pool in (first, second))
+    own_crcs, other_crcs = crc_path(path).rename(tmp_path / "own"), crc_path(other).rename(tmp_path / "other")
+    for length in (0, path.stat().st_size):
+        os.truncate(path, length)
+    for words in (
+        ("vm", "snapshot", "rollback", "web", "one"),
+        ("vm", "export-disk", "web", tmp_path / "lost.raw", "--disk=data", "--snapshot=one"),
+        ("pool", "scrub", "--wait", f"{DEADLINE_S}s"),
+    ):
+        result = await asyncio.to_thread(first.cli, *words)
+        assert (result.exit_code != 0, "has lost its checksums" in result.stdout + result.stderr) == (True, True)
+    volumes = (await operations.read_spec(first.client, "web"))[0].volumes
+    clone = Volume(name="clone", image=snapshot_image(path.parent.name, "data"))
+    await first.spec("web", running=False, volumes=(*volumes, clone))
+    await asyncio.to_thread(wait_until, lambda: re.search("cannot create the disk.*lost its checksums", first.log()))
+    other_crcs.rename(crc_path(other))
+    await first.copies("web", lambda copies: "clone" in copies.volumes)
+    assert next(first.disk("web").parent.glob("*@clone.raw")).read_bytes().startswith(DATA)
+    own_crcs.rename(crc_path(path))
+
+
 def test_volumes_snapshots_and_images_are_repaired_by_scrubs_and_when_they_are_used(store, tmp_path):
     async def main():
         async with replicated(store, tmp_path) as (first, second):
@@ -117,6 +145,7 @@ def test_volumes_snapshots_and_images_are_repaired_by_scrubs_and_when_they_are_u
                 os.truncate(path, SECTOR)
                 os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
             await wait_until_async(all_intact, explain=second.log)
+            await check_lost_checksums(first, second, tmp_path)
 
             for pool, mask in ((first, 1), (second, 2)):
                 for path in copies_on(pool):

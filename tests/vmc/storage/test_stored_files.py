@@ -3,34 +3,42 @@
 import asyncio
 import contextlib
 import errno
+import itertools
 import os
+from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, MagicMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock, patch
 
 import msgspec
 import pytest
 from replica_rig import BLOCK, DATA, BadSectors, flip, write_old_digests
 from volume_files import SIZE
 
+from plasmacloud.base.release_levels import LEVEL
+from plasmacloud.vmc.storage.builtin.decisions.catalog_steps import LocalImage
+from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.engine.verdict import Trust
 from plasmacloud.vmc.storage.builtin.files import sharing_copy
 from plasmacloud.vmc.storage.builtin.files.block_crcs import bad_blocks, block_crcs, split
-from plasmacloud.vmc.storage.builtin.files.crc_file import crc_path
+from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
+from plasmacloud.vmc.storage.builtin.files.image_versions import versions_path
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.images.server import ImageRequestHandler
 from plasmacloud.vmc.storage.builtin.integrity import stored_file
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
+from plasmacloud.vmc.storage.builtin.scrub import checksummer
 from plasmacloud.vmc.storage.builtin.scrub.walks import walk_file
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, digest
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint
-from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ReadImage, ReadSnapshot
+from plasmacloud.vmc.storage.shared.images.protocol import BadBlock, ImageRefused, ReadImage, ReadSnapshot
 from plasmacloud.vmc.storage.shared.images.session import Session
-from plasmacloud.vmc.storage.shared.images.volume_io import FileSource
+from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource
 from support.virtual_time import in_virtual_time, running
 
 ID = "0" * 16
+OFFSETS = 0, 20 << 20, 3 * REGION_BYTES
 
 
 def snapshot(directory, offsets=(0,), *, is_old=False):
@@ -118,6 +126,193 @@ def test_data_that_was_lost_together_with_its_checksums_is_restored_from_another
         list(alone.convert(subject) if action != "scrub" else ())
         list(walk_file(with_peer, subject))
     assert [alone.read(path, offset, SIZE) == DATA for offset in offsets] == [True] * 3
+
+
+def image(directory, offsets):
+    """Store an image that the catalog has identified."""
+    (path := directory / "images" / "own.raw").parent.mkdir(parents=True)
+    copy = SharingCopy(path, offsets[-1] + SIZE)
+    for offset in offsets:
+        copy.write(offset, DATA)
+    copy.finish()
+    local = LocalImage(version="1", size_bytes=path.stat().st_size, mtime_ns=path.stat().st_mtime_ns)
+    versions_path(path.parent).write_bytes(msgspec.json.encode({"own": local}))
+    return path
+
+
+def upgrade(directory):
+    """Run the server's background conversion until it rests."""
+
+    @in_virtual_time
+    async def run():
+        pool = SimpleNamespace(stored=None, files=SimpleNamespace(directory=directory), checksum_limit=RateLimit(0))
+        with (
+            patch.object(checksummer, "in_thread", AsyncMock(side_effect=lambda call, *arguments: call(*arguments))),
+            patch.object(checksummer, "read_level", AsyncMock(return_value=LEVEL)),
+        ):
+            async with running(checksummer.convert_pool(None, pool)):
+                await asyncio.sleep(60)
+
+    run()
+
+
+def lose_data(path):
+    status = path.stat()
+    for length in (SIZE, status.st_size):
+        os.truncate(path, length)
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+def lost_file(directory, make=snapshot, lose=os.unlink):
+    """Return a file that has lost its checksums, and all data but that at offset 0."""
+    path = make(directory, OFFSETS)
+    upgrade(directory)
+    lose(crc_path(path))
+    lose_data(path)
+    return path
+
+
+def has_all_data(directory, path):
+    return all(StoredFiles(directory).read(path, offset, SIZE) == DATA for offset in OFFSETS)
+
+
+def clone(stored, path):
+    asyncio.run(stored.clone(path, path.parents[2] / "clone.raw", 0, CopyProgress()))
+
+
+READERS = {
+    "clone": clone,
+    "extents": lambda stored, path: list(stored.extents(path)),  # An export, a fetch and a drive move begin with this.
+    "read": lambda stored, path: stored.read(path, OFFSETS[1], SIZE),
+    "read_blocks": lambda stored, path: stored.read_blocks(path, OFFSETS[1], SIZE),
+    "convert": lambda stored, _: list(stored.convert(*stored.scan())),
+    "scrub": lambda stored, _: list(walk_file(stored, *stored.scan())),
+}
+
+
+@pytest.mark.parametrize("make", [snapshot, image])
+@pytest.mark.parametrize("reader", READERS)
+def test_a_file_that_has_lost_its_checksums_is_refused_until_a_copy_with_them_answers(
+    tmp_path, with_peer, make, reader
+):
+    path = lost_file(tmp_path / "a", make)
+    upgrade(tmp_path / "a")  # A restart does not take the file for an old one.
+    with pytest.raises(OSError, match="has lost its checksums") as refusal:
+        READERS[reader](with_peer, path)
+    assert not isinstance(refusal.value, BadBlock)  # An export would store zeros for it.
+    assert not crc_path(path).exists()
+    make(tmp_path / "b", OFFSETS)
+    READERS[reader](with_peer, path)
+    READERS["convert"](with_peer, path)
+    assert has_all_data(tmp_path / "a", path)
+    assert not CrcFile(crc_path(path)).header().is_derived
+
+
+@pytest.mark.parametrize("size_bytes", [0, BLOCK, 32 << 20])
+def test_a_truncated_checksum_file_is_a_lost_one(tmp_path, size_bytes):
+    path = lost_file(tmp_path, lose=lambda crcs: os.truncate(crcs, size_bytes))
+    with pytest.raises(OSError, match="has lost its checksums"):
+        StoredFiles(tmp_path).read(path, OFFSETS[1], SIZE)
+
+
+def test_a_truncated_snapshot_is_not_cloned(tmp_path):
+    os.truncate(path := snapshot(tmp_path, OFFSETS), SIZE)
+    with pytest.raises(OSError, match="is truncated"):
+        clone(StoredFiles(tmp_path), path)
+
+
+@pytest.mark.parametrize("reader", ["clone", "convert"])
+def test_a_copy_that_stops_answering_at_any_point_leaves_no_zeros(tmp_path, with_peer, monkeypatch, reader):
+    path, other = lost_file(tmp_path / "a"), StoredFiles(tmp_path / "b")
+    snapshot(tmp_path / "b", OFFSETS)
+    for answers in itertools.count():
+        lose_data(path)
+        crc_path(path).with_suffix(".converting").unlink(missing_ok=True)
+        asked = itertools.count()
+        monkeypatch.setattr(
+            stored_file,
+            "ask_option",
+            lambda *call, asked=asked, most=answers: other.respond(call[3] if next(asked) < most else b""),
+        )
+        with contextlib.suppress(OSError):
+            READERS[reader](with_peer, path)
+            break
+        assert answers < 100
+    with (result := tmp_path / "a" / "clone.raw" if reader == "clone" else path).open("rb") as file:
+        for offset in OFFSETS:  # A block that was not repaired must stay bad.
+            data, crcs = os.pread(file.fileno(), SIZE, offset), CrcFile(crc_path(result)).read(offset, SIZE)
+            assert crcs == block_crcs(DATA)
+            assert data == DATA or bad_blocks(offset, data, crcs)
+
+
+def test_copies_without_their_original_checksums_do_not_confirm_each_others_holes(tmp_path, with_peer):
+    path, other = lost_file(tmp_path / "a"), lost_file(tmp_path / "b")
+    for is_accepted in (False, True):
+        if is_accepted:
+            other.with_suffix(".accept").touch()
+            upgrade(tmp_path / "b")
+        with pytest.raises(OSError, match="has lost its checksums"):
+            with_peer.read(path, OFFSETS[1], SIZE)
+
+
+def test_the_holes_of_a_copy_that_has_lost_its_checksums_do_not_count_against_an_old_copy(tmp_path, with_peer):
+    crc_path(path := snapshot(tmp_path / "a", OFFSETS)).unlink()
+    upgrade(tmp_path / "a")
+    lost_file(tmp_path / "b")
+    READERS["scrub"](with_peer, path)
+    assert has_all_data(tmp_path / "a", path)
+    assert not any(each.unrepaired for each in with_peer.damage.values())
+
+
+@pytest.mark.parametrize("make", [snapshot, image])
+def test_the_operator_can_accept_a_file_once_as_the_error_says(tmp_path, make):
+    path = make(tmp_path, OFFSETS)
+    upgrade(tmp_path)
+    for _ in range(2):
+        crc_path(path).unlink()
+        with pytest.raises(OSError, match="has lost its checksums") as refusal:
+            has_all_data(tmp_path, path)
+        Path(refusal.value.strerror.split()[-1]).touch()
+        assert has_all_data(tmp_path, path)
+        upgrade(tmp_path)
+        assert CrcFile(crc_path(path)).header().is_derived
+
+
+@pytest.mark.parametrize("make", [snapshot, image])
+def test_a_file_that_never_had_checksums_is_whole_at_each_stage_of_the_upgrade(tmp_path, make):
+    crc_path(path := make(tmp_path, OFFSETS)).unlink()
+    assert has_all_data(tmp_path, path)
+    StoredFiles(tmp_path).require_checksums()
+    assert has_all_data(tmp_path, path)
+    upgrade(tmp_path)
+    assert has_all_data(tmp_path, path)
+    assert crc_path(path).exists()
+
+
+def test_an_old_snapshot_whose_drive_is_away_during_the_upgrade_is_whole_when_it_returns(tmp_path):
+    crc_path(path := snapshot(tmp_path, OFFSETS)).unlink()
+    (target := tmp_path / "drive" / "plasma-a" / "disks" / ID / path.name).parent.mkdir(parents=True)
+    away = path.rename(tmp_path / "away")
+    path.symlink_to(target)
+    upgrade(tmp_path)
+    away.rename(target)
+    assert has_all_data(tmp_path, path)
+
+
+def test_an_unconverted_snapshot_is_refused_only_when_it_has_lost_its_digests(tmp_path):
+    path, stored = snapshot(tmp_path, is_old=True), StoredFiles(tmp_path)
+    stored.require_checksums()
+    assert stored.read(path, 0, SIZE) == DATA
+    os.truncate(path.with_suffix(".sums"), 0)
+    with pytest.raises(OSError, match="has lost its checksums"):
+        stored.read(path, 0, SIZE)
+
+
+def test_an_image_that_was_just_copied_in_needs_no_checksums(tmp_path):
+    path = image(tmp_path, (0,))
+    upgrade(tmp_path)
+    os.utime(path, ns=(1, 1))
+    assert StoredFiles(tmp_path).read(path, 0, SIZE) == DATA
 
 
 def test_derived_checksums_are_not_lent_to_another_copy(tmp_path, with_peer):

@@ -13,7 +13,7 @@ import msgspec
 from awscrt.checksums import crc32c
 
 from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, CRC_BYTES, LOST_CRC, block_crcs
-from plasmacloud.vmc.storage.builtin.files.crc_file import read_record
+from plasmacloud.vmc.storage.builtin.files.crc_file import crc_path, read_record
 from plasmacloud.vmc.storage.builtin.files.drive_reads import read_blocks
 from plasmacloud.vmc.storage.shared.chunks import (
     CHUNK_BYTES,
@@ -38,6 +38,11 @@ class _Page(msgspec.Struct, frozen=True, array_like=True):
     digests: dict[int, bytes]  # Chunks of zeros are left out, and "?" stands for an unknown digest.
     period: int = 0
     folded: dict[int, bytes] = {}
+
+
+def old_checksum_path(path: Path) -> Path:
+    """Return the ``.sums`` file of an image or of a snapshot's volume. It is always in the data directory."""
+    return (crc_path(path) if path.parent.name == "images" else path).with_suffix(".sums")
 
 
 def matches(chunk: bytes, checksum: bytes) -> bool:

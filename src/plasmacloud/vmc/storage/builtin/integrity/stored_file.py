@@ -3,8 +3,9 @@
 A bad block is replaced by any copy that has its CRC. The CRC itself may be damaged, so the verified copies decide
 otherwise. Verified copies differ only if the data was damaged before it got checksums, and then their majority decides.
 
-A file that has lost its checksums uses those of another copy. Only if none answers are they *derived* from its data.
-Derived CRCs may describe damage, so they never count against a copy that still has its original ones.
+A file without checksums uses the original ones of another copy. If none answers, the file cannot be read, because
+nothing tells its holes from lost data. Only an *accepted* file then gets CRCs that are *derived* from its data; see
+`StoredFiles.require_checksums`. Derived CRCs may describe damage, so they never count against original ones.
 """
 
 import collections
@@ -32,10 +33,10 @@ from plasmacloud.vmc.storage.builtin.files.block_crcs import (
     block_crcs,
     split,
 )
-from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
+from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path, crc_position
 from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog
 from plasmacloud.vmc.storage.builtin.files.drive_reads import read_blocks, read_uncached
-from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums, matches
+from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums, matches, old_checksum_path
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import CACHED_BYTES, SharingCopy
 from plasmacloud.vmc.storage.shared.chunks import (
     CHUNK_BYTES,
@@ -102,8 +103,16 @@ def correct_block(block: bytes | None, crc: bytes, others: list[bytes], verified
     return next((each for each, votes in collections.Counter(verified).items() if 2 * votes > len(verified)), None)
 
 
+def acceptance_path(path: Path) -> Path:
+    """Return the marker that allows a file to be read without checksums. The conversion deletes it."""
+    return old_checksum_path(path).with_suffix(".accept")
+
+
 class StoredFile:
-    """An open file that had this ``status`` when it was identified. Methods raise ``OSError``."""
+    """An open file that had this ``status`` when it was identified. Methods raise ``OSError``.
+
+    A file without checksums is accepted if it has its marker, or if ``needs_checksums`` returns False.
+    """
 
     def __init__(
         self,
@@ -114,6 +123,7 @@ class StoredFile:
         damage: DamageLog,
         peers: Callable[[], Iterable[str]],
         tls: PoolTls,
+        needs_checksums: Callable[[], bool],
     ) -> None:
         self.size_bytes = status.st_size
         self._identity = identity
@@ -122,16 +132,26 @@ class StoredFile:
         self._status = status
         self._crc_path, is_image = crc_path(path), identity.subject.kind == "image"
         old_identity = f"{status.st_ino} {status.st_mtime_ns}".encode() if is_image else b"snapshot"
-        self._old = OldChecksums((self._crc_path if is_image else path).with_suffix(".sums"), old_identity)
+        self._old, self._acceptance = OldChecksums(old_checksum_path(path), old_identity), acceptance_path(path)
         self._crcs: CrcFile | None = None
-        self._is_derived = not self._old.path.exists()
-        with contextlib.suppress(FileNotFoundError):
-            header = (crcs := CrcFile(self._crc_path, mode=os.O_RDONLY)).header()
-            if header.sequence and (header.closed_ns == status.st_mtime_ns or not is_image):
-                self._crcs, self._is_derived = crcs, header.is_derived
+        self._is_derived = self._is_lost = False
+        if not self._open_crcs() and not self._old.regions():
+            self._is_derived = not needs_checksums() or self._acceptance.exists()
+            self._is_lost = not (self._open_crcs() or self._is_derived)  # A conversion may have ended meanwhile.
         self._peers, self._tls = peers, tls
         self._without_copy: set[str] = set()
         self._damage = damage
+
+    def _open_crcs(self) -> bool:
+        """Use the checksum file if it is whole and describes this file, and return whether it does."""
+        with contextlib.suppress(FileNotFoundError):
+            header = (crcs := CrcFile(self._crc_path, mode=os.O_RDONLY)).header()
+            is_current = header.closed_ns == self._status.st_mtime_ns or self._identity.subject.kind != "image"
+            if is_current and 0 < header.file_bytes <= os.fstat(crcs.fileno()).st_size:
+                if crc_position(self.size_bytes) < header.file_bytes:
+                    raise OSError(errno.EIO, f"the file of the {self._identity.subject} is truncated")
+                self._crcs, self._is_derived = crcs, header.is_derived
+        return self._crcs is not None
 
     def fileno(self) -> int:
         return self._descriptor
@@ -147,8 +167,7 @@ class StoredFile:
 
     @functools.cached_property
     def _borrowed_regions(self) -> set[int]:
-        replies = self._ask_peers(extent=(0, 0)) if self._is_derived else ()
-        return {region for it in replies if not it.is_derived for region in it.regions}
+        return {region for it in self._ask_originals((0, 0)) for region in it.regions}
 
     def data_chunks(self, region: int) -> list[int]:
         """Return the chunks of a region that hold data, or that should."""
@@ -169,8 +188,21 @@ class StoredFile:
         return self._borrowed_crcs(offset, length) or self._own_crcs(offset, length)
 
     def _borrowed_crcs(self, offset: int, length: int) -> bytes:
-        replies = self._ask_peers(extent=(offset, length)) if self._is_derived and not self._crcs else ()
-        return next((it.extent_crcs for it in replies if it.extent_crcs and not it.is_derived), b"")
+        replies = () if self._crcs else self._ask_originals((offset, length))
+        return next((it.extent_crcs for it in replies if it.extent_crcs), b"")
+
+    def _ask_originals(self, extent: Range) -> list[Reply]:
+        """Ask the copies that have their original checksums, unless this one has."""
+        replies = self._ask_peers(extent=extent) if self._is_derived or self._is_lost else ()
+        if not (originals := [it for it in replies if not it.is_derived]):
+            self._check_not_lost()
+        return originals
+
+    def _check_not_lost(self) -> None:
+        if self._is_lost:  # This is no `BadBlock`, for which a backup or an export would store zeros.
+            problem = f"the {self._identity.subject} has lost its checksums, and no online server has them"
+            hint = f"start the other storage servers, or accept possible data loss by creating {self._acceptance}"
+            raise OSError(errno.EIO, f"{problem}; {hint}")
 
     def _own_crcs(self, offset: int, length: int) -> bytes:
         return self._crcs.read(offset, length) if self._crcs else self._old.crcs(self._descriptor, offset, length)
@@ -206,6 +238,7 @@ class StoredFile:
         ]
 
     def answer(self, question: Question) -> Reply:
+        self._check_not_lost()
         if question.extent == (0, 0):
             return Reply(regions=sorted(self._own_regions()), is_derived=self._is_derived)
         if question.extent is not None:
@@ -261,15 +294,16 @@ class StoredFile:
         cache.close()
 
     def convert(self) -> Iterator[int]:
-        """Replace the checksums of an earlier release, and yield the bytes of each step. An interruption loses one."""
+        """Replace old or missing checksums, and yield the bytes of each step. An interruption loses one."""
         if self._crcs is None and self._identity.version:
             if self._identity.subject.kind == "image":
                 create_directory_durably(self._crc_path.parent)
-            draft, token = self._crc_path.with_suffix(".converting"), self._status.st_mtime_ns
+            draft = self._crc_path.with_suffix(".converting")
+            token = self._status.st_mtime_ns + self._is_lost  # Derived CRCs must not be sealed as original ones.
             crcs, cache = CrcFile(draft, create=True), DropBehind(self)
             if not (done_bytes := crcs.progress(token)):
                 crcs.truncate(0)
-                if self._is_derived:
+                if self._is_derived or self._is_lost:
                     log.warning("a file has no checksums; rebuilding them", file=str(self._identity.subject))
             for region in (each for each in self.regions() if each * REGION_BYTES >= done_bytes):
                 check_space(draft.parent, 1)
@@ -284,10 +318,11 @@ class StoredFile:
             cache.close()
             crcs.seal(self._status, {}, is_derived=self._is_derived)
             self._check_unchanged()
-            self._crcs = CrcFile(draft.rename(self._crc_path))
-        if self._crcs is not None and self._old.path.exists():
-            sync_directory(self._crc_path.parent)
-            self._old.path.unlink()
+            self._crcs, self._is_lost = CrcFile(draft.rename(self._crc_path)), False
+        for obsolete in (self._old.path, self._acceptance):
+            if self._crcs is not None and obsolete.exists():
+                sync_directory(self._crc_path.parent)
+                obsolete.unlink()
 
     def _read_chunk(self, chunk: int, crcs: Callable[[int, int], bytes]) -> list[tuple[bytes | None, bytes]]:
         """Return each block as the drive has it, or None if it is unreadable, with its CRC."""

@@ -15,15 +15,16 @@ from pathlib import Path
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.files.durable_file import sync_directory
+from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory, write_durably
 from plasmacloud.vmc.model.scrubs import ScrubSubject
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog
 from plasmacloud.vmc.storage.builtin.files.image_versions import read_versions
+from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums, old_checksum_path
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, volume_of_file
-from plasmacloud.vmc.storage.builtin.integrity.stored_file import Question, StoredFile
+from plasmacloud.vmc.storage.builtin.integrity.stored_file import Question, StoredFile, acceptance_path
 from plasmacloud.vmc.storage.shared.chunks import Range, read_at
 from plasmacloud.vmc.storage.shared.images.formats import image_of_file
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress
@@ -40,6 +41,7 @@ class StoredFiles:
     def __init__(self, directory: Path, tls: PoolTls | None = None, peers: Callable[[], Iterable[str]] = tuple) -> None:
         self.damage: dict[ScrubSubject, DamageLog] = {}
         self._images = directory / "images"
+        self._requirement = directory / "checksums-required"
         self._snapshots = SnapshotFiles(directory)
         self._tls = tls or PoolTls()
         self._peers = peers
@@ -48,13 +50,31 @@ class StoredFiles:
         """Return all files, and forget the damage of those that are gone."""
         versions, files = read_versions(self._images), {}
         images = [path for path in self._images.glob("[!.]*") if image_of_file(path.name) in versions]
-        snapshots = [path for path in self._snapshots.directory.glob("*/*.raw") if not path.parent.suffix]
-        for path in (*snapshots, *images):
+        for path in (*self._snapshot_volumes(), *images):
             with contextlib.suppress(OSError if path.is_symlink() else FileNotFoundError):  # Its drive may have failed.
                 files[self._subject_of(path)] = path.stat()
         for subject in self.damage.copy().keys() - files.keys():
             self.damage.pop(subject, None)
         return files
+
+    def _snapshot_volumes(self) -> list[Path]:
+        return [path for path in self._snapshots.directory.glob("*/*.raw") if not path.parent.suffix]
+
+    def require_checksums(self) -> None:
+        """Accept the files that have no checksums now, once. Any other file without them has then lost them.
+
+        Earlier releases computed checksums late or never, so call this only when none of them can run here again.
+        """
+        if not self._requirement.exists():
+            for path in (*self._snapshot_volumes(), *self._images.glob("[!.]*")):
+                if not (os.path.exists(crc_path(path)) or OldChecksums(old_checksum_path(path), b"").regions()):
+                    marker = acceptance_path(path)
+                    if path.parent == self._images:
+                        create_directory_durably(marker.parent)
+                    with contextlib.suppress(FileNotFoundError):  # The snapshot was deleted meanwhile.
+                        marker.touch()
+                        sync_directory(marker.parent)
+            write_durably(self._requirement, b"")
 
     def path(self, subject: ScrubSubject) -> Path:
         with contextlib.suppress(ConfigError):
@@ -108,7 +128,9 @@ class StoredFiles:
                 raise FileNotFoundError(errno.ENOENT, f"this server has another version of the {subject}")
             identity, peers = Question(subject, version, status.st_size), self._peers if version else tuple
             damage = self.damage.setdefault(subject, DamageLog(path))
-            yield StoredFile(identity, file.fileno(), status, path, damage, peers, self._tls)
+            # An image that was just copied in gets its checksums together with its version.
+            needs_checksums = self._requirement.exists if version else lambda: False
+            yield StoredFile(identity, file.fileno(), status, path, damage, peers, self._tls, needs_checksums)
 
     def convert(self, subject: ScrubSubject) -> Iterator[int]:
         with self.open(self.path(subject)) as file:

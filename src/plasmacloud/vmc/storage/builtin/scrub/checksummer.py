@@ -43,6 +43,7 @@ async def convert_pool(client: Client, pool: Pool) -> None:
         await asyncio.sleep(_LOOK_S)
     while True:  # A drive may be away or full.
         with contextlib.suppress(OSError):  # `DiskHealth` reports a failing drive.
+            await in_thread(stored.require_checksums)
             for subject in await in_thread(stored.scan):
                 job = stored.convert(subject)
                 while await _advance(job, limit, errors):

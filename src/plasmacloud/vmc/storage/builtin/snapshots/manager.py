@@ -172,7 +172,10 @@ class SnapshotManager:
 
     async def _rollback_bytes(self, snapshot_id: str) -> int:
         snapshot = await self._find(snapshot_id)
-        saved, needed = FileSource(self._paths(snapshot)), 0
+        saved, needed = FileSource(paths := self._paths(snapshot)), 0
+        if self._verifier is not None:  # A file without checksums must refuse the rollback before the VM waits for it.
+            for path in paths.values():
+                await asyncio.to_thread(next, self._verifier.extents(path), None)
         reflinks = await asyncio.to_thread(self._has_reflinks, snapshot_id)
         async with contextlib.aclosing(await self._capture(snapshot.disk, since=snapshot.checkpoint)) as live:
             await live.find_changes()
