@@ -243,3 +243,14 @@ def test_a_sealed_resync_whose_stage_is_missing_does_not_zero_the_volume(tmp_pat
     with pytest.raises(FileNotFoundError):
         open_files(tmp_path).staged.recover()
     assert first_bytes(volume.path) == "a..."
+
+
+@asynchronous
+async def test_a_secondary_that_was_dropped_before_it_had_a_mirror_is_forgotten(tmp_path):
+    """A roll call would otherwise wait for it."""
+    paired = replace(RECORD, replica="b", in_sync=True)
+    async with server_with(tmp_path) as server:
+        await server.disk.committed(server.disk.incarnation, None, paired)
+        assert server.disk.replica_state().fresh == {"b": 1}
+        await server.disk.committed(server.disk.incarnation, paired, replace(RECORD, epoch=2))
+        assert not server.disk.replica_state().fresh

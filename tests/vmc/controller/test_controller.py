@@ -353,8 +353,9 @@ def test_the_generation_still_rises_after_a_lost_owner_record_or_a_store_restore
     assert (cluster.owner("web").generation, cluster.owner("web").cause) == (4, "store restored")
 
 
-def test_deleting_a_vm_after_a_store_restore_raises_its_generation_first() -> None:
-    spec = VmSpec(name="web", uuid="u", image="ticker", running=False, deleted=True)
+@pytest.mark.parametrize("deleted", [False, True])
+def test_a_stopped_vm_catches_up_with_the_generation_of_its_pool_after_a_store_restore(deleted: bool) -> None:
+    spec = VmSpec(name="web", uuid="u", image="ticker", running=False, deleted=deleted)
     vm = Vm(
         name="web",
         spec=spec,

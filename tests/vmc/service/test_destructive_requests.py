@@ -449,7 +449,7 @@ async def test_an_adoption_continues_the_newest_replica_above_every_generation()
 async def test_ending_the_wait_for_a_replica_ends_the_guests_generation():
     cloud = VirtualCloud(edit(COPIES_KEY, awaited=["b"]), edit(OWNER_KEY, generation=7))
     assert await promote_replica(cloud, "web") == "a"
-    assert has(COPIES_KEY, awaited=[], seen_generation=8)(cloud)
+    assert has(COPIES_KEY, awaited=[], seen_generation=100_007)(cloud)
 
 
 @in_virtual_time

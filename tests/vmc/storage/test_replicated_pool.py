@@ -297,6 +297,7 @@ def test_a_vm_can_be_deleted_when_the_server_of_its_disk_is_gone(store, tmp_path
 def test_the_newest_replica_is_served_after_a_store_restore(store, tmp_path):
     async def main() -> None:
         async with two_servers(store, tmp_path) as (first, second):
+            await first.owner("web", 1, phase=Phase.RUNNING)
             before = [(await first.client.get(key, prefix=True)).kvs[0] for key in (COPIES, EXPORTS)]
             first.process.kill()
             moved = await first.export("web", lambda export: export.address == second.address)

@@ -77,6 +77,7 @@ class Server(PoolServer):
         pytest.param(Commit(TAKEN_OVER, takes_over=True), COPIES + DISK, id="takeover by a dropped replica"),
         pytest.param(Commit(TAKEN_OVER, takes_over=True), OWNERS + "web", id="takeover for an old generation"),
         pytest.param(Commit(TAKEN_OVER), ROLLBACK_MARK, id="store that has gone back in time"),
+        pytest.param(FENCE, ROLLBACK_MARK, id="fence proof in a store that has gone back in time"),
         pytest.param(AmendSpec(VmSpec(name="web", uuid=UUID, image="")), VMS + "web", id="specification"),
     ],
 )
@@ -149,19 +150,20 @@ async def test_a_server_with_a_copy_of_another_servers_directory_is_not_register
     ).check()
 
 
+@pytest.mark.parametrize("step", [FENCE, Commit(TAKEN_OVER)], ids=["fence proof", "replicas"])
 @in_virtual_time
-async def test_a_server_commits_only_while_its_mirror_shows_its_registration(tmp_path, monkeypatch):
+async def test_a_server_writes_only_while_its_mirror_shows_its_registration(tmp_path, monkeypatch, step):
     monkeypatch.setattr(workers, "spawn", lambda job: job())
     key, own = SERVERS + "default/b", DiskServer(name="b", pool="default", address="own:1")
-    server, client, commit = Server(), VirtualClient(), Commit(TAKEN_OVER)
+    server, client = Server(), VirtualClient()
     server._registration = registration = Registration(client, own, tmp_path, PoolSettings(), lambda: own)
     server._serials, server._rollbacks = SimpleNamespace(unchecked={}), SimpleNamespace(is_pending=False)
-    server._disk, server._choose_step = lambda vm: SimpleNamespace(name=DISK, is_ready=True), lambda vm, disk: commit
+    server._disk, server._choose_step = lambda vm: SimpleNamespace(name=DISK, is_ready=True), lambda vm, disk: step
     async with running(registration.run()):
         await asyncio.sleep(1)
         stored = (await client.get(key)).first
-        registration.watched = {key: SimpleNamespace(lease=stored.lease + 1)}
-        assert server._next(None) is None
-        registration.watched = {key: stored}
-        assert server._next(None) == commit
+        for other_lease, other_store, expected in ((1, 0, None), (0, 1, None), (0, 0, step)):
+            shown = {key: SimpleNamespace(lease=stored.lease + other_lease)}
+            registration.mirror = SimpleNamespace(current=shown, cluster_id=registration.store_id + other_store)
+            assert server._next(None) == expected
     assert server._next(None) is None

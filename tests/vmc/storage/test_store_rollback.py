@@ -41,6 +41,16 @@ async def test_the_return_to_the_store_from_before_a_restore_is_marked():
             assert bool((await client.get(ROLLBACK_MARK)).first) == is_marked
 
 
+@in_virtual_time
+async def test_a_mirror_follows_a_restore_that_skips_no_revision():
+    client = VirtualClient()
+    async with client.mirror([COPIES]) as mirror:
+        await asyncio.sleep(1)
+        client.store.restore(client.store.backup(), bump_revision=0)
+        await asyncio.sleep(10)
+        assert mirror.cluster_id == await read_store_id(client) == client.store.store_id
+
+
 @pytest.mark.parametrize("is_put_back", [False, True])
 @in_virtual_time
 async def test_a_server_notices_a_rollback_that_happened_while_it_was_down(tmp_path, monkeypatch, is_put_back):

@@ -45,7 +45,7 @@ def _describe_loss(vm: str, chosen: str, copies: "Copies | None") -> tuple[str, 
     """Return what the promotion would lose, and the beginning of the hint."""
     if copies is not None and copies.awaited:
         loss = f"{', '.join(copies.awaited)} may have newer data of {vm} than {chosen}"
-        return loss, "start the missing servers if you can; otherwise"
+        return f"{loss}, and ending the wait would restart the VM", "start the missing servers if you can; otherwise"
     if copies is not None and copies.diverged and chosen in (*copies.diverged, *copies.complete):
         restarts = chosen in copies.diverged
         losers = sorted({*copies.diverged, *(copies.complete if restarts else ())} - {chosen})

@@ -4,7 +4,7 @@ This loses acknowledged writes, so no server ever does it on its own.
 """
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -34,6 +34,9 @@ from plasmacloud.vmc.storage.shared.disks.membership import in_epoch_above, in_n
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
+_SKIPPED_GENERATIONS: Final = 100_000
+"""Far more than a VM can have used in the time that a restored store has lost."""
+
 
 async def promote_replica(client: "Client", vm: str, server: str = "", *, dry_run: bool = False) -> str:
     """Make ``server``, or the only candidate, the primary of a VM's disk, and return its name. Raises `VmError`."""
@@ -51,7 +54,7 @@ async def promote_replica(client: "Client", vm: str, server: str = "", *, dry_ru
     server, promoted = plan_promotion(copies, set(live), server, is_unusable=is_unusable, rollback_fails=rollback_fails)
     if copies.awaited and (owned := (await client.get(OWNERS + vm)).first):
         # An absent server may have replaced the guest, or have given it newer data, so the guest must restart.
-        unseen = decode_record(owned.value, Owner).generation + 1
+        unseen = decode_record(owned.value, Owner).generation + _SKIPPED_GENERATIONS
         promoted = replace(promoted, seen_generation=max(copies.seen_generation, unseen))
     if violation := judge(vm, copies, promoted, Grounds(has_consent=True)):
         await refuse(client, violation)

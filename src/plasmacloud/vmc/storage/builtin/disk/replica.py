@@ -125,7 +125,8 @@ class Replica:
                 for volume in self.files.group.volumes.values():
                     volume.name_witnesses(frozenset(before.complete) - {copies.server})
         new = (name for name in secondaries(copies) if before is None or copies.link_epoch(name) > before.epoch)
-        self._fresh = self._fresh | {name: copies.link_epoch(name) for name in new}
+        fresh = self._fresh | {name: copies.link_epoch(name) for name in new}
+        self._fresh = {name: epoch for name, epoch in fresh.items() if name in secondaries(copies)}
 
     # -- faults -----------------------------------------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ alone go to the server's key in `SERVER_REPORTS`.
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -19,7 +19,7 @@ from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.release_levels import FEATURE_LEVELS
 from plasmacloud.base.waiting import until_tick_s, wait_for_event
-from plasmacloud.client import Client, ClientError, KeyValue, Txn
+from plasmacloud.client import Client, ClientError, Mirror, Txn
 from plasmacloud.client.leases import Lease
 from plasmacloud.client.ops import delete, mod_revision, put
 from plasmacloud.control.cluster_level import read_level
@@ -57,7 +57,7 @@ class Registration:
         self.leads = False
         self.store_id = 0
         """The cluster ID of the store in which the server is registered."""
-        self.watched: Mapping[str, KeyValue] = {}
+        self.mirror: Mirror | None = None
         """The server's mirror, which saves polling the pool's record."""
         self._lease: Lease | None = None
         self._held_since = 0.0
@@ -79,8 +79,10 @@ class Registration:
     @property
     def is_current(self) -> bool:
         """Whether the server is registered and its mirror shows that, so that both are of the same store."""
-        own, lease = self.watched.get(f"{SERVERS}{self._name}/{self._server}"), self._lease
-        return self.held.is_set() and own is not None and lease is not None and own.lease == lease.id
+        if not self.held.is_set() or self.mirror is None or self._lease is None:
+            return False
+        own = self.mirror.current.get(f"{SERVERS}{self._name}/{self._server}")
+        return own is not None and (own.lease, self.mirror.cluster_id) == (self._lease.id, self.store_id)
 
     @property
     def held_s(self) -> float:
@@ -142,7 +144,8 @@ class Registration:
 
     def _is_undisputed(self, key: str, lease: Lease) -> bool:
         """Return whether the mirror shows this server's record at ``key``, and another server's record of the pool."""
-        own, pool = self.watched.get(key), self.watched.get(POOLS + self._name)
+        watched = {} if self.mirror is None else self.mirror.current
+        own, pool = watched.get(key), watched.get(POOLS + self._name)
         if own is None or pool is None or own.lease != lease.id:
             return False
         return decode_record(pool.value, PoolRecord).address != self._address

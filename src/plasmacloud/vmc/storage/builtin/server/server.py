@@ -280,7 +280,7 @@ class PoolServer:
                 async with self._client.mirror(_PREFIXES) as mirror:
                     self._changed_keys.update(self._watched)  # Any key of an earlier mirror may be gone.
                     mirror.subscribe(self._changed_keys.update)
-                    self._records.mirror, self._registration.watched = mirror, mirror.current
+                    self._records.mirror = self._registration.mirror = mirror
                     self._grants.follow(mirror)
                     self._errors.succeeded()
                     while True:
@@ -403,6 +403,7 @@ class PoolServer:
 
     def _survey_peers(self) -> None:
         """Update the view of the other servers."""
+        assert self._records.mirror is not None
         failing = {name for name, peer in self._monitor.peers.alive.items() if peer.problem}
         view = msgspec.structs.replace(
             self._pool_view,
@@ -411,7 +412,7 @@ class PoolServer:
             holds=REPLICA_HOLD in self._watched,
             settled=self._registration.held_s >= SETTLE_S,
             starting=self._registration.age_s < SETTLE_S,
-            store_id=StoreIdentity(self._registration.store_id, mark_of(self._watched.get(ROLLBACK_MARK))).store_id,
+            store_id=StoreIdentity(self._records.mirror.cluster_id, mark_of(self._watched.get(ROLLBACK_MARK))).store_id,
         )
         view = self._monitor.survey(view, has_store=self._registration.held.is_set())
         if view != self._pool_view:
@@ -455,8 +456,8 @@ class PoolServer:
         if disk is None or not disk.is_ready or disk.name in self._serials.unchecked or self._rollbacks.is_pending:
             return None
         step = self._choose_step(vm, disk)
-        # A server without its lease may have been replaced. A restored store would accept its commit nonetheless.
-        return None if isinstance(step, Commit) and not self._registration.is_current else step
+        # A server without its lease may have been replaced. A restored store would accept its writes nonetheless.
+        return None if isinstance(step, Commit | Write) and not self._registration.is_current else step
 
     def _choose_step(self, vm: Vm, disk: DiskHandle) -> Step | None:
         copies, (state, replica) = vm.copies, read_states(disk)
@@ -571,9 +572,8 @@ class PoolServer:
         """Return the conditions of a write to the store. They must be taken together with the decision."""
         if isinstance(step, AmendSpec):
             return [self._records.as_seen(VMS + vm.name)]
-        if isinstance(step, Write):  # The export record of a replaced primary would prove no fence.
-            return [self._records.as_seen(f"{COPIES}{vm.disk}")]
-        needs_owner = step.takes_over or vm.copies is None  # A first record must not follow a rename of its VM.
+        # The export record of a replaced primary would prove no fence. A first record must not follow a rename.
+        needs_owner = isinstance(step, Commit) and (step.takes_over or vm.copies is None)
         keys = (f"{COPIES}{vm.disk}", ROLLBACK_MARK, *[OWNERS + vm.name] * needs_owner)
         return [self._records.as_seen(key) for key in keys]
 
