@@ -1,6 +1,8 @@
 """A server's images follow the catalog, and no file is lost that the catalog has never known."""
 
 import asyncio
+import os
+from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -13,7 +15,7 @@ from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
 from plasmacloud.vmc.storage.builtin.images.peers import Peers
 from plasmacloud.vmc.storage.shared.images.catalog import Content, publish_entry
 from plasmacloud.vmc.storage.shared.images.importing import receive_file
-from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ImportImage, ReadImage
+from plasmacloud.vmc.storage.shared.images.protocol import ImageOutcomeUnknown, ImageRefused, ImportImage, ReadImage
 from plasmacloud.vmc.storage.shared.tls import PoolTls
 from support.virtual_time import in_virtual_time, running
 
@@ -63,6 +65,50 @@ async def add(catalog, version, *, replace=True):
 def images(tmp_path):
     (directory := tmp_path / "images").mkdir()
     return directory
+
+
+async def catalog_with_checksums(images):
+    catalog = ImageCatalog(VirtualCloud(), "default", images, None)
+    catalog.verifier.require_checksums()
+    await add(catalog, "first")
+    return catalog
+
+
+@pytest.mark.parametrize("file", ["debian.raw", "debian.img"])
+@in_virtual_time
+async def test_an_image_that_is_taken_away_and_put_back_keeps_its_checksums(images, file):
+    catalog = await catalog_with_checksums(images)
+    away = (images / "debian.raw").rename(images.parent / "away")
+    catalog._delete_unused_checksums()
+    away.rename(images / file)
+    catalog._delete_unused_checksums()
+    assert catalog.verifier.read(images / file, 0, 5) == b"first"
+    await catalog.delete("debian")
+    catalog._delete_unused_checksums()
+    assert not list(images.parent.glob("image-checksums/*"))
+
+
+@in_virtual_time
+async def test_an_image_stays_readable_if_its_replacement_is_interrupted(images, monkeypatch):
+    catalog, rename = await catalog_with_checksums(images), Path.rename
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "rename", lambda old, new: rename(old, new if new.suffix == ".crc" else images / "no/way"))
+        with pytest.raises(ImageOutcomeUnknown):
+            await add(catalog, "other")
+    assert catalog.verifier.read(images / "debian.raw", 0, 5) == b"first"
+    await add(catalog, "third")
+    assert [path.name for path in images.parent.glob("image-checksums/*")] == ["debian.raw.crc"]
+
+
+@in_virtual_time
+async def test_an_image_that_an_earlier_release_has_replaced_is_accepted_despite_the_checksums_beside_it(images):
+    catalog, path = ImageCatalog(VirtualCloud(), "default", images, None), images / "debian.raw"
+    await add(catalog, "first")
+    path.write_text("other")
+    os.utime(path, ns=(1, 1))
+    await catalog._remember("debian", LocalImage(version="other", size_bytes=5, mtime_ns=1))
+    catalog.verifier.require_checksums()
+    assert catalog.verifier.read(path, 0, 5) == b"other"
 
 
 @in_virtual_time

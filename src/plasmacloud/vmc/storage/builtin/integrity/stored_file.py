@@ -108,6 +108,15 @@ def acceptance_path(path: Path) -> Path:
     return old_checksum_path(path).with_suffix(".accept")
 
 
+def accept_without_checksums(path: Path) -> None:
+    """Create a file's marker durably. Raises ``OSError``."""
+    marker = acceptance_path(path)
+    if path.parent.name == "images":
+        create_directory_durably(marker.parent)
+    marker.touch()
+    sync_directory(marker.parent)
+
+
 class StoredFile:
     """An open file that had this ``status`` when it was identified. Methods raise ``OSError``.
 
@@ -149,7 +158,8 @@ class StoredFile:
             is_current = header.closed_ns == self._status.st_mtime_ns or self._identity.subject.kind != "image"
             if is_current and 0 < header.file_bytes <= os.fstat(crcs.fileno()).st_size:
                 if crc_position(self.size_bytes) < header.file_bytes:
-                    raise OSError(errno.EIO, f"the file of the {self._identity.subject} is truncated")
+                    problem = f"the file of the {self._identity.subject} is truncated"
+                    raise OSError(errno.EIO, f"{problem}; to rescue the rest, extend it to its former size")
                 self._crcs, self._is_derived = crcs, header.is_derived
         return self._crcs is not None
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory, write_durably
+from plasmacloud.base.files.durable_file import sync_directory, write_durably
 from plasmacloud.vmc.model.scrubs import ScrubSubject
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
@@ -24,7 +24,7 @@ from plasmacloud.vmc.storage.builtin.files.image_versions import read_versions
 from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums, old_checksum_path
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, volume_of_file
-from plasmacloud.vmc.storage.builtin.integrity.stored_file import Question, StoredFile, acceptance_path
+from plasmacloud.vmc.storage.builtin.integrity.stored_file import Question, StoredFile, accept_without_checksums
 from plasmacloud.vmc.storage.shared.chunks import Range, read_at
 from plasmacloud.vmc.storage.shared.images.formats import image_of_file
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress
@@ -67,14 +67,18 @@ class StoredFiles:
         """
         if not self._requirement.exists():
             for path in (*self._snapshot_volumes(), *self._images.glob("[!.]*")):
-                if not (os.path.exists(crc_path(path)) or OldChecksums(old_checksum_path(path), b"").regions()):
-                    marker = acceptance_path(path)
-                    if path.parent == self._images:
-                        create_directory_durably(marker.parent)
+                if not (self._has_crc_file(path) or OldChecksums(old_checksum_path(path), b"").regions()):
                     with contextlib.suppress(FileNotFoundError):  # The snapshot was deleted meanwhile.
-                        marker.touch()
-                        sync_directory(marker.parent)
+                        accept_without_checksums(path)
             write_durably(self._requirement, b"")
+
+    def _has_crc_file(self, path: Path) -> bool:
+        """An image's does not count once an earlier release, which ignores that file, has replaced the image."""
+        if path.parent != self._images:
+            return os.path.exists(crc_path(path))
+        with contextlib.suppress(OSError):
+            return CrcFile(crc_path(path), mode=os.O_RDONLY).header().closed_ns == path.stat().st_mtime_ns
+        return False
 
     def path(self, subject: ScrubSubject) -> Path:
         with contextlib.suppress(ConfigError):
