@@ -1,6 +1,7 @@
 """A store that has gone back in time gets one new ID, and a storage server forgets the writes that it has lost."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -49,6 +50,25 @@ async def test_a_mirror_follows_a_restore_that_skips_no_revision():
         client.store.restore(client.store.backup(), bump_revision=0)
         await asyncio.sleep(10)
         assert mirror.cluster_id == await read_store_id(client) == client.store.store_id
+
+
+@in_virtual_time
+async def test_a_server_that_was_down_notices_the_return_to_the_store_from_before_a_restore(tmp_path, monkeypatch):
+    monkeypatch.setattr(f"{Serials.__module__}.in_thread", AsyncMock(side_effect=lambda call, *given: call(*given)))
+    client = VirtualClient()
+
+    async def run_server(serial):
+        serials = Serials(client, "a", {}, tmp_path / "receipt")
+        await serials.check()
+        serials._local = lambda: {"disk": serial}
+        await serials.advance()
+        return bool((await client.get(ROLLBACK_MARK)).first)
+
+    assert not await run_server(1)
+    client.store.restore(former := client.store.backup())
+    assert not await run_server(2)
+    client.store.put_back(former)
+    assert await run_server(3)
 
 
 @pytest.mark.parametrize("is_put_back", [False, True])

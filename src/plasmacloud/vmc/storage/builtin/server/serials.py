@@ -14,7 +14,7 @@ import os
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -33,11 +33,18 @@ from plasmacloud.vmc.storage.shared.workers import in_thread
 SERIALS: Final = "/plasmacloud/vmc/serials/v1/"
 """The prefix of each server's serial numbers, by disk."""
 _INTERVAL_S: Final = 10.0
-_RECEIPT_BYTES: Final = 128
+_RECEIPT_BYTES: Final = 512
+_KEPT_STORES: Final = 8
 _STAMP_S: Final = 2.0
 """How long a replica, whose drive may hang, can delay the numbers of the others."""
 
 log = get_logger("pool")
+
+
+class _Receipt(NamedTuple):
+    identity: StoreIdentity
+    revision: int
+    earlier: tuple[StoreIdentity, ...] = ()  # the stores from before a restore, to which the operator may return
 
 
 class Serials:
@@ -47,6 +54,7 @@ class Serials:
         self, client: Client, server: str, disks: Mapping[str, DiskHandle], receipt: Path | None = None
     ) -> None:
         self._receipt = receipt
+        self._stores: list[StoreIdentity] = []
         self._saving: asyncio.Task[None] | None = None
         self._client, self._key, self._disks = client, SERIALS + server, disks
         self._reported: dict[str, int] | None = None
@@ -70,16 +78,20 @@ class Serials:
     async def _check_receipt(self, stored_revision: int) -> None:
         try:
             content = await in_thread(self._receipt.read_bytes) if self._receipt else b""
-            identity, revision = msgspec.json.decode(content, type=tuple[StoreIdentity, int])
+            receipt = msgspec.json.decode(content, type=_Receipt)
         except (OSError, msgspec.MsgspecError):
             return
-        if stored_revision < revision:
+        self._stores = [*receipt.earlier, receipt.identity]
+        if stored_revision < receipt.revision:
             log.warning("the store has lost records since this server last ran")
-            await mark_rollback(self._client, identity)
+            await mark_rollback(self._client, *self._stores)
 
     async def _save_receipt(self, path: Path, revision: int) -> None:
         with contextlib.suppress(ClientError, OSError):  # An older receipt is still true.
-            await in_thread(_overwrite, path, msgspec.json.encode((await read_identity(self._client), revision)))
+            identity = await read_identity(self._client)
+            earlier = tuple(each for each in self._stores if each.cluster_id != identity.cluster_id)[-_KEPT_STORES:]
+            self._stores = [*earlier, identity]
+            await in_thread(_overwrite, path, msgspec.json.encode(_Receipt(identity, revision, earlier)))
 
     async def _check_loaded(self) -> None:
         loading = {name for name, disk in self._disks.items() if not disk.incarnation}
