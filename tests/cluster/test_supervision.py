@@ -1,6 +1,9 @@
 """The order and timing in which roles start, restart and stop."""
 
+import pytest
+
 from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.restart_policy import BACKOFF_MAX_S
 from plasmacloud.cluster.supervisor.policy import REFUSED_S, START_WAIT_S, Kill, RoleState, Start, Stop, Supervision
 
 
@@ -51,10 +54,11 @@ def test_an_exited_role_restarts_alone_with_growing_backoff() -> None:
     assert machine.restarts("store") == 2
 
 
-def test_a_misconfigured_role_is_retried_without_blocking_others() -> None:
+@pytest.mark.parametrize("code", [ExitCode.CONFIG, ExitCode.STORAGE])
+def test_a_role_that_cannot_run_is_retried_without_blocking_others(code: int) -> None:
     machine = three("store")
     machine.started("pool", 1.0)
-    assert machine.ended("pool", ExitCode.CONFIG, "exited with status 6", 2.0) == REFUSED_S
+    assert machine.ended("pool", code, f"exited with status {code}", 2.0) == REFUSED_S <= BACKOFF_MAX_S
     assert machine.next_step(2.0) == Start("host")
     machine.started("host", 2.0)
     assert machine.next_step(2.0 + REFUSED_S) == Start("pool")

@@ -2,8 +2,8 @@
 
 Roles start in order. Each waits until the earlier ones are ready or have had `START_WAIT_S` to start, so that a local
 store member without a quorum cannot block a host that uses other members. A role that exits is restarted with
-increasing backoff. A role that rejects its configuration, or whose disk fails, is retried every `REFUSED_S` in case an
-operator has fixed it; no role is ever given up. Roles stop one at a time in reverse order, and are killed if they
+increasing backoff. A role that rejects its configuration, or whose disk fails, is retried every `REFUSED_S` in case the
+fault has passed; no role is ever given up. Roles stop one at a time in reverse order, and are killed if they
 exceed their stop timeout. The host role goes first, so that its drain begins at once and the services run meanwhile.
 
 Times are seconds on a monotonic clock.
@@ -17,7 +17,7 @@ from plasmacloud.base.restart_policy import Ending, Restarts
 
 STABLE_S = 86_400.0
 START_WAIT_S = 60.0
-REFUSED_S = 60.0
+REFUSED_S = 15.0
 _STOPS_FIRST = "host"
 UNRESPONSIVE = "it is not responding"
 
