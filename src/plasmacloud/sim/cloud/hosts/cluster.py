@@ -172,17 +172,20 @@ class HostCloud(ServerCloud):
         return f"{machine.name} for {lasts_s} s"
 
     def _freeze(self, processes: list[Process], lasts_s: float) -> None:
-        running = [process for process in processes if not process.is_paused]
-        for process in running:
-            process.pause()
-        self._frozen += running
-        self._loop.call_later(lasts_s, self._thaw, running)
+        """Freezes can overlap, and a process resumes when the last of them ends."""
+        held = [process for process in processes if not process.is_paused or process in self._frozen]
+        for process in held:
+            if not process.is_paused:
+                process.pause()
+        self._frozen += held
+        self._loop.call_later(lasts_s, self._thaw, held)
 
     def _thaw(self, processes: list[Process]) -> None:
         for process in [each for each in processes if each in self._frozen]:
             self._frozen.remove(process)
-            self.void_leases(1.0)  # A guest may wake up before its keeper.
-            process.resume()
+            if process not in self._frozen:
+                self.void_leases(1.0)  # A guest may wake up before its keeper.
+                process.resume()
 
     async def _reboot(self, rng: random.Random) -> str:
         """Stop a host and then its storage server, as the supervisor does, and cut the power."""
