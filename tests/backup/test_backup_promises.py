@@ -33,7 +33,6 @@ from plasmacloud.backup.services.restore_plan import LATEST, RestoreRequest, cho
 from plasmacloud.backup.services.vm_restore import VmRestore
 from plasmacloud.backup.services.volume_upload import VolumeUpload
 from plasmacloud.base.errors import PlasmaError, StorageError
-from plasmacloud.control.cluster_level import set_hold
 from plasmacloud.vmc.model.records import VMS, VmSpec, encode_record
 from support.memory_store import MemoryClient, asynchronous
 
@@ -127,12 +126,10 @@ async def test_the_backup_of_a_replaced_disk_does_not_build_on_the_earlier_one(v
 
 
 @asynchronous
-async def test_a_backup_has_pages_only_once_the_release_level_has_risen(vm):
-    await set_hold(vm.client, True)
-    held = await vm.back_up()
-    await set_hold(vm.client, False)
+async def test_the_backup_of_an_unchanged_disk_has_pages_and_reads_nothing(vm):
+    await vm.back_up()
     later = await vm.back_up()
-    assert (held.layout, later.layout, later.read_bytes, later.quiesced) == ("chunks-1", "chunks-3", 0, True)
+    assert (later.layout, later.read_bytes, later.quiesced) == ("chunks-3", 0, True)
 
 
 @asynchronous

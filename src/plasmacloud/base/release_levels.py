@@ -12,7 +12,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 
-LEVEL: Final = 6
+LEVEL: Final = 7
 """The level of this release."""
 PREVIOUS_LEVEL: Final = LEVEL - 1
 """The level of the oldest release that may run beside this one."""
@@ -21,28 +21,6 @@ _FIRST_LEVELS: Final = (0,)
 
 FEATURE_LEVELS: Final[Mapping[str, int]] = {
     # An entry and its checks are deleted once its level is `PREVIOUS_LEVEL`.
-    "VmSpec.login": 6,
-    "Devices.disconnected_nics": 6,
-    "vm-reset": 6,
-    "resync-rate": 6,
-    "rollback-marks": 6,
-    "store-assignments": 6,
-    "server-reports": 6,
-    "hardware-version-5": 6,
-    "ProjectLimits.host_devices": 6,
-    "VmSpec.freeze": 6,
-    "VmSpec.freeze_timeout_s": 6,
-    "retired-standbys": 6,
-    "SiteLink.saves_unsent": 6,
-    "SiteSettings.adopted_ns": 6,
-    "stored-backup-secrets": 6,
-    "JobSettings.vms": 6,
-    "VmSpec.balance": 6,
-    "checksum-conversion": 6,
-    "paged-backups": 6,
-    "replica-offers": 6,
-    "snapshot-patches": 6,
-    "overlapping-backup-runs": 6,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

@@ -7,8 +7,6 @@ import pytest
 from virtual_cloud import VirtualCloud
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.base.release_levels import PREVIOUS_LEVEL
-from plasmacloud.control.cluster_level import HOLD_KEY, LEVEL_KEY
 from plasmacloud.vmc.model.cloud_init import describe_key, stored_seed
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry, next_entry
 from plasmacloud.vmc.model.login_script import STILL_BOOTING, login_script
@@ -66,16 +64,6 @@ async def test_an_unchanged_password_is_set_again_only_on_request():
     for reapply in (False, True):
         await change(cloud, guest_password=HASH, reapply_guest_password=reapply)
         assert bool(cloud.spec.login and cloud.spec.login.password_serial) == reapply
-
-
-@in_virtual_time
-async def test_during_an_upgrade_a_new_key_needs_a_first_boot_and_a_removal_is_refused():
-    await change(cloud := VirtualCloud(), ssh_keys=(ANN,))
-    cloud.write(LEVEL_KEY, PREVIOUS_LEVEL)
-    cloud.write(HOLD_KEY, 1)
-    assert await change(cloud, add_ssh_keys=(BOB,))
-    with pytest.raises(PlasmaError, match="release level"):
-        await change(cloud, remove_ssh_keys=("ann",))
 
 
 @in_virtual_time

@@ -2,10 +2,8 @@
 
 import asyncio
 
-import pytest
 from msgspec.structs import replace
 
-from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.operations.api.state import changes_between
 from plasmacloud.vmc.model import replica_status
 from plasmacloud.vmc.model.drives import FileSystemUsage
@@ -32,13 +30,10 @@ def test_only_progress_and_a_small_drift_of_sizes_are_mere_figures():
     assert not differs_only_in_figures(server(free=100), server(free=100, disk=550))
 
 
-@pytest.mark.parametrize(("level", "versions"), [(b"5", 4), (b"6", 1)])
 @in_virtual_time
-async def test_progress_reaches_its_readers_without_rewriting_the_watched_record(
-    tmp_path, monkeypatch, level, versions
-):
+async def test_progress_reaches_its_readers_without_rewriting_the_watched_record(tmp_path, monkeypatch):
     monkeypatch.setattr(registration, "in_thread", asyncio.to_thread)
-    client, states = VirtualClient({LEVEL_KEY: level}), [server()]
+    client, states = VirtualClient(), [server()]
     own = registration.Registration(client, server(), tmp_path, PoolSettings(), lambda: states[-1])
 
     async def publish(state):
@@ -50,8 +45,8 @@ async def test_progress_reaches_its_readers_without_rewriting_the_watched_record
         return mirror.view[SERVERS + "p/a"].version
 
     async with running(own.run()), client.mirror(replica_status.PREFIXES) as mirror:
-        assert [await publish(server(done=done)) for done in range(4)][-1] == versions
-        assert await publish(server(resyncs={})) == versions + 1
+        assert [await publish(server(done=done)) for done in range(4)][-1] == 1
+        assert await publish(server(resyncs={})) == 2
         assert not client.keys(replica_status.SERVER_REPORTS)
 
 

@@ -23,7 +23,6 @@ from plasmacloud.base.files.identity import MARKER
 from plasmacloud.client import Client, Txn, create_revision, put
 from plasmacloud.common.http_api.http_client import parse_url
 from plasmacloud.common.s3_protocol.accounts import S3Account, is_s3
-from plasmacloud.control.cluster_level import require
 
 _Text = Annotated[str, msgspec.Meta(max_length=1024, pattern=r"^[^\x00-\x1f]*$")]
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
@@ -49,7 +48,6 @@ async def add_destination(client: Client, known: Destinations, name: str, new: N
         raise ConfigError(f"{name!r} is not a valid name", hint="use up to 63 lower-case letters, digits and '-'")
     secrets = _secrets_of(new)
     record = replace(Destination.of("" if name == "default" else name, new.place), key_check=key_check(secrets.key))
-    await require(client, "stored-backup-secrets")
     revision = (await client.get(PLACES)).header.revision
     for other in (*(await known.by_name(client)).values(), *(await known.by_place(client)).values()):
         if (other.label == name or other.place == record.place) and replace(other, secrets=msgspec.UNSET) != record:

@@ -33,7 +33,6 @@ from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.client import Client
 from plasmacloud.client.errors import LockHeld
 from plasmacloud.common.tasks.origin import SCHEDULE, set_origin
-from plasmacloud.control.cluster_level import allows
 from plasmacloud.control.duties import repeat
 from plasmacloud.control.silence import is_silent
 from plasmacloud.vmc.service.vms import read_inventory
@@ -162,9 +161,8 @@ class JobRunner:
         if next((each.value for each in await self._client.get(key)), b"[]") != offer:
             await self._client.put(key, offer)
         for name, (_, due_ns) in (await self._pending()).items():
-            lock = f"{name}@{due_ns}" if await allows(self._client, "overlapping-backup-runs") else name
             with contextlib.suppress(LockHeld):
-                async with self._client.lock(_LOCKS + lock, ttl_s=60, timeout=1.0) as turn:
+                async with self._client.lock(f"{_LOCKS}{name}@{due_ns}", ttl_s=60, timeout=1.0) as turn:
                     pending = (await self._pending()).get(name)  # Another machine may have just finished it.
                     if pending and pending[1] == due_ns:
                         await turn.during(self._run_job(*pending))

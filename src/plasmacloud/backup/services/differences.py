@@ -10,7 +10,6 @@ from plasmacloud.backup.services.vms import checkpoint_of
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
-from plasmacloud.control.cluster_level import allows
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.images import image_servers
@@ -35,8 +34,6 @@ async def find_differences(
     client: Client, tls: TlsFiles | None, spec: VmSpec, reader: ChunkReader, volumes: Iterable[str]
 ) -> Differences | None:
     """Return the differences, or None if the disks must be replaced whole, as when they are damaged or in Ceph."""
-    if not await allows(client, "snapshot-patches"):
-        return None
     since = checkpoint_of(reader.manifest, spec)
     try:
         if any(each.shared for each in (await image_servers(client, spec.pool, tls))[spec.pool]):

@@ -23,7 +23,6 @@ from plasmacloud.client import Client
 from plasmacloud.common.network_model.references import Reference
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
-from plasmacloud.control.cluster_level import allows
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import CloudInit, VmSpec, decode_record
@@ -72,7 +71,7 @@ class VmSource:
         self._tls = tls
 
     async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest:
-        writer.is_paged = writer.is_paged or await allows(client, "paged-backups")
+        writer.is_paged = True
         pauses_s = list(_RETRY_PAUSES_S)
         while True:
             state = writer.previous

@@ -1,7 +1,6 @@
 """Records which machines should run a store member. Each machine then follows its own record; see `local_member`."""
 
 import time
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -13,11 +12,8 @@ from plasmacloud.cluster.leave import leave_store
 from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.membership.policy import Change, Membership, next_change
 from plasmacloud.cluster.records import MachineRecord, StoreAssignment
-from plasmacloud.control.cluster_level import allows
 from plasmacloud.control.record_rewrite import swap_record
 from plasmacloud.control.zone_records import read_zones
-
-FEATURE: Final = "store-assignments"
 
 log = get_logger("cluster")
 
@@ -64,7 +60,7 @@ async def adjust_members(client: Client, name: str) -> None:
         for it in await list_machines(client)
         if it.state == "ready" and it.name not in silent and (STORE in it.roles) == (it.name in now.voters)
     }
-    if (change := next_change(now, ready, time.time_ns())) is None or not await allows(client, FEATURE):
+    if (change := next_change(now, ready, time.time_ns())) is None:
         return
     if now.machines[change.machine].seat is change.seat or await assign(client, change, revision):
         if not change.seat.is_member:

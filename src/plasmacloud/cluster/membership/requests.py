@@ -23,11 +23,10 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster.join.admission import STORES
 from plasmacloud.cluster.leave import leave_store
 from plasmacloud.cluster.members import ListedMachine, list_machines
-from plasmacloud.cluster.membership.assignments import FEATURE, assign, read_membership
+from plasmacloud.cluster.membership.assignments import assign, read_membership
 from plasmacloud.cluster.membership.policy import Change, Membership
 from plasmacloud.cluster.records import Seat
 from plasmacloud.common.http_api.http_client import fetch, parse_url
-from plasmacloud.control.cluster_level import require
 
 _WAIT_S: Final = 180.0
 _SEND_S: Final = 30.0
@@ -96,7 +95,6 @@ async def remove_member(client: Client, name: str, say: Callable[[str], None], *
 
 async def _look_up(client: Client, name: str) -> tuple[ListedMachine, list[str], Membership]:
     """Return a machine, the names of the running machines that have the CA key, and the membership."""
-    await require(client, FEATURE)
     now, _ = await read_membership(client)
     listed = {machine.name: machine for machine in await list_machines(client)}
     if name not in now.machines or name not in listed:

@@ -154,7 +154,6 @@ class ClusterRoutes(Controller):
         _note(data)
         if data.bytes_per_s and data.bytes_per_s < MIN_RESYNC_RATE:
             raise ConfigError("the resync rate must be at least 1MiB per second", hint="0 removes the limit")
-        await cluster_level.require(client, "resync-rate")
         await client.put(RESYNC_RATE_KEY, msgspec.json.encode(data))
         return data
 

@@ -9,7 +9,7 @@ import time
 from typing import Final, NamedTuple
 
 from plasmacloud.client import Client, KeyValue, Mirror, Txn, mod_revision, put
-from plasmacloud.control.cluster_level import allows
+from plasmacloud.control.cluster_level import unless_denied
 from plasmacloud.vmc.model.records import PREFIX
 
 ROLLBACK_MARK: Final = PREFIX + "rollback/mark"
@@ -43,11 +43,13 @@ async def mark_rollback(client: Client, *seen: StoreIdentity) -> int:
     """Give the store a later identity than those ``seen``, unless it has one, and return a revision that shows it."""
     answer = await client.get(ROLLBACK_MARK)
     before = max((each for each in seen if each.cluster_id == answer.header.cluster_id), default=None)
-    if before is None or mark_of(answer.first) > before.mark or not await allows(client, "rollback-marks"):
+    if before is None or mark_of(answer.first) > before.mark:
         return answer.header.revision
     unchanged = mod_revision(ROLLBACK_MARK) == (answer.first.mod_revision if answer.first else 0)
     raised = put(ROLLBACK_MARK, str(max(time.time_ns(), before.mark + 1)))
-    return (await client.txn(Txn().when(unchanged).then(raised))).header.revision
+    with unless_denied():  # A store user that was set up before release 0.6.0 may only read the mark.
+        return (await client.txn(Txn().when(unchanged).then(raised))).header.revision
+    return answer.header.revision
 
 
 class RollbackMarker:

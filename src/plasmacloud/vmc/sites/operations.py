@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.base.release_levels import LevelError
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, OutcomeUnknown
 from plasmacloud.common.http_api.discovery import read_servers
@@ -322,11 +321,7 @@ async def _demote(
 
     roles = (*PASSIVE, *ACTIVE, Role.DETACHED)
     selected = [it for it in view.select(selection, *roles) if it[1].role is Role.FENCED or it[0].name in selection.vms]
-    try:
-        return await _change(client, view, selected, release, dry_run=dry_run)
-    except LevelError as error:
-        hint = "finish the upgrade, or save the data with `plasma vm clone` and pass --discard"
-        raise SiteError("a demotion cannot keep the unsent writes during an upgrade", hint=hint) from error
+    return await _change(client, view, selected, release, dry_run=dry_run)
 
 
 async def compare(client: Client, selection: SiteSelection, *, repair: bool) -> list[Replicated]:

@@ -1,7 +1,6 @@
 """Finishes promotions: replays and seals each journal, and then starts the VMs in their order. Nothing is copied."""
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -10,7 +9,6 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
-from plasmacloud.base.release_levels import LevelError
 from plasmacloud.base.waiting import wait_until
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.site_roles import Event, Role, after
@@ -57,8 +55,7 @@ async def _adopt_rules(site: Site, spec: VmSpec) -> None:
     """Replicate the later VMs with this one's tag or project, as the other site would have."""
     rules, now_ns = site.report.rules, time.time_ns()
     if site.settings.shares_settings and site.settings.adopting(rules, spec, now_ns) != site.settings:
-        with contextlib.suppress(LevelError):  # An unfinished upgrade must not prevent a takeover.
-            await change_settings(site.client, lambda old: old.adopting(rules, spec, now_ns))
+        await change_settings(site.client, lambda old: old.adopting(rules, spec, now_ns))
 
 
 async def _wait_for_turn(site: Site, spec: VmSpec) -> None:

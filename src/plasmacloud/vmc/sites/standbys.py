@@ -22,7 +22,7 @@ from plasmacloud.common.network_model.changes import change as change_topology
 from plasmacloud.common.network_model.nics import is_on_ovn, parse_nic
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import Topology
-from plasmacloud.control.cluster_level import require, require_settings
+from plasmacloud.control.cluster_level import require_settings
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.admission import BLANK
 from plasmacloud.vmc.model.invariant_alerts import refuse
@@ -122,8 +122,6 @@ async def set_link(
             return with_link(replace(spec, running=False), replace(spec.site, **changed | {"resume": False}))
         return with_link(spec, replace(spec.site, **changed))
 
-    if link.role is Role.RETIRED:
-        await require(client, "retired-standbys")
     return await update(client, seen, change, grounds=grounds)
 
 

@@ -12,8 +12,8 @@ from typing import Final
 import plasmacloud
 from plasmacloud.base.errors import ConfigError
 
-PREVIOUS_RELEASE: Final = "0.5.0"
-_COMMIT: Final = "3e519a2dbb30bc738a7f48fa65058f9765c8e0b3"
+PREVIOUS_RELEASE: Final = "0.6.0"
+_COMMIT: Final = "d5303b0312dfccda5d9a14de8b8fb05ed86815ec"
 PACKAGED_RELEASE: Final = f"{plasmacloud.__version__}-lab"
 _SOURCE: Final = Path(plasmacloud.__file__).parent.parent
 

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from plasmacloud.client import Txn
-from plasmacloud.control.cluster_level import require
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.hardware import has_hot_plug
 from plasmacloud.vmc.model.records import (
@@ -71,8 +70,7 @@ async def restart(client: "Client", name: str, *, shutdown_timeout_s: float = 0.
 
 
 async def reset(client: "Client", name: str) -> VmSpec:
-    """Reset a running guest in place, like a computer's reset button. Raises `VmError` or `LevelError`."""
-    await require(client, "vm-reset")
+    """Reset a running guest in place, like a computer's reset button. Raises `VmError`."""
 
     async def requested(spec: VmSpec, owner: Owner | None) -> tuple[VmSpec, Txn]:
         report = decode_or_none((await client.get(records.REPORTS + name)).first, Report)

@@ -155,7 +155,7 @@ async def change(
         if seed is not None:
             if not before.cloud_init and owner is not None and may_run(owner):
                 raise VmRuns(f"{name} runs without a cloud-init disk", hint=f"stop {name} first")
-            spec = await with_seed(client, spec, old, check_size(seed), patch.login_edit, say)
+            spec = with_seed(spec, old, check_size(seed), patch.login_edit, say)
             for warning in seed_warnings(seed, name):
                 say(warning)
             txn = txn.then(put(records.SEEDS + name, rewrite((await client.get(records.SEEDS + name)).first, seed)))

@@ -9,7 +9,7 @@ from plasmacloud.common.authorization.project_limits import has_strict_defaults
 from plasmacloud.common.authorization.projects import is_full_name, project_of, qualify, short_name
 from plasmacloud.common.network_model.addresses import Allocation, allocate
 from plasmacloud.common.network_model.errors import NetworkError
-from plasmacloud.control.cluster_level import allows, require, require_settings
+from plasmacloud.control.cluster_level import require_settings
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import (
     bound_refusals,
@@ -22,7 +22,7 @@ from plasmacloud.vmc.model.admission import (
 )
 from plasmacloud.vmc.model.configuration import Configuration, configure
 from plasmacloud.vmc.model.guest_network import check_network_settings, network_settings
-from plasmacloud.vmc.model.hardware import FIRST_RESIZABLE, NEWEST, OLDEST, VERSIONS
+from plasmacloud.vmc.model.hardware import NEWEST, OLDEST, VERSIONS
 from plasmacloud.vmc.model.network_names import StoredNetwork, is_switched, network_of, stored, uses_switch
 from plasmacloud.vmc.model.network_warnings import network_warnings
 from plasmacloud.vmc.model.quotas import allowance_refusals
@@ -94,9 +94,6 @@ async def admit(
     for refusal in () if exempt else allowance_refusals(before, spec, now.limits):
         raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
     await require_settings(client, before, spec)
-    is_upgraded = spec.hardware >= FIRST_RESIZABLE > (before.hardware if before else 0)
-    if is_upgraded and not await allows(client, "hardware-version-5"):  # Only a refusal needs the costly survey.
-        await require(client, "hardware-version-5")
     for refusal in refusals(before, spec, now.inventory, needs_images=not exempt):
         raise VmError(refusal.problem, hint=refusal.hint)
     for refusal in () if exempt else (*now.quota_refusals([spec]), *now.size_refusals(before, spec)):

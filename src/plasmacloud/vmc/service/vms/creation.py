@@ -11,7 +11,6 @@ from plasmacloud.common.authorization.projects import project_of, usable_from
 from plasmacloud.common.network_model.addresses import back_off
 from plasmacloud.common.network_model.nics import parse_nic
 from plasmacloud.common.network_model.topology import SecurityGroup
-from plasmacloud.control.cluster_level import allows
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import BLANK, hosts_that_count, usable_images
@@ -21,7 +20,7 @@ from plasmacloud.vmc.model.cpu_models import check_model, default_model
 from plasmacloud.vmc.model.devices import for_clone
 from plasmacloud.vmc.model.guest_copies import seed_for_clone, with_instance_id, with_own_addresses
 from plasmacloud.vmc.model.guest_network import has_network_settings
-from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, FIRST_RESIZABLE, default_version
+from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, default_version
 from plasmacloud.vmc.model.hardware_changes import WINDOWS_MEMORY_MIB, with_guest_defaults
 from plasmacloud.vmc.model.health_check import parse_check
 from plasmacloud.vmc.model.image_catalog import IMAGES, decode_entry
@@ -129,8 +128,6 @@ async def launch_vm(
         of_image = (record.min_memory_mib.get(image, 0), record.default_memory_mib.get(image, 0))
         memory_mib = max(DEFAULT_MEMORY_MIB, large, *of_image)
     hardware = default_version(it.hardware for it in hosts) if new.hardware is None else check_hardware(new.hardware)
-    if new.hardware is None and hardware >= FIRST_RESIZABLE and not await allows(client, "hardware-version-5"):
-        hardware = FIRST_FOR_SERVERS
     default_cpu = default_model(hosts, with_flags=hardware >= FIRST_FOR_SERVERS) if new.cpu_model is None else ""
     wanted = VmSpec(
         name=name,

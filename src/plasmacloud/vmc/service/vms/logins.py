@@ -9,8 +9,6 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.release_levels import LevelError
-from plasmacloud.control.cluster_level import require
 from plasmacloud.vmc.controller.migration import was_booted
 from plasmacloud.vmc.model.cloud_init import SshKey, describe_key, digest, needs_first_boot, with_ssh_keys
 from plasmacloud.vmc.model.inventory import Vm
@@ -18,7 +16,7 @@ from plasmacloud.vmc.model.records import CloudInit, LoginChanges, RunState, VmS
 from plasmacloud.vmc.model.user_data import login_user, parse_user_data
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
+    pass
 
 APPLYING: Final = "the guest agent is applying the change"
 APPLIED: Final = "the guest has applied the change"
@@ -99,8 +97,8 @@ class LoginEdit(NamedTuple):
         return replace(seed, password_hash=msgspec.UNSET) if self.removes_password else seed
 
 
-async def with_seed(
-    client: "Client", spec: VmSpec, old: CloudInit | None, new: CloudInit, edit: LoginEdit, warn: Callable[[str], None]
+def with_seed(
+    spec: VmSpec, old: CloudInit | None, new: CloudInit, edit: LoginEdit, warn: Callable[[str], None]
 ) -> VmSpec:
     """Return the spec for new data. It keeps its instance ID if `login_script` can make the whole change."""
     had, keys, removed = _keys_of(old), _keys_of(new), edit.removed_from(old)
@@ -114,7 +112,7 @@ async def with_seed(
     if login and old and old.password_hash and not new.password_hash:  # A password that is merely omitted stays.
         login = replace(login, password_serial=0)
     if old is not None and (adds or any(edit)):
-        if not (obstacle := await _script_obstacle(client, spec, new)):
+        if not (obstacle := _script_obstacle(spec, new)):
             login = login or LoginChanges()
             serial = next_serial(login.serial, time.time_ns())
             gone = tuple(key for key in dict.fromkeys([*login.removed_keys, *removed]) if key not in keys)
@@ -129,16 +127,12 @@ async def with_seed(
     return replace(spec, cloud_init=digest(new), login=login, instance_id=instance_id)
 
 
-async def _script_obstacle(client: "Client", spec: VmSpec, seed: CloudInit) -> str:
+def _script_obstacle(spec: VmSpec, seed: CloudInit) -> str:
     """Return why the guest would not run `login_script`, or an empty string."""
     if spec.devices.guest_type == "windows":
         return "it runs Windows"
     if parse_user_data(seed.user_data).disables_vendor_data:
         return "its user data disables vendor_data"
-    try:
-        await require(client, "VmSpec.login")
-    except LevelError as error:
-        return str(error)
     return ""
 
 

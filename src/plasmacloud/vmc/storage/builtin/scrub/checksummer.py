@@ -12,9 +12,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from plasmacloud.base.release_levels import FEATURE_LEVELS
-from plasmacloud.client import Client, ClientError
-from plasmacloud.control.cluster_level import read_level
+from plasmacloud.client import Client
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit, pause_s
@@ -36,10 +34,9 @@ async def convert_pool(client: Client, pool: Pool) -> None:
     stored, limit = pool.stored or StoredFiles(pool.files.directory), pool.checksum_limit
     marker, errors = pool.files.directory / CONVERSION_MARKER, ErrorThrottle("convert checksums")
     while not await in_thread(os.path.exists, marker):
-        with contextlib.suppress(ClientError, OSError):
-            if await read_level(client) >= FEATURE_LEVELS["checksum-conversion"]:
-                await in_thread(marker.touch)
-                continue
+        with contextlib.suppress(OSError):
+            await in_thread(marker.touch)
+            continue
         await asyncio.sleep(_LOOK_S)
     while True:  # A drive may be away or full.
         with contextlib.suppress(OSError):  # `DiskHealth` reports a failing drive.

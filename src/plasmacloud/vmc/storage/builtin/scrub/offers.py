@@ -10,8 +10,6 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.client import Client
-from plasmacloud.control.cluster_level import allows
 from plasmacloud.vmc.model.records import Copies
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
@@ -32,8 +30,8 @@ _LOOK_S: Final = 1.0
 class Offers:
     """Offers the surplus replicas on ``server`` to their primaries."""
 
-    def __init__(self, client: Client, server: str, peers: Peers) -> None:
-        self._client, self._server, self._peers = client, server, peers
+    def __init__(self, server: str, peers: Peers) -> None:
+        self._server, self._peers = server, peers
         self._due: dict[str, tuple[DiskHandle, Copies]] = {}
         self._offered: dict[str, int] = {}  # by disk: the epoch
 
@@ -59,11 +57,7 @@ class Offers:
                     frame = msgspec.msgpack.encode(await disk.run(_read, *answer.wanted))
                     answer = await primary.send(len(frame).to_bytes(4) + frame)
 
-        try:
-            await self._peers.fetch(supply, [copies.server])
-        except PlasmaError:
-            if await allows(self._client, "replica-offers"):  # Release 0.5.0 accepts none.
-                raise
+        await self._peers.fetch(supply, [copies.server])
         self._offered[disk.name] = copies.epoch
 
 

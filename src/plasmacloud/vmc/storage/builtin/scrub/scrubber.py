@@ -84,7 +84,7 @@ class Scrubber:
         tls: PoolTls,
     ) -> None:
         self._peers = Peers(client, server.pool, server.name, tls)
-        self.offers = Offers(client, server.name, self._peers)
+        self.offers = Offers(server.name, self._peers)
         self._client = client
         self._server = server
         self._disks = disks

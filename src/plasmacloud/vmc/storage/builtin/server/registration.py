@@ -17,12 +17,10 @@ from msgspec.structs import replace
 
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
-from plasmacloud.base.release_levels import FEATURE_LEVELS
 from plasmacloud.base.waiting import until_tick_s, wait_for_event
 from plasmacloud.client import Client, ClientError, Mirror, Txn
 from plasmacloud.client.leases import Lease
 from plasmacloud.client.ops import delete, mod_revision, put
-from plasmacloud.control.cluster_level import read_level
 from plasmacloud.vmc.model.records import POOLS, SERVERS, DiskServer, PoolRecord, decode_record, encode_record
 from plasmacloud.vmc.model.replica_status import SERVER_REPORTS
 from plasmacloud.vmc.model.storage_records import STORAGE_STOPS
@@ -126,7 +124,7 @@ class Registration:
             server = latest = replace(self._describe(), images=self._pool.images)
             if published and latest == reported:
                 server = published[0]
-            elif published and differs_only_in_figures(published[0], latest) and await self._may_report():
+            elif published and differs_only_in_figures(published[0], latest):
                 await self._client.put(SERVER_REPORTS + name, encode_record(latest), lease=lease.id)
                 server, reported = published[0], latest
             pool = replace(self._pool, free_bytes=server.free_bytes)
@@ -138,9 +136,6 @@ class Registration:
                 self._registered(await self._write(POOLS + self._name, pool, lease))
                 published, reported = (server, pool), latest
             await wait_for_event(lease.lost, until_tick_s(_UPDATE_S if self.leads else _RETRY_S))
-
-    async def _may_report(self) -> bool:
-        return await read_level(self._client) >= FEATURE_LEVELS["server-reports"]
 
     def _is_undisputed(self, key: str, lease: Lease) -> bool:
         """Return whether the mirror shows this server's record at ``key``, and another server's record of the pool."""
