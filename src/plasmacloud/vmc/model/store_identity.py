@@ -47,9 +47,10 @@ async def mark_rollback(client: Client, *seen: StoreIdentity) -> int:
         return answer.header.revision
     unchanged = mod_revision(ROLLBACK_MARK) == (answer.first.mod_revision if answer.first else 0)
     raised = put(ROLLBACK_MARK, str(max(time.time_ns(), before.mark + 1)))
+    header = answer.header
     with unless_denied():  # A store user that was set up before release 0.6.0 may only read the mark.
-        return (await client.txn(Txn().when(unchanged).then(raised))).header.revision
-    return answer.header.revision
+        header = (await client.txn(Txn().when(unchanged).then(raised))).header
+    return header.revision
 
 
 class RollbackMarker:
