@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import signal
 import sys
 from types import SimpleNamespace
 
@@ -47,6 +48,7 @@ class Fleet:
 
     def __init__(self):
         self.upgraded, self.waves, self.failing, self.unreachable, self.offline = [], [], "", "", ""
+        self.failure_status = 1
 
     async def stage(self, machine):
         if machine.name == self.unreachable:
@@ -57,7 +59,7 @@ class Fleet:
         wave = {flag.removeprefix("--wave=") for flag in flags} or {machine.name}
         self.waves += [wave] * (wave not in self.waves)
         self.upgraded += [machine.name] * (machine.name != self.failing)
-        return int(machine.name == self.failing)
+        return self.failure_status if machine.name == self.failing else 0
 
     async def run(self, **options):
         client = MemoryClient()
@@ -89,11 +91,11 @@ def test_a_wave_leaves_room_for_its_vms():
     assert "would not fit" in Waves(story.snapshot()).obstacle(set(busy[:2]))
 
 
-@pytest.mark.parametrize("failing", ["h1", "h30"])
+@pytest.mark.parametrize(("failing", "status"), [("h1", 1), ("h30", -signal.SIGKILL)])
 @asynchronous
-async def test_a_failure_stops_the_upgrade_and_a_repetition_takes_each_remaining_machine_once(failing):
+async def test_a_failure_stops_the_upgrade_and_a_repetition_takes_each_remaining_machine_once(failing, status):
     fleet = Fleet()
-    fleet.failing = failing
+    fleet.failing, fleet.failure_status = failing, status
     with pytest.raises(Stopped, match=f"on {failing},"):
         await fleet.run()
     assert failing in fleet.waves[-1]

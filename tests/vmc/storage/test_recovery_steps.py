@@ -234,6 +234,17 @@ def test_the_wait_for_a_peer_ends_by_command_or_by_timeout():
     assert settle(vm.copies, shared, server=replace(SERVER, awaits_peers=False))[1] == Open(3)
 
 
+@pytest.mark.parametrize(("stored_peers", "own_peers"), [((), ("s2",)), (("s2",), ()), (("s2",), ("s3",))])
+def test_the_roll_call_awaits_the_peers_in_the_restored_record_and_those_that_joined_later(stored_peers, own_peers):
+    def with_peers(peers, epoch):
+        in_sync = {"replica": peers[0], "in_sync": True} if peers else {}
+        return replace(BACKUP, epoch=epoch, holders=("s1", *peers), **in_sync)
+
+    vm, step = settle(with_peers(stored_peers, 5), with_peers(own_peers, 8))
+    assert step is None
+    assert vm.copies.awaited == (*stored_peers, *own_peers)
+
+
 def test_a_wait_that_began_under_the_former_store_id_continues_although_the_old_link_is_open():
     waiting = replace(BACKUP, holders=("s1", "s2"), awaited=("s2",))
     vm, _ = settle(waiting, waiting, incoming=frozenset({4}))
