@@ -61,6 +61,12 @@ class CrashHarness:
         assert len(self._points) > 1, "nothing was synced or acknowledged"
         return [result for point in self._points for result in self._verify(point, recover, accepts)]
 
+    def cut_power(self, chance):
+        """Leave the files as one random power cut since the last acknowledgement would. Return when it happened."""
+        point = chance.choice([each for each in self._points if each.allowed.start == len(self._values) - 1])
+        self._tree.restore(point.state.random_image(chance))
+        return point.where
+
     def verify_restarts(self, recover):
         """Kill only the process at each crash point, and cut the power at each point of the recovery that follows.
 

@@ -90,6 +90,12 @@ class State(NamedTuple):
         choices += [self._with_dependencies(each, reversed(numbers)) for each in (*units, *samples)]
         return map(self.image, dict.fromkeys(map(frozenset, choices)))
 
+    def random_image(self, chance):
+        """Return an image with none, about half or all of what is unsynced."""
+        numbers, share = range(len(self.changes)), chance.choice([0, 0.5, 1])
+        kept = [part for part in itertools.chain(numbers, *self._unsynced_runs()) if chance.random() < share]
+        return self.image(self._with_dependencies(kept, reversed(numbers)))
+
     def _with_dependencies(self, parts, order):
         """Add the changes that follow one of these parts in the given order, and share an entry with it."""
         parts, entries = set(parts), set()
