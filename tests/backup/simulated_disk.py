@@ -43,9 +43,8 @@ class Opened(RemoteVolumes):
         return await self.source.read(volume, offset, length)
 
 
-async def save_disk(source, writer, head, *, paged=True):
+async def save_disk(source, writer, head):
     """Store a source's volumes, and repeat that after new damage as `VmSource` does."""
-    writer.is_paged = paged
     while True:
         known = len(writer.damaged)
         try:

@@ -79,7 +79,7 @@ class Tracked(Disk):
             extents = [it for at in offsets for it in await writer.add(at, bytes(self.data[at : at + BLOCK]))]
             return await writer.finish(head, {"": StoredFile(len(self.data), sorted(extents))})
         self.since = int(writer.previous.checkpoint or 0)
-        return await writer.finish(head, await save_disk(self, writer, head, paged=self.format == "paged"))
+        return await writer.finish(head, await save_disk(self, writer, head))
 
     def interrupt(self, offset):
         self.fails_at = offset
@@ -115,7 +115,7 @@ def test_the_same_changes_cost_the_same_on_ten_times_the_data(scaled, tmp_path, 
 @pytest.mark.parametrize("seed", range(3))
 def test_an_old_chain_continues_with_only_its_changes_and_keeps_exactly_the_needed_chunks(scaled, tmp_path, seed):
     disk, chance, kept = Tracked(tmp_path, 6), random.Random(seed), []
-    for day, disk.format in enumerate(["0.5.0", "unpaged", *["paged"] * 12]):
+    for day, disk.format in enumerate(["0.5.0", *["paged"] * 13]):
         disk.change(blocks := chance.sample(range(len(disk.data) // BLOCK), chance.randrange(40)), zeros=day % 5 == 4)
         backup = disk.back_up(keep=2)
         assert (backup.proven, backup.layout) == (True, PAGED_LAYOUT if disk.format == "paged" else LAYOUT)

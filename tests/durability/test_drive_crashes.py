@@ -13,7 +13,6 @@ from plasmacloud.vmc.storage.builtin.engine.sidecar_copy import SidecarCopy
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile
 from plasmacloud.vmc.storage.builtin.files.links import Links, data_path, sidecar
-from plasmacloud.vmc.storage.builtin.files.old_checksums import CONVERSION_MARKER
 from plasmacloud.vmc.storage.builtin.replication import staged_resync
 from plasmacloud.vmc.storage.builtin.scrub.checksummer import move_sidecars
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
@@ -191,10 +190,9 @@ def test_a_stage_is_applied_completely_after_a_power_cut_between_two_legs_of_its
 
 @pytest.mark.parametrize("has_map", [True, False])
 def test_a_large_stage_that_a_killed_process_has_left_is_applied_as_a_whole(crashes, monkeypatch, has_map):
-    monkeypatch.setattr(staged_resync, "LISTED_BLOCKS", 0)
-    files = Server(crashes.root, "home").files
     if has_map:
-        (crashes.root / "home" / CONVERSION_MARKER).touch()
+        monkeypatch.setattr(staged_resync, "LISTED_BLOCKS", 0)
+    files = Server(crashes.root, "home").files
     volume = files.create("", SIZE)
     volume.write(0, 1, b"o")
     files.group.checkpoint()
@@ -233,13 +231,12 @@ def test_a_drive_that_returns_with_older_data_loses_its_change_log_permanently(c
 @pytest.mark.parametrize(("source", "target"), [("home", "a"), ("a", "b"), ("a", "home"), ("a", "a")])
 def test_checksums_follow_their_volume_through_a_move_or_the_conversion(crashes, monkeypatch, source, target):
     server, copy = server_with_volume(crashes.root, source), SidecarCopy.copy
-    volume, marker = server.volume, crashes.root / "home" / CONVERSION_MARKER
+    volume = server.volume
     volume.begin_checkpoint(7, pinned=False)()
     for suffix in (".crc", ".changes") if source == target else ():  # This is where release 0.5.0 keeps them.
         sidecar(volume.path, suffix).rename(volume.path.with_suffix(suffix))
     volume.close()
     volume.file()
-    marker.touch()
     monkeypatch.setattr(SidecarCopy, "copy", lambda self: (copy(self), volume.write(CHUNK_BYTES, 1, b"b")))
     with crashes.recording("home" if source == target else source):
         list(move_sidecars(volume)) if source == target else server.move(target)

@@ -17,7 +17,6 @@ from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.files.crc_file import write_record
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
-from plasmacloud.vmc.storage.builtin.files.old_checksums import CONVERSION_MARKER
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.builtin.replication.resync import Progress, VolumeResync
 from plasmacloud.vmc.storage.builtin.scrub.checksummer import checksum_volume
@@ -110,7 +109,6 @@ class Replicas(contextlib.ExitStack):
         self.listener = self.enter_context(contextlib.closing(NbdListener(self.address)))
         for index in range(count):
             pool = self.enter_context(contextlib.closing(PoolDirectory(directory / str(index))))
-            (pool.directory / CONVERSION_MARKER).touch()
             files = DiskFiles(pool, METADATA, {}, lambda fault, _: self.faults.append(fault))
             files.create("", SIZE)
             assert not write(files.group, 0, DATA)

@@ -8,7 +8,6 @@ import socket
 import threading
 from unittest import mock
 
-import msgspec
 import pytest
 from awscrt.checksums import crc32c
 from hypothesis import given
@@ -23,7 +22,6 @@ from plasmacloud.vmc.storage.builtin.engine.link import ANSWER_S, Link, dial
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.engine.recent_writes import Knowledge, RecentWrites, Saved, new_point
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
-from plasmacloud.vmc.storage.builtin.files.old_checksums import CONVERSION_MARKER
 from plasmacloud.vmc.storage.builtin.replication import resync, staged_resync
 from plasmacloud.vmc.storage.builtin.replication.mirrors import Mirror
 from plasmacloud.vmc.storage.builtin.replication.resync import Progress, VolumeResync, finish
@@ -44,7 +42,7 @@ class Pair(Replicas):
         self.rng, self.offsets = random.Random(1), set()
         for volume in self.volumes:
             volume.grow(size_bytes)
-        self.link(1).knows_blocks = True
+        self.link(1)
         for volume in self.volumes:
             volume.begin_checkpoint(1, pinned=False)()
         self.scatter()
@@ -275,11 +273,9 @@ def test_a_large_stage_is_listed_outside_the_lock_and_resumes_with_its_bad_block
 
 
 @pytest.mark.parametrize("applied_batches", [0, 1])
-def test_until_the_level_rises_the_previous_release_can_apply_a_stage(tmp_path, monkeypatch, applied_batches):
-    monkeypatch.setattr(staged_resync, "LISTED_BLOCKS", 1)
+def test_writes_that_arrive_while_a_stage_is_listed_survive_a_crash(tmp_path, monkeypatch, applied_batches):
     monkeypatch.setattr(staged_resync, "_LEG_BYTES", BLOCK)
     with Pair(tmp_path) as pair:
-        (tmp_path / "1" / CONVERSION_MARKER).unlink()
         pair.restart()
         *intact, bad = sorted(pair.scatter())
         flip(pair.paths[0], bad)
@@ -294,9 +290,6 @@ def test_until_the_level_rises_the_previous_release_can_apply_a_stage(tmp_path, 
         interrupt(monkeypatch, staged_resync, "_copy_batch", after=applied_batches)
         with pytest.raises(ConnectionError):
             pair.begin()()
-        stored = pair.paths[1].with_suffix(".staged").read_bytes()
-        index = msgspec.msgpack.decode(stored, type=dict[str, list[tuple[int, int]]])
-        assert sorted(index[""]) == [(offset, BLOCK) for offset in (0, *intact)][64 * applied_batches :]
         pair.restart(1)
         pair.files[1].staged.recover()
         pair.offsets = {0, *intact}

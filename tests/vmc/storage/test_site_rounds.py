@@ -15,7 +15,6 @@ from site_rig import LINK, NAMES, Connection, content, open_disk, open_standby, 
 from plasmacloud.vmc.model.records import Copies
 from plasmacloud.vmc.model.site_roles import JOURNAL, JOURNAL_BYTES
 from plasmacloud.vmc.storage.builtin.engine import change_log, queries
-from plasmacloud.vmc.storage.builtin.files.old_checksums import CONVERSION_MARKER
 from plasmacloud.vmc.storage.builtin.server import site_sessions
 from plasmacloud.vmc.storage.builtin.sites import journal, parts, sender
 from plasmacloud.vmc.storage.builtin.sites.journal import Header, Journal, capture_between_rounds
@@ -77,7 +76,6 @@ def test_the_standby_equals_a_moment_despite_concurrent_writes_overflows_and_cut
 @pytest.mark.parametrize(("offset", "length"), [(4096, 4096), (SIZE - 512, 512)])
 def test_a_bad_block_reaches_the_standby_as_such_until_the_guest_rewrites_it(disks, offset, length, is_first_copy):
     source, target = disks
-    (target.volumes[""].path.parents[1] / CONVERSION_MARKER).touch()
     with Connection(*disks) as connection:
         if not is_first_copy:
             connection.round()
@@ -91,18 +89,6 @@ def test_a_bad_block_reaches_the_standby_as_such_until_the_guest_rewrites_it(dis
             write(source, "", sector, b"x" * 512)
             connection.round()
         assert content(target) == content(source)
-
-
-def test_until_the_level_rises_a_round_with_a_bad_block_is_refused_before_its_commit(disks):
-    source, target = disks
-    with Connection(*disks) as connection:
-        connection.round()
-        write(source, "", 0, NOISE[::-1])
-        flip(source.volumes[""].path, SIZE - 1)
-        with pytest.raises(OSError, match="finish the upgrade"):
-            connection.round()
-    open_standby(target)
-    assert content(target) == (NOISE, NOISE)
 
 
 def test_a_comparison_repairs_a_bad_block_of_the_standby(disks):

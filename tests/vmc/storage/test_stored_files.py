@@ -14,12 +14,10 @@ import pytest
 from replica_rig import BLOCK, DATA, BadSectors, flip, write_old_digests
 from volume_files import SIZE
 
-from plasmacloud.base.release_levels import LEVEL
 from plasmacloud.vmc.storage.builtin.decisions.catalog_steps import LocalImage
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
-from plasmacloud.vmc.storage.builtin.engine.verdict import Trust
 from plasmacloud.vmc.storage.builtin.files import sharing_copy
-from plasmacloud.vmc.storage.builtin.files.block_crcs import bad_blocks, block_crcs, split
+from plasmacloud.vmc.storage.builtin.files.block_crcs import bad_blocks, block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.image_versions import versions_path
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
@@ -30,7 +28,7 @@ from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.scrub import checksummer
 from plasmacloud.vmc.storage.builtin.scrub.walks import walk_file
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
-from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, digest
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint
 from plasmacloud.vmc.storage.shared.images.protocol import BadBlock, ImageRefused, ReadImage, ReadSnapshot
 from plasmacloud.vmc.storage.shared.images.session import Session
@@ -148,9 +146,8 @@ def upgrade(directory):
         pool = SimpleNamespace(stored=None, files=SimpleNamespace(directory=directory), checksum_limit=RateLimit(0))
         with (
             patch.object(checksummer, "in_thread", AsyncMock(side_effect=lambda call, *arguments: call(*arguments))),
-            patch.object(checksummer, "read_level", AsyncMock(return_value=LEVEL)),
         ):
-            async with running(checksummer.convert_pool(None, pool)):
+            async with running(checksummer.convert_pool(pool)):
                 await asyncio.sleep(60)
 
     run()
@@ -335,22 +332,6 @@ def test_the_conversion_resumes_and_neither_approves_damage_nor_invents_it(tmp_p
     assert stored.read(path, offsets[2], SIZE) == DATA
     snapshot(tmp_path / "b", offsets, is_old=True)
     assert with_peer.read(path, 0, SIZE) == DATA
-
-
-@pytest.mark.parametrize("is_intact", [True, False])
-def test_a_server_of_the_previous_release_supplies_only_what_matches_its_digest(
-    tmp_path, with_peer, monkeypatch, is_intact
-):
-    flip(path := snapshot(tmp_path / "a", is_old=True), 0)
-    blocks = split(DATA[not is_intact :][:CHUNK_BYTES], BLOCK)
-    reply = {"blocks": blocks, "checksum": digest(DATA[:CHUNK_BYTES]), "is_current": True, "crcs": [], "trust": []}
-    monkeypatch.setattr(stored_file, "ask_option", lambda *_: msgspec.msgpack.encode(reply))
-    assert bool(bad_blocks(0, *with_peer.read_blocks(path, 0, SIZE))) != is_intact
-    assert path.read_bytes()[1:] == DATA[1:]
-
-
-def test_a_block_for_which_the_previous_release_has_no_checksum_is_doubtful():
-    assert msgspec.msgpack.decode(b"\1", type=Trust) is Trust.DOUBTFUL
 
 
 def test_a_fetch_survives_a_restart_sends_each_range_once_and_carries_a_bad_block(tmp_path, monkeypatch):

@@ -31,13 +31,11 @@ from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.model.snapshots import snapshot_image
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.disk.rollback import restore_volume
-from plasmacloud.vmc.storage.builtin.engine import moment, queries, volume_checksums, volume_file
+from plasmacloud.vmc.storage.builtin.engine import moment, volume_checksums, volume_file
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.link import Answer, Link, dial
-from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy
 from plasmacloud.vmc.storage.builtin.engine.volume import Fault
 from plasmacloud.vmc.storage.builtin.files import damage_log, sharing_copy
-from plasmacloud.vmc.storage.builtin.files.old_checksums import CONVERSION_MARKER
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.integrity import stored_file
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
@@ -351,18 +349,15 @@ def test_a_write_that_fails_halfway_is_not_damage(replicas):
     assert (replicas.primary.read(0, 3), replicas.scrub()) == (b"new", {})
 
 
-def test_an_old_volume_is_verified_against_its_digests_and_converted_only_when_allowed(replicas):
+def test_an_old_volume_is_verified_against_its_digests_and_converted(replicas):
     volume, old = replicas.primary, replicas.paths[0].with_suffix(".sums")
-    (marker := volume.path.parents[1] / CONVERSION_MARKER).unlink()
     log = volume._log
     replicas.group.close()
     write_old_digests(volume.path, log.identity, log.saved_below)
     volume.checksums.path.unlink()
     flip(volume.path, 0)
     assert not write(replicas.group, CHUNK_BYTES, b"new")
-    checksum(volume)
     assert (volume.read_intact(0, 1), volume.checksums.unconverted, old.exists()) == (None, {0}, True)
-    marker.touch()
     volume.close()
     checksum(volume)
     assert (volume.damage.unrepaired, volume.checksums.unconverted, old.exists()) == (
@@ -372,14 +367,6 @@ def test_an_old_volume_is_verified_against_its_digests_and_converted_only_when_a
     )
     replicas.compare(1)()
     assert (replicas.scrub(), volume.read(0, SIZE)) == ({}, DATA[:CHUNK_BYTES] + b"new" + DATA[CHUNK_BYTES + 3 :])
-
-
-def test_a_secondary_of_the_previous_release_supplies_a_block_that_has_the_expected_crc(replicas, monkeypatch):
-    blocks = queries.read_chunk(replicas.volumes[1], 0).blocks
-    monkeypatch.setattr(queries, "respond", lambda *_, **__: ChunkCopy(blocks))
-    replicas.link(1)
-    flip(replicas.paths[0], 0)
-    assert replicas.primary.read(0, SIZE) == DATA
 
 
 def test_a_resync_copies_a_bad_block_as_a_bad_one(replicas):

@@ -71,7 +71,6 @@ class VmSource:
         self._tls = tls
 
     async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest:
-        writer.is_paged = True
         pauses_s = list(_RETRY_PAUSES_S)
         while True:
             state = writer.previous
@@ -105,10 +104,6 @@ class VmSource:
                 quiesced=disk.quiesced,
             )
             files = await save_volumes(disk, writer, head)
-        if (
-            disk.bad_ranges and not writer.is_paged
-        ):  # Release 0.5.0 would carry the gaps into its next backup unnoticed.
-            head = replace(head, checkpoint="")
         return await writer.finish(replace(head, bad_ranges=disk.bad_ranges), files)
 
     async def try_use(self, client: Client, reader: ChunkReader) -> None:
@@ -165,13 +160,12 @@ def checkpoint_of(manifest: Manifest, spec: VmSpec) -> str:
 async def save_volumes(disk: OpenDisk, writer: ChunkWriter, head: Manifest) -> dict[str, StoredFile]:
     """Store a disk's volumes. Meanwhile its server keeps only the overwritten data that has yet to be read."""
     files: dict[str, StoredFile] = {}
-    disk.skips_bad = True
+    disk.skips_bad = writer.is_paged = True
 
     async def keep_progress(volume: str, file: StoredFile) -> None:
-        if writer.is_paged:
-            old, new = writer.previous.bad_ranges, disk.bad_ranges
-            lacking = {name: joined(sorted([*old.get(name, ()), *new.get(name, ())])) for name in old | new}
-            await writer.keep_progress(replace(head, bad_ranges=lacking), {**files, volume: file})
+        old, new = writer.previous.bad_ranges, disk.bad_ranges
+        lacking = {name: joined(sorted([*old.get(name, ()), *new.get(name, ())])) for name in old | new}
+        await writer.keep_progress(replace(head, bad_ranges=lacking), {**files, volume: file})
 
     for volume in disk.sizes.keys() & head.excluded:
         await disk.narrow(volume, disk.sizes[volume])

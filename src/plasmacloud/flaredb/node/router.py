@@ -170,14 +170,7 @@ class RegionRouter:
         """Return the times that a tenant's regions cover. Unlike a record in ChainFire, this survives its restore."""
 
         async def ask(member: int) -> Extent:
-            try:
-                head, _ = await self.links.call(
-                    store_of(member), StoreCall.EXTENT, encode([member]), timeout_s=COMMIT_S
-                )
-            except PlasmaError as error:
-                if "does not support the store call" not in str(error):
-                    raise
-                return Extent()  # Release 0.5.0 cannot tell.
+            head, _ = await self.links.call(store_of(member), StoreCall.EXTENT, encode([member]), timeout_s=COMMIT_S)
             return msgspec.msgpack.decode(head, type=Extent)
 
         extents = list[Extent]()

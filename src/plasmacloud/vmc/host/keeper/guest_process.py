@@ -370,7 +370,7 @@ class Guest:
             self._disk_failed = self.may_resume_itself = False
         elif event == "STOP" and self._running_ns:
             self.state = GuestState.BLOCKED if self._disk_failed else GuestState.PAUSED
-            self.may_resume_itself = self._has_migrated or self._migrates  # 0.5.0 hands over only the latter.
+            self.may_resume_itself = self._has_migrated
         elif event == "BLOCK_IO_ERROR":
             self._disk_failed = self._disk_failed or data.get("action") == "stop"
         elif event == "MIGRATION" and self._running_ns:

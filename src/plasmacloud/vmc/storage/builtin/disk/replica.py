@@ -190,7 +190,7 @@ class Replica:
             self._sync_point(volume, volume.tend)
         if (changes := volume.changes) is not None:
             changes.recent.compact()
-            has_peer = any(link.identical and link.knows_blocks for link in self.files.group.links(volume))
+            has_peer = any(link.identical for link in self.files.group.links(volume))
             if has_peer and not changes.stored_point.endswith(history_tag(self.files.history)):
                 self._sync_point(volume)
 

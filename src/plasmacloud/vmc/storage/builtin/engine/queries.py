@@ -72,20 +72,20 @@ class Announce(msgspec.Struct, frozen=True, tag=True):
 
 
 class RecordDamage(msgspec.Struct, frozen=True, tag=True):
-    """Tell a secondary to remember, for a takeover, what a scrub has left unrepaired. Release 0.4.0 ignores this."""
+    """Tell a secondary to remember, for a takeover, what a scrub has left unrepaired."""
 
     chunk: int
     conflicts: list[bool]
 
 
 class RecordDoubts(msgspec.Struct, frozen=True, tag=True):
-    """Tell a secondary which blocks are doubtful, and their old CRCs. Release 0.5.0 ignores this."""
+    """Tell a secondary which blocks are doubtful, and their old CRCs."""
 
     doubts: dict[int, tuple[Doubt, bytes]]
 
 
 class MeasureSpace(msgspec.Struct, frozen=True, tag=True):
-    """Ask for a `VolumeSpace`. Release 0.5.0 replies with nil."""
+    """Ask for a `VolumeSpace`."""
 
 
 class VolumeSpace(msgspec.Struct, frozen=True):
@@ -120,7 +120,6 @@ def respond(volume: Volume, payload: bytes, *, is_current: bool, has_flushed: bo
         match _decoder.decode(payload):
             case ReadChunk(chunk, cached, with_bad):
                 copy = read_chunk(volume, chunk, cached=cached)
-                # A primary of release 0.4.0 knows no CRCs, but it repairs what it takes for unreadable.
                 hidden = None if with_bad else Trust.DAMAGED
                 blocks = [None if copy.trust[at] is hidden else each for at, each in enumerate(copy.blocks)]
                 return msgspec.structs.replace(

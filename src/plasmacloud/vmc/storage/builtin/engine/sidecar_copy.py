@@ -35,8 +35,7 @@ class SidecarCopy:
             self._sources = self._volume.sidecars()
             for suffix, source in self._sources.items():
                 path = sidecar(self._volume.path, suffix)
-                may_move = self._volume.allows_new_formats() or path.parent != self._home
-                if may_move and path.parent != self._final.parent:
+                if path.parent != self._final.parent:
                     source.journal = collections.deque()
                     self._copies[suffix] = SharedFile(self._unfinished(suffix), create=True), source.journal
                     self._copies[suffix][0].truncate(0)

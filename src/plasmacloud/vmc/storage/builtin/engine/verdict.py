@@ -21,10 +21,6 @@ class Trust(IntEnum):
     DAMAGED = 3
     UNREADABLE = 4
 
-    @classmethod
-    def _missing_(cls, _value: object) -> "Trust":
-        return cls.DOUBTFUL  # Release 0.5.0 sends 1 for a block without a CRC.
-
 
 class ChunkCopy(msgspec.Struct, frozen=True):
     """One server's copy of a chunk, in which an unreadable block is None."""
@@ -36,18 +32,18 @@ class ChunkCopy(msgspec.Struct, frozen=True):
     """Whether it has at least every flushed write."""
     crcs: list[bytes | None] = []
     trust: list[Trust] = []
-    """The stored CRC of each block of a volume, and its comparison with the block. Release 0.4.0 sends neither."""
+    """The stored CRC of each block of a volume, and its comparison with the block."""
     is_partial: bool = False
     """Whether a resync is overwriting an otherwise sound replica, so that its zeros may be holes."""
     witness: str | None = None
     """The replica's server, if the replica still has all writes that were flushed while it was in sync."""
     position: tuple[bytes, list[int]] | None = None
-    """The replica's last durable sync point, and its checkpoints. Release 0.5.0 sends none."""
+    """The replica's last durable sync point, and its checkpoints."""
 
     def trust_in(self, index: int) -> Trust:
         if self.blocks[index] is None:
-            return Trust.DAMAGED if self.trust[index : index + 1] == [Trust.DAMAGED] else Trust.UNREADABLE
-        return self.trust[index] if self.trust else Trust.DOUBTFUL
+            return Trust.DAMAGED if self.trust[index] is Trust.DAMAGED else Trust.UNREADABLE
+        return self.trust[index]
 
 
 def is_original(intact: bytes, damaged: bytes | None) -> bool:
@@ -84,7 +80,7 @@ def correct_blocks(copy: ChunkCopy, others: Sequence[ChunkCopy], doubts: Mapping
 def _correct_block(copy: ChunkCopy, others: Sequence[ChunkCopy], index: int, doubt: Doubt) -> bytes | None:
     if (trust := copy.trust_in(index)) is Trust.VERIFIED:
         return copy.blocks[index]
-    crc = copy.crcs[index] if copy.crcs else None
+    crc = copy.crcs[index]
     if crc == CONFLICT_CRC:
         return None
     matching = [each for each in others if (block := each.blocks[index]) and block_crcs(block) == crc]

@@ -147,9 +147,7 @@ def _unproven_repairs(volume: Volume, chunk: int, local: ChunkCopy, others: list
 
 
 def _may_have_missed(volume: Volume, copy: ChunkCopy, block: int) -> bool:
-    if copy.position is None:  # Release 0.5.0 cannot be resynced with a bad block, so nobody could choose its version.
-        return False
-    (point, checkpoints), changes, chunk = copy.position, volume.changes, block // CHUNK_BLOCKS
+    (point, checkpoints), changes, chunk = copy.position or (b"", []), volume.changes, block // CHUNK_BLOCKS
     if changes is not None and (written := changes.recent.since(point)) is not None and block not in written:
         return False
     common = next((each for each in reversed(volume.checkpoints()) if each in checkpoints), 0)

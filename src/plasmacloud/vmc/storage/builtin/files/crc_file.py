@@ -70,7 +70,7 @@ class Header(msgspec.Struct, frozen=True, array_like=True):
     """That of this file. It changes when the pool is copied, and then the modification time proves no edit."""
     doubts: dict[int, Doubt] = {}
     settled: set[int] = set()
-    """The regions that are in ``uncertain`` only because release 0.5.0 would take their ``doubts`` for damage."""
+    """The regions that release 0.6.0 listed in ``uncertain`` although they are settled. This is no longer written."""
     crash: Doubt | None = None
     rewritten: dict[int, tuple[int, bytes]] = {}
     unverified_blocks: int = 0

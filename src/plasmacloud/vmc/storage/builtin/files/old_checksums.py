@@ -26,8 +26,6 @@ from plasmacloud.vmc.storage.shared.chunks import (
     region_chunks,
 )
 
-CONVERSION_MARKER: Final = "checksum-conversion"
-"""A data directory gets this file once the release level rules out a return to 0.5.0."""
 _SLOT_BYTES: Final = 40 << 10
 
 

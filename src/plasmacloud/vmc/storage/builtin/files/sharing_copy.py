@@ -95,7 +95,7 @@ class SharingCopy:
         return bytes(length)
 
     def complete(self, offset: int, data: bytes, crcs: bytes) -> None:
-        """Write the blocks of a range that differ from ``data``. Release 0.5.0 sends no ``crcs``."""
+        """Write the blocks of a range that differ from ``data``. Empty ``crcs`` are computed from it."""
         descriptor = self.file.fileno()
         present = read_at(descriptor, offset, len(data))
 

@@ -36,7 +36,7 @@ from plasmacloud.vmc.storage.builtin.files.block_crcs import (
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path, crc_position
 from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog
 from plasmacloud.vmc.storage.builtin.files.drive_reads import read_blocks, read_uncached
-from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums, matches, old_checksum_path
+from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums, old_checksum_path
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import CACHED_BYTES, SharingCopy
 from plasmacloud.vmc.storage.shared.chunks import (
     CHUNK_BYTES,
@@ -68,7 +68,7 @@ log = get_logger("pool")
 
 
 class Question(msgspec.Struct, frozen=True):
-    """Asks for the CRCs of ``extent``, which release 0.5.0 ignores, or else for the blocks of ``chunk``.
+    """Asks for the CRCs of ``extent``, or else for the blocks of ``chunk``.
 
     An empty extent asks for the regions that hold data.
     """
@@ -76,22 +76,17 @@ class Question(msgspec.Struct, frozen=True):
     subject: ScrubSubject
     version: str
     size_bytes: int
-    chunk: int | None = None
+    chunk: int = 0
     extent: Range | None = None
 
 
 class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A bad block is None. Release 0.5.0 sends bad blocks too, with the ``checksum`` that their chunk should have."""
+    """The answer to a `Question`. Each block is verified against its CRC, and a bad one is None."""
 
     blocks: list[bytes | None] = []
-    checksum: bytes | None = None
     extent_crcs: bytes = b""
     regions: list[int] = []
     is_derived: bool = False
-
-    @property
-    def is_verified(self) -> bool:
-        return self.checksum is None or matches(b"".join(filter(None, self.blocks)), self.checksum)
 
 
 def correct_block(block: bytes | None, crc: bytes, others: list[bytes], verified: list[bytes]) -> bytes | None:
@@ -254,8 +249,6 @@ class StoredFile:
         if question.extent is not None:
             crcs = self._own_crcs(question.extent[0], min(question.extent[1], REGION_BYTES))
             return Reply(extent_crcs=crcs, is_derived=self._is_derived)
-        if question.chunk is None:  # Release 0.5.0 asks for digests, and takes this for an empty set of them.
-            return Reply()
         pairs = self._read_chunk(question.chunk, self._own_crcs)
         return Reply([it if it and block_crcs(it) == crc else None for it, crc in pairs], is_derived=self._is_derived)
 
@@ -342,7 +335,7 @@ class StoredFile:
     def _repair(self, chunk: int) -> tuple[bytes, bytes]:
         """Repair a chunk as far as possible, and return its data and CRCs."""
         pairs = self._read_chunk(chunk, self.crcs)
-        replies = [(it, it.is_verified) for it in self._ask_peers(chunk=chunk) if len(it.blocks) == len(pairs)]
+        replies = [it for it in self._ask_peers(chunk=chunk) if len(it.blocks) == len(pairs)]
         repairs, repaired, remaining = {}, Problem.CHECKSUM, None
         for index, (block, crc) in enumerate(pairs):
             correct = self._choose(block, crc, index, replies)
@@ -365,13 +358,12 @@ class StoredFile:
         data, crcs = b"".join(it or bytes(BLOCK_BYTES) for it, _ in pairs), b"".join(crc for _, crc in pairs)
         return data.ljust(CHUNK_BYTES, b"\0"), crcs.ljust(_CHUNK_CRC_BYTES, b"\0")
 
-    def _choose(self, block: bytes | None, crc: bytes, index: int, replies: list[tuple[Reply, bool]]) -> bytes | None:
-        others = [(each, is_good, it.is_derived) for it, is_good in replies if (each := it.blocks[index])]
-        originals = [each for each, is_good, is_derived in others if is_good and not is_derived]
+    def _choose(self, block: bytes | None, crc: bytes, index: int, replies: list[Reply]) -> bytes | None:
+        others = [each for it in replies if (each := it.blocks[index])]
+        originals = [each for it in replies if not it.is_derived and (each := it.blocks[index])]
         if self._is_derived and originals:
             return correct_block(None, crc, originals, originals)
-        verified = [each for each, is_good, _ in others if is_good] if self._is_derived else originals
-        return correct_block(block, crc, [each for each, _, _ in others], verified)
+        return correct_block(block, crc, others, others if self._is_derived else originals)
 
     def _ask_peers(self, *, chunk: int = 0, extent: Range | None = None) -> list[Reply]:
         """Return the answers of the servers that respond and have the same file."""

@@ -63,7 +63,7 @@ class StoredFiles:
     def require_checksums(self) -> None:
         """Accept the files that have no checksums now, once. Any other file without them has then lost them.
 
-        Earlier releases computed checksums late or never, so call this only when none of them can run here again.
+        Releases before 0.6.0 computed checksums late or never.
         """
         if not self._requirement.exists():
             for path in (*self._snapshot_volumes(), *self._images.glob("[!.]*")):

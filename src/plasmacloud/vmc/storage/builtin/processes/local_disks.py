@@ -38,7 +38,7 @@ class LocalDisks:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._watch())
             tasks.create_task(self._record_checkpoints())
-            tasks.create_task(checksum_disks(self.disks, self._pool.files.directory, self._pool.checksum_limit))
+            tasks.create_task(checksum_disks(self.disks, self._pool.checksum_limit))
 
     async def _watch(self) -> None:
         """Look for hung replicas, and sync the local ones periodically."""

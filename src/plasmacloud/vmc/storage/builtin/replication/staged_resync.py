@@ -38,12 +38,12 @@ from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.workers import spawn
 
 LISTED_BLOCKS = 1 << 14
-"""The blocks of a larger stage are written to a map, unless release 0.5.0 may have to apply the stage."""
+"""The blocks of a larger stage are written to a map."""
 _LEG_BYTES: Final = 1 << 30
 _FREED_BYTES: Final = 1 << 20
 _SUFFIXES: Final = (".stage", ".stage-crc", ".stage-map")
 _BAD: Final = "/bad"
-"""Ends the key under which the index lists a volume's bad blocks. Release 0.5.0 ignores it, and skips those blocks."""
+"""Ends the key under which release 0.6.0 listed the bad blocks of a volume whose entry is a plain list of ranges."""
 
 
 class _Entry(msgspec.Struct):
@@ -53,16 +53,6 @@ class _Entry(msgspec.Struct):
     has_map: bool = False
     bad: dict[int, bytes] = {}
     start: int = 0
-
-    def stored(self, name: str) -> "dict[str, list[Range] | _Entry]":
-        """Return plain lists if those are enough. Release 0.5.0 can apply them, and refuses anything else."""
-        if self.has_map:
-            return {name: self}
-        ranges, start = self.ranges, self.start
-        if start:
-            ranges = [(max(at, start), min(size, at + size - start)) for at, size in ranges if at + size > start]
-        bad = [(at, int.from_bytes(crc)) for at, crc in self.bad.items() if at >= start]
-        return {name: ranges, name + _BAD: bad} if bad else {name: ranges}
 
 
 def _blocks_at(offsets: Iterable[int]) -> BlockSet:
@@ -176,8 +166,7 @@ class StagedResync:
             self._remove()
 
     def _write_index(self, index: dict[str, _Entry]) -> None:
-        stored = {key: value for name, entry in index.items() for key, value in entry.stored(name).items()}
-        write_durably(self._index, msgspec.msgpack.encode(stored))
+        write_durably(self._index, msgspec.msgpack.encode(index))
 
     def _load_index(self) -> dict[str, _Entry]:
         stored = msgspec.msgpack.decode(self._index.read_bytes(), type=dict[str, list[Range] | _Entry])
@@ -243,7 +232,7 @@ class StagedResync:
 
 
 def _list_blocks(volume: Volume, blocks: BlockSet) -> _Entry:
-    if len(blocks) <= LISTED_BLOCKS or not volume.allows_new_formats():
+    if len(blocks) <= LISTED_BLOCKS:
         return _Entry(list(blocks.ranges(0, volume.size_bytes)))
     write_durably(_path(volume, ".stage-map"), msgspec.msgpack.encode(blocks.pack()))
     return _Entry([], has_map=True)

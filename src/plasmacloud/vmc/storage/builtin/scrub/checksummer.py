@@ -1,25 +1,21 @@
 """Settles the checksums of volumes after a crash, and converts what earlier releases have stored.
 
-The conversion begins once the release level has risen. It gives CRCs to the data that has none, deletes the ``.sums``
-files, and moves each volume's ``.crc`` and ``.changes`` to its drive. The files record its progress, region by region.
+The conversion gives CRCs to the data that has none, deletes the ``.sums`` files, and moves each volume's ``.crc`` and
+``.changes`` to its drive. The files record its progress, region by region.
 """
 
 import asyncio
 import contextlib
-import os
 import time
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 from typing import Final
 
-from plasmacloud.client import Client
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit, pause_s
 from plasmacloud.vmc.storage.builtin.engine.sidecar_copy import SidecarCopy
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.files.links import data_path
-from plasmacloud.vmc.storage.builtin.files.old_checksums import CONVERSION_MARKER
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
@@ -29,15 +25,10 @@ _LOOK_S: Final = 2.0
 _RETRY_S: Final = 600.0
 
 
-async def convert_pool(client: Client, pool: Pool) -> None:
-    """Allow the conversion when the level has risen, and convert the snapshots and images, until cancelled."""
+async def convert_pool(pool: Pool) -> None:
+    """Convert the snapshots and images, until cancelled."""
     stored, limit = pool.stored or StoredFiles(pool.files.directory), pool.checksum_limit
-    marker, errors = pool.files.directory / CONVERSION_MARKER, ErrorThrottle("convert checksums")
-    while not await in_thread(os.path.exists, marker):
-        with contextlib.suppress(OSError):
-            await in_thread(marker.touch)
-            continue
-        await asyncio.sleep(_LOOK_S)
+    errors = ErrorThrottle("convert checksums")
     while True:  # A drive may be away or full.
         with contextlib.suppress(OSError):  # `DiskHealth` reports a failing drive.
             await in_thread(stored.require_checksums)
@@ -48,21 +39,17 @@ async def convert_pool(client: Client, pool: Pool) -> None:
         await asyncio.sleep(_RETRY_S)
 
 
-async def checksum_disks(disks: Mapping[str, Disk], directory: Path, limit: RateLimit) -> None:
+async def checksum_disks(disks: Mapping[str, Disk], limit: RateLimit) -> None:
     """Settle and convert the open volumes until cancelled. They take turns, so a large one delays no other."""
-    jobs, errors, converts = dict[Volume, Iterator[int]](), ErrorThrottle("verify checksums"), False
+    jobs, errors = dict[Volume, Iterator[int]](), ErrorThrottle("verify checksums")
     while True:
-        if is_due := not converts and await in_thread(os.path.exists, directory / CONVERSION_MARKER):
-            converts = True
         for disk in disks.values():
             files = disk.replica.files
             for name, volume in files.group.volumes.items():
-                if is_due:
-                    volume.checksums.pending |= volume.checksums.unconverted
                 if volume.is_open and files.metadata.tracked and not files.metadata.failed and volume not in jobs:
                     if volume.checksums.pending:
                         jobs[volume] = checksum_volume(volume, disk)
-                    elif converts and name in files.linked and volume.checksums.path.parent == volume.path.parent:
+                    elif name in files.linked and volume.checksums.path.parent == volume.path.parent:
                         jobs[volume] = move_sidecars(volume)
         jobs = {volume: job for volume, job in jobs.items() if await _advance(job, limit, errors)}
         if not jobs:

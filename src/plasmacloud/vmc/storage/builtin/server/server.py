@@ -204,7 +204,7 @@ class PoolServer:
                 tasks.create_task(self._monitor.probes.run())
                 tasks.create_task(self.snapshots.follower.run())
                 tasks.create_task(self.scrubber.run())
-                tasks.create_task(convert_pool(self._client, self._pool))
+                tasks.create_task(convert_pool(self._pool))
                 tasks.create_task(self.scrubber.offers.run())
                 tasks.create_task(self._serials.run())
                 tasks.create_task(self._drives.run())

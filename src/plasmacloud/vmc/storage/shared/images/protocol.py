@@ -152,7 +152,7 @@ class ImportSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="import-snap
 
 
 class FindUpload(msgspec.Struct, frozen=True, kw_only=True, tag="find-upload"):
-    """Ask for the ID under which an interrupted `ImportSnapshot` can be continued. Release 0.5.0 disconnects."""
+    """Ask for the ID under which an interrupted `ImportSnapshot` can be continued."""
 
     token: str
 
@@ -229,7 +229,7 @@ class ReadRange(msgspec.Struct, frozen=True, kw_only=True, tag="read"):
     further: tuple[Extent, ...] = ()
     """With `Answer.batches`, the bytes of these ranges follow, up to `READ_BYTES` in all."""
     skip_bad: bool = False
-    """Send zeros for bad blocks, and list them in `Answer.extents`. Release 0.5.0 refuses the read instead."""
+    """Send zeros for bad blocks, and list them in `Answer.extents`."""
     with_crcs: bool = False
     """Ask for `Answer.crcs` of an image or a snapshot. A bad block is then sent as it is, and is not an error."""
 
