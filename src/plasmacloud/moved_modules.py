@@ -14,6 +14,7 @@ MOVED = {
     "plasmacloud.operations.local_cluster": "plasmacloud.local_cluster",
     "plasmacloud.operations.backup": "plasmacloud.backup",
     "plasmacloud.storage": "plasmacloud.raft_storage",
+    "plasmacloud.vmc.network.netlink": "plasmacloud.base.netlink",
 }
 
 

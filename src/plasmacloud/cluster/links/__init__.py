@@ -5,4 +5,6 @@ the same machine, which Linux accepts on any interface. Connections survive, so 
 
 `peer` judges the probes of one machine, and `schedule` decides whom to probe; both are pure. `prober` owns the sockets,
 `routes` changes the kernel's routes, and `service` connects them to the store.
+
+After an outage of all links, `stall_watch` resets the connections that `stalls` selects, so that none waits for TCP.
 """

@@ -20,6 +20,7 @@ from plasmacloud.cluster import records
 from plasmacloud.cluster.links import routes
 from plasmacloud.cluster.links.model import LinkReport, Network, addresses_by_network
 from plasmacloud.cluster.links.prober import Prober
+from plasmacloud.cluster.links.stall_watch import StallWatch
 from plasmacloud.cluster.records import MachineRecord
 from plasmacloud.control.record_rewrite import rewrite
 
@@ -61,9 +62,12 @@ class LinkService:
             remove_detours(self._run_dir)
         self._prober = Prober(own, known)
         self._prober.start()
+        stall_watch = StallWatch()
+        stall_watch.start()
         try:
             yield
         finally:
+            stall_watch.stop()
             self._prober.stop()
 
     async def follow_machines(self, client: Client) -> None:

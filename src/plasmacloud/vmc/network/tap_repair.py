@@ -5,8 +5,8 @@ import struct
 import sys
 from typing import Final, NamedTuple
 
+from plasmacloud.base import netlink
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.vmc.network import netlink
 from plasmacloud.vmc.network.bridges import default_vlan, set_access_vlan
 
 _RTM_GETLINK, _RTM_SETLINK = 18, 19

@@ -7,11 +7,11 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.base import netlink
 from plasmacloud.vmc.host.checks.uplinks import Link, read_links
 from plasmacloud.vmc.host.config import HostConfig
 from plasmacloud.vmc.host.memory_reserve import physical_mib
 from plasmacloud.vmc.model.records import HostSetup
-from plasmacloud.vmc.network import netlink
 
 _BOND_MODE, _BOND_MIIMON, _BOND_DOWNDELAY, _BOND_ARP_INTERVAL, _BOND_LACP_RATE, _BOND_MISSED_MAX = 1, 3, 5, 7, 21, 30
 _BRIDGE_FORWARD_DELAY, _BRIDGE_MAX_AGE, _BRIDGE_STP_STATE = 1, 3, 5

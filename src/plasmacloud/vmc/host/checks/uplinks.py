@@ -8,9 +8,9 @@ import struct
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
+from plasmacloud.base import netlink
 from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.vmc.model.host_health import BRIDGE, UPLINK
-from plasmacloud.vmc.network import netlink
 
 _LINK: Final = struct.Struct("BxHiII")  # struct ifinfomsg
 _RTM_GETLINK: Final = 18

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from plasmacloud.vmc.network import netlink
+from plasmacloud.base import netlink
 
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _INET_DIAG_INFO, _ESTABLISHED = 4, 20, 2, 1
 _MESSAGE: Final = struct.Struct("=56xII4xI")  # struct inet_diag_msg: rqueue, wqueue, inode

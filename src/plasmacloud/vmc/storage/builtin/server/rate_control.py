@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.base import netlink
 from plasmacloud.base.address import parse_address
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model.resync_rate import RESYNC_RATE_KEY, decode_resync_rate
-from plasmacloud.vmc.network import netlink
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.settings import AUTOMATIC_RATE, DEFAULT_RESYNC_RATE
 from plasmacloud.vmc.storage.shared.workers import in_thread
