@@ -27,7 +27,7 @@ from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.prismnet.rows import Ref, Rows
 
-VRRP: Final = "ip.proto == 112"
+NUMBERED_PROTOCOLS: Final = {"vrrp": "ip.proto == 112", "esp": "ip.proto == 50"}
 _MOVED: Final = "moved"
 _MID_STREAM: Final = "tcp.flags == 0x010/0x012"  # ACK, and not SYN
 _FIRST_CLIENT_PORT: Final = 32768  # Linux's first ephemeral port; Windows starts higher
@@ -141,6 +141,8 @@ class _RuleTranslator:
         """Yield the rules that have peers of this IP version, each with the operand that matches these peers."""
         state = self._state
         for rule in (parse_rule(text, direction) for text in texts):
+            if rule.icmp_type and ip == "ip6":
+                continue
             if isinstance(rule.peer, str) and rule.peer not in state.topology.network:
                 members = state.topology.group.get(rule.peer, SecurityGroup()).members
                 yield rule, self._addresses(_identifier(rule.peer), members, ip)
@@ -161,6 +163,8 @@ def _match(rule: Rule, ip: str, peers: str, *, peer: str, service: str) -> str:
         parts.append(f"{rule.protocol}.{service} == {rule.ports[0]}")
     elif rule.ports != ALL_PORTS:
         parts.append(f"{rule.ports[0]} <= {rule.protocol}.{service} <= {rule.ports[-1]}")
+    elif rule.icmp_type:
+        parts += (f"icmp4.{field} == {value}" for field, value in zip(("type", "code"), rule.icmp_type, strict=False))
     elif rule.protocol != "any":
-        parts.append(VRRP if rule.protocol == "vrrp" else rule.protocol)
+        parts.append(NUMBERED_PROTOCOLS.get(rule.protocol, rule.protocol))
     return " && ".join(parts)

@@ -7,7 +7,7 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.common.network_model.nics import derived_mac
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.trace import Packet, member_at
-from plasmacloud.prismnet.acls import VRRP
+from plasmacloud.prismnet.acls import NUMBERED_PROTOCOLS
 from plasmacloud.prismnet.config import run_tool, tls_flags
 
 
@@ -34,7 +34,7 @@ async def trace_flows(state: NetworkState, packet: Packet, tls: TlsFiles | None)
         f'inport == "{sender.interface}" && eth.src == {sender.mac} && ip.ttl == 64 && '
         f"eth.dst == {receiver.mac if receiver.network == sender.network else derived_mac(network.gateway)} && "
         f"{ip}.src == {packet.source} && {ip}.dst == {packet.destination} && "
-        + {"icmp": ping, "vrrp": VRRP}.get(packet.protocol, ports)
+        + {"icmp": ping, **NUMBERED_PROTOCOLS}.get(packet.protocol, ports)
     )
     flags = (f"--db={remotes}", "--no-friendly-names", *["--ct=new"] * 8, *tls_flags(tls))
     text = await run_tool(Path("/"), "ovn-trace", *flags, flow, timeout=5.0)

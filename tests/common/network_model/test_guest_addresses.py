@@ -165,3 +165,20 @@ def test_losing_ssh_over_ipv6_needs_confirmation_and_gaining_it_does_not(wanted)
     after = NetworkState({}, checked(STATE, wanted))
     assert lockouts(STATE, after) == ["a would no longer accept SSH at fd00:1::5 from 2001:db8::/32"]
     assert lockouts(after, STATE) == []
+
+
+@pytest.mark.parametrize(
+    ("rule", "match", "passes"),
+    [
+        ("icmp/8", "icmp4.type == 8", ["b a icmp"]),
+        ("icmp/3/4", "icmp4.type == 3 && icmp4.code == 4", []),
+        ("esp", "ip.proto == 50", ["b a esp", "b fd00:1::5 esp"]),
+    ],
+)
+def test_a_rule_selects_an_icmp_type_of_ipv4_or_esp(rule, match, passes):
+    state = NetworkState({}, checked(STATE, edited("group", "web", allow=(f"{rule} from lan",))))
+    matches = [row["match"] for ref, row in desired_rows(state).items() if ref.table == "ACL"]
+    assert any(each.endswith(match) for each in matches)
+    assert not any("ip6" in each and "icmp4" in each for each in matches)
+    packets = ("b a icmp", "b fd00:1::5 icmp", "b a esp", "b fd00:1::5 esp")
+    assert [it for it in packets if trace(state, make_packet(state, *it.split()))[-1].passes] == passes

@@ -12,7 +12,23 @@ from plasmacloud.common.network_model.topology_file import format_topology, read
 from plasmacloud.common.network_model.validation import checked
 from plasmacloud.prismnet.northbound import desired_rows
 
-SERVICES = st.sampled_from(["any", "icmp", "vrrp", "tcp", "udp/53", "tcp/1-65535", "tcp/9-1", "tcp/٣", "TCP/22"])
+SERVICES = st.sampled_from(
+    [
+        "any",
+        "icmp",
+        "icmp/8",
+        "icmp/3/4",
+        "icmp/256",
+        "esp",
+        "vrrp",
+        "tcp",
+        "udp/53",
+        "tcp/1-65535",
+        "tcp/9-1",
+        "tcp/٣",
+        "TCP/22",
+    ]
+)
 PEERS = st.sampled_from(["lan", "web", "10.0.0.0/8", "1.2.3.4", "::1", "::1%||1", '"', "web||1"]) | st.text(max_size=8)
 LINES = ["[network.a]", "[group.b]", "[[port]]", "[router]", "network = 1", 'subnet = "10.0.0.0/24"', "allow-out = []"]
 

@@ -77,7 +77,7 @@ KINDS: Final = {
             Field(
                 "allow",
                 "RULE",
-                "tcp/443, udp/10-20, icmp, vrrp or any; optionally: from CIDR|GROUP|NETWORK.",
+                "tcp/443, udp/10-20, icmp[/TYPE], vrrp, esp or any; optionally: from CIDR|GROUP|NETWORK.",
                 many="allow",
             ),
             Field("allow-out", "RULE", "Egress rule: like --allow, with `to`. Default: any.", many="allow-out"),

@@ -13,7 +13,7 @@ from plasmacloud.common.network_model.health import problems_of_host
 from plasmacloud.common.network_model.rules import ANYWHERE, Direction, parse_rule
 from plasmacloud.common.network_model.state import NetworkState
 
-_PORTLESS: Final = ("icmp", "vrrp")
+_PORTLESS: Final = ("icmp", "vrrp", "esp")
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -207,6 +207,8 @@ def _groups(state: NetworkState, member: str, packet: Packet, direction: Directi
     for name, group in groups.items():
         for text in group.allow if direction == "from" else group.allow_out:
             rule = parse_rule(text, direction)
+            if ":" in peer and rule.icmp_type:
+                continue
             subnets = state.peers6(rule, direction) if ":" in peer else state.peers(rule)
             if rule.covers(packet.protocol, packet.port) and any(ip_address(peer) in it for it in subnets):
                 return Step(True, f"the group {name} of {member} allows it {way}: {text}")

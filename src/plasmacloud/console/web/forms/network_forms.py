@@ -22,7 +22,7 @@ from plasmacloud.console.web.page_context import PageContext
 
 _ACTION: Final = "network.change"
 _RULES: Final = (
-    "One per line: tcp/443, udp/10-20, icmp, vrrp or any, optionally with '{}' and a CIDR, group or network."
+    "One per line: tcp/443, udp/10-20, icmp, vrrp, esp or any, optionally with '{}' and a CIDR, group or network."
 )
 
 
