@@ -18,6 +18,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, ProcessError, free_ports
 from plasmacloud.base.process_info import pid_namespace, processes_of, thread_states
 from plasmacloud.sandbox.network import both
+from plasmacloud.sandbox.network.cables import Cables
 from plasmacloud.sandbox.network.machines import Machines, machines_problem
 from support.wait import DEADLINE_S, wait_until, wait_until_async
 
@@ -119,6 +120,45 @@ def test_power_off_kills_everything_without_closing_connections(tmp_path: Path) 
             assert output(made, "b", "cat /proc/sys/kernel/random/boot_id") != boot
             program(made, "b", tmp_path, sys.executable, "-c", ECHO)
             await wait_for_echo(port)
+
+    asyncio.run(life())
+
+
+def test_a_power_cut_silences_the_second_link_too_and_the_next_boot_has_it_again(tmp_path: Path) -> None:
+    async def life() -> None:
+        async with machines(tmp_path) as (made, port):
+            made.add_network(1)
+            for caller in ("first", "second"):
+                (directory := tmp_path / caller).mkdir()
+                program(made, "b", directory, sys.executable, "-c", ECHO)
+                await wait_for_echo(port)
+                log = program(made, "a", directory, sys.executable, "-c", CALLER, made.address_on("b", 1)).log_path
+                await wait_until_async(lambda log=log: log.exists() and "answered" in log.read_text())
+                await made.power_off("b")
+                silences = log.read_text().count("silent")
+                await wait_until_async(lambda log=log, before=silences: log.read_text().count("silent") > before)
+                assert "closed" not in log.read_text()
+                await made.power_on("b")
+
+    asyncio.run(life())
+
+
+def test_an_unplugged_host_has_no_carrier_and_its_connections_continue_afterwards(tmp_path: Path) -> None:
+    async def life() -> None:
+        async with machines(tmp_path) as (made, port):
+            program(made, "b", tmp_path, sys.executable, "-c", ECHO)
+            await wait_for_echo(port)
+            log = program(made, "a", tmp_path, sys.executable, "-c", CALLER, made.address("b")).log_path
+            await wait_until_async(lambda: log.exists() and "answered" in log.read_text())
+            cables = Cables(made, ["b"])
+            await cables.unplug()
+            await wait_until_async(lambda: log.read_text().endswith("silent\n" * 2))
+            proof, answers = await cables.proof(), log.read_text().count("answered")
+            assert proof.landed, proof.text
+            await cables.plug()
+            await wait_until_async(lambda: log.read_text().count("answered") > answers)
+            too_late = await cables.proof()
+            assert (too_late.landed, too_late.with_carrier, too_late.frames > 0) == (False, ("b",), True)
 
     asyncio.run(life())
 

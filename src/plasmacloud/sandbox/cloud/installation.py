@@ -19,6 +19,7 @@ from plasmacloud.sandbox.cloud.plan import CloudPlan, MachinePlan
 from plasmacloud.sandbox.network.base import LOOPBACK
 
 _PREFIX: Final = "/plasmacloud/cluster/v1/"
+RESTART_DELAY_KEY: Final = "/plasmacloud/vmc/v1/failover/restart-delay"
 _DEBIAN_PACKAGE: Final = "/usr/lib/plasmacloud"
 
 
@@ -64,7 +65,7 @@ def write_config(cloud: CloudPlan, machine: MachinePlan, *, bootstrap: bool = Fa
 
 
 def store_records(cloud: CloudPlan) -> dict[str, str]:
-    """Return the keys and values that admit the machines to the cluster and, if the plan says so, close it."""
+    """Return the keys and values that admit the machines to the cluster, and those of the plan's settings."""
     records = {
         f"{_PREFIX}machines/{machine.name}": {
             "name": machine.name,
@@ -73,11 +74,14 @@ def store_records(cloud: CloudPlan) -> dict[str, str]:
             "roles": [role for role in machine.roles if role != "cluster"],
             "since_ns": time.time_ns(),
             **({"witness": True} if machine.witness else {}),
+            **({"second_address": second} if (second := machine.settings.get("second-address")) else {}),
         }
         for machine in cloud.machines
     }
     if cloud.is_closed:
         records[f"{_PREFIX}closed"] = {}
+    if cloud.restart_delay_s is not None:
+        records[RESTART_DELAY_KEY] = {"delay_s": cloud.restart_delay_s}
     return {key: msgspec.json.encode(value).decode() for key, value in records.items()}
 
 

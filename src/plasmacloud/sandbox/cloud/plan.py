@@ -19,6 +19,8 @@ LONG_TIMERS: Final = {
     "PLASMA_CHAINFIRE_SERVE_HEARTBEAT_INTERVAL": "250ms",
 }
 """A machine's environment for a starved computer. These timers still expire soon enough to test a failover."""
+NEW_RESTART_DELAY_S: Final = 15
+"""The restart delay that `plasma cluster init` gives a new cluster."""
 
 RoleTables = Mapping[str, Mapping[str, Any]]
 """The tables of a ``server.toml``, by role."""
@@ -71,11 +73,15 @@ class MachinePlan:
 
 @dataclass(frozen=True)
 class CloudPlan:
-    """A cloud, of which at least one machine has the store role. Without ``tls``, it is insecure and never closed."""
+    """A cloud, of which at least one machine has the store role. Without ``tls``, it is insecure and never closed.
+
+    Without ``restart_delay_s``, VMs restart as soon as their host's lease ends, as in a cluster from release 0.6.0.
+    """
 
     machines: tuple[MachinePlan, ...]
     tls: bool = True
     closed: bool = True
+    restart_delay_s: float | None = None
 
     @property
     def is_closed(self) -> bool:

@@ -138,6 +138,7 @@ class Machines(NamespaceNetwork):
         }
         self._boots = dict.fromkeys(hosts, 0)
         self._pids: dict[str, int] = {}
+        self._further_links: list[int] = []
         self.drives: Mapping[Path, int] = {}
         """The absolute mount point and the size of each in-memory drive. Set this before `open`.
 
@@ -189,6 +190,27 @@ class Machines(NamespaceNetwork):
         if done.returncode:
             raise ConfigError(f"`{script}` failed on {host}: {done.stderr.strip()}")
         return done.stdout
+
+    # -- further networks --------------------------------------------------------------------------------------
+
+    def add_network(self, link: int) -> None:
+        """Connect all hosts to a further switch. Cuts and power cuts apply to it too. Raises `ConfigError`."""
+        self._run(SWITCH, f"ip link add br{link} up type bridge")
+        self._further_links.append(link)
+        for host in self.hosts:
+            self._connect_further(host, link)
+
+    def address_on(self, host: str, link: int) -> str:
+        """Return a host's address on a numbered network. Network 0 is the one that all hosts have from the start."""
+        return f"10.77.{link}.{1 + self.hosts.index(host)}"
+
+    def port_on(self, host: str, link: int) -> str:
+        """Return the name of a host's switch port on a numbered network."""
+        return f"l{link}{self._port(host)}" if link else self._port(host)
+
+    def set_ports(self, hosts: Sequence[str], setting: str, link: int = 0) -> None:
+        """Change the hosts' switch ports with a setting of ``ip link``, such as ``down``. Raises `ConfigError`."""
+        self._run(SWITCH, "\n".join(f"ip link set {self.port_on(host, link)} {setting}" for host in hosts))
 
     # -- frame sizes -------------------------------------------------------------------------------------------
 
@@ -336,10 +358,28 @@ class Machines(NamespaceNetwork):
         self._pids[host] = child
         self._disconnect(host)
         super()._connect(host)
+        for link in self._further_links:
+            self._connect_further(host, link)
+
+    def _connect_further(self, host: str, link: int) -> None:
+        peer = f"name eth{link} address 02:00:00:00:{link:02x}:{1 + self.hosts.index(host):02x} netns {self.pid(host)}"
+        self._run(SWITCH, f"ip link add {self.port_on(host, link)} master br{link} up type veth peer {peer}")
+        self._run(
+            host,
+            f"ip link set eth{link} gso_max_segs 1 up; "  # Unsegmented packets would ignore the port's MTU.
+            f"ip address add {self.address_on(host, link)}/24 dev eth{link}; "
+            # A strict filter, which the host may inherit from this computer, would drop traffic that changes links.
+            "echo 2 > /proc/sys/net/ipv4/conf/all/rp_filter || true",
+        )
 
     def _disconnect(self, host: str) -> None:
-        """Delete the host's veth pair if it still exists, because the kernel removes it only asynchronously."""
-        self._run(SWITCH, f"ip link del {self._port(host)} 2>/dev/null || true")
+        """Delete the host's veth pairs if they still exist, because the kernel removes them only asynchronously."""
+        ports = (self.port_on(host, link) for link in (0, *self._further_links))
+        self._run(SWITCH, "; ".join(f"ip link del {port} 2>/dev/null || true" for port in ports))
+
+    def _all_ports(self, host: str) -> str:
+        ports = ", ".join(f'"{self.port_on(host, link)}"' for link in (0, *self._further_links))
+        return f"{{ {ports} }}"
 
 
 def _send(pid: int, signum: int) -> None:

@@ -181,7 +181,7 @@ class NamespaceNetwork(Network):
 
     async def _apply(self) -> None:
         rules = [
-            f'iifname "{self._port(way.src)}" oifname "{self._port(way.dst)}" counter drop '
+            f"iifname {self._all_ports(way.src)} oifname {self._all_ports(way.dst)} counter drop "
             f'comment "{way.src}>{way.dst}"'
             for way in sorted(self.ways | self.impaired.keys())
         ]
@@ -246,6 +246,10 @@ class NamespaceNetwork(Network):
 
     def _port(self, host: str) -> str:
         return f"v{1 + self.hosts.index(host)}"
+
+    def _all_ports(self, host: str) -> str:
+        """Return the nftables expression for the switch ports on which a cut blocks the host."""
+        return f'"{self._port(host)}"'
 
     def _enter(self, name: str, *, net: bool = True) -> tuple[str, ...]:
         user = ("--user", "--preserve-credentials") if self._with_user else ()
