@@ -174,7 +174,11 @@ def test_the_demo_adds_the_comparison_when_etcd_is_there(monkeypatch: pytest.Mon
     assert {plan.target for plan in plans} == {"chainfire"}
     no_etcd = [f"no comparison with {name}: not installed" for name in ("etcd", "etcd-tuned")]
     assert coverage.remarks == no_etcd
-    assert causes(coverage) == {"vmc/vm-power-cut": "no QEMU", f"{Val13.target}/val13": "no PostgreSQL"}
+    assert causes(coverage) == {
+        "vmc/vm-power-cut": "no QEMU",
+        "vmc/vm-cable-replug": "no QEMU",
+        f"{Val13.target}/val13": "no PostgreSQL",
+    }
 
 
 def test_vm_scenarios_run_first_and_name_a_missing_prerequisite(
@@ -192,10 +196,14 @@ def test_vm_scenarios_run_first_and_name_a_missing_prerequisite(
     monkeypatch.setattr(linux_suites, "guest_problem", lambda: None)
     (first, *_), _ = make_plans(request(targets=(), preset=DEMO))
     assert first.options["guest"] == "linux"
-    assert (first.target, first.scenario, first.trials) == ("vmc", "vm-power-cut", 3)
+    assert (first.target, first.scenario, first.trials) == ("vmc", "vm-power-cut", 2)
     plans, _ = make_plans(request(targets=("vmc",)))
     assert {plan.scenario: plan.trials for plan in plans} == {
         "vm-power-cut": 5,
+        "vm-power-cut-one-link": 5,
+        "vm-cable-replug": 3,
+        "vm-switch-reboot": 6,
+        "vm-neighbour-death": 4,
         "vm-power-cut-all": 4,
         "vm-migration-under-load": 5,
         "vm-host-death": 10,

@@ -79,6 +79,7 @@ class Story:
         self.options = {"vms": "2"}
         self.primary = "h1"
         self.more_events: list[Any] = []
+        self.files: dict[str, bytes] = {}
 
     def judge(self, directory: Path) -> ScenarioResult:
         """Write it down and have it judged."""
@@ -116,6 +117,8 @@ class Story:
         for vm, ring in self.rings.items():
             (directory / names.disk_file(1, vm)).write_bytes(gzip.compress(disk(ring)))
         (directory / names.console_file(1, "vm1", "h1")).write_text(self.console, newline="")
+        for name, content in self.files.items():
+            (directory / name).write_bytes(content)
         return judge_directory(directory)
 
     def _record_events(self, recorder: Recorder) -> None:

@@ -18,6 +18,8 @@ COLD_BYTES: Final = 1 << 20
 BOOT_SECTOR: Final = Path(__file__).with_name("scribe.bin").read_bytes()
 SLOW_BOOT_SECTOR: Final = BOOT_SECTOR.replace(b"\xb9\x09\x00", b"\xb9\x24\x00")
 """A scribe that writes every two seconds, for long runs. The changed instruction is ``mov cx, TICKS_PER_WRITE``."""
+SHUTDOWN_LINE: Final = b"!\n"
+"""What the guest prints when it shuts down."""
 _RECORD: Final = struct.Struct("<IHH")
 _REPORT: Final = struct.Struct("<IHHIHI")
 _LINE: Final = re.compile(rb"=([0-9A-F]{%d})\n" % (2 * _REPORT.size))

@@ -1,7 +1,8 @@
 # A boot sector that appends one sector to each of its first two disks, about twice a second.
 #
 # After each write it reads the sector back and prints a report in hexadecimal on the first serial port. It also prints
-# a report before its first write. `scribe.py` describes both formats. The ACPI power button switches it off.
+# a report before its first write. `scribe.py` describes both formats. The ACPI power button makes it print `!` and
+# switch off.
 #
 # Assemble:  as --32 -o scribe.o scribe.s && ld -m elf_i386 -Ttext 0x7C00 --oformat binary -o scribe.bin scribe.o
 
@@ -147,6 +148,10 @@ sleep:
         in      ax, dx
         test    ah, POWER_BUTTON >> 8
         jz      9f
+        mov     al, '!'
+        call    put
+        mov     al, '\n'
+        call    put
         mov     dx, PM1_CONTROL
         mov     ax, SLEEP_S5
         out     dx, ax

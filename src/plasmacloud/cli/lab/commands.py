@@ -141,7 +141,7 @@ def lab() -> None:
     multiple=True,
     metavar="NAME",
     help="val13x, partial-failures: run only this case; cluster-storm: draw only this operation or fault; "
-    "cluster-year: run only this part. Repeatable.",
+    "cluster-year: run only this part; cluster-ups: only this order. Repeatable.",
 )
 @option(
     "--store",

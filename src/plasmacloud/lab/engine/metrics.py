@@ -10,6 +10,8 @@ _WORDS = {
     "objects_rto_ms": "outage of objects (RTO)",
     "objects_rpo_ms": "unreplicated objects (RPO)",
     "running_ms": "VM running again",
+    "writing_ms": "writing again after the network's return",
+    "others_ms": "stall on other hosts",
     "detect_ms": "detected",
     "fence_ms": "fenced",
     "place_ms": "started",

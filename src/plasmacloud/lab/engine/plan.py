@@ -267,7 +267,8 @@ DEMO = Preset(
         "follower-kill": 2,
         "power-loss": 2,
         "val13": 1,
-        "vm-power-cut": 3,
+        "vm-power-cut": 2,
+        "vm-cable-replug": 1,
         "vm-power-cut-all": 2,
         "vm-migration-under-load": 3,
         "vm-host-death": 3,
@@ -277,7 +278,7 @@ DEMO = Preset(
     storm_s=5.0,
     shortened="demo run: few trials, leadership held for 6 s instead of 30 s",
     scenarios=BASIC,
-    suites=("vm-power-cut", "val13"),
+    suites=("vm-power-cut", "vm-cable-replug", "val13"),
 )
 
 RESILIENCE = Preset(
@@ -329,6 +330,7 @@ COMPLETE = Preset(
         "prismnet-processes": 10,
         "leader-kill": 20,
         "vm-power-cut": 10,
+        "vm-switch-reboot": 5,
         "vm-migration-under-load": 5,
     },
     hold_s=6.0,

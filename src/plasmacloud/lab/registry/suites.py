@@ -37,10 +37,16 @@ from plasmacloud.lab.targets.vmc.infrastructure_scenarios import (
     VmStorageCutOff,
 )
 from plasmacloud.lab.targets.vmc.lifecycle.scenario import VmLifecycle
-from plasmacloud.lab.targets.vmc.linux.scenarios import VmMigrationUnderLoad, VmPowerCut, VmPowerCutAll
+from plasmacloud.lab.targets.vmc.linux.scenarios import (
+    VmMigrationUnderLoad,
+    VmPowerCut,
+    VmPowerCutAll,
+    VmPowerCutOneLink,
+)
 from plasmacloud.lab.targets.vmc.linux.storage_scenarios import STORAGE_SUITES
 from plasmacloud.lab.targets.vmc.migration_scenarios import VmDrain, VmLiveMigration, VmMigrationFaults
 from plasmacloud.lab.targets.vmc.rbd.scenarios import RBD_SUITES
+from plasmacloud.lab.targets.vmc.room.scenarios import ROOM_SUITES
 from plasmacloud.lab.targets.vmc.scenarios import (
     VmAgentKill,
     VmHostCutOff,
@@ -60,6 +66,8 @@ if TYPE_CHECKING:
 
 _ALL: tuple[Suite, ...] = (
     VmPowerCut(),
+    VmPowerCutOneLink(),
+    *ROOM_SUITES,
     VmPowerCutAll(),
     VmMigrationUnderLoad(),
     VmHostDeath(),

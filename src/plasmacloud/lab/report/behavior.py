@@ -86,6 +86,7 @@ COMPONENTS: Final = (
         "The whole cluster",
         (
             "cluster-shutdown",
+            "cluster-ups",
             "cluster-upgrade",
             "cluster-upgrade-previous",
             "cluster-links",
@@ -303,11 +304,12 @@ def _times(result: Result) -> str:
 def _main(result: Result) -> list[str]:
     """Return the scenario's main distribution, which is the first that is not an outage phase or write latency.
 
-    For a Linux guest, the times until its VM runs and its client is served again are returned as well.
+    For a Linux guest, the times until its VM runs and its client is served again are returned as well, and so
+    is the stall of other hosts' guests.
     """
     names = [name for name in in_order(result.distributions) if result.distributions[name]]
     main = [name for name in names if name not in (*PARTS, "write_ms")][:1]
-    return [name for name in names if name in (*main, "running_ms", "client_ms")]
+    return [name for name in names if name in (*main, "running_ms", "client_ms", "others_ms")]
 
 
 def _seconds(value_ms: float) -> str:

@@ -132,6 +132,26 @@ def test_only_a_sufficient_cause_justifies_a_restart_or_a_full_copy(causes, rest
     assert causes.justify_copy("uuid") is copy
 
 
+CABLE, SWITCH = Harm.DISCONNECTS, Harm.DISCONNECTS | Harm.SHARED
+
+
+@pytest.mark.parametrize(
+    ("faults", "delay_s", "restart"),
+    [
+        ([(CABLE, 10)], 15, False),
+        ([(CABLE, 10)], 0, True),
+        ([(CABLE, 16)], 15, True),
+        ([(SWITCH, 155)], 15, False),
+        ([(SWITCH, 155)], 0, True),
+        ([(SWITCH, 30), (CABLE, 10)], 15, True),
+        ([(CABLE, 3), (Harm.SILENCES_HOST, 6)], 15, True),  # A frozen keeper may be killed, which is evidence.
+    ],
+)
+def test_an_outage_of_the_network_within_the_restart_delay_justifies_no_restart(faults, delay_s, restart):
+    causes = Causes([(harm, ["h1"], seconds) for harm, seconds in faults], restart_delay_s=delay_s)
+    assert causes.justify_restart("uuid", ["h1"], "host lost") is restart
+
+
 def test_starvation_does_not_excuse_a_crash():
     assert not Causes(starved=True).justify_restart("uuid", ["h1"], "ended by itself")
 

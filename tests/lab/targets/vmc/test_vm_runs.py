@@ -107,6 +107,15 @@ def test_disks_migrate_with_their_vms_and_leave_a_drained_host(tmp_path):
     assert_passed(run_lab(tmp_path / "evidence", "vm-storageless-migration", "--trials", 2))
 
 
+@pytest.mark.release("scenarios")
+def test_a_replugged_cable_and_a_rebooted_switch_restart_no_guest(tmp_path_factory):
+    run = run_together(tmp_path_factory, "vm-cable-replug", "vm-switch-reboot")
+    assert_passed(run, "vm-cable-replug")
+    assert_passed(run, "vm-switch-reboot")
+    assert "cable replugged: no guest was restarted" in run.text
+    run.reevaluate()
+
+
 @pytest.fixture(scope="module")
 def interrupted_on_etcd(tmp_path_factory):
     """A run on etcd that completes one scenario, and gets Ctrl-C while the next has frozen a host."""

@@ -255,6 +255,12 @@ class ClusterRig(OperatorRig):
         except CloudError as error:
             raise WaitTimeout(str(error)) from error
 
+    async def boot_machines(self) -> None:
+        """Switch all machines on, start `plasma server` on them, and wait for the store."""
+        for host in self.names:
+            await self.machines.power_on(host)
+        await self.boot_services()
+
     async def boot_services(self) -> None:
         """Start `plasma server` everywhere, as systemd would, and wait for the store."""
         for host in self.names:

@@ -24,6 +24,8 @@ from plasmacloud.lab.targets.cluster.scale_steps import drive_scale
 from plasmacloud.lab.targets.cluster.shutdown_steps import drive_shutdown
 from plasmacloud.lab.targets.cluster.upgrade.steps import drive_plain_upgrade, drive_upgrade
 from plasmacloud.lab.targets.cluster.upgrade.stored_data import SECOND_SITE
+from plasmacloud.lab.targets.cluster.ups_orders import UPS_ORDERS
+from plasmacloud.lab.targets.cluster.ups_steps import ORDERS, drive_ups
 from plasmacloud.lab.targets.vmc.scenarios import find_qemu
 from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.verify.checks import Check, Verdict, shorten
@@ -127,6 +129,26 @@ class ClusterShutdown(_ClusterSuite):
         await drive_shutdown(rig)
 
 
+class ClusterUps(_ClusterSuite):
+    name = "cluster-ups"
+    must_hold = (
+        "a UPS stops the machines up to 30 s apart, with or without the switch: every guest is shut down cleanly, "
+        "none is restarted meanwhile, and no write is lost"
+    )
+    checks = ("guests-shut-down", "no-restart", "machines-stop", "data")
+
+    def plan(self, request: "RunRequest") -> ScenarioPlan:
+        orders = [name for names in request.only for name in names.split(",")] or list(UPS_ORDERS)
+        if unknown := [name for name in orders if name not in UPS_ORDERS]:
+            raise ConfigError(
+                f"{self.name} has no order {unknown[0]!r}", hint=f"--only accepts {', '.join(UPS_ORDERS)}"
+            )
+        return msgspec.structs.replace(super().plan(request), options={ORDERS: ",".join(orders)})
+
+    async def steps(self, rig: ClusterRig) -> None:
+        await drive_ups(rig)
+
+
 class DisasterRecovery(_ClusterSuite):
     name = "disaster-recovery"
     must_hold = (
@@ -219,6 +241,7 @@ class ClusterOverload(_ClusterSuite):
 
 CLUSTER_SUITES = (
     ClusterShutdown(),
+    ClusterUps(),
     DisasterRecovery(),
     ClusterUpgrade(),
     ClusterUpgradeFromPrevious(),

@@ -7,6 +7,7 @@ _PROGRAM: Final = bytes.fromhex(
     "31c0 8ed8 8ec0 89d5"  # ds = es = 0; bp = the boot drive
     "b80102 bb007e b90200 b600 cd13"  # read sector 1 to 0x7e00
     "ba0206 b80001 ef"  # enable the ACPI power button
+    "baf803 b062ee b06fee ee b074ee b00aee"  # print "boot"
     "ba0006 fb"  # select the ACPI status register; sti
     "f4 ed f6c401 74f9"  # sleep until the button is pressed
     "b9b600 f4 e2fd"  # sleep for 182 clock ticks

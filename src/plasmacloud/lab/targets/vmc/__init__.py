@@ -6,6 +6,9 @@ lab enters an operator's commands on a further machine, `client`, and learns the
 records. With `--store etcd`, the supervisor runs etcd in the place of the store role. The machines inherit the
 variables of `LONG_TIMERS` from the lab. Set them only for scenarios whose fault lasts until the VMs have recovered.
 
+The scenarios of `room`, and the power cuts of `linux`, have the restart delay of a new cluster. The others test fencing
+and storage, and have none, so a VM restarts as soon as its host's lease ends.
+
 A role that a fault kills is restarted by its supervisor, with the usual backoff, unless the fault is a lasting outage.
 Any other exit of a role fails the check `completed`, even if the supervisor repairs it. The evidence has each machine's
 `server.toml` as a note in `events.jsonl`, and the logs as `logs/MACHINE-server.log` and `logs/MACHINE-ROLE.log`.

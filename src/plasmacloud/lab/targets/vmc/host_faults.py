@@ -19,6 +19,9 @@ _END_S = 30.0
 class HostFault(Fault[VmRig]):
     """A fault of the rig's ``victim``, with the steps that the VM suites take before and after it."""
 
+    hits_all = False
+    """Whether the fault hits the other hosts too."""
+
     async def prepare(self, rig: VmRig) -> None:
         """Set up before the first trial, once the VMs are writing."""
 

@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +33,7 @@ from plasmacloud.sandbox.network.machines import Machines
 
 _WAIT_S: Final = 120.0
 _POLL_S: Final = 0.05
+_SECOND_LINK: Final = 1
 _SMALL_DISK: Final = "2g"
 _FILLED_DISK: Final = "256m"
 """A small disk shrinks to this size before it is filled, to save memory."""
@@ -61,7 +63,8 @@ class Hosts:
         self._saved_bytes: dict[Path, int] = {}
         self.ceph: LocalCeph | None = None
         self.machines = Machines([*layout.servers, names.CLIENT, *[names.CEPH] * layout.ceph], self._logs, services)
-        self.cloud = LocalCloud(layout.cloud_plan(self.data, self.machines.address), self._logs, self.machines)
+        plan = layout.cloud_plan(self.data, self.machines.address, partial(self.machines.address_on, link=_SECOND_LINK))
+        self.cloud = LocalCloud(plan, self._logs, self.machines)
         self.exits = RoleExits(self.cloud)
         self.tls = self.cloud.plan.founder.tls
         """The certificate with which the lab reads the store."""
@@ -75,6 +78,8 @@ class Hosts:
 
     async def start(self) -> None:
         """Form the cloud, and wait until all roles are ready. Raises `WaitTimeout`."""
+        if self.layout.has_second_link:
+            self.machines.add_network(_SECOND_LINK)
         for name, server in self.cloud.servers.items():
             if name in self.layout.members and self.layout.etcd:
                 server.wrappers[STORE] = etcd_wrapper(self.cloud.plan, server.plan)

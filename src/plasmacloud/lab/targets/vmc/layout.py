@@ -13,6 +13,7 @@ from plasmacloud.sandbox.cloud.plan import (
     DEFAULT_ROLES,
     IDENTITY_PORT,
     LONG_TIMERS,
+    NEW_RESTART_DELAY_S,
     PEER_PORT,
     CloudPlan,
     MachinePlan,
@@ -55,6 +56,9 @@ class Layout:
     """Whether the pool is in a Ceph cluster on the machine `names.CEPH`."""
     witness: bool = False
     """Whether the third store member runs on `names.WITNESS` instead of the third host."""
+    has_restart_delay: bool = False
+    """Whether the cluster has the restart delay of a new cluster. Otherwise, VMs restart when the lease ends."""
+    has_second_link: bool = False
 
     @property
     def members(self) -> tuple[str, ...]:
@@ -69,8 +73,13 @@ class Layout:
     def pool_directory(self, data: Path, machine: str) -> Path:
         return data / "shared-pool" if self.shared else data / machine / POOL
 
-    def cloud_plan(self, data: Path, address_of: Callable[[str], str]) -> CloudPlan:
-        """Return the plan of the cloud, with each machine's files in a directory of its name below ``data``."""
+    def cloud_plan(
+        self, data: Path, address_of: Callable[[str], str], second_of: Callable[[str], str] = str
+    ) -> CloudPlan:
+        """Return the plan of the cloud, with each machine's files in a directory of its name below ``data``.
+
+        ``address_of`` and ``second_of`` return a machine's addresses on the first and the second link.
+        """
         timers = {name: os.environ[name] for name in LONG_TIMERS if name in os.environ}
         machines = []
         for name in self.servers:
@@ -93,7 +102,8 @@ class Layout:
                 sharing = {"shared": True, "data-dir": self.pool_directory(data, name)} if self.shared else {}
                 tables[POOL] = {"replicas": self.replicas, **sharing, **self.pool_settings}
             is_witness = name == names.WITNESS
+            settings = {"second-address": second_of(name)} if self.has_second_link else {}
             machines.append(
-                MachinePlan(name, address_of(name), data / name, tables, environment=timers, witness=is_witness)
+                MachinePlan(name, address_of(name), data / name, tables, settings, timers, witness=is_witness)
             )
-        return CloudPlan(tuple(machines))
+        return CloudPlan(tuple(machines), restart_delay_s=NEW_RESTART_DELAY_S if self.has_restart_delay else None)

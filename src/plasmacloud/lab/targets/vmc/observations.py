@@ -79,3 +79,11 @@ class StoreBack(msgspec.Struct, frozen=True):
     trial: int
     stood_still: tuple[str, ...]
     took_ms: float | None
+
+
+class Interruption(msgspec.Struct, frozen=True):
+    """An interruption of the network, which ended when its last port forwarded again."""
+
+    trial: int
+    began_ns: int
+    ended_ns: int

@@ -88,6 +88,8 @@ class VmHostDeath(Suite):
     replicas = 2
     pool_settings: ClassVar[Mapping[str, object]] = {}
     small_disks = False
+    has_restart_delay = False
+    has_second_link = False
 
     def fault(self) -> HostFault:
         return PowerCut()
@@ -134,6 +136,8 @@ class VmHostDeath(Suite):
             small_disks=self.small_disks,
             tracks_writes=self.fault().cuts_power,
             etcd=plan.options["store"] == "etcd",
+            has_restart_delay=self.has_restart_delay,
+            has_second_link=self.has_second_link,
         )
 
     def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:

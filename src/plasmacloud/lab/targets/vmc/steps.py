@@ -60,7 +60,7 @@ async def _trial(rig: VmRig, fault: HostFault, number: int, *, leader_too: bool)
         async for _ in Polling(rig.plan.allowing_stalls(0.0), _POLL_S):
             if await rig.move_store_leader(victim) == victim:
                 break
-    before = await rig.situation(victim)
+    before = await rig.situation(victim, *(host for host in names.HOSTS if fault.hits_all and host != victim))
     hit = rig.victim_vms
 
     rig.doing(f"{victim}: {fault.name}")

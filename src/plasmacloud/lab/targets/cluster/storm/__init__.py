@@ -30,9 +30,12 @@ requires that the `standbys` catch up. Those operations also crash the second si
 guests. A round with `restore-store` has no second site, because the model does not predict the roles in a restored
 store.
 
-The hosts' lease is 8 s. If `--only` names operations, no others are drawn, and likewise for faults. With Ceph, the
-steps for replicas, zones, sites, drives, pool files and the system disk are left out. Audits then read the volumes
-through the API, and RBD images and Ceph users count as leftovers.
+The hosts' lease is 8 s. A round with `cable-replug`, `switch-reboot` or `ups-shutdown` has the restart delay of a new
+cluster, and the other rounds have none.
+
+If `--only` names operations, no others are drawn, and likewise for faults. With Ceph, the steps for replicas, zones,
+sites, drives, pool files and the system disk are left out. Audits then read the volumes through the API, and RBD images
+and Ceph users count as leftovers.
 
 With `--released`, the cluster runs an earlier release, which refuses newer operations. If its system calls cannot be
 intercepted, the `disk-` faults are not injected, and power cuts only kill processes.

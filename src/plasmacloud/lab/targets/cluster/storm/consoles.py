@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from plasmacloud.guests.scribe import LOG_BYTES, Report, implied_reports, read_reports
+from plasmacloud.guests.scribe import LOG_BYTES, SHUTDOWN_LINE, Report, implied_reports, read_reports
 from plasmacloud.lab.targets.cluster.storm.deployment import MACHINE_DIRECTORIES, SECOND_SITE
 from plasmacloud.lab.targets.cluster.storm.model.disks import History
 
@@ -25,6 +25,7 @@ class Guest:
     hosts: dict[str, float] = field(default_factory=dict)
     """The monotonic time of its latest report on each host."""
     progress_s: float = 0.0
+    shutdowns: int = 0
 
     @property
     def host(self) -> str:
@@ -79,6 +80,7 @@ class Consoles:
             uuid = file.stem.rpartition("-")[2]
             is_rival = (uuid, file.parents[2].name) == (self.contested[:_UUID_DIGITS], SECOND_SITE)
             guest = self.guest(RIVAL if is_rival else uuid)
+            guest.shutdowns += content.count(SHUTDOWN_LINE)
             for report in read_reports(content):
                 if guest.boots and report.boot not in guest.boots and report.boot not in self._deleted_boots:
                     self.read_ceph(uuid)  # The previous guest's last writes come first.

@@ -82,6 +82,8 @@ class Deployment:
     machine_roles: Mapping[str, Sequence[str]] = _ROLES
     witness = ""
     """The name of the machine that is a witness, if there is one."""
+    restart_delay_s: float | None = None
+    """The cluster's restart delay, or None while it has never been set."""
 
     def __init__(
         self,
@@ -142,7 +144,8 @@ class Deployment:
             own = environment | drives if Equipment.DRIVES in equipment else environment
             address, is_witness = self.machines.address(name), name == self.witness
             plans.append(MachinePlan(name, address, self.directory / name, tables, {}, own, python, is_witness))
-        self.cloud = LocalCloud(CloudPlan(tuple(plans)), self.directory, self.machines, timeout_s=_TIMEOUT_S)
+        cloud_plan = CloudPlan(tuple(plans), restart_delay_s=self.restart_delay_s)
+        self.cloud = LocalCloud(cloud_plan, self.directory, self.machines, timeout_s=_TIMEOUT_S)
         self.servers = self.cloud.servers
         self._second_site = self._plan_second_site(environment) if SECOND_SITE in hosts else None
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -10,7 +11,7 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lab.targets.cluster.storm.api import Unavailable
 from plasmacloud.lab.targets.cluster.storm.audit import audit_contents
 from plasmacloud.lab.targets.cluster.storm.cleanup import delete_everything
-from plasmacloud.lab.targets.cluster.storm.faults import FAULTS
+from plasmacloud.lab.targets.cluster.storm.faults import CABLE_REPLUG, FAULTS, SWITCH_REBOOT
 from plasmacloud.lab.targets.cluster.storm.faults.cluster_fault import ClusterFault
 from plasmacloud.lab.targets.cluster.storm.faults.disks import OLD_DIRECTORY, save_directories
 from plasmacloud.lab.targets.cluster.storm.healing import heal
@@ -22,6 +23,8 @@ from plasmacloud.lab.targets.cluster.storm.monitors import follow_consoles, watc
 from plasmacloud.lab.targets.cluster.storm.operations import OPERATIONS
 from plasmacloud.lab.targets.cluster.storm.operations.backups import restore_backup
 from plasmacloud.lab.targets.cluster.storm.operations.identities import create_project
+from plasmacloud.lab.targets.cluster.storm.operations.machines import UPS_SHUTDOWN
+from plasmacloud.lab.targets.cluster.storm.operations.requests import follow_manual
 from plasmacloud.lab.targets.cluster.storm.operations.vms import (
     ensure_running,
     launch_vm,
@@ -31,6 +34,7 @@ from plasmacloud.lab.targets.cluster.storm.schedule import AUDIT, Step
 from plasmacloud.lab.targets.cluster.storm.service_load import ServiceLoad
 from plasmacloud.lab.targets.cluster.storm.standbys import audit_standbys
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, RoundFailed, Storm
+from plasmacloud.sandbox.cloud.plan import NEW_RESTART_DELAY_S
 from plasmacloud.verify.events import AnyEvent, FaultProof
 
 
@@ -86,6 +90,7 @@ class Round:
 
     async def _run_steps(self, steps: Sequence[Step]) -> None:
         storm = self._storm
+        await self._set_restart_delay(steps)
         await create_project(storm)
         for step in steps:
             if step.do != AUDIT and not step.vm.startswith("copy"):
@@ -105,6 +110,15 @@ class Round:
         await self._open_unread_copies()
         if self._load is not None:
             await self._load.audit(storm)
+
+    async def _set_restart_delay(self, steps: Sequence[Step]) -> None:
+        """Use a new cluster's delay if the round tests it. Otherwise, it would keep most faults from any failover."""
+        deployment = self._storm.deployment
+        is_tested = any(step.do in (CABLE_REPLUG, SWITCH_REBOOT, UPS_SHUTDOWN) for step in steps)
+        delay_s = NEW_RESTART_DELAY_S if is_tested and deployment.cloud.plan.founder.python == sys.executable else 0
+        if delay_s != (deployment.restart_delay_s or 0):
+            await follow_manual(self._storm, "cluster", "failover", "set", "--restart-delay", f"{delay_s}s")
+            deployment.restart_delay_s = delay_s
 
     async def _provide_vm(self, step: Step) -> None:
         if step.vm not in self._storm.disks:

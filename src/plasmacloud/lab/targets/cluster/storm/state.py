@@ -79,6 +79,8 @@ class Storm:
     """The `facts_by_uuid` at the time of the store's latest backup."""
     store_was_restored: bool = False
     boot_sector: bytes = BOOT_SECTOR
+    is_switch_rebooting: bool = False
+    """Whether the switch is away. That may outlast any deadline, so the time does not count."""
     release_faults: Callable[[], Awaitable[None]] = field(init=False, repr=False)
     """Starts the faults that the schedule has for the current operation. The `Round` sets it."""
 
@@ -146,7 +148,7 @@ class Storm:
             if not text or is_last:
                 return text
             await asyncio.sleep(pause_s)
-            left_s -= (time.monotonic() - began_s) / _slowdown()
+            left_s -= 0 if self.is_switch_rebooting else (time.monotonic() - began_s) / _slowdown()
             pause_s = _POLL_S if local else min(pause_s * 1.3, _SLOWEST_POLL_S)
 
     async def require(

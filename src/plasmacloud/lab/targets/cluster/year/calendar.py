@@ -8,7 +8,15 @@ MONTHS: Final = 12
 PATCH_DAY, TURNOVER, SNAPSHOTS, TRIM, BACKUPS = MONTHLY = "patch-day", "turnover", "snapshots", "trim", "backups"
 _STAGES: Final = ((PATCH_DAY,), (SNAPSHOTS, TRIM), (TURNOVER, BACKUPS))
 """The patch day precedes the others, so that the processes have done a month's work when they are measured."""
-YEARLY: Final = {"replace-machine": 2, "replace-drive": 4, "restore-vm": 7, "ups-shutdown": 10}
+YEARLY: Final = {
+    "replace-machine": 2,
+    "replace-drive": 4,
+    "cable-replug": 5,
+    "switch-reboot": 6,
+    "restore-vm": 7,
+    "ups-without-switch": 8,
+    "ups-shutdown": 10,
+}
 """The month of each event. Replacements come early, because they would erase what has accumulated on a machine."""
 POWER_CUT: Final = "power-cut"
 REFERENCE_VM: Final = "reference-vm"

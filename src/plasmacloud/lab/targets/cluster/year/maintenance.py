@@ -1,4 +1,4 @@
-"""What happens to the machines: updates, reboots, replacements and power failures."""
+"""What happens to the machines: updates, reboots, replacements, and failures of the network and the power."""
 
 import asyncio
 import time
@@ -9,13 +9,17 @@ from functools import partial
 from typing import Final
 
 from plasmacloud.base import pki
+from plasmacloud.lab.targets.cluster.storm.faults import CABLE_REPLUG, FAULTS, SWITCH_REBOOT
+from plasmacloud.lab.targets.cluster.storm.faults.cluster_fault import ClusterFault
 from plasmacloud.lab.targets.cluster.storm.faults.hosts import qemu_program
 from plasmacloud.lab.targets.cluster.storm.faults.machines import certificate_file, expire_certificate
 from plasmacloud.lab.targets.cluster.storm.healing import heal
-from plasmacloud.lab.targets.cluster.storm.operations.machines import dead, reboot, switch_off
+from plasmacloud.lab.targets.cluster.storm.operations.machines import dead, reboot, stop_on_ups_signal, switch_off
 from plasmacloud.lab.targets.cluster.storm.operations.recovery import boot_new_machine, boot_with_new_drive
 from plasmacloud.lab.targets.cluster.storm.operations.requests import follow_manual
+from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import Storm
+from plasmacloud.lab.targets.cluster.ups_orders import UPS_ORDERS
 from plasmacloud.lab.targets.cluster.year.calendar import POWER_CUT
 from plasmacloud.lab.targets.cluster.year.layout import require_layout
 from plasmacloud.lab.targets.cluster.year.observations import CERTIFICATE
@@ -24,6 +28,8 @@ from plasmacloud.verify.events import FaultInjected, FaultProof
 
 _CERTIFICATE_LEFT: Final = timedelta(days=100)
 """This is within the last third of a certificate's lifetime, in which its machine must renew it."""
+_SWITCH_REBOOTS: Final = ((5, 2), (30, 0), (120, 1))
+"""How long the switch is off, and the variant that makes a port 35 s late, 10 s late or punctual."""
 
 
 async def patch_day(year: Year) -> None:
@@ -86,18 +92,27 @@ async def _replace(year: Year, machine: str, boot: Callable[[Storm, str], Awaita
         await asyncio.to_thread(year.deployment.fill_drive, name)
 
 
-async def shut_down_on_ups_signal(year: Year) -> None:
-    """Stop all hosts at once, and boot them again. The guests boot once, but no disk may be copied."""
-    storm = year.storm
-    storm.causes.started |= storm.uuids
-    boots = {vm: len(storm.consoles.guest(disk.uuid).boots) for vm, disk in storm.disks.items()}
-    await switch_off(storm, *year.deployment.hosts)
-    for machine in year.deployment.hosts:
-        await year.deployment.power_on(machine)
-    await heal(storm)
-    for vm, disk in storm.disks.items():
-        count = len(storm.consoles.guest(disk.uuid).boots) - boots[vm]
-        storm.journal.check("restraint/restart", "" if count == 1 else f"{vm} booted {count} times after the shutdown")
+async def replug_cables(year: Year) -> None:
+    """Unplug each machine in turn. The model is not told, so any restart or full copy is a finding."""
+    for machine, seconds in zip(year.deployment.names, FAULTS[CABLE_REPLUG].durations_s, strict=True):
+        await _interrupt(year, Step(year.month, CABLE_REPLUG, for_s=seconds), machine)
+
+
+async def reboot_switch(year: Year) -> None:
+    """Reboot the switch three times, each time with another machine on the last port."""
+    for machine, (seconds, variant) in zip(year.deployment.names, _SWITCH_REBOOTS, strict=True):
+        await _interrupt(year, Step(year.month, SWITCH_REBOOT, variant=variant, for_s=seconds), machine)
+
+
+async def _interrupt(year: Year, step: Step, machine: str) -> None:
+    async with ClusterFault(step, machine, year.record).active(year.storm):
+        await asyncio.sleep(step.for_s)
+    await heal(year.storm)
+
+
+async def shut_down_on_ups_signal(year: Year, order: str) -> None:
+    """Stop all hosts, and boot them again. The guests boot once, but no disk may be copied."""
+    await stop_on_ups_signal(year.storm, UPS_ORDERS[order])
 
 
 async def cut_power(year: Year) -> None:

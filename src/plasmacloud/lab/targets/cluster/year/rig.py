@@ -2,7 +2,7 @@
 
 import contextlib
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Coroutine
 from functools import partial
 from typing import Final
 
@@ -28,7 +28,7 @@ from plasmacloud.lab.targets.cluster.year.store_usage import StoreMeter
 from plasmacloud.lab.targets.cluster.year.usage import measure_usage
 from plasmacloud.verify.events import Note
 
-_EVENTS: Final = {
+_EVENTS: Final[dict[str, Callable[[Year], Coroutine[None, None, None]]]] = {
     calendar.PATCH_DAY: maintenance.patch_day,
     calendar.TURNOVER: routine.turn_over,
     calendar.SNAPSHOTS: routine.rotate_snapshots,
@@ -38,7 +38,10 @@ _EVENTS: Final = {
     "replace-drive": maintenance.replace_drive,
     calendar.REPLACE_WITNESS: witness.replace_witness,
     "restore-vm": routine.restore_vm,
-    "ups-shutdown": maintenance.shut_down_on_ups_signal,
+    "cable-replug": maintenance.replug_cables,
+    "switch-reboot": maintenance.reboot_switch,
+    "ups-shutdown": partial(maintenance.shut_down_on_ups_signal, order="primary-last"),
+    "ups-without-switch": partial(maintenance.shut_down_on_ups_signal, order="dark-switch"),
     calendar.POWER_CUT: maintenance.cut_power,
 }
 _UNTIMED_LEASE_S: Final = 20

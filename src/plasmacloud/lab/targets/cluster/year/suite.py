@@ -30,8 +30,9 @@ class ClusterYear(DeploymentSuite):
 
     name = "cluster-year"
     must_hold = (
-        "a year of updates, reboots, backups and replacements restarts no guest, copies no disk without cause and "
-        "needs no command twice; resource usage levels off, and the aged cluster survives a power cut"
+        "a year of updates, reboots, backups, replacements and network outages restarts no guest, copies no disk "
+        "without cause and needs no command twice; resource usage levels off, and the aged cluster survives a "
+        "power cut"
     )
     default_trials = MONTHS
     parts: tuple[str, ...] = PARTS

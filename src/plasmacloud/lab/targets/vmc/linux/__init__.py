@@ -14,6 +14,8 @@ They run the *reference VM*:
 - Client: On a fourth machine. It sends ten requests a second over TCP, through `plasma vm forward`. While it gets no
   answer, it opens a new connection every 0.5 s.
 
+In `vm-power-cut`, each machine has a second link to a second switch, and a power cut silences both at the same instant.
+
 A power cut discards every write that was not synced. In `vm-power-cut-all`, the machine that stays off has the primary
 replica in odd trials and the secondary in even ones. It is switched on only after the trial has been measured and its
 disks have been inspected, because the next trial needs three machines. The other two start again at once; real machines

@@ -1,4 +1,4 @@
-"""The three scenarios with the Linux guest. If that guest cannot be built, they use the ticker and report it."""
+"""The scenarios with the Linux guest. If that guest cannot be built, they use the ticker and report it."""
 
 import dataclasses
 import functools
@@ -38,6 +38,7 @@ from plasmacloud.lab.targets.vmc.migration_scenarios import check_live_fence, ch
 from plasmacloud.lab.targets.vmc.paused_copy import PAUSES, copy_ms, pausing_qemu
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.scenarios import MIN_TICKS, VmHostDeath
+from plasmacloud.sandbox.cloud.plan import NEW_RESTART_DELAY_S
 from plasmacloud.verify.checks import Check
 
 if TYPE_CHECKING:
@@ -52,14 +53,9 @@ _RECOVERY_DEADLINE_S: Final = 300.0
 """When the lab stops waiting. On an overloaded computer, a healthy emulated guest can take two minutes to boot."""
 
 
-class VmPowerCut(VmHostDeath):
-    """Cuts the power of the machine that has both the VM and its primary replica."""
+class LinuxSuite(VmHostDeath):
+    """Base class of the suites with the Linux guest. By default, its host and its primary replica lose power."""
 
-    name = "vm-power-cut"
-    must_hold = (
-        "the machine with a VM and its primary replica loses power: the VM restarts on another one within seconds, "
-        "with every acknowledged write"
-    )
     default_trials = 5
     storages: tuple[str, ...] = names.HOSTS
     all_roles = True
@@ -214,7 +210,33 @@ class VmPowerCut(VmHostDeath):
         return headline(judgement, f"{cut} under a VM and its primary replica")
 
 
-class VmPowerCutAll(VmPowerCut):
+class VmPowerCut(LinuxSuite):
+    """Cuts the power of the machine that has both the VM and its primary replica. Its two links fall silent at once."""
+
+    name = "vm-power-cut"
+    must_hold = (
+        "the machine with a VM and its primary replica loses power: with two links, the VM runs on another one within "
+        "4.5 s, with every acknowledged write"
+    )
+    has_restart_delay = True
+    has_second_link = True
+    thresholds: ClassVar[dict[str, float]] = {**LinuxSuite.thresholds, "running_p50_ms": 4500}
+
+
+class VmPowerCutOneLink(VmPowerCut):
+    """The same power cut with one link, whose silence could also be a cable that is being replugged."""
+
+    name = "vm-power-cut-one-link"
+    must_hold = "the same power cut with one link: the VM waits for the restart delay, and runs within 20 s"
+    goes_first = False
+    has_second_link = False
+    thresholds: ClassVar[dict[str, float]] = {
+        **{name: limit + NEW_RESTART_DELAY_S * 1000 for name, limit in LinuxSuite.thresholds.items()},
+        "running_p50_ms": 20_000,
+    }
+
+
+class VmPowerCutAll(LinuxSuite):
     """Cuts the power of all three machines at once, and leaves one of them off."""
 
     name = "vm-power-cut-all"
@@ -224,6 +246,7 @@ class VmPowerCutAll(VmPowerCut):
     )
     default_trials = 4
     goes_first = False
+    has_restart_delay = True
     all_roles = False
     thresholds: ClassVar[dict[str, float]] = {
         "running_p50_ms": 25_000,
@@ -249,7 +272,7 @@ class VmPowerCutAll(VmPowerCut):
         return headline(judgement, f"all machines {cut} and one stayed off")
 
 
-class VmMigrationUnderLoad(VmPowerCut):
+class VmMigrationUnderLoad(LinuxSuite):
     """Live-migrates the VM while it commits transactions."""
 
     name = "vm-migration-under-load"

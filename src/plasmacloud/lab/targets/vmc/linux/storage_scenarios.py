@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from plasmacloud.lab.engine.run_request import RunRequest
 
 
-class VmDiskError(scenarios.VmPowerCut):
+class VmDiskError(scenarios.LinuxSuite):
     """Makes every write to a replica fail, or one sync, which loses its data as it does on Linux."""
 
     name = "vm-disk-error"

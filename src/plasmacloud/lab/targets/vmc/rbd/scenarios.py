@@ -14,7 +14,7 @@ from plasmacloud.lab.targets.vmc.linux.checks import check_one_guest
 from plasmacloud.lab.targets.vmc.linux.expectations import EXPECTATIONS, Expectation, check_expectations
 from plasmacloud.lab.targets.vmc.linux.headline import headline
 from plasmacloud.lab.targets.vmc.linux.observations import load_observations
-from plasmacloud.lab.targets.vmc.linux.scenarios import VmMigrationUnderLoad, VmPowerCut, guest_problem
+from plasmacloud.lab.targets.vmc.linux.scenarios import LinuxSuite, VmMigrationUnderLoad, guest_problem
 from plasmacloud.lab.targets.vmc.migration_faults import Migrate
 from plasmacloud.lab.targets.vmc.rbd.faults import FreezeAndWakeGuest
 from plasmacloud.lab.targets.vmc.rbd.rig import RbdRig
@@ -30,7 +30,7 @@ _MONITOR_COMMIT_MS: Final = 1000
 """Ceph's default ``paxos_propose_interval``. A migrating guest is paused until its source is on the blocklist."""
 
 
-class _OnCeph(VmPowerCut):
+class _OnCeph(LinuxSuite):
     """Base class of the suites whose only pool is in a Ceph cluster on a fourth machine."""
 
     goes_first = False
@@ -57,7 +57,7 @@ class RbdPowerCut(_OnCeph):
 
     name = "vm-rbd-power-cut"
     must_hold = "the host of a VM on Ceph loses power: the VM runs elsewhere within 6 s, with every acknowledged write"
-    thresholds: ClassVar[dict[str, float]] = {**VmPowerCut.thresholds, "running_max_ms": 6000}
+    thresholds: ClassVar[dict[str, float]] = {**LinuxSuite.thresholds, "running_max_ms": 6000}
 
     def fault(self) -> HostFault:
         return PowerCut()

@@ -6,6 +6,8 @@ an exception, because the machines are then discarded. `ClusterFault` runs a scr
 These faults need more explanation than their names give:
 
 - `blackout` cuts the power of all machines.
+- `cable-replug` and `switch-reboot` take the carrier away, whereas the `link-` faults only drop frames. After the
+  switch's reboot, one port may forward 10 or 35 s late.
 - `wrong-clock` shifts a machine's clock by up to 300 days. `wrong-clock-at-boot` and `expired-certificate` follow a
   power cut.
 - The `kill-` faults send SIGKILL or SIGTERM. `kill-agent` may hit the switch, and `kill-service` hits any role that has
@@ -59,6 +61,7 @@ class FaultKind(NamedTuple):
             raise NotApplicable(reason)
 
 
+CABLE_REPLUG, SWITCH_REBOOT = "cable-replug", "switch-reboot"
 _SERVICES: Final = tuple(f" {name} serve" for name in ("vm", "iam", "s3", "flaredb", "backup", "cluster"))
 _PROCESSES: Final = {
     # name: the command lines, the harm of a kill, and the harm of a freeze
@@ -98,9 +101,10 @@ FAULTS: Final[dict[str, FaultKind]] = {
         name: FaultKind(partial(disks.break_disk, action), Harm.DAMAGES_STORAGE)
         for name, action in _DISK_FAULTS.items()
     },
-    "link-down": FaultKind(links.disconnect, Harm.SILENCES),
+    "link-down": FaultKind(links.disconnect, Harm.DISCONNECTS),
+    CABLE_REPLUG: FaultKind(links.replug_cable, Harm.DISCONNECTS, (3, 5, 10)),
     "ceph-link-down": FaultKind(links.disconnect_from_ceph, Harm.SILENCES, (2.5, 14, 40)),
-    "link-one-way": FaultKind(links.one_way, Harm.SILENCES),
+    "link-one-way": FaultKind(links.one_way, Harm.DISCONNECTS),
     "link-partial": FaultKind(links.break_pair, Harm.SILENCES, everywhere=True),
     "link-flapping": FaultKind(links.flap, Harm.SILENCES, (6, 14)),
     "link-lossy": FaultKind(links.lose_packets, Harm.SILENCES, (6, 14)),
@@ -113,7 +117,9 @@ FAULTS: Final[dict[str, FaultKind]] = {
     ),
     "link-dying": FaultKind(links.flap_and_die, Harm.SILENCES, (14,)),
     "mtu-black-hole": FaultKind(links.drop_jumbo_frames, Harm.SILENCES, (6, 30), needs=Equipment.JUMBO_FRAMES),
-    "switch-reboot": FaultKind(links.reboot_switch, Harm.SILENCES, (6, 14), everywhere=True),
+    SWITCH_REBOOT: FaultKind(
+        links.reboot_switch, Harm.DISCONNECTS | Harm.SHARED, (5, 5, 5, 30, 30, 120), everywhere=True
+    ),
     "wrong-clock-at-boot": FaultKind(machines.boot_with_wrong_clock, Harm.POWER_CUT, (14,)),
     "expired-certificate": FaultKind(machines.boot_with_expired_certificate, Harm.POWER_CUT, (14,)),
     "broken-qemu": FaultKind(hosts.break_qemu, Harm.KILLS_GUESTS, (6, 30)),

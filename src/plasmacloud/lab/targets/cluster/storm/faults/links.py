@@ -13,12 +13,13 @@ from plasmacloud.lab.targets.cluster.storm.faults.repetition import repeating
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
 from plasmacloud.sandbox.network.base import DirectedLink, both, isolate
+from plasmacloud.sandbox.network.cables import Cables
 from plasmacloud.sandbox.network.impairment import Impairment
 
 _FLAP_S, _SLOW_FLAP_S = 1.5, 4.0
 _DIES_AFTER_S: Final = 5.0
 _STANDARD_MTU: Final = 1500
-_FIRST_PORTS_S, _LAST_PORT_S = 2.0, 10.0
+_LATE_PORTS_S: Final = (10, 0, 35)
 
 
 @asynccontextmanager
@@ -88,12 +89,30 @@ async def drop_jumbo_frames(storm: Storm, step: Step, machine: str) -> AsyncIter
 
 
 @asynccontextmanager
+async def unplugged(storm: Storm, machines: Sequence[str]) -> AsyncIterator[str]:
+    """Take the carrier away from these machines. Raises `NotApplicable` if one of them keeps it."""
+    cables = Cables(storm.deployment.machines, machines)
+    await cables.unplug()
+    if not (proof := await cables.proof()).landed:
+        await cables.plug()
+        raise NotApplicable(proof.text)
+    yield f"there is no carrier on {', '.join(machines)}"
+    storm.journal.write(f"    {(await cables.plug()).text}")
+
+
+def replug_cable(storm: Storm, step: Step, machine: str) -> AbstractAsyncContextManager[str]:
+    return unplugged(storm, [machine])
+
+
+@asynccontextmanager
 async def reboot_switch(storm: Storm, step: Step, machine: str) -> AsyncIterator[str]:
-    """Cut all links. The ports return over 12 s, and that of ``machine`` is the last."""
-    others = [name for name in storm.deployment.names if name != machine]
-    async with cut(storm, [link for name in others for link in isolate(name, storm.deployment.names)]):
-        yield "the links between all machines are cut"
-        await asyncio.sleep(_FIRST_PORTS_S)
-        async with storm.deployment.wiring:
-            await storm.deployment.machines.mend(link for name in others for link in isolate(name, others))
-        await asyncio.sleep(_LAST_PORT_S)
+    """Take all ports down. When they return, that of ``machine`` may have a carrier long before it forwards."""
+    late_s = step.pick(*_LATE_PORTS_S)
+    storm.is_switch_rebooting = True
+    try:
+        async with cut(storm, isolate(machine, storm.deployment.names)):
+            async with unplugged(storm, storm.deployment.names) as proof:
+                yield f"{proof}, and the port of {machine} will return {late_s} s after the others"
+            await asyncio.sleep(late_s)
+    finally:
+        storm.is_switch_rebooting = False

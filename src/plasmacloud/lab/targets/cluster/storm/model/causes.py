@@ -1,5 +1,6 @@
 """What has happened since the last audit that can justify a guest's restart or a full copy of a disk."""
 
+import math
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from enum import Flag, auto
@@ -18,7 +19,12 @@ class Harm(Flag):
     SILENCES_STORAGE = auto()
     DAMAGES_STORAGE = auto()
     DROPS_CACHE = auto()
+    ONLY_NETWORK = auto()
+    """The machine itself stays healthy, so nothing gives evidence of its death."""
+    SHARED = auto()
+    """All machines are interrupted, and the last returns within the time that late hosts get."""
     SILENCES = SILENCES_HOST | SILENCES_STORAGE
+    DISCONNECTS = SILENCES | ONLY_NETWORK
     POWER_CUT = KILLS_GUESTS | SILENCES | DROPS_CACHE
 
 
@@ -32,6 +38,7 @@ class Causes:
     moved: set[str] = field(default_factory=set)
     starved: bool = False
     """Whether the computer may have been too slow for the cluster's timers, which is an interruption of its own."""
+    restart_delay_s: float = 0
 
     def justify_restart(self, vm: str, hosts: Collection[str], stated_cause: str) -> bool:
         """Return whether a VM that was on these hosts had to restart. ``stated_cause`` is the cluster's reason."""
@@ -42,13 +49,20 @@ class Causes:
         if self.starved and stated_cause in ("host lost", "cut off from its disk"):
             return True
         # Faults on two machines can cost the store its quorum, and thereby every host its lease.
-        return self._seconds(Harm.SILENCES_HOST, hosts if len(self.faults) < 2 else None) > LEASE_S / 2
+        return self._seconds(Harm.SILENCES_HOST, hosts if len(self.faults) < 2 else None) > self._harmless_s()
 
     def justify_copy(self, vm: str) -> bool:
         """Return whether a VM's disk had to be copied in full."""
         if vm in self.moved or self.starved or self._seconds(Harm.DAMAGES_STORAGE):
             return True
         return self._seconds(Harm.SILENCES_STORAGE) > LEASE_S / 2
+
+    def _harmless_s(self) -> float:
+        """Return the longest silence of a host, in total, that must restart none of its guests."""
+        silences = [harm for harm, _, _ in self.faults if harm & Harm.SILENCES_HOST]
+        if not self.restart_delay_s or not all(harm & Harm.ONLY_NETWORK for harm in silences):
+            return LEASE_S / 2
+        return math.inf if all(harm & Harm.SHARED for harm in silences) else max(self.restart_delay_s, LEASE_S / 2)
 
     def _seconds(self, harm: Harm, hosts: Collection[str] | None = None) -> float:
         return sum(

@@ -2,12 +2,14 @@
 
 import asyncio
 import contextlib
+import itertools
 import sys
 import time
-from collections.abc import AsyncIterator
-from typing import NamedTuple
+from collections.abc import AsyncIterator, Sequence
+from typing import Final, NamedTuple
 
 from plasmacloud.base.tasks import run_all
+from plasmacloud.lab.targets.cluster.storm.faults.links import unplugged
 from plasmacloud.lab.targets.cluster.storm.healing import BOOT_S, heal, machines_return
 from plasmacloud.lab.targets.cluster.storm.inventory import (
     PAUSED,
@@ -28,6 +30,9 @@ from plasmacloud.lab.targets.cluster.storm.operations.vms import (
 )
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, RoundFailed, Storm
+from plasmacloud.lab.targets.cluster.ups_orders import DARK_S, UPS_ORDERS, UpsOrder
+
+UPS_SHUTDOWN: Final = "ups-shutdown"
 
 
 @contextlib.asynccontextmanager
@@ -91,10 +96,11 @@ async def reboot(storm: Storm, machine: str) -> None:
     storm.journal.write(f"    {machine} has booted")
 
 
-async def switch_off(storm: Storm, *machines: str) -> None:
+async def switch_off(storm: Storm, *machines: str, delays_s: Sequence[float] = (0,)) -> None:
     """Send SIGTERM to `plasma server` as systemd does, and cut each machine's power once it has exited."""
 
-    async def stop(machine: str) -> None:
+    async def stop(machine: str, delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
         process = storm.deployment.servers[machine].process
         was_ready = not storm.deployment.servers[machine].problems()  # A fault may have just restarted it.
         await process.stop_async(BOOT_S)
@@ -104,7 +110,7 @@ async def switch_off(storm: Storm, *machines: str) -> None:
         await storm.deployment.power_off([machine])
 
     storm.journal.write(f"    stopping {', '.join(machines)}")
-    await run_all(*map(stop, machines))
+    await run_all(*map(stop, machines, itertools.cycle(delays_s)))
 
 
 @operation("PATCH /v1/hosts/{name}", slow=True)
@@ -171,6 +177,36 @@ async def shut_down_cluster(storm: Storm, step: Step) -> None:
     storm.causes.started |= storm.uuids
     await follow_manual(storm, "cluster", "shutdown", "--yes")
     await follow_manual(storm, "cluster", "start")
+
+
+@operation(slow=True)
+async def ups_shutdown(storm: Storm, step: Step) -> None:
+    if not storm.deployment.restart_delay_s:
+        raise NotApplicable("an earlier release expects all machines to stop together")
+    await heal(storm)
+    await _resume_guests(storm)
+    await follow_manual(storm, "cluster", "migration", "set", "--on-host-stop", "migrate")
+    await stop_on_ups_signal(storm, step.pick(*UPS_ORDERS.values()))
+
+
+async def stop_on_ups_signal(storm: Storm, order: UpsOrder) -> None:
+    """Stop all hosts of a healthy cluster, and boot them again. Each running guest must shut down, and boot once."""
+    hosts = storm.deployment.hosts
+    storm.causes.started |= storm.uuids
+    storm.consoles.read()
+    running = (vm for vm in storm.disks if storm.facts[f"vm/{vm}"] == RUNNING)
+    guests = {vm: storm.consoles.guest(storm.disks[vm].uuid) for vm in running}
+    before = {vm: (len(guest.boots), guest.shutdowns) for vm, guest in guests.items()}
+    async with unplugged(storm, hosts) if order.is_switch_dark else contextlib.nullcontext():
+        await asyncio.sleep(DARK_S if order.is_switch_dark else 0)
+        await switch_off(storm, *hosts, delays_s=order.delays_s)
+    for machine in hosts:
+        await storm.deployment.power_on(machine)
+    await heal(storm)
+    for vm, guest in guests.items():
+        boots, was_shut_down = len(guest.boots) - before[vm][0], guest.shutdowns > before[vm][1]
+        storm.journal.check("restraint/restart", "" if boots == 1 else f"{vm} booted {boots} times after a UPS signal")
+        storm.journal.check("restraint/restart-unclean", "" if was_shut_down else f"{vm} was not shut down in time")
 
 
 class Outage(NamedTuple):

@@ -1,0 +1,92 @@
+"""The steps of ``cluster-ups``: a UPS stops the machines of a new cluster in several orders."""
+
+import asyncio
+import time
+from typing import Final
+
+from plasmacloud.base.tasks import run_all
+from plasmacloud.guests.ticker import find_flaws, read_disk
+from plasmacloud.lab.targets.cluster import slow_guest
+from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
+from plasmacloud.lab.targets.cluster.ups_orders import DARK_S, UPS_ORDERS, UpsOrder
+from plasmacloud.lab.targets.cluster.workloads import printed_ticks, until_ticking
+from plasmacloud.sandbox.network.cables import Cables
+from plasmacloud.verify.events import FaultInjected
+
+ORDERS: Final = "orders"
+"""The plan option that lists the orders."""
+_SLOW_VMS: Final = {f"web{number}": host for number, host in enumerate(NAMES, 1)}
+_TICKER: Final = "db"
+
+
+async def drive_ups(rig: ClusterRig) -> None:
+    rig.track_writes("store", "pool")
+    await rig.init_and_join(rig.roles_flag)
+    (image := rig.data / "slow.raw").write_bytes(slow_guest.IMAGE)
+    await rig.plasma("h1", "image", "import", image, "--as", "slow", "--no-cloud-init")
+    for vm in (*_SLOW_VMS, _TICKER):
+        await rig.plasma("h1", "vm", "launch", "slow" if vm in _SLOW_VMS else "ticker", vm, "--memory", "32MiB")
+    await _until_booted(rig, dict.fromkeys(_SLOW_VMS, 0))
+    shutdowns = dict.fromkeys(_SLOW_VMS, 0)
+    for name in rig.plan.options[ORDERS].split(","):
+        await _spread_guests(rig)
+        boots = _boots(rig)
+        await _stop_machines(rig, name, UPS_ORDERS[name])
+        restarted = [vm for vm, count in _boots(rig).items() if count != boots[vm]]
+        rig.observe("no-restart", f"{name}: {', '.join(restarted) or 'no guest'} booted meanwhile", ok=not restarted)
+
+        boots, printed, began_s = _boots(rig), printed_ticks(rig, _TICKER), time.monotonic()
+        await rig.boot_machines()
+        await until_ticking(rig, _TICKER)
+        rig.measure("rto_ms", began_s)
+        await _until_booted(rig, boots)
+        await rig.until_protected()
+        for file in await rig.current_replicas(_TICKER):
+            rig.count_writes(f"ticks after {name}", len(printed), len(find_flaws(read_disk(file), printed)))
+        for vm, before in shutdowns.items():
+            counts = [slow_guest.clean_shutdowns(it.read_bytes()) - before for it in await rig.current_replicas(vm)]
+            text = f"{name}: the replicas of {vm} count {counts} clean shutdowns"
+            rig.observe("guests-shut-down", text, ok=counts == [1, 1])
+            shutdowns[vm] += counts[0]
+
+
+async def _spread_guests(rig: ClusterRig) -> None:
+    await rig.until_protected()
+    for vm, host in _SLOW_VMS.items():
+        if (await rig.ask("h1", "vm", "show", vm))["host"] != host:
+            await rig.plasma("h1", "vm", "migrate", vm, "--to", host)
+
+
+async def _stop_machines(rig: ClusterRig, name: str, order: UpsOrder) -> None:
+    """Run `poweroff` on each machine at its time. A machine loses its power as soon as `plasma server` has exited."""
+
+    async def power_off(host: str, delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
+        signalled_s, process = time.monotonic() - began_s, rig.server(host).process
+        await process.stop_async(rig.plan.recovery_deadline_s)
+        text = f"{name}: {host} got SIGTERM after {signalled_s:.1f} s, and exited with status {process.returncode}"
+        rig.observe("machines-stop", f"{text} after {time.monotonic() - began_s:.1f} s", ok=process.returncode == 0)
+        async with power:
+            await rig.cut_power(host)
+
+    rig.progress.doing = f"stopping the machines: {name}"
+    rig.record(FaultInjected, fault=f"ups-{name}", nodes=NAMES)
+    if order.is_switch_dark:
+        await (cables := Cables(rig.machines, NAMES)).unplug()
+        await asyncio.sleep(DARK_S)
+        proof = await cables.proof()
+        rig.observe("machines-stop", f"{name}: {proof.text}", ok=proof.landed)
+    began_s, power = time.monotonic(), asyncio.Lock()
+    await run_all(*map(power_off, NAMES, order.delays_s))
+    rig.measure("shutdown_ms", began_s)
+
+
+def _boots(rig: ClusterRig) -> dict[str, int]:
+    return {vm: sum(console.count(b"boot") for console in rig.consoles(vm)) for vm in (*_SLOW_VMS, _TICKER)}
+
+
+async def _until_booted(rig: ClusterRig, before: dict[str, int]) -> None:
+    async def have_booted() -> bool:
+        return all(_boots(rig)[vm] > count for vm, count in before.items())
+
+    await rig.until("all guests have booted", have_booted)
