@@ -23,7 +23,7 @@ from plasmacloud.flaredb import records as metrics
 from plasmacloud.flaredb.operations import read_map, update_tenant
 from plasmacloud.lightningstor import records as objects
 from plasmacloud.vmc.model import records as vm_records
-from plasmacloud.vmc.model.failover_settings import LEASE_KEY
+from plasmacloud.vmc.model.failover_settings import LEASE_KEY, RESTART_DELAY_KEY
 from plasmacloud.vmc.model.host_selectors import HOST_TAGS
 from plasmacloud.vmc.model.migration_settings import AUTO_REPAIR_KEY, HOST_STOP_KEY, SETTINGS_KEY
 from plasmacloud.vmc.model.resync_rate import RESYNC_RATE_KEY
@@ -34,7 +34,15 @@ KINDS: Final = ("images", "vms", "objects", "buckets", "metrics")
 """The kinds of sources, in the order in which they are restored."""
 _VMC: Final = "/plasmacloud/vmc/"
 _S3: Final = "/plasmacloud/s3/"
-_VM_SETTINGS: Final = (LEASE_KEY, RESYNC_RATE_KEY, SETTINGS_KEY, HOST_STOP_KEY, AUTO_REPAIR_KEY, vm_records.ASK_KEY)
+_VM_SETTINGS: Final = (
+    LEASE_KEY,
+    RESTART_DELAY_KEY,
+    RESYNC_RATE_KEY,
+    SETTINGS_KEY,
+    HOST_STOP_KEY,
+    AUTO_REPAIR_KEY,
+    vm_records.ASK_KEY,
+)
 _KEPT_OF_OBJECTS: Final = (objects.ACCESS_KEYS, objects.BUCKETS, objects.WEBHOOKS)
 _KEPT_OF_METRICS: Final = tuple(map(str.encode, (metrics.TENANTS, metrics.SITES, metrics.DELETED, metrics.ABANDONED)))
 """A tenant's site record has the term with which it refuses the samples of an earlier primary."""

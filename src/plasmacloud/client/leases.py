@@ -59,6 +59,7 @@ class Lease:
         self.id = 0
         self.ttl_s = ttl_s  # the requested TTL, later replaced by the granted one
         self.store_id = 0  # the cluster ID of the last renewal; a lease can survive in a restored store
+        self.revision = 0  # the store's revision at the last renewal
         self.lost = asyncio.Event()
         self.lost_because = ""
         self._client = client
@@ -161,7 +162,7 @@ class Lease:
             log.debug("lease renewal failed", lease=f"{self.id:x}", problem=str(error))
             self._failed.set()
         else:
-            self.store_id = alive.header.cluster_id
+            self.store_id, self.revision = alive.header.cluster_id, alive.header.revision
             if not self.lost.is_set():
                 self._valid_until_s = max(self._valid_until_s, sent_s + alive.ttl_s)
         finally:

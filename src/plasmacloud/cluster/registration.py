@@ -151,9 +151,12 @@ async def keep_release_level(client: Client) -> None:
 
 
 async def keep_link_peers(client: Client, machine: Machine) -> None:
-    """Tell the link prober which machines the cluster has, until cancelled."""
+    """Tell the link prober which machines the cluster has, and publish which links work, until cancelled."""
     if (links := machine.links) is not None and links.is_running:
-        await _persist("cannot update the peers of the link probes", lambda: links.follow_machines(client), _LOOK_S)
+        await asyncio.gather(
+            _persist("cannot update the peers of the link probes", lambda: links.follow_machines(client), _LOOK_S),
+            links.publish_working_links(client),
+        )
 
 
 async def keep_leader_off_witness(client: Client, machine: Machine) -> None:

@@ -23,22 +23,29 @@ async def publish_conditions(
 
     ``current`` must not block. A source without conditions holds no lease and sends nothing to the store.
     """
+
+    def report() -> bytes:
+        return encode_report(conditions) if (conditions := tuple(current())) else b""
+
+    await publish_while_present(client, report_key(machine, source), report, poll_s)
+
+
+async def publish_while_present(client: Client, key: str, current: Callable[[], bytes], poll_s: float) -> None:
+    """Keep a key on a lease whenever ``current`` returns a value that is not empty, until cancelled."""
     while True:
         try:
-            if tuple(current()):
-                await _publish_until_healthy(client, report_key(machine, source), current, poll_s)
+            if current():
+                await _publish_until_empty(client, key, current, poll_s)
         except ClientError as error:
-            log.debug("cannot publish conditions; retrying", source=source, error=str(error))
+            log.debug("cannot publish a report; retrying", key=key, error=str(error))
         await asyncio.sleep(poll_s)
 
 
-async def _publish_until_healthy(
-    client: Client, key: str, current: Callable[[], Iterable[Condition]], poll_s: float
-) -> None:
+async def _publish_until_empty(client: Client, key: str, current: Callable[[], bytes], poll_s: float) -> None:
     published = b""
     async with client.lease(failure_timeout_s(LEASE_S)) as lease:
-        while not lease.lost.is_set() and (conditions := tuple(current())):
-            if (report := encode_report(conditions)) != published:
+        while not lease.lost.is_set() and (report := current()):
+            if report != published:
                 await client.put(key, report, lease=lease.id)
                 published = report
             await asyncio.sleep(poll_s)

@@ -2,7 +2,9 @@
 
 from vm_cluster import Cluster
 
-from plasmacloud.vmc.controller.reconciler import RECOVERY_S, Controller
+from plasmacloud.vmc.controller.reconciler import Controller
+from plasmacloud.vmc.controller.restart.absences import Observer
+from plasmacloud.vmc.controller.restart.rule import REJOIN_S
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.failover_settings import LEASE_KEY, SUSPENSION_KEY, LeaseSetting, Suspension
 
@@ -49,9 +51,9 @@ def test_a_host_that_is_confirmed_dead_fails_over_during_a_suspension() -> None:
 def test_hosts_get_time_to_regain_their_leases_after_an_outage() -> None:
     cluster = cluster_with_vm()
     returned_s = cluster.now_s
-    cluster.controller = Controller("h2", since_outage_s=lambda: cluster.now_s - returned_s)
+    cluster.controller = Controller("h2", observer=lambda: Observer(rejoined_ago_s=cluster.now_s - returned_s))
     cluster.lose("h1")
-    cluster.settle(RECOVERY_S - 0.1)
+    cluster.settle(REJOIN_S - 0.1)
     assert cluster.where() == {"web": "running h1"}
     cluster.settle(0.2)
     assert cluster.where() == {"web": "running h2"}
@@ -59,7 +61,7 @@ def test_hosts_get_time_to_regain_their_leases_after_an_outage() -> None:
 
 def test_a_controller_whose_host_never_regains_its_lease_still_fails_over() -> None:
     cluster = cluster_with_vm()
-    cluster.controller = Controller("h1", since_outage_s=lambda: 0.0)
+    cluster.controller = Controller("h1", observer=lambda: Observer(rejoined_ago_s=0.0))
     cluster.lose("h1")
-    cluster.settle(2 * RECOVERY_S)
+    cluster.settle(2 * REJOIN_S)
     assert cluster.where() == {"web": "running h2"}

@@ -10,7 +10,6 @@ from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.snapshot import SnapshotReader
 from plasmacloud.vmc.controller.drain import departures, plan_failover, progress
 from plasmacloud.vmc.controller.probation import STABLE_S
-from plasmacloud.vmc.controller.reconciler import Controller
 from plasmacloud.vmc.host.checks.system_disk import HUNG
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import STATE_PROCESS_DIED, Devices, Plugged
@@ -295,18 +294,6 @@ def test_a_host_that_alone_fails_to_start_a_vm_is_on_probation():
     cluster.guest_ends("new", "exit 1", ran=False)
     cluster.settle()
     assert [(each.machine, each.kind) for each in cluster.overview.conditions] == [("h2", "probation")]
-
-
-@pytest.mark.parametrize(("missing_after_s", "wait_s"), [(4, 26), (12, 0.2)])
-def test_only_hosts_that_have_not_returned_from_a_quorum_loss_get_the_long_grace(missing_after_s, wait_s):
-    cluster = Hosts()
-    quorum_s = cluster.now_s - missing_after_s
-    cluster.controller = Controller("h2", since_quorum_loss_s=lambda: cluster.now_s - quorum_s)
-    cluster.lose("h1")
-    cluster.settle(wait_s - 0.1)
-    assert cluster.where() == {"web": "running h1"}
-    cluster.settle(0.2)
-    assert cluster.where() == {"web": "running h2"}
 
 
 def test_a_dead_firmware_state_process_is_a_warning():

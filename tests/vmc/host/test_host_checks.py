@@ -7,13 +7,10 @@ import tempfile
 
 import pytest
 
-from plasmacloud.client import KeyValue
 from plasmacloud.vmc.host.checks.hypervisor import QemuCheck, check_kvm
 from plasmacloud.vmc.host.checks.periodic import HUNG_AFTER_POLLS, PeriodicCheck
-from plasmacloud.vmc.host.checks.store_outage import was_isolated
 from plasmacloud.vmc.host.checks.system_disk import HUNG, check_system_disk
 from plasmacloud.vmc.host.checks.uplinks import Link, UplinkCheck, read_links
-from plasmacloud.vmc.model.records import ALIVE
 from plasmacloud.vmc.qemu_programs import Qemu
 
 
@@ -88,13 +85,3 @@ def test_a_bridge_needs_one_uplink_with_a_carrier_unless_it_never_had_one():
         ["has lost the bridge br0"],
         [],
     ]
-
-
-@pytest.mark.parametrize(
-    ("own", "other", "isolated"), [((20, 20), (5, 5), True), ((4, 20), (5, 5), False), ((20, 20), (5, 15), False)]
-)
-def test_an_outage_was_local_if_another_lease_outlived_that_of_this_host(own, other, isolated):
-    leases = [
-        KeyValue((ALIVE + host).encode(), b"", *revisions, 1, 0) for host, revisions in (("h1", own), ("h2", other))
-    ]
-    assert was_isolated("h1", leases, revision=10) == isolated

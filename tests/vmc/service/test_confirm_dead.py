@@ -10,7 +10,7 @@ from scripted_plane import ScriptedPlane
 from vm_cluster import Cluster
 
 from plasmacloud.base.errors import ExitCode
-from plasmacloud.vmc.controller.reconciler import MANY_MARGIN_S
+from plasmacloud.vmc.controller.next_step import Rules
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.failover_settings import SUSPENSION_KEY
 from plasmacloud.vmc.model.records import ConfirmedDeath, HostLease
@@ -28,7 +28,7 @@ def test_a_confirmed_death_skips_the_failover_delay() -> None:
     cluster.settle()
     assert cluster.where() == {"a": "running h1", "b": "running h2", "c": "running h3"}
     cluster.lose("h1", "h2")
-    cluster.settle(after_s=MANY_MARGIN_S - 1)
+    cluster.settle(after_s=Rules().outage_without_delay_s - 1)
     assert cluster.where()["a"] == "running h1", "most hosts are missing: they may come back"
 
     confirm(cluster, "h1")

@@ -1,4 +1,4 @@
-"""`plasma cluster failover`: the cluster's lease, and suspending failover for planned work."""
+"""`plasma cluster failover`: the restart delay, the cluster's lease, and suspending failover for planned work."""
 
 import time
 
@@ -17,7 +17,7 @@ from plasmacloud.vmc.model.failover_settings import FailoverSettings
     cls=LazyGroup,
     epilog=examples(
         "plasma cluster failover show",
-        "plasma cluster failover set --lease 15s",
+        "plasma cluster failover set --restart-delay 15s",
         'plasma cluster failover suspend --for 30m --reason "new switch"',
     ),
 )
@@ -28,20 +28,30 @@ def failover() -> None:
 @failover.command(epilog=examples("plasma cluster failover show -o json"))
 @store_first_command
 def show(settings: CloudSettings) -> None:
-    """Show the cluster's lease, and whether failover is suspended."""
+    """Show the restart delay, the cluster's lease, and whether failover is suspended."""
     _request(settings)
 
 
-@failover.command("set", epilog=examples("plasma cluster failover set --lease 15s"))
-@option("--lease", type=Duration(), required=True, help="Longest interruption that moves no VM, from 2s to 1h.")
+@failover.command(
+    "set",
+    epilog=examples("plasma cluster failover set --restart-delay 15s", "plasma cluster failover set --lease 15s"),
+)
+@option("--restart-delay", type=Duration(), help="How long VMs wait for a silent host after its lease, from 0s to 1h.")
+@option("--lease", type=Duration(), help="How long a host may be silent before its lease ends, from 2s to 1h.")
 @store_first_command
-def set_lease(settings: CloudSettings, lease: float) -> None:
-    """Set the lease of all hosts, without restarting guests.
+def set_lease(settings: CloudSettings, lease: float | None, restart_delay: float | None = None) -> None:
+    """Set the restart delay or the lease of all hosts, without restarting guests.
 
-    A network interruption that is shorter than the lease moves no VM. In exchange, the VMs of a dead host restart
-    later: after the lease, a sixth of it, and 3 s. The setting overrides `plasma host run --lease`.
+    A network interruption that is shorter than the restart delay restarts no VM. VMs restart without the delay if
+    there is evidence that their host is dead, such as silence on two links. New clusters have a delay of 15s.
+
+    The lease decides when an unreachable host pauses its guests and loses its primary replicas. A longer lease
+    therefore also stalls other hosts' writes for longer. The setting overrides `plasma host run --lease`.
     """
-    _request(settings, lease_s=lease)
+    if lease is None and restart_delay is None:
+        raise click.UsageError("give --restart-delay, --lease or both")
+    given = {"lease_s": lease, "restart_delay_s": restart_delay}
+    _request(settings, **{name: value for name, value in given.items() if value is not None})
 
 
 @failover.command(epilog=examples("plasma cluster failover reset"))
@@ -78,7 +88,8 @@ def _request(settings: CloudSettings, **change: object) -> None:
     left_s = max(0, round((suspension.until_ns - time.time_ns()) / 1e9)) if suspension else None
     if settings.output != "table":
         details = {"reason": suspension.reason if suspension else "", "resumes_in_s": left_s}
-        emit({"lease_s": found.lease_s or None, "suspended": suspension is not None, **details}, settings.output)
+        timing = {"lease_s": found.lease_s or None, "restart_delay_s": found.restart_delay_s}
+        emit({**timing, "suspended": suspension is not None, **details}, settings.output)
         return
     state = "enabled"
     if suspension is not None:
@@ -86,3 +97,6 @@ def _request(settings: CloudSettings, **change: object) -> None:
         state += f" ({printable(suspension.reason.encode())})" if suspension.reason else ""
     click.echo(f"failover  {state}")
     click.echo(f"lease     {format_duration(found.lease_s) if found.lease_s else 'set by each host (default: 3s)'}")
+    delay_s = found.restart_delay_s
+    delay = "not set, so VMs restart when the lease ends" if delay_s is None else f"{delay_s}s before VMs restart"
+    click.echo(f"delay     {delay}")

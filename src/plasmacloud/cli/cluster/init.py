@@ -164,11 +164,13 @@ async def _set_defaults(client: "Client", machine: MachineConfig) -> None:
     """Write the settings that only new clusters get. Repeating the command on an existing one changes nothing."""
     from plasmacloud.client import Txn, missing, put
     from plasmacloud.cluster.records import AUTO_MEMBERS, MACHINES
+    from plasmacloud.vmc.model.failover_settings import NEW_RESTART_DELAY_S, RESTART_DELAY_KEY, RestartDelay
     from plasmacloud.vmc.model.migration_settings import AUTO_REPAIR_KEY, HOST_STOP_KEY, AutoRepair, HostStop
     from plasmacloud.vmc.model.records import ASK_KEY
 
     is_new = Txn().when(missing(MACHINES + machine.name), missing(HOST_STOP_KEY))
     is_new = is_new.then(put(ASK_KEY, "true"), put(AUTO_MEMBERS, ""))
+    is_new = is_new.then(put(RESTART_DELAY_KEY, RestartDelay(delay_s=NEW_RESTART_DELAY_S).record))
     await client.txn(
         is_new.then(put(HOST_STOP_KEY, HostStop.MIGRATE.record), put(AUTO_REPAIR_KEY, AutoRepair.FULL.record))
     )

@@ -53,6 +53,8 @@ class Peer:
         self.faults: tuple[LinkFault, ...] = ()
         self.carriers: dict[Network, Network] = {}
         """The network that should carry each network's traffic. It is empty until there is evidence."""
+        self.working: frozenset[Network] = frozenset()
+        """The networks on which the peer answers well enough to carry its traffic."""
         self.undecided = True
         """Whether the last round suggests a fault that more rounds must confirm."""
         self.link_failing = False
@@ -96,13 +98,14 @@ class Peer:
         if self._silent_since_s is not None and now_s - self._silent_since_s >= SILENT_S:
             fault = Fault.SILENT if self._ever_answered else Fault.UNANSWERED
             self.faults = (LinkFault(self.name, Network.CLUSTER, fault),)
-            self.invalid_certificate = False
+            self.invalid_certificate, self.working = False, frozenset()
             return
         evidence = [each for each in reversed(self._rounds) if each.answered]
         self.undecided = not last.answered or len(evidence) < _DOWN_ROUNDS
         paths = {each: self._judge_path(each, evidence, now_s) for each in Network if each in self.networks}
         self.faults = tuple(fault for fault, _ in paths.values() if fault is not None)
         if len(evidence) >= _DOWN_ROUNDS:
+            self.working = frozenset(network for network, (_, cost) in paths.items() if cost == _HEALTHY)
             self._choose_carriers({network: cost for network, (_, cost) in paths.items()}, now_s)
 
     def _judge_path(self, network: Network, evidence: list[Round], now_s: float) -> tuple[LinkFault | None, int]:

@@ -31,6 +31,8 @@ class Prober:
     def __init__(self, own: Addresses, peers: Mapping[str, Addresses], port: int = PROBE_PORT) -> None:
         self.peers = peers
         self.report = LinkReport()
+        self.working: tuple[str, ...] = ()
+        """The own addresses at which some peer answers."""
         self.invalid_certificate = False
         self._own, self._port = own, port
         self._followed: Mapping[str, Addresses] = {}
@@ -58,7 +60,7 @@ class Prober:
                 report = LinkReport(problem=f"cannot probe its links on UDP port {self._port}: {error}")
                 if report != self.report:
                     log.error("cannot probe the links; retrying", exc_info=True)
-                self.report = report
+                self.report, self.working = report, ()
                 self._stopping.wait(_RETRY_S)
 
     def _probe_until_stopped(self) -> None:
@@ -96,6 +98,8 @@ class Prober:
             for peer in self._schedule.peers.values()
             for fault in peer.faults
         )
+        working = {network for peer in self._schedule.peers.values() for network in peer.working}
+        self.working = tuple(address for network, address in self._own.items() if network in working)
         problem = self._detours.problem
         locked_out = tuple(peer.name for peer in self._schedule.peers.values() if peer.invalid_certificate)
         self.report = LinkReport(faults, problem and f"cannot switch links: {problem}", locked_out)

@@ -22,10 +22,13 @@ from plasmacloud.cluster.links.model import LinkReport, Network, addresses_by_ne
 from plasmacloud.cluster.links.prober import Prober
 from plasmacloud.cluster.links.stall_watch import StallWatch
 from plasmacloud.cluster.records import MachineRecord
+from plasmacloud.control.condition_publisher import publish_while_present
 from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.control.working_links import WORKING_LINKS, encode_working_links
 
 _FILE: Final = "link-addresses.json"
 _RESOLVE_EVERY_S: Final = 60.0
+_PUBLISH_POLL_S: Final = 0.25
 
 _Machines = dict[str, dict[Network, str]]
 
@@ -86,6 +89,12 @@ class LinkService:
                 self._prober.peers = {name: each for name, each in machines.items() if name != self._name}
                 await asyncio.to_thread(_write_addresses, self._run_dir, machines)
                 await mirror.changed(revision, timeout=_RESOLVE_EVERY_S)
+
+    async def publish_working_links(self, client: Client) -> None:
+        """Tell this machine's VM host which of several networks work, until cancelled."""
+        if (prober := self._prober) is not None and (self._second or self._storage):
+            key = WORKING_LINKS + self._name
+            await publish_while_present(client, key, lambda: encode_working_links(prober.working), _PUBLISH_POLL_S)
 
     async def _publish_own(self, client: Client, record: MachineRecord, stored: KeyValue) -> None:
         """Record the further addresses that this machine really uses, also after a restore of the store."""

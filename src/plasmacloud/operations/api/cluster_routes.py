@@ -56,6 +56,7 @@ class FailoverChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     lease_s: float | UnsetType | None = UNSET
     suspend_for_s: float | UnsetType | None = UNSET
     reason: str = ""
+    restart_delay_s: float | UnsetType = UNSET
 
 
 class MigrationPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -107,20 +108,24 @@ class ClusterRoutes(Controller):
 
     @get("/failover", summary="Get the failover settings", **_IN_STATE)
     async def get_failover(self, client: Client) -> FailoverSettings:
-        """Return the cluster's lease, and any suspension."""
+        """Return the cluster's lease and restart delay, and any suspension."""
         return await failover.read_settings(client)
 
-    @patch("/failover", summary="Set the lease, or suspend failover", **_CHANGE)
+    @patch("/failover", summary="Set the lease or restart delay, or suspend failover", **_CHANGE)
     async def change_failover(self, data: FailoverChange, client: Client) -> FailoverSettings:
-        """Make one of the two changes."""
+        """Change the lease, the restart delay or both, or else the suspension."""
         _note(data)
-        if (data.lease_s is UNSET) == (data.suspend_for_s is UNSET):
-            raise Problem(INVALID, "give either lease_s or suspend_for_s")
+        if (data.lease_s is UNSET and data.restart_delay_s is UNSET) == (data.suspend_for_s is UNSET):
+            raise Problem(INVALID, "give either lease_s or suspend_for_s; restart_delay_s may join or replace lease_s")
+        if isinstance(data.lease_s, float):
+            failover.lease_setting(data.lease_s)  # An invalid lease must not leave the other setting changed.
+        if data.restart_delay_s is not UNSET:
+            await failover.set_restart_delay(client, data.restart_delay_s)
         if data.lease_s is not UNSET:
             await failover.set_lease(client, data.lease_s)
         elif isinstance(data.suspend_for_s, float):
             await failover.suspend(client, for_s=data.suspend_for_s, reason=data.reason)
-        else:
+        elif data.suspend_for_s is None:
             await failover.resume(client)
         with after_commit():
             return await failover.read_settings(client)

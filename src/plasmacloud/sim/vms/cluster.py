@@ -8,6 +8,7 @@ from plasmacloud.client.ops import CompareTarget, Delete, Put, Txn
 from plasmacloud.client.types import KeyValue
 from plasmacloud.control.conditions import encode_report, report_key
 from plasmacloud.vmc.controller.reconciler import Controller
+from plasmacloud.vmc.controller.restart.absences import Observer
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE
 from plasmacloud.vmc.model.inventory import InventoryReader, Vm
@@ -85,7 +86,9 @@ class Cluster:
             self.open_pool()
 
     def new_controller(self) -> Controller:
-        self.controller = Controller("h1", wall_clock_ns=lambda: int(self.now_s * 1e9), here_s=lambda: self.here_s)
+        self.controller = Controller(
+            "h1", wall_clock_ns=lambda: int(self.now_s * 1e9), observer=lambda: Observer(self.here_s)
+        )
         return self.controller
 
     def put(self, key: str, record: msgspec.Struct) -> None:

@@ -26,6 +26,8 @@ def impatient() -> Controller:
 
 def _controller(start_within_s: float) -> Controller:
     rules = Rules(
+        lease_grace_s=0.0,
+        outage_without_delay_s=0.0,
         kill_within_s=0.0,
         lapse_s=0.0,
         backoff_s=(0.0,) * 5,
@@ -35,7 +37,7 @@ def _controller(start_within_s: float) -> Controller:
         restart_after_s=0.0,
         evacuation_retry_s=0.0,
     )
-    return Controller("h1", rules=rules, margin_s=0.0, many_margin_s=0.0, wall_clock_ns=lambda: 0)
+    return Controller("h1", rules=rules, wall_clock_ns=lambda: 0)
 
 
 class Mutant:

@@ -25,6 +25,7 @@ from plasmacloud.vmc.controller.ownership import OwnerEditor
 from plasmacloud.vmc.controller.placement import Choice, HostCapacity, place
 from plasmacloud.vmc.controller.replica_gate import hosts_with_disk
 from plasmacloud.vmc.controller.start_order import held_back
+from plasmacloud.vmc.model.failover_settings import FailoverSettings
 from plasmacloud.vmc.model.host_health import AGENT, affecting
 from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause, Event
@@ -46,12 +47,15 @@ class Evacuations:
         self._ages_s: dict[tuple[str, str, str], float] = {}
         self._resumes: ObservedDurations[str] = ObservedDurations(2 * _TICK_S)
         self._resuming_s: dict[str, float] = {}
+        self._restart_delay_s = 0
 
-    def observe(self, inventory: Inventory, now: Moment, *, lease_s: int, paused: bool) -> list[float]:
+    def observe(self, inventory: Inventory, now: Moment, *, settings: FailoverSettings, paused: bool) -> list[float]:
         """Measure how long each condition has lasted, and return the delays after which to look again.
 
-        ``lease_s`` is the cluster's lease setting: an interruption of that length silences an agent, but moves nothing.
+        An interruption as long as the cluster's lease silences an agent, but moves nothing. No guest is restarted for a
+        condition that is younger than the restart delay.
         """
+        self._restart_delay_s = settings.restart_delay_s or 0
         present = [
             (name, each.kind, each.subject, host.history.interruptions if host.history else 0)
             for name, host in inventory.hosts.items()
@@ -59,13 +63,13 @@ class Evacuations:
             if each.effect.includes(Effect.MIGRATE)
         ]
         self._ages_s = {
-            (name, kind, subject): age_s - (lease_s if kind == AGENT else 0)
+            (name, kind, subject): age_s - (settings.lease_s if kind == AGENT else 0)
             for (name, kind, subject, _), age_s in self._durations.look(() if paused else present, now.s).items()
         }
         resuming = [name for name, vm in inventory.vms.items() if vm.is_resuming] if present else []
         self._resuming_s = self._resumes.look(resuming, now.s)
         ages_s = (*self._ages_s.values(), *self._resuming_s.values())
-        counting = any(age_s < self._rules.unmanaged_s for age_s in ages_s)
+        counting = any(age_s < max(self._rules.unmanaged_s, self._restart_delay_s) for age_s in ages_s)
         return [_TICK_S if counting else _IDLE_TICK_S] if present else []
 
     def next_edit(
@@ -119,6 +123,7 @@ class Evacuations:
             return bool(reasons)  # The guest has not booted yet, so nothing is lost.
         if vm.spec.require_live_migration or vm.spec.paused:
             return False
+        reasons = [each for each in reasons if self._age_s(each) >= self._restart_delay_s]
         if any(each.kind == AGENT for each in reasons):
             delay_s = 0.0 if _has_lost_its_disk(inventory.hosts[vm.owner.host], vm) else self._rules.unmanaged_s
             return any(

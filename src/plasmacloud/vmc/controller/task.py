@@ -1,7 +1,6 @@
 """The controller as a task in each host's agent. One instance leads, and the others stand by."""
 
 import asyncio
-import math
 from collections.abc import Callable
 
 from plasmacloud.base.tasks import cancel_all
@@ -9,9 +8,11 @@ from plasmacloud.client import Client, ClientError, Mirror, RequestRefused, Stat
 from plasmacloud.control.cluster_level import MAINTENANCE
 from plasmacloud.control.loop import Companion, ElectedLoop
 from plasmacloud.vmc.controller.reconciler import Controller
+from plasmacloud.vmc.controller.restart.absences import Absences, Observer
+from plasmacloud.vmc.controller.restart.probes import KeeperProbes
 from plasmacloud.vmc.model.invariant_alerts import RETRY_REFUSED_S, raise_alert
 from plasmacloud.vmc.model.invariants import Violation
-from plasmacloud.vmc.model.records import CONTROLLER_ELECTION, PREFIX
+from plasmacloud.vmc.model.records import ALIVE, CONTROLLER_ELECTION, PREFIX
 
 _RETRY_S = 1.0
 
@@ -19,36 +20,46 @@ _RETRY_S = 1.0
 async def run_controller(
     client: Client,
     host_name: str,
-    here_s: Callable[[], float] = lambda: math.inf,
-    since_outage_s: Callable[[], float] = lambda: math.inf,
-    since_quorum_loss_s: Callable[[], float] = lambda: math.inf,
+    observer: Callable[[], Observer] = Observer,
     companion: Companion | None = None,
 ) -> None:
     """Campaign for leadership and run the VM controller while elected, until cancelled.
 
-    See `Controller` for the three clocks, and `ElectedLoop` for ``companion``.
+    See `Controller` for ``observer``, and `ElectedLoop` for ``companion``.
     """
-    maintenance, alerts = _MaintenanceLock(), _Alerts()
+    maintenance, alerts, probes = _MaintenanceLock(), _Alerts(), KeeperProbes()
+    controller = Controller(
+        host_name, observer=observer, probe=probes, in_maintenance=maintenance.is_held, on_violation=alerts.add
+    )
     loop = ElectedLoop(
         client,
         election=CONTROLLER_ELECTION,
         identity=host_name,
         companion=companion,
         prefixes=[PREFIX],
-        reconciler=Controller(
-            host_name,
-            here_s=here_s,
-            since_outage_s=since_outage_s,
-            since_quorum_loss_s=since_quorum_loss_s,
-            in_maintenance=maintenance.is_held,
-            on_violation=alerts.add,
-        ),
+        reconciler=controller,
     )
-    tasks = [asyncio.create_task(job) for job in (maintenance.watch(client), alerts.publish(client))]
+    jobs = maintenance.watch(client), alerts.publish(client), _follow_leases(client, controller.absences)
+    tasks = [asyncio.create_task(job) for job in jobs]
     try:
         await loop.run()
     finally:
         await cancel_all(*tasks)
+        await probes.close()
+
+
+async def _follow_leases(client: Client, absences: Absences) -> None:
+    """Tell the controller of each new lease, because it sees no records while it stands by."""
+    while True:
+        try:
+            async with client.mirror([ALIVE]) as mirror:
+                while True:
+                    revision = mirror.revision
+                    for key, lease in mirror.current.items():
+                        absences.note_lease(key.removeprefix(ALIVE), lease.mod_revision)
+                    await mirror.changed(revision)
+        except ClientError:
+            await asyncio.sleep(_RETRY_S)
 
 
 class _Alerts:

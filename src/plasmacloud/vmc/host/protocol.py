@@ -78,6 +78,8 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag_field="say", tag="view
     since_s: float = 0.0
     lease_lost: bool = False
     regained_s: float = 0.0
+    outage_revision: int = 0  # see `LeaseHolder.outage`
+    outage_ended_s: float = 0.0
     lease_ttl_s: int = 0  # of the current lease
     wanted_ttl_s: int = 0
     guests: tuple[GuestView, ...] = ()

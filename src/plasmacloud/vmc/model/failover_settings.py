@@ -2,8 +2,9 @@
 
 ::
 
-    /plasmacloud/vmc/v1/failover/lease       `LeaseSetting`   overrides each host's ``--lease``
-    /plasmacloud/vmc/v1/failover/suspension  `Suspension`     on a lease of the store, so that it ends by itself
+    /plasmacloud/vmc/v1/failover/lease          `LeaseSetting`  overrides each host's ``--lease``
+    /plasmacloud/vmc/v1/failover/restart-delay  `RestartDelay`  see `vmc.controller.restart.rule`
+    /plasmacloud/vmc/v1/failover/suspension     `Suspension`    on a lease of the store, so that it ends by itself
 """
 
 from collections.abc import Mapping
@@ -16,16 +17,31 @@ from plasmacloud.vmc.model.records import PREFIX
 
 FAILOVER: Final = PREFIX + "failover/"
 LEASE_KEY: Final = FAILOVER + "lease"
+RESTART_DELAY_KEY: Final = FAILOVER + "restart-delay"
 SUSPENSION_KEY: Final = FAILOVER + "suspension"
 
 MIN_LEASE_S: Final = 2
 MAX_LEASE_S: Final = 3600
+MAX_RESTART_DELAY_S: Final = 3600
+NEW_RESTART_DELAY_S: Final = 15
+"""The restart delay of a new cluster. It outlasts a replugged cable, and is about what a guest's reboot costs."""
 
 
 class LeaseSetting(msgspec.Struct, frozen=True, kw_only=True):
     """The TTL of every host's lease."""
 
     lease_s: Annotated[int, msgspec.Meta(ge=MIN_LEASE_S, le=MAX_LEASE_S)]
+
+
+class RestartDelay(msgspec.Struct, frozen=True, kw_only=True):
+    """How long the VMs of a silent host wait for it after its lease has ended."""
+
+    delay_s: Annotated[int, msgspec.Meta(ge=0, le=MAX_RESTART_DELAY_S)]
+
+    @property
+    def record(self) -> bytes:
+        """The value of `RESTART_DELAY_KEY`."""
+        return msgspec.json.encode(self)
 
 
 class Suspension(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,15 +52,20 @@ class Suspension(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FailoverSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings in force. ``lease_s`` is 0 if each host uses its own setting."""
+    """The settings in force.
+
+    ``lease_s`` is 0 if each host uses its own setting. ``restart_delay_s`` is null in a cluster that has never had a
+    restart delay, and so keeps the timing of release 0.6.0.
+    """
 
     lease_s: int = 0
     suspension: Suspension | None = None
+    restart_delay_s: int | None = None
 
 
 def failover_settings_in(view: Mapping[str, KeyValue]) -> FailoverSettings:
-    """Return the settings in a view of the store. An undecodable lease is ignored; an undecodable suspension counts."""
-    lease_s, suspension = 0, None
+    """Return the settings in a view of the store. Of the undecodable records, only the lease is ignored."""
+    lease_s, suspension, delay_s = 0, None, None
     if LEASE_KEY in view:
         try:
             lease_s = msgspec.json.decode(view[LEASE_KEY].value, type=LeaseSetting).lease_s
@@ -55,4 +76,9 @@ def failover_settings_in(view: Mapping[str, KeyValue]) -> FailoverSettings:
             suspension = msgspec.json.decode(view[SUSPENSION_KEY].value, type=Suspension)
         except msgspec.MsgspecError:
             suspension = Suspension()
-    return FailoverSettings(lease_s=lease_s, suspension=suspension)
+    if RESTART_DELAY_KEY in view:
+        try:
+            delay_s = msgspec.json.decode(view[RESTART_DELAY_KEY].value, type=RestartDelay).delay_s
+        except msgspec.MsgspecError:
+            delay_s = NEW_RESTART_DELAY_S
+    return FailoverSettings(lease_s=lease_s, suspension=suspension, restart_delay_s=delay_s)

@@ -150,6 +150,17 @@ class HostSetup(msgspec.Struct, frozen=True, kw_only=True):
     link_outages_s: dict[str, float | None] = {}  # by cause: how long a link failure lasts; None if indefinitely
 
 
+class HostLinks(msgspec.Struct, frozen=True):
+    """The NICs over which a host can keep its lease now, and its addresses on them."""
+
+    nics: tuple[str, ...] = ()
+    addresses: tuple[str, ...] = ()
+
+    @property
+    def are_redundant(self) -> bool:
+        return len(self.nics) > 1
+
+
 class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     """A host and its capabilities."""
 
@@ -182,6 +193,7 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     devices: dict[str, int] = {}  # by name: how many usable `host_devices` it has
     storage_devices: tuple[str, ...] = ()  # the names of those that are drives or storage controllers
     setup: HostSetup | None = None
+    links: HostLinks = HostLinks()
     stopping: bool = False  # this incarnation has been told to stop, and may have stopped; see `controller.host_stops`
     started_ns: int = 0
     # Only API clients read these constants.

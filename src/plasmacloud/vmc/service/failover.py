@@ -7,15 +7,19 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.control import cluster_level
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.failover_settings import (
     FAILOVER,
     LEASE_KEY,
     MAX_LEASE_S,
+    MAX_RESTART_DELAY_S,
     MIN_LEASE_S,
+    RESTART_DELAY_KEY,
     SUSPENSION_KEY,
     FailoverSettings,
     LeaseSetting,
+    RestartDelay,
     Suspension,
     failover_settings_in,
 )
@@ -36,9 +40,23 @@ async def set_lease(client: "Client", lease_s: float | None) -> None:
     if lease_s is None:
         await client.delete(LEASE_KEY)
         return
+    await client.put(LEASE_KEY, rewrite((await client.get(LEASE_KEY)).first, lease_setting(lease_s)))
+
+
+def lease_setting(lease_s: float) -> LeaseSetting:
+    """Return the record of a lease. Raises `ConfigError` if it is out of range."""
     if not MIN_LEASE_S <= lease_s <= MAX_LEASE_S or lease_s != int(lease_s):
         raise ConfigError("the lease must be a whole number of seconds between 2s and 1h")
-    await client.put(LEASE_KEY, rewrite((await client.get(LEASE_KEY)).first, LeaseSetting(lease_s=int(lease_s))))
+    return LeaseSetting(lease_s=int(lease_s))
+
+
+async def set_restart_delay(client: "Client", delay_s: float) -> None:
+    """Set how long the VMs of a silent host wait for it. Raises `ConfigError`, or `LevelError` during an upgrade."""
+    if not 0 <= delay_s <= MAX_RESTART_DELAY_S or delay_s != int(delay_s):
+        raise ConfigError("the restart delay must be a whole number of seconds between 0s and 1h")
+    await cluster_level.require(client, "restart-delay")
+    stored = (await client.get(RESTART_DELAY_KEY)).first
+    await client.put(RESTART_DELAY_KEY, rewrite(stored, RestartDelay(delay_s=int(delay_s))))
 
 
 async def suspend(client: "Client", *, for_s: float, reason: str = "") -> None:

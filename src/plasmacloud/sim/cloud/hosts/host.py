@@ -19,7 +19,7 @@ from plasmacloud.sim.kernel.descriptors import lookup
 from plasmacloud.sim.kernel.sockets import Socket
 from plasmacloud.vmc import qemu_programs
 from plasmacloud.vmc.host.agent import agent, guest_loop, registration
-from plasmacloud.vmc.host.checks import host_checks
+from plasmacloud.vmc.host.checks import host_checks, redundant_links
 from plasmacloud.vmc.host.config import AgentConfig, HostConfig, StoreConfig
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.keeper import agent_process, guest_process, keeper
@@ -37,6 +37,7 @@ from plasmacloud.vmc.storage.shared.tls import PoolTls
 
 _QEMU = qemu_programs.Qemu(system=Path("/qemu"), version=VERSION)
 _ACCELERATOR = "kvm"
+_CONSOLE_PORT = 7000
 
 
 class Host:
@@ -54,7 +55,7 @@ class Host:
             name=self.name,
             data_dir="/host",
             store=StoreConfig(endpoints=()),
-            console=f"{machine.address}:7000",
+            console=f"{machine.address}:{_CONSOLE_PORT}",
             cpus=8,
             memory_mib=memory_mib,
         )
@@ -94,7 +95,10 @@ class Host:
             agent=cast(Any, ChildProcess("agent", lambda: agent.run_agent(of_agent))),
             logs=cast(Any, SimpleNamespace(pipes={}, discard_overflow=_nothing)),
         )
-        self._keeper.run()
+        with Socket() as consoles:  # The controller probes this port.
+            consoles.bind((self.machine.address, _CONSOLE_PORT))
+            consoles.listen()
+            self._keeper.run()
 
     def start_qemu(self, order: Start, data_dir: DataDir, monitor_fd: int, *_others: object) -> ChildProcess:
         async def main() -> None:
@@ -147,6 +151,7 @@ def install(kernel: Kernel, hosts: Sequence[Host]) -> None:
         },
         guest_loop: {"GuestSandbox": _returning(SimpleNamespace(own_users=False, guest=lambda _, argv, *__: argv))},
         host_checks: {"QemuCheck": _returning(list), "UplinkCheck": _returning(list), "check_kvm": list},
+        redundant_links: {"read_addresses": dict, "read_links": list},
         disk_sockets: {"_connections_to": _returning(())},
     }
     for owner, attributes in substitutes.items():

@@ -17,6 +17,7 @@ from plasmacloud.client import ClientError
 from plasmacloud.client.leases import boottime_s
 from plasmacloud.control.cluster_level import keep_level
 from plasmacloud.control.condition_publisher import publish_conditions
+from plasmacloud.vmc.controller.restart.absences import Observer, Outage
 from plasmacloud.vmc.controller.task import run_controller
 from plasmacloud.vmc.host.agent.console_server import ConsoleServer
 from plasmacloud.vmc.host.agent.gateways import Gateways
@@ -31,11 +32,11 @@ from plasmacloud.vmc.host.agent.registration import Registration
 from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
 from plasmacloud.vmc.host.ceph.supervisor import supervise_pools
 from plasmacloud.vmc.host.checks.host_checks import HostChecks
-from plasmacloud.vmc.host.checks.store_outage import StoreOutages
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.passthrough.assignment import HostDevices
 from plasmacloud.vmc.host.progress.watch import ProgressWatch
+from plasmacloud.vmc.host.protocol import View
 from plasmacloud.vmc.host.qemu.capabilities import InstalledQemu
 from plasmacloud.vmc.host.usage.sampler import UsageSampler
 from plasmacloud.vmc.model.records import PREFIX
@@ -99,7 +100,6 @@ async def run_agent(config: AgentConfig) -> None:
             await guests.run()
 
         checks = HostChecks(config, qemu, keeper, plugged, devices)
-        outages = StoreOutages(client, config.host.name, lambda: keeper.view, lambda: registration.heartbeat.revision)
         parts = {
             "keeper watchdog": KeeperWatch(keeper, data_dir, config.host.lease_ttl_s).run,
             "lease support": LeaseSupport(config, client, keeper).run,
@@ -112,7 +112,7 @@ async def run_agent(config: AgentConfig) -> None:
             "health checks": lambda: registration.then(checks.run),
             "release level": lambda: registration.then(lambda: keep_level(client)),
             "store rollbacks": RollbackMarker(client).run,
-            "store outages": outages.run,
+            "links": registration.link_watch.run,
             "storage reachability": reach.run,
             "guests": look_after_guests,
             "guest progress": lambda: progress.run(guests.running_guests),
@@ -122,14 +122,7 @@ async def run_agent(config: AgentConfig) -> None:
             "Ceph pools": lambda: registration.then(lambda: supervise_pools(config, client, listener.getsockname()[0])),
             "networks": networks.run,
             "controller": lambda: registration.if_release_fits(
-                lambda: run_controller(
-                    client,
-                    config.host.name,
-                    lambda: boottime_s() - keeper.view.since_s,
-                    lambda: keeper.view.since_outage_s(boottime_s()),
-                    outages.since_s,
-                    track_tasks,
-                )
+                lambda: run_controller(client, config.host.name, lambda: _observer(keeper.view), track_tasks)
             ),
         }
         running = [asyncio.create_task(_persist(name, part)) for name, part in parts.items()]
@@ -139,6 +132,12 @@ async def run_agent(config: AgentConfig) -> None:
             for task in running:
                 task.cancel()
             await asyncio.wait(running)
+
+
+def _observer(view: View) -> Observer:
+    now_s = boottime_s()
+    outage = Outage(view.outage_revision, now_s - view.outage_ended_s if view.outage_ended_s else 0.0)
+    return Observer(now_s - view.since_s, view.since_outage_s(now_s), outage if view.outage_revision else None)
 
 
 async def _persist(name: str, part: Callable[[], Awaitable[None]]) -> None:

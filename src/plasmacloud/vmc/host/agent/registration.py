@@ -15,6 +15,7 @@ from plasmacloud.vmc.host.agent.networks import tunnel_address
 from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
 from plasmacloud.vmc.host.agent.tls import open_authority
 from plasmacloud.vmc.host.checks.heartbeat import Heartbeat
+from plasmacloud.vmc.host.checks.redundant_links import LinkWatch
 from plasmacloud.vmc.host.checks.setup import read_setup
 from plasmacloud.vmc.host.checks.uplinks import plain_bridges
 from plasmacloud.vmc.host.config import AgentConfig
@@ -55,6 +56,7 @@ class Registration:
         self._guest_ca = "" if authority is None else authority.certificate
         self._started_ns = time.time_ns()
         self.heartbeat = Heartbeat(client, config.host.name)
+        self.link_watch = LinkWatch(client, config.host.name, listen, reach.changed)
         self.done = asyncio.Event()
         self._release_fits = asyncio.Event()
         self._is_stopping = is_stopping
@@ -128,6 +130,7 @@ class Registration:
             devices=self._devices.counts,
             storage_devices=self._devices.storage_names,
             setup=read_setup(host),
+            links=self.link_watch.links,
             stopping=self._is_stopping(),
             started_ns=self._started_ns,
         )

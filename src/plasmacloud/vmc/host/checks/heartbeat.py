@@ -21,8 +21,6 @@ class Heartbeat:
         self._client = client
         self._key = report_key(host, HEARTBEAT_SOURCE)
         self._lease = 0
-        self.revision = 0
-        """The revision of the store at the latest renewal."""
 
     async def publish(self) -> None:
         """Write the key on a new lease. Raises `ClientError`."""
@@ -35,8 +33,7 @@ class Heartbeat:
         while True:
             try:
                 for _ in range(_RENEWALS_PER_READ):
-                    renewed = await self._client.lease_keep_alive(self._lease, timeout=_RENEW_EVERY_S)
-                    self.revision = renewed.header.revision
+                    await self._client.lease_keep_alive(self._lease, timeout=_RENEW_EVERY_S)
                     await asyncio.sleep(_RENEW_EVERY_S)
                 # A delayed write of an earlier attempt or agent may have moved the key to an abandoned lease.
                 stored = (await self._client.get(self._key, timeout=_RENEW_EVERY_S)).first

@@ -14,7 +14,7 @@ from plasmacloud.vmc.model.host_health import BRIDGE, UPLINK
 
 _LINK: Final = struct.Struct("BxHiII")  # struct ifinfomsg
 _RTM_GETLINK: Final = 18
-_IFLA_IFNAME, _IFLA_MASTER, _IFLA_LINKINFO, _IFLA_INFO_KIND = 3, 10, 18, 1
+_IFLA_IFNAME, _IFLA_LINK, _IFLA_MASTER, _IFLA_LINKINFO, _IFLA_LINK_NETNSID, _IFLA_INFO_KIND = 3, 5, 10, 18, 37, 1
 _IFLA_INFO_DATA, _IFLA_BR_VLAN_FILTERING = 2, 7
 _IFF_UP, _IFF_LOWER_UP = 0x1, 0x10000
 
@@ -30,6 +30,7 @@ class Link(NamedTuple):
     carrier: bool = True
     filters_vlans: bool = False
     settings: bytes = b""  # the netlink attributes that are specific to its kind
+    parent: int = 0  # the ``number`` of the interface below a VLAN, if that is in this network namespace
 
 
 def read_links() -> list[Link]:
@@ -59,6 +60,7 @@ def _parse_link(message: bytes) -> Link:
         up=bool(flags & _IFF_UP),
         carrier=bool(flags & _IFF_LOWER_UP),
         settings=info.get(_IFLA_INFO_DATA, b""),
+        parent=0 if _IFLA_LINK_NETNSID in attributes else struct.unpack("I", attributes.get(_IFLA_LINK, bytes(4)))[0],
         filters_vlans=any(bridge_settings.get(_IFLA_BR_VLAN_FILTERING, b"")),
     )
 

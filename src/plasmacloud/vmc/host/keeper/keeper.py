@@ -299,7 +299,7 @@ class Keeper:
 
     def _tell_all(self) -> None:
         """Broadcast the view if it has changed, then send the answers, so that the view already shows their effects."""
-        on_grants = self._guard.on_grants
+        on_grants, (outage_revision, outage_ended_s) = self._guard.on_grants, self._lease.outage
         view = protocol.View(
             incarnation=self._initial.incarnation,
             epoch=self._guard.epoch,
@@ -307,6 +307,8 @@ class Keeper:
             since_s=self._guard.since_s,
             lease_lost=self._guard.epoch > 0 and not self._guard.may_run and self._lease.lost,
             regained_s=self._guard.regained_s,
+            outage_revision=outage_revision,
+            outage_ended_s=outage_ended_s,
             lease_ttl_s=self._lease.ttl_s,
             wanted_ttl_s=self._lease.wanted_ttl_s,
             stopping=self._deadline.has_begun,

@@ -22,6 +22,8 @@ from plasmacloud.vmc.model.records import ALIVE, DEATHS, HostLease, decode_recor
 _AGAIN_AFTER_S = 0.25
 _GRACE_S = 2.0
 _LOOK_EVERY_S = 0.5
+_OUTAGE_S = 2.0
+"""An overload or a leader election can end a lease too, but the next one then follows sooner than this."""
 
 log = get_logger("keeper")
 
@@ -43,7 +45,7 @@ class LeaseHolder:
         inherited: HeldLease | None = None,
     ) -> None:
         self._inherited = inherited
-        self._follows = 0
+        self._follows = self._claim_revision = 0
         self._host = host
         self._ours = (incarnation, before)
         self._store = store
@@ -54,6 +56,8 @@ class LeaseHolder:
         self._successor: Lease | None = None  # the lease that the host's key is being moved to
         self._lease: Lease | None = None
         self._asked_s = boottime_s()
+        self._loss: tuple[int, float] | None = None  # while the lease is lost: its last revision, and since when
+        self._past_outage = 0, 0.0
         self.given_back = False
         self.generations = GenerationWatch()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -84,6 +88,15 @@ class LeaseHolder:
         """Whether the host has no lease at all, as opposed to one whose renewal is late."""
         lease = self._lease
         return self._inherited is None if lease is None else lease.lost.is_set()
+
+    @property
+    def outage(self) -> tuple[int, float]:
+        """The store's revision before the last long loss of the lease, and when that loss ended.
+
+        The revision is 0 if there was none, and the time is 0 while it lasts.
+        """
+        loss = self._loss
+        return (loss[0], 0.0) if loss is not None and boottime_s() >= loss[1] + _OUTAGE_S else self._past_outage
 
     def give_back(self) -> None:
         """Begin to revoke the lease, so that the host's VMs can be started elsewhere at once. See `gone`."""
@@ -130,9 +143,12 @@ class LeaseHolder:
                         if await self._claim(client, lease):
                             log.info("the host has its lease", host=self._host, lease=f"{lease.id:x}")
                             said = ""
-                            self._lease, self._inherited = lease, None
+                            revision, ended_s = self.outage
+                            self._past_outage = revision, ended_s or boottime_s()
+                            self._lease, self._inherited, self._loss = lease, None, None
                             while await self._until_over(lease):
                                 lease = await self._change_ttl(client, lease, current)
+                            self._loss = max(lease.revision, self._claim_revision), boottime_s()
                             log.warning("the host has lost its lease", host=self._host, lease=f"{lease.id:x}")
                 except ClientError as error:
                     if str(error) != said:
@@ -199,8 +215,8 @@ class LeaseHolder:
             if not found or decode_record(found[0].value, HostLease).incarnation in self._ours:
                 seen = found[0].mod_revision if found else 0
                 claim = Txn().when(mod_revision(key) == seen).then(*ours)
-                if (await client.txn(claim)).succeeded:
-                    self.name_taken = False
+                if (result := await client.txn(claim)).succeeded:
+                    self.name_taken, self._claim_revision = False, result.header.revision
                     before = self._inherited.id if self._inherited is not None else 0
                     self._follows = before if found and found[0].lease == before else 0
                     return True

@@ -1,0 +1,30 @@
+"""The addresses at which a machine with several networks currently exchanges link probes with other machines.
+
+The machine's cluster role keeps them at ``working-links/MACHINE`` on a lease, and its VM host reads them there.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from plasmacloud.client.types import KeyValue
+
+WORKING_LINKS: Final = "/plasmacloud/vmc/v1/working-links/"
+"""The key prefix. It lies in the range that a VM host watches."""
+
+
+class _Report(msgspec.Struct, frozen=True):
+    addresses: tuple[str, ...]
+
+
+def encode_working_links(addresses: Iterable[str]) -> bytes:
+    return msgspec.json.encode(_Report(tuple(sorted(addresses))))
+
+
+def decode_working_links(stored: KeyValue) -> tuple[str, ...]:
+    """Return the addresses of a report. An undecodable report vouches for none."""
+    try:
+        return msgspec.json.decode(stored.value, type=_Report).addresses
+    except msgspec.MsgspecError:
+        return ()

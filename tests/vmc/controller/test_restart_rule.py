@@ -1,0 +1,238 @@
+"""The VMs of a host without a lease restart on evidence, or after patience."""
+
+import math
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+from vm_cluster import Cluster
+
+from plasmacloud.vmc.controller.next_step import Rules
+from plasmacloud.vmc.controller.reconciler import Controller
+from plasmacloud.vmc.controller.restart.absences import Observer, Outage
+from plasmacloud.vmc.controller.restart.rule import Absence, Reason, Reply, restart_time
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.failover_settings import RESTART_DELAY_KEY, FailoverSettings, RestartDelay, Suspension
+from plasmacloud.vmc.model.records import HostLinks, HostRecord, Phase
+
+NEW, OLD = FailoverSettings(restart_delay_s=15), FailoverSettings()
+DARK = {"had_redundant_links": True, "reply": Reply.SILENT_ALONE}
+
+
+@pytest.mark.parametrize(
+    ("facts", "new_s", "reason", "old_s"),
+    [
+        ({}, 15, Reason.DELAY, 0.2),
+        ({"reply": Reply.SILENT_ALONE}, 15, Reason.DELAY, 0.2),
+        ({"confirmed_dead": True, "shared_outage_s": 0}, 0, Reason.CONFIRMED, 0),
+        ({"reply": Reply.REFUSES}, 0.2, Reason.KEEPER_GONE, 0.2),
+        ({"reply": Reply.REFUSES, "shared_outage_s": 0}, 0.2, Reason.KEEPER_GONE, 30),
+        ({"reply": Reply.REFUSES, "shared_outage_s": 0, "observer_started_s": -2}, 60, Reason.SHARED_OUTAGE, 30),
+        (DARK, 0.2, Reason.LINKS_SILENT, 0.2),
+        (DARK | {"reply": Reply.ANSWERS}, 15, Reason.DELAY, 0.2),
+        (DARK | {"reply": Reply.SILENT}, 15, Reason.DELAY, 0.2),
+        (DARK | {"is_alone": False}, 15, Reason.DELAY, 0.2),
+        (DARK | {"observer_started_s": -4}, 15, Reason.DELAY, 0.2),
+        (DARK | {"observer_rejoined_s": -3}, 15, Reason.DELAY, 2),
+        (DARK | {"shared_outage_s": -3}, 57, Reason.SHARED_OUTAGE, 27),
+    ],
+)
+def test_the_time_of_a_restart_with_a_delay_and_in_a_cluster_that_never_had_one(facts, new_s, reason, old_s):
+    absence = Absence(since_s=0, **facts)
+    assert restart_time(absence, NEW, Rules()) == (new_s, reason)
+    assert restart_time(absence, OLD, Rules()).at_s == old_s
+
+
+_PAST = st.just(-math.inf) | st.floats(-100, 100)
+ABSENCES = st.builds(
+    Absence,
+    since_s=st.just(0.0),
+    confirmed_dead=st.just(False),
+    had_redundant_links=st.booleans(),
+    is_alone=st.booleans(),
+    reply=st.sampled_from(Reply),
+    reachable_again_s=_PAST,
+    shared_outage_s=_PAST,
+    observer_rejoined_s=_PAST,
+    observer_started_s=_PAST,
+)
+
+
+@given(ABSENCES, st.integers(0, 3600), st.sampled_from((0, 2, 15)))
+def test_only_evidence_shortens_the_delay_and_only_a_suspension_waits_forever(absence, delay_s, lease_s):
+    settings = FailoverSettings(lease_s=lease_s, restart_delay_s=delay_s)
+    at_s, _ = restart_time(absence, settings, Rules())
+    is_dark = absence.had_redundant_links and absence.is_alone and absence.reply is Reply.SILENT_ALONE
+    assert 0 < at_s <= 100 + max(60, delay_s)
+    assert at_s >= delay_s or absence.reply is Reply.REFUSES or is_dark
+    assert at_s >= absence.shared_outage_s + 60 or absence.reply is Reply.REFUSES
+    assert restart_time(absence, replace(settings, suspension=Suspension()), Rules()).at_s == math.inf
+
+
+class Room(Cluster):
+    """A new cluster with the VM web on h1, and the controller on h2. Its probes get ``reply``."""
+
+    def __init__(self, hosts=3, *, delay_s=15, nics=("eno1",)):
+        self.reply, self.outage, self.probes = Reply.SILENT_ALONE, None, 0
+        super().__init__(hosts, alike=True)
+        if delay_s is not None:
+            self.put(RESTART_DELAY_KEY, RestartDelay(delay_s=delay_s))
+        record = records.decode_record(self.store.view[records.HOSTS + "h1"].value, HostRecord)
+        self.put(records.HOSTS + "h1", replace(record, links=HostLinks(nics)))
+        self.launch("web")
+        self.settle()
+        self.generation = self.owner("web").generation
+
+    def new_controller(self):
+        self.controller = Controller("h2", observer=self._observer, probe=self._probe)
+        return self.controller
+
+    def _observer(self):
+        ago_s = self.now_s - self.outage[1] if self.outage else math.inf
+        return Observer(rejoined_ago_s=ago_s, outage=self.outage and Outage(self.outage[0], ago_s))
+
+    def _probe(self, absent, _others):
+        self.probes += 1
+        return dict.fromkeys(absent, self.reply)
+
+    def reboot_switch(self, *returning):
+        """All keepers give up their leases, which the store extends, and these hosts replace theirs in time."""
+        self.outage = self.store.revision, self.now_s + 30
+        self.now_s += 30.1
+        for host in returning:
+            self.lease(host)
+
+    def has_restarted(self, after_s):
+        self.settle(after_s)
+        return self.owner("web").generation != self.generation
+
+    def restarts_after(self, wait_s):
+        return not self.has_restarted(wait_s - 0.15) and self.has_restarted(0.2)
+
+
+def test_a_host_that_returns_within_the_delay_keeps_its_guest_each_time():
+    room = Room()
+    for _ in range(5):
+        room.lose("h1")
+        assert not room.has_restarted(14.9)
+        room.lease("h1")
+        assert not room.has_restarted(1)
+    assert room.where() == {"web": "running h1"}
+    room.lose("h1")
+    assert room.restarts_after(15)
+
+
+@pytest.mark.parametrize(
+    ("nics", "reply", "wait_s"),
+    [(("a",), Reply.REFUSES, 0.2), (("a", "b"), Reply.SILENT_ALONE, 0.2), (("a", "b"), Reply.ANSWERS, 15)],
+)
+def test_a_new_controller_finds_the_same_evidence(nics, reply, wait_s):
+    room = Room(nics=nics)
+    room.reply = reply
+    room.lose("h1")
+    room.new_controller()
+    assert room.restarts_after(wait_s)
+
+
+def test_a_host_that_has_booted_again_ends_the_delay():
+    room = Room()
+    room.lose("h1")
+    assert not room.has_restarted(5)
+    room.boot("h1")
+    assert room.has_restarted(0)
+
+
+def test_a_machine_that_answers_at_the_last_moment_gets_time_for_its_lease():
+    room = Room()
+    room.lose("h1")
+    room.settle(14)
+    room.reply = Reply.ANSWERS
+    assert room.restarts_after(5)
+
+
+def test_silence_after_an_answer_is_no_evidence():
+    room = Room(nics=("a", "b"))
+    room.reply = Reply.ANSWERS
+    room.lose("h1")
+    room.settle(1)
+    room.reply = Reply.SILENT_ALONE
+    assert room.restarts_after(14)
+
+
+def test_redundant_links_are_no_evidence_if_another_host_fell_silent_too():
+    room = Room(5, nics=("a", "b"))
+    room.launch("db")
+    room.settle()
+    room.lose("h1", room.owner("db").host)
+    assert room.restarts_after(15)
+
+
+@pytest.mark.parametrize(("delay_s", "wait_s"), [(15, 60), (0, 60), (90, 90 + 3), (None, 30)])
+def test_a_late_host_gets_its_time_after_a_switch_reboot_also_under_a_new_controller(delay_s, wait_s):
+    room = Room(delay_s=delay_s, nics=("a", "b"))
+    room.reboot_switch("h2", "h3")
+    room.settle(3)
+    room.lose("h1")
+    assert not room.has_restarted(17)
+    if delay_s != 90:
+        room.new_controller()
+    assert not room.has_restarted(wait_s - 20.5)
+    assert room.has_restarted(0.6)
+
+
+@pytest.mark.parametrize(("delay_s", "wait_s"), [(15, 15), (None, 0.2)])
+def test_a_host_that_has_returned_from_a_shared_outage_gets_only_the_delay(delay_s, wait_s):
+    room = Room(delay_s=delay_s)
+    room.reboot_switch("h1", "h2", "h3")
+    room.settle(12)
+    room.lose("h1")
+    assert room.restarts_after(wait_s)
+
+
+def test_a_host_that_was_already_absent_gets_its_time_after_a_switch_reboot():
+    room = Room()
+    room.lose("h1")
+    room.settle(10)
+    room.reboot_switch("h2", "h3")
+    assert room.restarts_after(59.9)
+
+
+def test_an_outage_of_the_controllers_own_host_is_not_a_shared_one():
+    room = Room()
+    room.lose("h2")
+    room.reboot_switch("h2")
+    room.lose("h1")
+    assert room.restarts_after(15)
+
+
+def test_an_absence_that_the_controller_saw_in_an_earlier_term_does_not_count():
+    room = Room()
+    room.lose("h1")
+    room.decide()
+    room.lease("h1")
+    room.controller.absences.note_lease("h1", room.store.revision)
+    room.now_s += 3600
+    room.lose("h1")
+    assert room.restarts_after(15)
+
+
+def test_a_migrated_guest_outlasts_the_start_timeout_on_a_host_that_returns():
+    room = Room(delay_s=120)
+    room.order("web", migrations=1)
+    while room.owner("web").phase is not Phase.STARTING:
+        room.work()
+        room.decide()
+    target, room.generation = room.owner("web").host, room.owner("web").generation
+    room.lose(target)
+    assert not room.has_restarted(100)
+    room.lease(target)
+    assert not room.has_restarted(0)
+    assert room.where() == {"web": f"running {target}"}
+
+
+def test_a_cluster_that_never_had_a_delay_sends_no_probes():
+    room = Room(delay_s=None)
+    room.lose("h1")
+    assert room.restarts_after(0.2)
+    assert not room.probes
