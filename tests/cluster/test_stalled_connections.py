@@ -64,8 +64,8 @@ def test_connections_between_machines_count_in_both_directions(port):
     assert service_port(40000, port) == service_port(port, 40000) == port
 
 
-@pytest.mark.parametrize("port", [7380, 9000, 7400])
-def test_a_connection_to_another_site_counts_but_not_that_of_a_user(port):
+@pytest.mark.parametrize("port", [7380, 9000, 7400, 3300, 6800])
+def test_a_connection_to_another_site_or_to_ceph_counts_but_not_that_of_a_user(port):
     assert (service_port(40000, port), service_port(port, 40000)) == (port, None)
 
 

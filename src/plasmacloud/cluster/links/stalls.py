@@ -23,6 +23,7 @@ _PEER_PORTS: Final = frozenset({STORE_PORT, PEER_PORT, DISK_PORT, OBJECTS_PORT +
 """The protocols that repeat their unanswered requests. A migration or an image transfer would fail, and so it waits."""
 _PUBLIC_PORTS: Final = frozenset({API_PORT, OBJECTS_PORT, METRICS_PORT})
 """Only our own connections to these ports count, such as those to another site. A user's client may not retry."""
+_CEPH_PORTS: Final = frozenset({3300, 6789, *range(6800, 7301)})
 
 
 class Path(NamedTuple):
@@ -43,7 +44,7 @@ class Stall(NamedTuple):
 
 def service_port(local_port: int, remote_port: int) -> int | None:
     """Return the server's port of a connection that may be reset, or None for any other connection."""
-    if remote_port in _PEER_PORTS or remote_port in _PUBLIC_PORTS:
+    if remote_port in _PEER_PORTS or remote_port in _PUBLIC_PORTS or remote_port in _CEPH_PORTS:
         return remote_port
     return local_port if local_port in _PEER_PORTS else None
 

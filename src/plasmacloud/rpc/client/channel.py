@@ -266,7 +266,8 @@ class Channel:
             if context is None or self.options.tls_handshake_timeout_s is None:
                 _, connection = await loop.create_connection(protocol, *address, ssl=context, server_hostname=name)
             else:
-                monitored = await connect_monitored(address, self.options.connect_timeout_s)
+                async with asyncio.timeout(self.options.connect_timeout_s):  # Later SYNs would come seconds apart.
+                    monitored = await connect_monitored(address, self.options.connect_timeout_s)
                 with contextlib.suppress(RuntimeError):  # The attempt has just ended, and this task will be cancelled.
                     limit.reschedule(loop.time() + self.options.tls_handshake_timeout_s)
                 _, connection = await loop.create_connection(

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.base.waiting import backoff_s
+from plasmacloud.base.waiting import backoff_s, wait_for_event
 from plasmacloud.client import Client
 from plasmacloud.client.ops import Compare
 from plasmacloud.vmc.model.records import VmSpec
@@ -47,6 +47,12 @@ class Site:
     specs: dict[str, VmSpec] = field(default_factory=dict)  # of the replicated VMs, by UUID
     throttle: Throttle = field(default_factory=Throttle)
     first_copies: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_FIRST_COPIES_AT_ONCE))
+    peer_returns: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def note_return(self) -> None:
+        """End the backoff of all followers, because the other site answers again."""
+        self.peer_returns.set()
+        self.peer_returns = asyncio.Event()
 
 
 async def follow(site: Site, uuid: str, progress: StandbyProgress) -> None:
@@ -63,6 +69,7 @@ class _Follower:
 
     async def run(self) -> None:
         while True:
+            peer_returns = self._site.peer_returns  # It may also return before the attempt has failed.
             try:
                 await self._connect()
             except (PlasmaError, msgspec.MsgspecError) as error:
@@ -73,7 +80,7 @@ class _Follower:
                 log.error("internal error in the replication of a VM; retrying", uuid=self._uuid, exc_info=error)
                 self._progress.problem = f"internal error: {error!r}"
             self._progress.activity = ""
-            await asyncio.sleep(backoff_s(self._failures, _GAP_S, _LONGEST_RETRY_S))
+            await wait_for_event(peer_returns, backoff_s(self._failures, _GAP_S, _LONGEST_RETRY_S))
             self._failures += 1
 
     async def _connect(self) -> None:

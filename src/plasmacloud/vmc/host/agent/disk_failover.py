@@ -65,6 +65,12 @@ class DiskFollower:
         self._note_server(guest.vm, keep)
         await self._keeper.request(DisconnectDisk, vm=guest.vm, generation=guest.generation, keep=keep)
 
+    def renew(self, vm: str) -> None:
+        """Have `follow` replace the guest's connections, because QEMU's own attempts come up to 16 s apart."""
+        if followed := self._followed.get(vm):
+            followed[-1] = followed[-1][0], time.time_ns()
+            self._known.pop(vm, None)
+
     def _note_server(self, vm: str, prefix: str) -> None:
         """List the node prefixes that the guest may still have, each with a salt for the names of its new nodes.
 

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.host.firmware.rbd_state_volume import RbdStateVolume
 
 _CONNECT_S: Final = 3.0
+_KEEPALIVE_S: Final = 5
 _CHECK_EVERY_S: Final = 0.2
 
 T = TypeVar("T")
@@ -162,6 +163,8 @@ class StateVolume:
             connection = on_failure.enter_context(socket.create_connection((server.host, server.port), _CONNECT_S))
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):  # The server's reset may get lost.
+                connection.setsockopt(socket.IPPROTO_TCP, option, _KEEPALIVE_S)
             name = volume_export_name(location.export, self._name)
             handshake.run(handshake.greet(name, tls=location.tls), partial(receive, connection), connection.sendall)
             if location.tls:

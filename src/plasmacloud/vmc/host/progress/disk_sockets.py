@@ -1,6 +1,12 @@
-"""Reads the TCP state of guests' NBD connections through sock_diag(7), which needs no answer from QEMU."""
+"""Reads the TCP state of guests' NBD connections through sock_diag(7), which needs no answer from QEMU.
+
+It also shortens their keepalive time, for which QEMU has no option. If a server has given up a connection during an
+outage, or its reset was lost, a QEMU that awaits a reply would otherwise learn of that after two hours.
+"""
 
 import contextlib
+import ctypes
+import os
 import socket
 import struct
 from collections.abc import Collection, Iterator
@@ -12,6 +18,9 @@ from plasmacloud.base import netlink
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _INET_DIAG_INFO, _ESTABLISHED = 4, 20, 2, 1
 _MESSAGE: Final = struct.Struct("=56xII4xI")  # struct inet_diag_msg: rqueue, wqueue, inode
 _TCP_INFO: Final = struct.Struct("=44xI4xI64xQQ")  # last_data_sent, last_data_recv, bytes_acked, bytes_received
+_SYS_PIDFD_GETFD: Final = 438  # on every architecture
+_KEEPALIVE: Final = {socket.TCP_KEEPCNT: 127, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPIDLE: 5}
+"""An idle connection still survives an outage of ten minutes."""
 
 
 class DiskSocket(NamedTuple):
@@ -28,15 +37,18 @@ class DiskSockets:
 
     def __init__(self) -> None:
         self._seen: set[int] = set()
-        self._inodes: dict[int, set[int]] = {}  # by PID
+        self._inodes: dict[int, dict[int, int]] = {}  # by PID: the descriptor of each inode
 
     def read(self, pids: Collection[int], ports: Collection[int]) -> dict[int, frozenset[DiskSocket]]:
         """Return each process's connections to these ports. There are none if the kernel does not tell."""
         sockets = {each.inode: each for port in ports for each in _connections_to(port)}
         cached = self._inodes if sockets.keys() <= self._seen else {}
         self._inodes = {pid: cached[pid] if pid in cached else _socket_inodes(pid) for pid in pids}
+        for pid, inodes in self._inodes.items():
+            for inode in inodes.keys() & sockets.keys() - self._seen:
+                _shorten_keepalive(pid, inodes[inode], inode)
         self._seen = set(sockets)
-        return {pid: frozenset(sockets[inode] for inode in inodes & self._seen) for pid, inodes in self._inodes.items()}
+        return {pid: frozenset(sockets[it] for it in own.keys() & self._seen) for pid, own in self._inodes.items()}
 
 
 def _connections_to(port: int) -> Iterator[DiskSocket]:
@@ -52,11 +64,24 @@ def _connections_to(port: int) -> Iterator[DiskSocket]:
                 yield DiskSocket(inode, sent, received, awaits_reply)
 
 
-def _socket_inodes(pid: int) -> set[int]:
-    inodes = set()
+def _socket_inodes(pid: int) -> dict[int, int]:
+    inodes = {}
     with contextlib.suppress(OSError):
         for descriptor in Path(f"/proc/{pid}/fd").iterdir():
             with contextlib.suppress(OSError):
                 if (target := str(descriptor.readlink())).startswith("socket:["):
-                    inodes.add(int(target.removeprefix("socket:[")[:-1]))
+                    inodes[int(target.removeprefix("socket:[")[:-1])] = int(descriptor.name)
     return inodes
+
+
+def _shorten_keepalive(pid: int, descriptor: int, inode: int) -> None:
+    """Set the options through a copy of another process's descriptor, if pidfd_getfd(2) permits that."""
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        stack.callback(os.close, process := os.pidfd_open(pid))
+        if (copy := ctypes.CDLL(None).syscall(_SYS_PIDFD_GETFD, process, descriptor, 0)) < 0:
+            return
+        stack.callback(os.close, copy)
+        if os.fstat(copy).st_ino == inode:  # The descriptor may have been reused.
+            with socket.fromfd(copy, socket.AF_INET, socket.SOCK_STREAM) as connection:
+                for option, value in _KEEPALIVE.items():
+                    connection.setsockopt(socket.IPPROTO_TCP, option, value)

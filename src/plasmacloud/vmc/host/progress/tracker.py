@@ -29,6 +29,7 @@ class ProgressTracker:
         self._quiet: dict[DiskSocket, int] = {}  # for how many rounds each connection has not changed
         self._queues: dict[Hashable, int] = {}  # the same for each busy virtio queue
         self._requests: dict[Hashable, int] = {}  # see `observe_requests`
+        self._most_connections = 0
         self._silent_since_s = 0.0
         self._silence, self._unexcused = HangClock(INTERVAL_S), HangClock(INTERVAL_S)
         self._is_stopped = False
@@ -37,6 +38,15 @@ class ProgressTracker:
     def observe_sockets(self, sockets: Iterable[DiskSocket]) -> None:
         """Begin a round."""
         self._quiet = {each: self._quiet.get(each, -1) + 1 for each in sockets}
+        self._most_connections = max(self._most_connections, len(self._quiet))
+
+    @property
+    def has_lost_connection(self) -> bool:
+        """Whether QEMU has fewer connections than at some time since `forget_lost_connections`."""
+        return len(self._quiet) < self._most_connections
+
+    def forget_lost_connections(self) -> None:
+        self._most_connections = 0
 
     @property
     def needs_queues(self) -> bool:

@@ -47,6 +47,8 @@ class ProgressWatch:
         self._sockets = DiskSockets()
         self._trackers: dict[str, ProgressTracker] = {}  # by run stem
         self.conditions: tuple[Condition, ...] = ()
+        self.reconnect: Callable[[str], None] = lambda _vm: None
+        """Called for a VM that waits for QEMU's next attempt to reconnect, although its storage works again."""
 
     def tracker(self, guest: GuestView) -> ProgressTracker:
         """Return the evidence about a guest."""
@@ -81,6 +83,11 @@ class ProgressWatch:
     async def _observe_guest(self, running: RunningGuest, sockets: frozenset[DiskSocket]) -> Condition | None:
         guest, tracker = running.guest, self._trackers[stem_of(running.guest)]
         tracker.observe_sockets(sockets)
+        is_cut_off = guest.state is GuestState.BLOCKED and tracker.has_lost_connection
+        if is_cut_off and await storage_works(running.export, self._tls):
+            tracker.forget_lost_connections()
+            self.reconnect(guest.vm)
+            self._changed.set()
         if guest.silent_since_s:
             activity = read_activity(guest.pid)
             works = not activity.is_stopped and await storage_works(running.export, self._tls)

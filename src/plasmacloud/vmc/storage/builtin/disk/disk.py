@@ -346,6 +346,8 @@ class Disk:
 
     async def _step_down(self, generations: frozenset[int], *, reconnects: bool) -> None:
         """Disconnect the hosts first, so that no write that only this server has is acknowledged."""
+        if reconnects:
+            self.pool.reopening.expect(export.name for export in self._exports.values())
         self.disconnect_hosts()
         await self._cancel_tasks()
         await self.replica.remove_mirrors()

@@ -19,6 +19,7 @@ from plasmacloud.vmc.model.grants import GRANT_OPTION
 from plasmacloud.vmc.storage.builtin.engine.channel import Channel
 from plasmacloud.vmc.storage.builtin.engine.connection import Connection
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport, guest_volumes
+from plasmacloud.vmc.storage.builtin.engine.reopening import ReopeningExports
 from plasmacloud.vmc.storage.builtin.engine.routing import ConnectionPipe, Handshake, Router, relay, transfer
 from plasmacloud.vmc.storage.builtin.engine.server_tls import DiskTls
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
@@ -52,6 +53,7 @@ class NbdListener:
 
     def __init__(self, address: Address | None, tls: DiskTls | None = None) -> None:
         self.exports: dict[str, DiskExport] = {}
+        self.reopening = ReopeningExports()
         self.options: dict[int, Callable[[bytes], bytes]] = {}
         """Handlers of private NBD options. Their result is sent as one reply whose type is the option's number."""
         self.router: Router | None = None
@@ -213,7 +215,7 @@ class NbdListener:
         return None
 
     def _open(self, channel: Channel, handshake: Handshake, option: int, name: str) -> _Transmission | None:
-        found = self._find(name, handshake.guest)
+        found = self.reopening.wait_for(name, lambda: self._find(name, handshake.guest))
         if found is None and name != PULSE:
             _refuse(channel, option, wire.ERR_UNKNOWN, b"the export is not open")
             return None

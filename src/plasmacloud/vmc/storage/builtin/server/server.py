@@ -132,6 +132,7 @@ class PoolServer:
             qemu=qemu,
             changed=self._mark_due,
             exports=listener.exports,
+            reopening=listener.reopening,
             tls=tls,
             limit=self._rate.limit,
             checksum_limit=RateLimit(settings.scrub_rate),
