@@ -1,30 +1,24 @@
 """The decisions of a cluster shutdown, the systemd settings, and how an upgrade follows a resync."""
 
-import asyncio
 import os
 import shutil
 import subprocess
 from pathlib import Path
-from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
-from msgspec.structs import replace
 
 from plasmacloud.cli.cluster.roles import read_server, unit_drop_in
 from plasmacloud.cli.cluster.startup import parse_roles
-from plasmacloud.client import Unavailable
-from plasmacloud.cluster import replica_hold, systemd
-from plasmacloud.cluster.supervisor import peer_wait
+from plasmacloud.cluster import systemd
 from plasmacloud.cluster.supervisor.halt import Halt, Stage, read_halt, write_halt
 from plasmacloud.cluster.supervisor.machine_state import MachineState, RoleReport
 from plasmacloud.cluster.supervisor.peer_wait import is_cluster_stop, needed_roles
 from plasmacloud.cluster.supervisor.policy import RoleState, Start, Stop, Supervision
 from plasmacloud.operations.maintenance.machine import ResyncWatch
 from plasmacloud.operations.maintenance.shutdown import start_order
-from plasmacloud.vmc.model.records import COPIES, SERVERS, Copies, DiskServer, VmSpec, encode_record
+from plasmacloud.vmc.model.records import DiskServer, VmSpec
 from plasmacloud.vmc.model.storage_records import ResyncProgress
 
-NO_QUORUM = Unavailable("no quorum")
 ROLES = ("store", "cluster", "pool", "host")
 
 
@@ -123,57 +117,3 @@ def test_needrestart_leaves_the_unit_alone(tmp_path: Path, monkeypatch: pytest.M
     script = 'do $ARGV[0]; %rules = %{$nrconf{override_rc}}; print @rules{grep { "plasma.service" =~ $_ } keys %rules}'
     done = subprocess.run(["perl", "-e", script, os.fspath(tmp_path / "conf.d/plasma.conf")], capture_output=True)
     assert done.stdout == b"0"
-
-
-def resync_view(**changes):
-    """Return the records of a resync from the machine "a" to the machine "b"."""
-    copies = Copies(vm="web", uuid="u", pool="p", epoch=1, server="on-a", replica="on-b")
-    records = {SERVERS + host: DiskServer(name=f"on-{host}", pool="p", address="", host=host) for host in "ab"}
-    records[COPIES + copies.disk] = replace(copies, **changes)
-    return {key: Mock(value=encode_record(record)) for key, record in records.items()}
-
-
-@pytest.mark.parametrize(
-    ("view", "target_stops"),
-    [
-        pytest.param(resync_view(in_sync=True), False, id="the resync has ended"),
-        pytest.param(resync_view(replica="offline"), False, id="its target is offline"),
-        pytest.param(resync_view(server="elsewhere"), False, id="another machine is its source"),
-        pytest.param(resync_view(), True, id="its target stops too"),
-    ],
-)
-def test_a_storage_only_machine_waits_only_for_a_resync_that_needs_it(monkeypatch, view, target_stops):
-    machine, client = Mock(tls=None), MagicMock()
-    machine.name = "a"
-    client.__aenter__.return_value.get.return_value = [Mock()]
-    states = [replace(peer(stopping=stopping), name="b") for stopping in (False, target_stops)]
-    monkeypatch.setattr(peer_wait, "Client", Mock(return_value=client))
-    monkeypatch.setattr(peer_wait.records, "decode", lambda *_: Mock(roles=()))
-    monkeypatch.setattr(peer_wait, "read_state", lambda _: peer("pool"))
-    monkeypatch.setattr(peer_wait, "ask_state", AsyncMock(side_effect=states))
-    monkeypatch.setattr(peer_wait, "announce_storage_stop", AsyncMock())
-    monkeypatch.setattr(peer_wait, "_TOGETHER_S", 0)
-    monkeypatch.setattr(peer_wait, "_LOOK_S", 0)
-    monkeypatch.setattr(replica_hold, "read_prefixes", AsyncMock(side_effect=[resync_view(), view]))
-
-    async def first_two_needs():
-        needs = peer_wait.follow_peers(machine)
-        return await anext(needs), await anext(needs)
-
-    assert asyncio.run(first_two_needs()) == (peer_wait.FOR_SLOW_GUESTS, frozenset())
-
-
-@pytest.mark.parametrize(
-    ("reads", "logged_vms"),
-    [
-        pytest.param([NO_QUORUM, resync_view()] * 12 + [resync_view(in_sync=True)], ["web", None], id="single errors"),
-        pytest.param([resync_view()] + [NO_QUORUM] * 11, ["web", None], id="an outage during the wait"),
-        pytest.param([NO_QUORUM] * 2, [None], id="an outage before the stop"),
-    ],
-)
-def test_the_wait_for_a_resync_is_logged_and_survives_store_errors_but_no_outage(monkeypatch, reads, logged_vms):
-    monkeypatch.setattr(replica_hold, "read_prefixes", AsyncMock(side_effect=reads))
-    monkeypatch.setattr(replica_hold, "log", log := Mock())
-    wait = replica_hold.ResyncWait(Mock(), "a")
-    assert [asyncio.run(wait.continues({"a"})) for _ in reads] == [True] * (len(reads) - 1) + [False]
-    assert [call.kwargs.get("vms") for call in log.method_calls] == logged_vms

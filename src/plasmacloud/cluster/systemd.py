@@ -5,6 +5,7 @@ keep running until systemd restarts a crashed supervisor. ``OOMPolicy=continue``
 the others.
 """
 
+import contextlib
 import os
 import re
 import shutil
@@ -18,6 +19,7 @@ from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.files.durable_file import create_directory_durably, write_durably
 from plasmacloud.cluster.machine_config import DEFAULT_DATA, DEFAULT_FILE
 from plasmacloud.cluster.supervisor.releases import runs_from_package
+from plasmacloud.cluster.supervisor.stop_rule import Intent
 
 UNIT: Final = "plasma.service"
 DIRECTORY: Final = Path("/etc/systemd/system")
@@ -29,6 +31,12 @@ $nrconf{override_rc}{qr(^plasma\.service$)} = 0;
 """
 _COMMAND_S: Final = 30.0
 _PACKAGED_STOP_S: Final = 290.0
+_LIST_JOBS_S: Final = 2.0
+_INTENTS: Final = {
+    **dict.fromkeys(("poweroff.target start", "halt.target start"), Intent.POWER_OFF),
+    **dict.fromkeys(("reboot.target start", "kexec.target start", "soft-reboot.target start"), Intent.REBOOT),
+    f"{UNIT} restart": Intent.REBOOT,
+}
 
 
 def unit_text(command: list[str], data_dir: str, *, stops_within_s: float) -> str:
@@ -106,6 +114,21 @@ def is_this_process() -> bool:
     except OSError:
         return False
     return inside and os.getppid() == 1
+
+
+def stop_intent() -> Intent:
+    """Return why this process is being stopped, as far as the queued jobs of systemd show it."""
+    if is_this_process():
+        with contextlib.suppress(OSError, subprocess.SubprocessError):
+            command = ["systemctl", "list-jobs", "--no-legend", "--full"]
+            return intent_of(subprocess.run(command, capture_output=True, text=True, timeout=_LIST_JOBS_S).stdout)
+    return Intent.UNKNOWN
+
+
+def intent_of(jobs: str) -> Intent:
+    """Interpret the output of ``systemctl list-jobs``, whose columns are ID, unit, type and state."""
+    queued = {" ".join(line.split()[1:3]) for line in jobs.splitlines()}
+    return next((intent for job, intent in _INTENTS.items() if job in queued), Intent.UNKNOWN)
 
 
 def _write_if_changed(file: Path, text: str) -> bool:

@@ -1,14 +1,16 @@
 """How the controller drains a host that is stopping, and returns its VMs."""
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 from vm_cluster import Cluster
 
 from plasmacloud.vmc.controller.drain import DrainWait, lapse_s, progress
-from plasmacloud.vmc.controller.host_stops import BOOT_GRACE_S, TOGETHER_S
+from plasmacloud.vmc.controller.host_stops import BOOT_GRACE_S
 from plasmacloud.vmc.controller.repair.scheduler import RETURN_AFTER_S, RETURN_WITHIN_S
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import InventoryReader
+from plasmacloud.vmc.model.machine_stops import MACHINE_STOPS, MachineStop
 from plasmacloud.vmc.model.migration_settings import HOST_STOP_KEY, HostStop
 
 
@@ -33,8 +35,6 @@ def stop(cluster: Cluster, *hosts: str) -> None:
     for host in hosts:
         change_host(cluster, host, stopping=True)
         cluster.decide()
-    cluster.now_s += TOGETHER_S
-    cluster.decide()
 
 
 def reboot(cluster: Cluster, host: str, **hardware: int) -> None:
@@ -91,7 +91,22 @@ def test_after_a_stop_of_all_hosts_vms_wait_briefly_for_their_own(late_s, host):
     for each in ("h2", "h1"):
         cluster.boot(each)
         cluster.settle()
-    assert history(cluster, "a") == history(cluster, "b") == [("host drained", host, "boot")]
+    for vm in "ab":
+        assert cluster.moves(vm)[1].problem == "h2 is no longer available", "the migration ends when its target stops"
+        assert history(cluster, vm)[1:] == [("host drained", host, "boot")]
+
+
+def test_a_guest_that_needs_a_stopping_machine_shuts_down_and_stays_down_until_that_machine_has_gone():
+    cluster = cluster_with("a", "b")
+    cluster.store.put(MACHINE_STOPS + "s1", msgspec.json.encode(MachineStop((cluster.owner("a").uuid,))))
+    cluster.store.put(MACHINE_STOPS + "s2", b"not a record")
+    cluster.settle(600)
+    assert cluster.where() == {"a": "waiting", "b": "running h1"}
+    assert cluster.owner("a").reason.startswith("s1 is stopping")
+    cluster.store.delete(MACHINE_STOPS + "s1")
+    cluster.settle()
+    assert [(cause, how) for cause, _, how in history(cluster, "a")] == [("host drained", "boot")]
+    assert history(cluster, "b") == []
 
 
 def test_a_guest_that_its_host_has_powered_down_starts_elsewhere():

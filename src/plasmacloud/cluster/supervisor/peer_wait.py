@@ -1,82 +1,155 @@
-"""Keeps the stop order across machines that shut down at the same time, as they do when a UPS runs low.
-
-Each machine stops its roles in reverse order. In addition, its storage waits for the guests of the other machines that
-are shutting down, and its store member waits for their storage. No machine waits for one that keeps running, except
-that a storage-only machine finishes the resyncs of the disks whose only current replica it has.
-"""
+"""Follows the cluster while this machine stops, and carries out the decisions of `stop_rule`."""
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import Final
 
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.base.tls import ClientTls
-from plasmacloud.client import Client, ClientError
-from plasmacloud.cluster import records
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tls import ClientTls, TlsFiles
+from plasmacloud.client import Client, ClientError, LeaseNotFound, Mirror, Unavailable
+from plasmacloud.client.types import Member
+from plasmacloud.cluster import records, systemd
 from plasmacloud.cluster.machine_config import MachineConfig
-from plasmacloud.cluster.replica_hold import ResyncWait, announce_storage_stop, hold_replicas
-from plasmacloud.cluster.supervisor.halt import STORAGE_ROLES
-from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state
+from plasmacloud.cluster.replica_hold import announce_storage_stop, hold_replicas
+from plasmacloud.cluster.supervisor import stop_records
+from plasmacloud.cluster.supervisor.machine_state import MachineState
+from plasmacloud.cluster.supervisor.policy import RoleState
 from plasmacloud.cluster.supervisor.readiness import ANSWER_S, ask_state
+from plasmacloud.cluster.supervisor.stop_rule import EVERYTHING as EVERYTHING
+from plasmacloud.cluster.supervisor.stop_rule import FOR_SLOW_GUESTS as FOR_SLOW_GUESTS
+from plasmacloud.cluster.supervisor.stop_rule import Decision, Intent, Situation, StopRule
+from plasmacloud.cluster.supervisor.stop_rule import is_cluster_stop as is_cluster_stop
+from plasmacloud.cluster.supervisor.stop_rule import needed_roles as needed_roles
 
-EVERYTHING: Final = STORAGE_ROLES | {"store"}
-FOR_SLOW_GUESTS: Final = EVERYTHING | {"slow guests"}
-"""Like `EVERYTHING`, but the time does not count against the limit of the wait. The guests have their own limits."""
-_TOGETHER_S: Final = 2.0
-"""How long an idle machine waits for others to begin their shutdown."""
 _LOOK_S: Final = 0.3
+_ANNOUNCEMENT_TTL_S: Final = 10
+"""The VMs that a stop has shut down may start this long after the machine has gone, or after the quorum's return."""
+_NAMED_VMS: Final = 10
 
-
-def needed_roles(others: Iterable[MachineState]) -> frozenset[str]:
-    """Return the roles of this machine that other machines still need in order to stop cleanly."""
-    stopping = [state for state in others if state.stopping]
-    if any(state.waits_for_slow_guests for state in stopping):
-        return FOR_SLOW_GUESTS
-    running = {role.name for state in stopping for role in state.roles if role.pid}
-    return EVERYTHING if "host" in running else frozenset({"store"}) if running & STORAGE_ROLES else frozenset()
-
-
-def is_cluster_stop(roles: Mapping[str, Collection[str]], stopping: Collection[str]) -> bool:
-    """Return whether no guest can keep running, because all hosts or all storage servers are stopping.
-
-    ``roles`` has the roles of each live machine. A witness has neither role, so it makes no difference.
-    """
-    groups = ({name for name in roles if role in roles[name]} for role in ("host", "pool"))
-    return len(stopping) > 1 and any(group and group.issubset(stopping) for group in groups)
-
-
-def _is_storage_only(state: MachineState | None) -> bool:
-    """Return whether a machine has replicas, but no host agent that would announce its stop."""
-    return state is not None and {role.name for role in state.roles} & {"host", "pool"} == {"pool"}
+log = get_logger("server")
 
 
 async def follow_peers(machine: MachineConfig) -> AsyncIterator[frozenset[str]]:
-    """Yield `needed_roles` again and again. In a stop of the cluster, first hold the replicas in place."""
-    loop, stopping, held = asyncio.get_running_loop(), {machine.name}, set[str]()
-    together_until_s = loop.time() + _TOGETHER_S
+    """Yield, again and again, the roles that must keep running. End if there is no other machine to wait for."""
+    intent = await asyncio.to_thread(systemd.stop_intent)
     with contextlib.suppress(PlasmaError, msgspec.MsgspecError):
         tls = None if machine.tls is None else ClientTls(machine.tls)
         async with Client(f"@{machine.endpoints_file}", tls=tls, timeout=ANSWER_S) as client:
-            found = await client.get(records.ALIVE, prefix=True, serializable=True)
-            alive = [records.decode(kv.value, records.MachineStatus) for kv in found]
-            roles = {each.name: [role.name for role in each.roles] for each in alive}
-            resync_wait = ResyncWait(client, machine.name)
-            if awaits_resync := _is_storage_only(read_state(machine.run_dir)):
-                with contextlib.suppress(ClientError):
-                    await announce_storage_stop(client, machine.name)
-            while asked := [ask_state(each.url, machine.tls) for each in alive if each.name != machine.name]:
-                early, others = loop.time() < together_until_s, list(filter(None, await asyncio.gather(*asked)))
-                stopping -= {each.name for each in others}  # A machine that no longer answers keeps its last state.
-                stopping |= {each.name for each in others if each.stopping}
-                if is_cluster_stop(roles, stopping) and not stopping <= held:
+            async for needed in PeerWait(client, machine.name, machine.tls).follow(intent):
+                yield needed
+
+
+class PeerWait:
+    """One stop of the machine ``name``."""
+
+    def __init__(self, client: Client, name: str, tls: TlsFiles | None) -> None:
+        self._client, self._name, self._tls = client, name, tls
+        self._key = stop_records.MACHINE_STOPS + name
+        self._urls: dict[str, str] = {}
+        self._roles: dict[str, list[str]] = {}
+        self._stopping = {name}
+        self._members: list[Member] = []
+        self._view: stop_records.View = {}
+        self._mirror: Mirror | None = None
+        self._lease = 0
+        self._done = Decision(EVERYTHING)  # the last decision that has been carried out
+
+    async def follow(self, intent: Intent) -> AsyncIterator[frozenset[str]]:
+        """Yield the roles that must keep running. Raises `ClientError` if no member of the store answers at first."""
+        loop = asyncio.get_running_loop()
+        rule, needed_by = StopRule(self._name, intent, loop.time()), ""
+        for kv in await self._client.get(records.ALIVE, prefix=True, serializable=True):
+            status = records.decode(kv.value, records.MachineStatus)
+            self._urls[status.name], self._roles[status.name] = status.url, [role.name for role in status.roles]
+        async with contextlib.AsyncExitStack() as stack:
+            while self._urls.keys() - {self._name}:
+                situation = await self._look(stack)
+                decision = rule.decide(situation, loop.time())
+                if situation.has_quorum:
                     with contextlib.suppress(ClientError):
-                        await hold_replicas(client, {each.name: each.url for each in alive if each.name in stopping})
-                        held |= stopping
-                if awaits_resync := awaits_resync and await resync_wait.continues(stopping):
-                    yield FOR_SLOW_GUESTS
-                else:
-                    yield EVERYTHING if early and not all(each.stopping for each in others) else needed_roles(others)
+                        await self._carry_out(decision)
+                if needed_by != (needed_by := ",".join(decision.needed_by[:_NAMED_VMS])) and needed_by:
+                    count = len(decision.needed_by)
+                    log.info("keeping storage and vote for the guests that need them", vms=needed_by, count=count)
+                yield decision.needed
                 await asyncio.sleep(_LOOK_S)
+
+    async def _look(self, stack: contextlib.AsyncExitStack) -> Situation:
+        asked = [ask_state(url, self._tls) for name, url in self._urls.items() if name != self._name]
+        has_quorum, states = await asyncio.gather(self._read_store(stack), asyncio.gather(*asked))
+        others, order = tuple(filter(None, states)), stop_records.stop_order(self._view)
+        has_quorum = has_quorum and self._name in order
+        self._stopping -= {each.name for each in others}  # A machine that no longer answers keeps its last state.
+        self._stopping |= {*order, *(each.name for each in others if each.stopping)}
+        hosts = {each.name for each in others if any(role.name == "host" and role.pid for role in each.roles)}
+        hosts |= stop_records.leased_hosts(self._view) if has_quorum else set()
+        return Situation(
+            roles=self._roles,
+            others=others,
+            stopping=frozenset(self._stopping),
+            successors=frozenset(order[order.index(self._name) + 1 :] if has_quorum else ()),
+            voters=await self._voters(others),
+            guests=stop_records.guests_in(self._view, hosts),
+            has_quorum=has_quorum,
+        )
+
+    async def _read_store(self, stack: contextlib.AsyncExitStack) -> bool:
+        """Announce the stop and update the records. Return False if the store has no quorum."""
+        client = self._client
+        try:
+            await self._announce()
+            if self._mirror is None:
+                self._mirror = await stack.enter_async_context(client.mirror(stop_records.PREFIXES))
+            listed = await client.member_list()
+            if not await self._mirror.reached((await client.get(self._key)).header.revision, ANSWER_S):
+                raise Unavailable("the watch is behind")
+            self._view, self._members = self._mirror.view, list(listed.members)
+        except ClientError:
+            with contextlib.suppress(ClientError):
+                if not self._members:  # Any single member knows enough to tell which guests may need this machine.
+                    found = [await client.get(it, prefix=True, serializable=True) for it in stop_records.PREFIXES]
+                    self._view = {kv.key.decode(errors="replace"): kv for kvs in found for kv in kvs}
+                    self._members = list((await client.member_list(linearizable=False)).members)
+            return False
+        return True
+
+    async def _announce(self) -> None:
+        with contextlib.suppress(LeaseNotFound):
+            if self._lease:
+                await self._client.lease_keep_alive(self._lease)
+                return
+        if {"host", "pool"}.intersection(self._roles.get(self._name, ())) == {"pool"}:  # No agent announces its stop.
+            await announce_storage_stop(self._client, self._name)
+        lease = await self._client.lease_grant(_ANNOUNCEMENT_TTL_S)
+        await self._client.delete(self._key)  # The key of an earlier stop would keep its place in the order.
+        await self._client.put(self._key, stop_records.encode_stop(self._done.shut_down), lease=lease.id)
+        self._lease = lease.id
+
+    async def _voters(self, others: Iterable[MachineState]) -> Mapping[str, bool]:
+        """Return whether each voter works. A member may outlive its machine's API, so the store is asked too."""
+        ready = {it.name for it in others for role in it.roles if (role.name, role.state) == ("store", RoleState.READY)}
+        voters = [member for member in self._members if not member.is_learner]
+
+        async def works(member: Member) -> bool:
+            if member.name == self._name or member.name in ready:
+                return True
+            with contextlib.suppress(PlasmaError):
+                return bool(member.client_urls and (await self._client.status(member.client_urls[0])).leader)
+            return False
+
+        is_voter = any(member.name == self._name for member in voters)
+        answers = await asyncio.gather(*map(works, voters)) if is_voter else ()
+        return {member.name or str(member.id): answer for member, answer in zip(voters, answers, strict=False)}
+
+    async def _carry_out(self, decision: Decision) -> None:
+        if decision.shut_down != self._done.shut_down:
+            await self._client.put(self._key, stop_records.encode_stop(decision.shut_down), lease=self._lease)
+        if not decision.awaited <= self._done.awaited:
+            await hold_replicas(
+                self._client, {name: url for name, url in self._urls.items() if name in decision.awaited}
+            )
+        self._done = decision

@@ -34,12 +34,12 @@ from plasmacloud.cluster.supervisor.machine_state import (
     read_state,
     write_state,
 )
-from plasmacloud.cluster.supervisor.peer_wait import EVERYTHING, FOR_SLOW_GUESTS
 from plasmacloud.cluster.supervisor.policy import Kill, RoleState, Start, Stop, Supervision
 from plasmacloud.cluster.supervisor.readiness import Probe
 from plasmacloud.cluster.supervisor.release_switch import ReleaseSwitch
 from plasmacloud.cluster.supervisor.releases import Release, release_in_force
 from plasmacloud.cluster.supervisor.role_process import RoleProcess
+from plasmacloud.cluster.supervisor.stop_rule import EVERYTHING, FOR_SLOW_GUESTS
 from plasmacloud.cluster.supervisor.supervisor_locks import DOWN, lock_exclusively, read_hold
 from plasmacloud.common.http_api.http_client import reusing_connections
 
@@ -415,10 +415,10 @@ class Supervisor:
             await asyncio.sleep(until_tick_s(_EXTEND_EVERY_S))
 
     async def _wait_for_peers(self, needs: AsyncIterator[frozenset[str]]) -> None:
-        """Keep the roles running that other stopping machines need, for at most as long as this machine may take."""
+        """Keep the roles running that guests and other machines need, for at most as long as this machine may take."""
         wait_s, latest_s = peer_wait_s(self._roles.values()), _now() + SLOW_GUESTS_S
         try:
-            async with asyncio.timeout(wait_s) as timeout:
+            async with asyncio.timeout(wait_s) as timeout, reusing_connections(idle_s=_TEST_READY_S):
                 async for needed in needs:
                     self._supervision.needed = needed
                     if self._stop_extended or needed == FOR_SLOW_GUESTS:

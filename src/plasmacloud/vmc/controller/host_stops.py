@@ -3,9 +3,13 @@
 A stop is a drain that keeps the disks. It has the same plan as an operator's drain (`drain.departures`), but no VM may
 stay, and the machine is waiting. So the guests that cannot migrate all shut down at once, even if no other host has
 capacity for them. Each VM's `Owner.returns_to` names the host until `repair` has moved the VM back.
+
+The drain begins at once, because it is harmless if its target stops too: the migration is then cancelled, and the guest
+shuts down where it is. A stopping machine may also ask for the shutdown of guests on other hosts, which would lose
+their disk or the store's quorum with it (`Inventory.shutdowns`).
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from typing import Final
 
 from plasmacloud.vmc.controller.drain import departures, is_unsettled
@@ -19,8 +23,6 @@ from plasmacloud.vmc.model.migration_settings import HostStop
 from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.model.transactions import Edit
 
-TOGETHER_S: Final = 2.0
-"""How long a stop waits for other hosts to announce theirs, so that no VM moves to a host that is about to stop."""
 BOOT_GRACE_S: Final = 30.0
 """When the whole cluster starts, a VM waits this long for its own host."""
 _TICK_S: Final = 1.0
@@ -31,29 +33,21 @@ class HostStops:
 
     def __init__(self, rules: Rules) -> None:
         self._lapse_s = rules.lapse_s
-        self._seen: FirstSeen[tuple[str, str]] = FirstSeen()
-        self._ages_s: dict[str, float] = {}  # by host: how long it has been stopping
         self._unmigratable: FirstSeen[str] = FirstSeen()
 
     def observe(self, inventory: Inventory, now: Moment) -> list[float]:
-        """Note which hosts are stopping, and return the delays after which to look again."""
-        present = [
-            (host.name, host.lease.incarnation)
-            for host in inventory.hosts.values()
-            if host.lease is not None and host.ready and host.stopping
-        ]
-        self._ages_s = {name: now.s - since.s for (name, _), since in self._seen.look(present, now).items()}
-        return [_TICK_S] if present else []
+        """Return the delays after which to look again."""
+        return [_TICK_S] if _stopping_hosts(inventory) else []
 
     def departures(
         self, inventory: Inventory, settled: Collection[str], policy: HostStop, editor: OwnerEditor, now: Moment
     ) -> list[Edit]:
         """Return the next moves off one stopping host, so that those off the next host account for them."""
-        has_target = any(host.ready and not host.closed for host in inventory.hosts.values())
+        if edits := list(_requested_shutdowns(inventory, settled, editor, now)):
+            return edits
         plans = {
             name: [it for it in departures(inventory, name).values() if _is_idle_on(name, it.vm, inventory, settled)]
-            for name, age_s in self._ages_s.items()
-            if age_s >= TOGETHER_S or not has_target
+            for name in _stopping_hosts(inventory)
         }
         migrates = policy is HostStop.MIGRATE
         unmigratable = self._unmigratable.look(
@@ -93,6 +87,26 @@ def placement_delay_s(vm: Vm, inventory: Inventory, here_s: float) -> float:
         return _TICK_S if home.ready and _count(inventory, home.name, Phase.RUNNING) else 0.0
     is_awaited = owner.phase is Phase.WAITING and not (home.ready or home.drained or home.confirmed_dead)
     return max(0.0, BOOT_GRACE_S - here_s) if is_awaited else 0.0
+
+
+def shutdown_reason(vm: Vm, inventory: Inventory) -> str:
+    """Return why a stopping machine needs a VM to be down, or an empty string."""
+    machine = inventory.shutdowns.get(vm.spec.uuid) if vm.spec is not None else None
+    return f"{machine} is stopping, and the VM needs its storage or its vote" if machine else ""
+
+
+def _requested_shutdowns(
+    inventory: Inventory, settled: Collection[str], editor: OwnerEditor, now: Moment
+) -> Iterator[Edit]:
+    for vm in inventory.vms.values() if inventory.shutdowns else ():
+        host = vm.owner.host if vm.owner is not None else ""
+        if (reason := shutdown_reason(vm, inventory)) and _is_idle_on(host, vm.name, inventory, settled):
+            change = Change(event=Event.DRAINED, reason=reason, next_host=host)
+            yield editor.change(vm, change, since=now, host_lost=False)
+
+
+def _stopping_hosts(inventory: Inventory) -> list[str]:
+    return [host.name for host in inventory.hosts.values() if host.ready and host.stopping]
 
 
 def _is_idle_on(host: str, name: str, inventory: Inventory, settled: Collection[str]) -> bool:

@@ -8,6 +8,7 @@ dependencies are ignored. Each host starts a limited number of VMs at once, high
 from collections import Counter
 from collections.abc import Mapping
 
+from plasmacloud.vmc.controller.host_stops import shutdown_reason
 from plasmacloud.vmc.controller.placement import Choice
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Phase
@@ -16,10 +17,11 @@ _STARTING = (Phase.FENCING, Phase.STARTING)
 
 
 def held_back(inventory: Inventory, choices: Mapping[str, Choice], starts_at_once: int) -> Mapping[str, str]:
-    """Return the placed VMs that must not start yet, each with the reason."""
-    placed = {name: choice.host for name, choice in choices.items() if choice.host}
+    """Return the VMs that must not start yet, each with the reason."""
+    vms = inventory.vms.values() if inventory.shutdowns else ()
+    held = {vm.name: reason for vm in vms if (reason := shutdown_reason(vm, inventory))}
+    placed = {name: choice.host for name, choice in choices.items() if choice.host and name not in held}
     starting = Counter(vm.owner.host for vm in inventory.vms.values() if vm.owner and _is_starting(vm, inventory))
-    held: dict[str, str] = {}
     for name in sorted(placed, key=lambda name: (-_priority(inventory.vms[name]), name)):
         first = _waits_for(name, inventory, placed)
         if first:

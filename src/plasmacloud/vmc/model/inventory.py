@@ -17,6 +17,7 @@ from plasmacloud.vmc.model.board import Board
 from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.host_health import HISTORIES, HostHistory
 from plasmacloud.vmc.model.host_selectors import HOST_TAGS, selects, tags_in
+from plasmacloud.vmc.model.machine_stops import MACHINE_STOPS, shutdowns_in
 from plasmacloud.vmc.model.migration_settings import (
     AUTO_REPAIR_KEY,
     SETTINGS_KEY,
@@ -203,6 +204,8 @@ class Inventory(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     migration_bandwidth: int = 0
     repairs_itself: bool = False
     """Whether automatic repair is on."""
+    shutdowns: dict[str, str] = {}
+    """By UUID, the VMs that must be down because a stopping machine takes their disk or the quorum with it."""
 
     @functools.cached_property
     def vms_by_host(self) -> Mapping[str, list[Vm]]:
@@ -248,7 +251,7 @@ _FIELDS: Final[Mapping[str, tuple[type[Any], type[Any], str]]] = {
 """By key prefix: the record type, the object that it belongs to, and the field that holds it."""
 
 
-_SMALL: Final = (ZONES, CONDITIONS, HISTORIES, HOST_TAGS, SETTINGS_KEY, AUTO_REPAIR_KEY)
+_SMALL: Final = (ZONES, CONDITIONS, HISTORIES, HOST_TAGS, SETTINGS_KEY, AUTO_REPAIR_KEY, MACHINE_STOPS)
 """The other keys of an inventory. Their number does not grow with the VMs, so they are decoded after every change."""
 PREFIXES: Final = (*(prefix for prefix, (_, owner, _) in _FIELDS.items() if owner in (Host, PoolRecord, Vm)), *_SMALL)
 """The key prefixes from which an `Inventory` without replicas is built."""
@@ -334,6 +337,7 @@ class InventoryReader:
             zones=decode_zones([kv for key, kv in small.items() if key.startswith(ZONES)]),
             migration_bandwidth=decode_bandwidth(small.get(SETTINGS_KEY)),
             repairs_itself=auto_repair_in(small) is not AutoRepair.OFF,
+            shutdowns=shutdowns_in(small),
             disk_hosts=disk_hosts,
             replicas=ReplicaStatus(servers, copies),
         )
