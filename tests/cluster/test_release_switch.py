@@ -45,6 +45,8 @@ def release(path, version):
         ("0.6.0", 4, "0.5.0", "needs release level 5"),
         ("0.6.1", 4, "0.6.0", ""),
         ("0.4.0", 4, "0.6.0", "cannot go back to release 0.4.0"),
+        ("0.6.0", 5, "0.7.0", "cannot go back to release 0.6.0"),
+        ("0.6.0", 6, "0.7.0", ""),
         ("1.0.0", 7, "0.7.0", ""),
         ("1.7.0", 7, "0.7.0", "cannot run beside"),
     ],

@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
-"""At a release: store what its users store, and pack it for `open_data.py`, which later versions have to pass.
+"""At a release: store what its users store, and pack it for `test_released.py`, which later versions must pass.
 
-    .venv/bin/python tests/released/make_data.py         # writes data/VERSION/…; this takes a few minutes
+    .venv/bin/python tests/released/make_data.py                # writes data/VERSION/…; this takes a few minutes
+    .venv/bin/python tests/released/make_data.py COMPONENT ...  # only those whose format is new or has changed
 
 Everything is made as a user would: with `./dev plasma`, over HTTP, with etcdctl and pg_dump. A cluster keeps its
 addresses for ever, so every release takes new ones.
@@ -16,6 +17,7 @@ import shutil
 import signal
 import ssl
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -373,7 +375,7 @@ def component(name, target):
     """Store the data of one component and pack it into ``target``."""
     with tempfile.TemporaryDirectory(prefix="made-") as top:
         forget_settings(Path(top, "home"))
-        cloud = Cloud(Path(top), Path.cwd())
+        cloud = Cloud(Path(top), Path.cwd(), __version__)
         try:
             expected = importlib.import_module(f"components.{name}").make(cloud)
         except Exception as error:
@@ -387,7 +389,7 @@ def component(name, target):
         pack(cloud.data, target, name, expected)
 
 
-def main():
+def main(names):
     version = __version__
     target = HERE / "data" / version
     if target.exists():
@@ -396,7 +398,7 @@ def main():
     net = max(map(int, re.findall(r"127\.91\.(\d+)\.", others)), default=0) + 1
     port = max(map(int, re.findall(r"^ \"port\": (\d+)", others, re.M)), default=9270) + 40
     rooms = [(stopped_cluster, net), (killed_cluster, net + 1), (tls_member,), (up_folder, port), (election,), (lab,)]
-    for make, *more in rooms:
+    for make, *more in () if names else rooms:
         with tempfile.TemporaryDirectory(prefix="make-data-") as top:
             folder = Path(top) / "content"
             folder.mkdir()
@@ -405,9 +407,9 @@ def main():
                 make(machine, folder, target, *more)
             finally:
                 machine.stop(clean=False)
-    for name in COMPONENTS:
+    for name in names or COMPONENTS:
         component(name, target / name)
 
 
 if __name__ == "__main__":
-    main()
+    main(sys.argv[1:])

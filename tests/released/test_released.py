@@ -58,6 +58,12 @@ NEEDS = {
         "standby",
         "destinations",
         "settings",
+        "blocks",
+        "resync",
+        "diverged",
+        "pages",
+        "boards",
+        "roles",
         "program_0_2.py",
         "program_0_4.py",
         "surface",
@@ -91,7 +97,13 @@ def test_data_stored_by_each_release_opens_completely(archive):
     with contextlib.ExitStack() as stack:
         top = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="released-")))
         forget_settings(top / "home")
-        if name in ("cluster-killed", "cluster-stopped", "up-tls", "machine"):  # These have elections or a host lease.
+        if name in (
+            "cluster-killed",
+            "cluster-stopped",
+            "up-tls",
+            "machine",
+            "membership",
+        ):  # These have elections or leases.
             os.environ.update(LONG_TIMERS)
         if name in COMPONENTS:
             machine, check = Cloud(top, CHECKOUT, release), importlib.import_module(f"components.{name}").check

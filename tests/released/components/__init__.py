@@ -24,4 +24,11 @@ COMPONENTS = (
     "outbox",
     "descriptors",
     "settings",
+    "blocks",
+    "resync",
+    "diverged",
+    "pages",
+    "boards",
+    "roles",
+    "membership",
 )

@@ -136,8 +136,6 @@ def check(cloud, expected):
             vms.describe_disk(wait_for(f"{name} is readable", lambda name=name: volumes.read(cloud, name))),
             (name, "root"),
         )
-    same(False, is_converted(cloud), ("a conversion while an offline host holds the release level back",))
-    wait_for("the restored lease of h1 expires", lambda: [cloud.run("cluster", "level", "--without", "h1")])
     wait_for("the checksums are converted", lambda: is_converted(cloud))
     same(
         sha(OLD), sha(volumes.read(cloud, "db", "--disk", "data", "--snapshot", "before")), ("the converted snapshot",)

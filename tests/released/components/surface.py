@@ -4,6 +4,7 @@ import json
 import re
 import sys
 
+from core.keys import b64
 from user_machine import wait_for
 
 from . import metrics as flaredb
@@ -13,6 +14,7 @@ from .vms import NETWORKS
 
 VMS = '[vm.web1]\nimage = "ticker"\nrunning = false\nnetwork = "office"\nafter = ["clock"]\n'
 TARGET = 'name = "a"\nstart = "sleep 1"\n'
+SSH_KEY = "ssh-ed25519 " + b64(b"\0\0\0\x0bssh-ed25519\0\0\0\x20" + bytes(32)) + " ann"
 ROLES = [
     "store",
     "cluster",
@@ -55,6 +57,8 @@ COMMANDS = """
     cluster level | cluster migration show | cluster prompts | host set h1 --tags=ssd | vm list --addresses
     vm create ticker fresh --stopped --notes=new --hosts=tag:ssd | vm show fresh | vm stop fresh twin
     --api={api} site status | --api={api} backup destination list
+    pool bad-blocks clock | pool resync-rate | cluster store show | vm nic disconnect clock nic1
+    vm key add fresh {key} | vm key list fresh | vm user-data show fresh | vm set fresh --max-cpus=4 --no-balance
 """
 PROMETHEUS = (
     "query?query=up query_range?query=up&start=0&end=1&step=1 series?match[]=up labels label/job/values rules alerts"
@@ -127,6 +131,7 @@ def collect(cloud, shape, metrics, open_api):
     files = {
         "vms": cloud.file("vms.toml", VMS),
         "policy": cloud.file("policy", 'forbid(principal, action == Action::"vm.delete", resource);'),
+        "key": cloud.file("key.pub", SSH_KEY),
         "place": cloud.folder / "backups",
         "api": urls["vm"],
     }

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 import click
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.base.release_levels import LEVEL, release_of
+from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL, release_of
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import print_result, safe
@@ -47,6 +47,8 @@ def level(settings: CloudSettings, hold: bool | None, without: tuple[str, ...]) 
 def describe_level(status: "LevelStatus") -> str:
     """Return the level and what it means for the upgrade, in one line."""
     text = f"the release level is {'held at ' if status.held else ''}{status.level} ({release_of(status.level)})"
+    if status.level < PREVIOUS_LEVEL:
+        text += ", but the cluster has skipped a release and cannot go back"
     if status.lagging or (status.obstacle and not status.held):
         return safe(f"{text}; {status.obstacle}")
     if status.level >= LEVEL:

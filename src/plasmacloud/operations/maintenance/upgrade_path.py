@@ -12,8 +12,9 @@ from plasmacloud.operations.maintenance.machine import NotNow
 def check_path(target: str, level: int, running: Mapping[str, str]) -> None:
     """Raise `NotNow` unless a machine may start the version ``target``. ``running`` has each machine's version."""
     wanted = level_of(target)
-    level = max([level, *(level_of(version) - 1 for version in running.values())])  # It may have skipped a release.
-    if wanted < level:
+    stored, level = level, max([level, *(level_of(version) - 1 for version in running.values())])
+    # After a skipped release the stored level lags, so the target would allow a further step back.
+    if wanted < level or stored < wanted == level:
         raise NotNow(
             f"cannot go back to release {target}: the cluster has release level {level}, so it may have stored "
             "settings and data that this release would damage",
