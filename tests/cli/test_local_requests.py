@@ -26,6 +26,7 @@ from plasmacloud.common.authorization.guard import needs
 from plasmacloud.common.http_api.access import Access, make_access
 from plasmacloud.common.http_api.authentication import PEER_SCOPE_KEY
 from plasmacloud.common.http_api.problems import Problem
+from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.operations.api.app import make_app
 from plasmacloud.operations.api.local import find_route
 from plasmacloud.rpc.status import StatusCode
@@ -188,6 +189,17 @@ def test_a_full_store_still_accepts_a_command_that_only_deletes(keys, root, monk
     monkeypatch.setattr(Client, "put", AsyncMock(side_effect=error))
     root.ok("cluster", "prompts", "--no-ask")
     assert root.json("cluster", "prompts") == {"ask": False}
+
+
+def test_adopting_a_default_that_renames_disks_warns_and_the_others_show_their_consequence(keys, root):
+    keys.put(LEVEL_KEY, "5")
+    assert "With --adopt hardware:" in root.ok("cluster", "defaults")
+    assert not root("cluster", "defaults", "--adopt", "prompts").stderr
+    adopted = root("cluster", "defaults", "--adopt", "hardware")
+    assert ("other names" in adopted.stderr, "--adopt hardware" in adopted.stdout) == (True, False)
+    current = {each["name"]: each["current"] for each in root.json("cluster", "defaults")}
+    assert [current[name] for name in ("hardware", "image-cloud-init", "prompts")] == ["5", "off", "on"]
+    root.fails("cluster", "defaults", "--adopt", "colour", exit_code=6)
 
 
 def test_taking_and_verifying_a_backup_are_audited(keys, root, tmp_path):

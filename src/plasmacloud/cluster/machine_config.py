@@ -24,7 +24,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.machine_roster import roster_file
-from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.base.files.text_file import decode_text, invisible_cause
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.units import parse_duration, parse_size
 from plasmacloud.cluster.links.model import Network, address_mistakes, addresses_by_network
@@ -120,7 +120,7 @@ def read_machine(file: Path, check: Callable[[Roles], Iterable[Mistake]]) -> tup
     try:
         values = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{file}: {error}") from error
+        raise ConfigError(f"{file}: {error}{invisible_cause(text)}") from error
     facts = {key: value for key, value in values.items() if not isinstance(value, dict)}
     roles = {key: value for key, value in values.items() if isinstance(value, dict)}
     mistakes = []

@@ -5,13 +5,17 @@ offline server may return with either release, and therefore accepts nothing. Th
 which this package may not import.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from plasmacloud.base.release_levels import release_of
-from plasmacloud.client import KeyValue
+from plasmacloud.client import Client, KeyValue, RangeResult, Txn, get
+
+PREFIX: Final = "/plasmacloud/release/v1/"
+LEVEL_KEY: Final = PREFIX + "level"
+"""The cluster's level as a decimal number."""
 
 MACHINES: Final = "/plasmacloud/cluster/v1/machines/"
 LIVE_MACHINES: Final = "/plasmacloud/cluster/v1/alive/"
@@ -75,6 +79,13 @@ class Participant(NamedTuple):
         return f"{self.name} ({release}{' or earlier' if self.level == UNSTATED_LEVEL else ''})"
 
 
+async def read_view(client: Client, prefixes: Iterable[str]) -> tuple[View, int]:
+    """Return the keys with these prefixes, and the revision at which they were all read. Raises `ClientError`."""
+    answer = await client.txn(Txn().then(*(get(prefix, prefix=True) for prefix in prefixes)))
+    ranges = (each for each in answer.responses if isinstance(each, RangeResult))
+    return {kv.key.decode(errors="replace"): kv for each in ranges for kv in each}, answer.header.revision
+
+
 def participants(view: View) -> list[Participant]:
     """Return the running and the offline servers. A running `plasma server` speaks for its stopped roles."""
     supervised = _below(view, LIVE_MACHINES)
@@ -82,7 +93,7 @@ def participants(view: View) -> list[Participant]:
 
 
 def _servers(view: View) -> Iterator[Participant]:
-    disks = map(_fields, _below(view, OBJECT_DISKS).values())
+    disks = map(fields_of, _below(view, OBJECT_DISKS).values())
     for prefix, members in (
         (LIVE_MACHINES, set(_below(view, MACHINES))),
         (LIVE_NETWORK, set(_below(view, NETWORK_HOSTS))),
@@ -90,9 +101,9 @@ def _servers(view: View) -> Iterator[Participant]:
         (LIVE_METRICS, _metrics_stores(view)),
     ):
         for key, kv in _below(view, prefix).items():
-            name = str(_fields(kv).get("name", key))
+            name = str(fields_of(kv).get("name", key))
             members.discard(name)
-            yield Participant(name, _level(kv), kv.lease)
+            yield Participant(name, stated_level(kv), kv.lease)
         yield from map(Participant, members)
     yield from _hosts(view)
     yield from _storage_servers(view)
@@ -104,40 +115,41 @@ def _servers(view: View) -> Iterator[Participant]:
 
 def _metrics_stores(view: View) -> set[str]:
     """Return the stores that may return. Their records outlive a drain, and the removal of their machine."""
-    regions = (region for kv in _below(view, TENANTS).values() for region in _fields(kv).get("regions", ()))
+    regions = (region for kv in _below(view, TENANTS).values() for region in fields_of(kv).get("regions", ()))
     with_replicas = {member % _STORE_IDS for region in regions for member in region["members"]}
     machines = _below(view, MACHINES)
     return {
         name
         for name, kv in _below(view, METRICS_STORES).items()
-        if _fields(kv).get("id") in with_replicas or not (machines or DRAINED_METRICS + name in view)
+        if fields_of(kv).get("id") in with_replicas or not (machines or DRAINED_METRICS + name in view)
     }
 
 
 def _hosts(view: View) -> Iterator[Participant]:
     for name, kv in _below(view, HOSTS).items():
         alive = view.get(LIVE_HOSTS + name)
-        if alive is not None and _fields(alive).get("incarnation") == _fields(kv).get("incarnation"):
-            yield Participant(name, _level(kv), alive.lease)
+        if alive is not None and fields_of(alive).get("incarnation") == fields_of(kv).get("incarnation"):
+            yield Participant(name, stated_level(kv), alive.lease)
         else:
             yield Participant(name)
 
 
 def _storage_servers(view: View) -> Iterator[Participant]:
     members = {key.partition(":/")[0] for key in _below(view, POOL_DIRECTORIES)}
-    for disk in map(_fields, _below(view, REPLICAS).values()):
+    for disk in map(fields_of, _below(view, REPLICAS).values()):
         if not disk.get("deleted"):
             members.update(filter(None, (disk.get("server"), disk.get("replica"), *disk.get("others", ()))))
     for key, kv in _below(view, LIVE_STORAGE).items():
-        server, name = _fields(kv), key.partition("/")[2]
+        server, name = fields_of(kv), key.partition("/")[2]
         address = str(server.get("address", name))
         members -= {name, server.get("host"), address.rpartition(":")[0].strip("[]")}
-        yield Participant(server.get("host") or address, _level(kv), kv.lease)
+        yield Participant(server.get("host") or address, stated_level(kv), kv.lease)
     yield from map(Participant, members)
 
 
-def _level(kv: KeyValue) -> int:
-    level = _fields(kv).get("release_level")
+def stated_level(kv: KeyValue) -> int:
+    """Return the level that a server has stated in its record."""
+    level = fields_of(kv).get("release_level")
     return level if isinstance(level, int) else UNSTATED_LEVEL
 
 
@@ -145,7 +157,8 @@ def _below(view: View, prefix: str) -> dict[str, KeyValue]:
     return {key.removeprefix(prefix): kv for key, kv in view.items() if key.startswith(prefix)}
 
 
-def _fields(kv: KeyValue) -> dict[str, Any]:
+def fields_of(kv: KeyValue) -> dict[str, Any]:
+    """Return the fields of a JSON record, or none if it is damaged."""
     try:
         return msgspec.json.decode(kv.value, type=dict[str, Any])
     except (msgspec.MsgspecError, UnicodeError):

@@ -11,7 +11,7 @@ from pathlib import Path
 from core.keys import b64
 from user_machine import wait_for
 
-from . import pools, vms, volumes
+from . import behaviour, pools, vms, volumes
 from .common import WITHIN, call, pick, same
 
 KEYS = {
@@ -133,5 +133,6 @@ def check(cloud, expected):
     for image, has_cloud_init in (("cloud", True), ("plain", False)):
         vms.launch(cloud, image, image, "--stopped")
         same(has_cloud_init, call("GET", f"{api}/v1/vms/{image}")["has_cloud_init"], (image, "has_cloud_init"))
+    behaviour.check(cloud, api)
     cloud.shut_down()
     return "the grown VM starts with the same devices and grows further; logins, device quotas and the images' defaults"

@@ -6,6 +6,7 @@ import tomllib
 
 from user_machine import wait_for
 
+from . import behaviour
 from .common import WITHIN, address, call, lines, pick, same, sha
 
 SEED = {
@@ -185,5 +186,6 @@ def check(cloud, expected):
     cloud.run("vm", "start", "db1", "--within", WITHIN)
     goes_on(cloud, "db1", expected["disks"]["db1"])
     wait_for_copies(cloud, 3)
+    behaviour.check(cloud, api)
     cloud.shut_down()
     return f"{len(expected['seen']['vms'])} VMs, their networks and image; two guests count on, with two copies"

@@ -4,8 +4,16 @@ import codecs
 import os
 import sys
 from pathlib import Path
+from typing import Final
 
 from plasmacloud.base.errors import ConfigError
+
+_INVISIBLE: Final = {
+    "\xa0": "a non-breaking space",
+    "\u202f": "a narrow non-breaking space",
+    "\u200b": "a zero-width space",
+}
+"""Text that is copied from a web page or a word processor often has these."""
 
 
 def decode_text(data: bytes, *, errors: str = "replace") -> str:
@@ -15,6 +23,15 @@ def decode_text(data: bytes, *, errors: str = "replace") -> str:
     """
     encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     return data.decode(encoding, errors=errors).replace("\r\n", "\n").replace("\r", "\n")
+
+
+def invisible_cause(text: str) -> str:
+    """Return a clause for a syntax error if the text has a character that only looks like a space, or else nothing."""
+    for number, line in enumerate(text.split("\n"), 1):
+        for character, name in _INVISIBLE.items():
+            if character in line:
+                return f"; it contains {name} in line {number}"
+    return ""
 
 
 def read_text_file(path: Path, what: str = "") -> str:

@@ -17,6 +17,7 @@ from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
         "store": Lazy("plasmacloud.cli.cluster.store:store", "Choose the machines that run the store."),
         "upgrade": Lazy("plasmacloud.cli.cluster.upgrade:upgrade", "Upgrade all machines to a new release."),
         "level": Lazy("plasmacloud.cli.cluster.level:level", "Show the release level, or hold it back."),
+        "defaults": Lazy("plasmacloud.cli.cluster.defaults:defaults", "Show the defaults, or adopt newer ones."),
         "links": Lazy("plasmacloud.cli.cluster.links:links", "List the machines' networks and their faults."),
         "set-address": Lazy("plasmacloud.cli.cluster.set_address:set_address", "Change this machine's addresses."),
         "zone": Lazy("plasmacloud.cli.cluster.zone:zone", "Assign machines to racks or rooms."),

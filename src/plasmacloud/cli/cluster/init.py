@@ -22,7 +22,7 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cluster.machine_config import MachineConfig, read_machine
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
+    pass
 
 _ENOUGH = 3
 """The number of machines that a cluster needs to survive the loss of one."""
@@ -76,6 +76,7 @@ def init(
     from plasmacloud.cluster import bootstrap
     from plasmacloud.cluster.supervisor.machine_state import running_supervisor
     from plasmacloud.control.zone_records import ZONES, encode_zone
+    from plasmacloud.operations.defaults import adopt_if_new
 
     given = MachineOptions(**flags)
     if given.from_backup is None and (disks_lost or backup_name):
@@ -90,7 +91,7 @@ def init(
     async def when_ready(machine: MachineConfig) -> None:
         async with connect(machine) as client:
             if not bootstrap.is_being_restored(machine):
-                await _set_defaults(client, machine)
+                await adopt_if_new(client, machine.name)
             await bootstrap.forget_other_machines(client, machine)
             bootstrap.finish_restore(machine)
             if given.zone:
@@ -158,22 +159,6 @@ def _configure(given: MachineOptions, backup_name: str | None, insecure: bool) -
         write_files(given.config, files, authority=not (given.pki / "ca.crt").exists())
     bootstrap.bootstrap_machine(machine, roles, given.config, tables)
     return machine, roles
-
-
-async def _set_defaults(client: "Client", machine: MachineConfig) -> None:
-    """Write the settings that only new clusters get. Repeating the command on an existing one changes nothing."""
-    from plasmacloud.client import Txn, missing, put
-    from plasmacloud.cluster.records import AUTO_MEMBERS, MACHINES
-    from plasmacloud.vmc.model.failover_settings import NEW_RESTART_DELAY_S, RESTART_DELAY_KEY, RestartDelay
-    from plasmacloud.vmc.model.migration_settings import AUTO_REPAIR_KEY, HOST_STOP_KEY, AutoRepair, HostStop
-    from plasmacloud.vmc.model.records import ASK_KEY
-
-    is_new = Txn().when(missing(MACHINES + machine.name), missing(HOST_STOP_KEY))
-    is_new = is_new.then(put(ASK_KEY, "true"), put(AUTO_MEMBERS, ""))
-    is_new = is_new.then(put(RESTART_DELAY_KEY, RestartDelay(delay_s=NEW_RESTART_DELAY_S).record))
-    await client.txn(
-        is_new.then(put(HOST_STOP_KEY, HostStop.MIGRATE.record), put(AUTO_REPAIR_KEY, AutoRepair.FULL.record))
-    )
 
 
 def _ways_to_sign_in(machine: MachineConfig, roles: tuple[str, ...], user: str) -> list[str]:

@@ -8,7 +8,7 @@ import click
 
 from plasmacloud.base.command_names import ALIASES, SYNONYMS
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.base.files.text_file import decode_text, invisible_cause
 
 _NO_SETTINGS = frozenset({"config", "help", "version"})  # flags that make no sense in a configuration file
 
@@ -91,11 +91,11 @@ def read_config(ctx: click.Context, _param: click.Parameter, path: Path | None) 
     import tomllib
 
     try:
-        values = tomllib.loads(decode_text(path.read_bytes()))
+        values = tomllib.loads(text := decode_text(path.read_bytes()))
     except OSError as error:
         raise ConfigError(f"configuration file {path}: {error.strerror}") from error
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"configuration file {path}: {error}") from error
+        raise ConfigError(f"configuration file {path}: {error}{invisible_cause(text)}") from error
     assert isinstance(ctx.command, click.Group)
     ctx.default_map = _defaults(ctx.command, values, ctx, f"configuration file {path}", ())
 

@@ -164,15 +164,16 @@ async def _with_progress(data: AsyncIterator[bytes], size_bytes: int) -> AsyncIt
 @option("--snapshot", default="", metavar="NAME", help="Copy this snapshot instead of the current state.")
 @option("--disk", default="root", metavar="NAME", help="The disk to copy.")
 @option("--replace", is_flag=True, help="Replace an image of the same name. Existing disks are unaffected.")
+@option("--no-cloud-init", is_flag=True, help="Give its VMs no cloud-init disk by default.")
 @project_command("vm")
-def create(settings: CloudSettings, name: str, vm: str, snapshot: str, disk: str, replace: bool) -> None:
+def create(settings: CloudSettings, name: str, vm: str, snapshot: str, disk: str, **flags: bool) -> None:
     """Make an image from a VM's disk, in the VM's pool. The VM may keep running.
 
     The image contains everything on that disk, including SSH host keys and other secrets.
     """
     name = settings.qualify(name, beside=vm)
     began_s, tell = time.monotonic(), TransferProgress().tell
-    pool, done = settings.run(lambda cloud: cloud.save_image(vm, name, snapshot, disk, tell, replace=replace))
+    pool, done = settings.run(lambda cloud: cloud.save_image(vm, name, snapshot, disk, tell, **flags))
     took = format_duration(time.monotonic() - began_s)
     text = f"{done.name}: {done.format}, {format_size(done.file_bytes)}, in pool {pool} after {took}"
     print_result(_document(done, pool), settings.output, text)

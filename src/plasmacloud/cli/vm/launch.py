@@ -12,7 +12,6 @@ from plasmacloud.cli.vm.device_options import DISK, GivenNic
 from plasmacloud.cli.vm.options import wait_options
 from plasmacloud.cli.vm.setting_options import SettingsCommand, given_settings, setting_options, with_first_nic
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_options
-from plasmacloud.vmc.model.hardware import NEWEST, VERSIONS
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.settings import SETTINGS, WantedDisk
 
@@ -79,13 +78,7 @@ def launch(
     new = NewVm(name=name, image=image, running=not stopped, **given)
 
     async def order(cloud: "Cloud") -> VmSpec:
-        spec = await cloud.launch(new, errors.say)
-        if new.hardware is None and spec.hardware < NEWEST:
-            text = f"{name} gets hardware version {spec.hardware}, because not every host supports version {NEWEST}"
-            if not VERSIONS[spec.hardware].display_adapter:
-                text += "; an image that needs a display adapter needs --screen"
-            errors.say(text)
-        return spec
+        return await cloud.launch(new, errors.say)
 
     carry_out(settings, name, order, within=within, wait=wait and not stopped, takes_room=not stopped)
 

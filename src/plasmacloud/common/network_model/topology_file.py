@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.base.files.text_file import decode_text, invisible_cause
 from plasmacloud.common.network_model.changes import MAX_BYTES
 from plasmacloud.common.network_model.errors import InvalidNetwork
 from plasmacloud.common.network_model.topology import KINDS, Topology
@@ -25,7 +25,7 @@ def read_topology(file: Path) -> Topology:
     except OSError as error:
         raise InvalidNetwork(f"cannot read {file}: {error.strerror}") from None
     except (ValueError, RecursionError) as error:
-        raise InvalidNetwork(f"{file} is not valid TOML: {error}") from None
+        raise InvalidNetwork(f"{file} is not valid TOML: {error}{invisible_cause(decode_text(data))}") from None
     topology = Topology()
     for kind, named in tables.items():
         if kind not in KINDS or not isinstance(named, dict):

@@ -50,9 +50,10 @@ def refusals(
     downgraded = spec.hardware != old.hardware and (spec.devices != Devices() or spec.health_check)
     if (new_devices or downgraded) and not has_hot_plug(spec.hardware):
         upgrade = f"run `plasma vm set {name} --hardware {FIRST_WITH_HOT_PLUG}` and restart it"
+        hint = None if before else "choose the version with --hardware, or see `plasma cluster defaults`"
         yield Refusal(
             f"the devices of {name} need hardware version {FIRST_WITH_HOT_PLUG}, but it would have {spec.hardware}",
-            upgrade if before is not None and not has_hot_plug(before.hardware) else None,
+            upgrade if before is not None and not has_hot_plug(before.hardware) else hint,
         )
     for feature in set(spec.devices.features) - set(old.devices.features):
         if hosts and not any(feature in host.features for host in hosts):

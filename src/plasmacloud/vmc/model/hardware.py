@@ -6,7 +6,6 @@ system may depend on its devices, so each VM keeps its version until its user ch
 A record without a version means version 1. The version of a *running* guest is taken from its host's `Report`.
 """
 
-from collections.abc import Iterable
 from typing import Annotated, Final
 
 import msgspec
@@ -54,11 +53,6 @@ FIRST_RESIZABLE: Final = min(version for version, hardware in VERSIONS.items() i
 
 HardwareVersion = Annotated[int, msgspec.Meta(ge=OLDEST, le=NEWEST)]
 """A version that a user may ask for. Stored records may have higher ones, written by a later release."""
-
-
-def default_version(supported: Iterable[int]) -> int:
-    """Return the version for a new VM: the newest one that all hosts support, so that it can fail over to any."""
-    return min([NEWEST, *supported])
 
 
 def has_hot_plug(version: int) -> bool:

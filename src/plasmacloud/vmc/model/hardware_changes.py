@@ -1,12 +1,14 @@
-"""The settings that follow from a VM's guest type, or from a change of its hardware version."""
+"""What follows from a VM's guest type, or from a change of its hardware."""
 
+from collections.abc import Iterator
+from string import ascii_lowercase
 from typing import Final
 
 from msgspec.structs import replace
 
 from plasmacloud.vmc.model.configuration import Configuration
-from plasmacloud.vmc.model.devices import DEFAULT_NIC_ADDRESS
-from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS
+from plasmacloud.vmc.model.devices import DEFAULT_NIC_ADDRESS, ROOT_DISK
+from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, FIRST_RESIZABLE
 from plasmacloud.vmc.model.records import VmSpec
 
 WINDOWS_MEMORY_MIB: Final = 4096
@@ -30,3 +32,25 @@ def keep_nic_address(before: VmSpec, spec: VmSpec) -> VmSpec:
     else:
         return spec
     return replace(spec, devices=replace(spec.devices, nic_address=address))
+
+
+def linux_disk_names(spec: VmSpec) -> dict[str, str]:
+    """Return the name that Linux gives each virtio disk at boot, which follows the order of their PCI addresses."""
+    devices = spec.devices
+    order = [ROOT_DISK] if devices.disk_bus == "virtio" else []
+    order += [""] if spec.cloud_init and spec.hardware < FIRST_RESIZABLE else []
+    order += [disk.volume for disk in sorted(devices.disks, key=lambda disk: disk.slot) if disk.bus == "virtio"]
+    return {disk: f"/dev/vd{letter}" for disk, letter in zip(order, ascii_lowercase, strict=False) if disk}
+
+
+def renaming_warnings(before: VmSpec | None, spec: VmSpec) -> Iterator[str]:
+    """Yield a warning if a change gives another name to a disk that stays on the virtio bus."""
+    if before is not None and spec.devices.guest_type != "windows":
+        old, new = linux_disk_names(before), linux_disk_names(spec)
+        if renamed := [
+            f"{disk} from {name} to {new[disk]}" for disk, name in old.items() if new.get(disk, name) != name
+        ]:
+            yield (
+                f"at its next start, which can be a failover, a Linux guest in {spec.name} renames the disk "
+                f"{', '.join(renamed)}; mount file systems by UUID or by /dev/disk/by-id"
+            )

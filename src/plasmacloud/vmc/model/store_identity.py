@@ -9,7 +9,7 @@ import time
 from typing import Final, NamedTuple
 
 from plasmacloud.client import Client, KeyValue, Mirror, Txn, mod_revision, put
-from plasmacloud.control.cluster_level import unless_denied
+from plasmacloud.control.permissions import unless_denied
 from plasmacloud.vmc.model.records import PREFIX
 
 ROLLBACK_MARK: Final = PREFIX + "rollback/mark"

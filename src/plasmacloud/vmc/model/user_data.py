@@ -5,6 +5,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
+from plasmacloud.base.files.text_file import invisible_cause
 from plasmacloud.vmc.model.records import CloudInit
 
 _OTHER_FORMATS: Final = re.compile(
@@ -58,8 +59,7 @@ def parse_user_data(text: str) -> UserData:
 
 
 def _invisible_cause(text: str) -> str:
-    names = {"\t": "a tab", "\xa0": "a non-breaking space"}
-    return "".join(f"; it contains {name}" for character, name in names.items() if character in text)
+    return ("; it contains a tab" if "\t" in text else "") + invisible_cause(text)
 
 
 def login_user(seed: CloudInit) -> str:

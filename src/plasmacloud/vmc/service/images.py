@@ -13,6 +13,8 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
 from plasmacloud.common.authorization.projects import project_of, qualify, short_name
+from plasmacloud.control.cluster_defaults import read_defaults
+from plasmacloud.vmc.model.image_catalog import IMAGES, decode_entry
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, ImageServer, PoolRecord, decode_record
 from plasmacloud.vmc.service.importing.archives import identify_non_disk
 from plasmacloud.vmc.service.importing.description import SourceVm
@@ -258,3 +260,9 @@ def _describes(pool: PoolRecord, image: ImageInfo) -> bool:
     same_kind = (image.name in pool.isos, image.name in pool.uefi_only) == (is_iso, image.needs_uefi)
     has_size = image.name in pool.image_bytes or not pool.image_bytes or bool(image.problem)
     return same_kind and has_size and (is_iso or (image.name in pool.unbootable) == bool(image.problem))
+
+
+async def default_cloud_init(client: "Client", pool: str, name: str) -> bool | None:
+    """Return whether a new image's VMs get a cloud-init disk, or None if the image exists and keeps its setting."""
+    entry = decode_entry((await client.get(f"{IMAGES}{pool}/{name}")).first)
+    return None if entry is not None and entry.version else (await read_defaults(client)).image_cloud_init

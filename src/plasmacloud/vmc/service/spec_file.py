@@ -27,6 +27,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.documents import load_yaml
+from plasmacloud.base.files.text_file import invisible_cause
 from plasmacloud.vmc.model.cloud_init import check_size, read_seed, read_ssh_keys
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_options
 from plasmacloud.vmc.model.configuration import WantedDisk, WantedNic
@@ -200,11 +201,13 @@ def _parse(text: str, file: str) -> Any:
         except yaml.YAMLError as error:
             mark = getattr(error, "problem_mark", None)
             where = f":{mark.line + 1}" if mark is not None else ""
-            raise ConfigError(f"{file}{where}: {getattr(error, 'problem', None) or error}") from error
+            raise ConfigError(
+                f"{file}{where}: {getattr(error, 'problem', None) or error}{invisible_cause(text)}"
+            ) from error
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{file}: {error}") from error
+        raise ConfigError(f"{file}: {error}{invisible_cause(text)}") from error
 
 
 def _explained(error: msgspec.ValidationError, name: str, text: str, file: str) -> ConfigError:

@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.base.files.text_file import decode_text, invisible_cause
 from plasmacloud.lab.engine.plan import TARGET_FILE, ScenarioPlan
 from plasmacloud.lab.targets.service.definition import (
     Definition,
@@ -110,7 +110,7 @@ def _parse(text: str) -> tuple[dict[str, Any], list[Mistake]]:
     except tomllib.TOMLDecodeError as error:
         found = _AT_LINE.fullmatch(str(error))
         what, line = (found[1], int(found[2])) if found else (str(error), 0)
-        return {}, [Mistake(line, f"invalid TOML: {what[:1].lower()}{what[1:]}")]
+        return {}, [Mistake(line, f"invalid TOML: {what[:1].lower()}{what[1:]}{invisible_cause(text)}")]
 
 
 def _mistakes(values: Mapping[str, Any], text: str, here: Path) -> Iterator[Mistake]:

@@ -11,7 +11,14 @@ from plasmacloud.client import ClientError
 from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.vmc.model.records import POOLS, PoolRecord, decode_record
-from plasmacloud.vmc.service.images import delete_everywhere, image_servers, import_file, list_everywhere, until_known
+from plasmacloud.vmc.service.images import (
+    default_cloud_init,
+    delete_everywhere,
+    image_servers,
+    import_file,
+    list_everywhere,
+    until_known,
+)
 from plasmacloud.vmc.service.importing.ova import Appliance
 from plasmacloud.vmc.service.record_changes import watching
 from plasmacloud.vmc.service.vms import read_inventory
@@ -69,7 +76,8 @@ async def upload_image(
         sha256=upload.sha256,
         replace=upload.replace,
         must_boot=not upload.data_disk,
-        cloud_init=not (upload.data_disk or upload.no_cloud_init),
+        cloud_init=not (upload.data_disk or upload.no_cloud_init)
+        and await default_cloud_init(client, upload.pool, upload.name),
     )
     async with recording(client, "upload", upload.name, "image") as task:
         imported = await import_file(places, request, task.counting(data), upload.max_bytes)

@@ -24,7 +24,7 @@ from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.disk_reader import find_holder, open_disk, open_snapshot, wait_for_volume_changes
-from plasmacloud.vmc.service.images import image_servers, list_everywhere, until_known
+from plasmacloud.vmc.service.images import default_cloud_init, image_servers, list_everywhere, until_known
 from plasmacloud.vmc.service.snapshots.operations import (
     Progress,
     find_snapshot,
@@ -137,6 +137,7 @@ async def save_image(
     snapshot: str = "",
     disk: str = ROOT_DISK,
     replace: bool = False,
+    no_cloud_init: bool = False,
     progress: Progress = no_progress,
 ) -> tuple[str, ImageInfo]:
     """Make an image of one disk of a VM, and return its pool and its description. Raises `PlasmaError`."""
@@ -145,13 +146,14 @@ async def save_image(
     there = await list_everywhere((await image_servers(client, spec.pool, tls))[spec.pool])
     if not replace and any(image.name == name for images in there.values() for image in images):
         raise ImageRefused(f"the image {name!r} already exists", hint="pass --replace, or choose another name")
+    cloud_init = bool(spec.cloud_init) and not no_cloud_init and await default_cloud_init(client, spec.pool, name)
     async with (
         recording(client, "save-image", name, "image") as task,
         snapshot_or_now(client, spec, snapshot, f"for the image {name}", tls, progress) as source,
     ):
         task.result, progress = f"saved in the pool {spec.pool}", task.tee_bytes(progress)
         volume = volume_named(source.sizes, disk, vm)
-        request = SaveImage(name=name, id=source.id, volume=volume, replace=replace, cloud_init=bool(spec.cloud_init))
+        request = SaveImage(name=name, id=source.id, volume=volume, replace=replace, cloud_init=cloud_init)
         async with Connection(await find_holder(client, source, tls)) as server:
             saving = server.ask(request, lambda step: progress(step.done_bytes, step.total_bytes))
             (image,) = (await commit(saving)).images

@@ -23,6 +23,7 @@ from plasmacloud.vmc.model.admission import (
 from plasmacloud.vmc.model.configuration import Configuration, configure
 from plasmacloud.vmc.model.guest_network import check_network_settings, network_settings
 from plasmacloud.vmc.model.hardware import NEWEST, OLDEST, VERSIONS
+from plasmacloud.vmc.model.hardware_changes import renaming_warnings
 from plasmacloud.vmc.model.network_names import StoredNetwork, is_switched, network_of, stored, uses_switch
 from plasmacloud.vmc.model.network_warnings import network_warnings
 from plasmacloud.vmc.model.quotas import allowance_refusals
@@ -117,7 +118,7 @@ async def admit(
             hint = "use it as the VM's first network"
             raise VmError(f"{nic.name}: only the first NIC can join {nic.network}, which has a subnet", hint=hint)
         about_networks = network_warnings(before, spec, hosts_that_count(now.inventory))
-        for warning in (*judge_capacity(now.placement, [spec]), *about_networks):
+        for warning in (*judge_capacity(now.placement, [spec]), *about_networks, *renaming_warnings(before, spec)):
             if warn is not None:
                 warn(warning)
     except (NetworkError, PoolFull) as error:

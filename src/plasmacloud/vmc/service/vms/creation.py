@@ -1,7 +1,7 @@
 """Creates VMs from an image, from another VM or from a complete spec."""
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -11,6 +11,7 @@ from plasmacloud.common.authorization.projects import project_of, usable_from
 from plasmacloud.common.network_model.addresses import back_off
 from plasmacloud.common.network_model.nics import parse_nic
 from plasmacloud.common.network_model.topology import SecurityGroup
+from plasmacloud.control.cluster_defaults import read_defaults
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import BLANK, hosts_that_count, usable_images
@@ -20,14 +21,14 @@ from plasmacloud.vmc.model.cpu_models import check_model, default_model
 from plasmacloud.vmc.model.devices import for_clone
 from plasmacloud.vmc.model.guest_copies import seed_for_clone, with_instance_id, with_own_addresses
 from plasmacloud.vmc.model.guest_network import has_network_settings
-from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, default_version
+from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, NEWEST, VERSIONS
 from plasmacloud.vmc.model.hardware_changes import WINDOWS_MEMORY_MIB, with_guest_defaults
 from plasmacloud.vmc.model.health_check import parse_check
 from plasmacloud.vmc.model.image_catalog import IMAGES, decode_entry
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.network_names import network_of, new_uuid, nics_of
 from plasmacloud.vmc.model.quotas import image_refusals
-from plasmacloud.vmc.model.records import DEFAULT_MEMORY_MIB, CloudInit, PoolRecord, VmSpec, Volume
+from plasmacloud.vmc.model.records import DEFAULT_MEMORY_MIB, CloudInit, HostRecord, PoolRecord, VmSpec, Volume
 from plasmacloud.vmc.model.references import full_image, moved_to
 from plasmacloud.vmc.model.settings import BASIC_SETTINGS, Memory, VmSettings
 from plasmacloud.vmc.model.site_roles import SiteLink
@@ -107,7 +108,8 @@ async def launch_vm(
     """Create a VM. Raises `VmError` or `ConfigError`.
 
     Without ``memory_mib`` the VM gets `DEFAULT_MEMORY_MIB`, or more if its image or firmware needs more. Without
-    ``hardware`` and ``cpu_model`` it gets the best that all hosts support. ``dry_run`` only checks the request.
+    ``hardware`` it gets the cluster's default, and without ``cpu_model`` the best model that all hosts support.
+    ``dry_run`` only checks the request.
     """
     name, pool, memory_mib = new.name, new.pool, new.memory_mib
     project = project_of(check_name(name))
@@ -127,7 +129,9 @@ async def launch_vm(
         large = WINDOWS_MEMORY_MIB if configuration.guest_type == "windows" else large
         of_image = (record.min_memory_mib.get(image, 0), record.default_memory_mib.get(image, 0))
         memory_mib = max(DEFAULT_MEMORY_MIB, large, *of_image)
-    hardware = default_version(it.hardware for it in hosts) if new.hardware is None else check_hardware(new.hardware)
+    say = warn or (lambda _: None)
+    hardware = await _default_hardware(client, name, hosts, say) if new.hardware is None else new.hardware
+    check_hardware(hardware)
     default_cpu = default_model(hosts, with_flags=hardware >= FIRST_FOR_SERVERS) if new.cpu_model is None else ""
     wanted = VmSpec(
         name=name,
@@ -153,7 +157,7 @@ async def launch_vm(
     wanted = configure(wanted, configuration, images=record.images)
     for refusal in image_refusals(None, wanted, await snapshot_projects(client, None, wanted)):
         raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
-    seed, usual_mib, say = new.cloud_init, record.default_memory_mib.get(image, 0), warn or (lambda _: None)
+    seed, usual_mib = new.cloud_init, record.default_memory_mib.get(image, 0)
     if memory_mib <= DEFAULT_MEMORY_MIB < usual_mib:
         say(f"{name} gets only {memory_mib}MiB of memory; the image {image!r} usually needs {usual_mib}MiB")
     if seed is None and configuration.guest_type != "windows" and image not in record.isos:
@@ -166,6 +170,17 @@ async def launch_vm(
     return await create(
         client, wanted, seed, warn=warn, dry_run=dry_run, also=also, preferred_address=preferred_address
     )
+
+
+async def _default_hardware(
+    client: "Client", name: str, hosts: Iterable[HostRecord], say: Callable[[str], None]
+) -> int:
+    """Return the cluster's default version, or a lower one if the VM could otherwise not fail over to every host."""
+    default = min((await read_defaults(client)).hardware, NEWEST)
+    if (version := min([default, *(host.hardware for host in hosts)])) < default:
+        advice = "" if VERSIONS[version].display_adapter else "; an image that needs a display adapter needs --screen"
+        say(f"{name} gets hardware version {version}, because not every host supports version {default}{advice}")
+    return version
 
 
 async def create_like(

@@ -36,13 +36,22 @@ class SnapshotOperations(CloudAccess):
         return await self._stored(response, warn, running=running)
 
     async def save_image(
-        self, vm: str, name: str, snapshot: str, disk: str, progress: Progress, *, replace: bool
+        self,
+        vm: str,
+        name: str,
+        snapshot: str,
+        disk: str,
+        progress: Progress,
+        *,
+        replace: bool,
+        no_cloud_init: bool = False,
     ) -> "tuple[str, ImageInfo]":
         """Make an image of a disk, and return its pool and its description."""
         from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo
 
         pool = ((await self._api.get(at("vms", vm), dict[str, Any]))["spec"] or {}).get("pool", "")
         body = {"name": relative_name(name, project_of(vm)), "snapshot": snapshot, "disk": disk, "replace": replace}
+        body |= {"no_cloud_init": True} if no_cloud_init else {}
         return pool, await self._api.call(
             "POST", at("vms", vm, "image"), ImageInfo, body, within_s=COPY_S, progress=progress
         )

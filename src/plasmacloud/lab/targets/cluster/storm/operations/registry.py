@@ -53,6 +53,7 @@ EXEMPT_ROUTES: Final = {
     "POST /v1/vm-checks": "It only validates specifications, and changes nothing.",
     "PATCH /v1/cluster/prompts": "It affects only commands that are typed at a terminal.",
     "PATCH /v1/cluster/level": "The level rises only once, which the upgrade scenarios cover.",
+    "PATCH /v1/cluster/defaults": "It is one transaction, and the storm's cluster is new, so it has nothing to adopt.",
     "POST /v1/topology/rebuild": _NEEDS_OVN,
     "DELETE /v1/topology/hosts/{name}": _NEEDS_OVN,
     "POST /v1/topology/confirm": "Only a change that blocks SSH to a VM on OVN awaits confirmation.",
