@@ -16,6 +16,7 @@ from plasmacloud.operations.maintenance.machine import NotNow
 from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.model.replica_status import ip_of
 from plasmacloud.vmc.service.protection import join_names
+from plasmacloud.vmc.service.restart_outlook import RestartOutlook, describe_restarts, restart_outlook
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,6 +46,7 @@ class Plan:
     other_vms: dict[str, list[str]]
     tests_backup: bool
     untested: list[str]
+    restarts: dict[str, RestartOutlook | None] = field(default_factory=dict)
 
     def describe(self) -> list[str]:
         lines = [f"The test runs Linux guests in a project of its own, in the pool {self.options.pool!r}."]
@@ -54,6 +56,7 @@ class Plan:
                 lines.append(f"      THIS ALSO HITS these VMs or their replicas: {', '.join(vms)}")
         lines += ["  finally: backup and restore"] if self.tests_backup else []
         lines.append(f"Machines fail one at a time. A kill, freeze or partition ends after {self.options.hold_s:g} s.")
+        lines += [f"{sentence}." for sentence in describe_restarts(self.restarts)]
         return [*lines, *(f"Not tested: {text}" for text in self.untested)]
 
     def for_lab(self) -> ScenarioPlan:
@@ -116,6 +119,7 @@ def make_plan(options: Options, home: str, members: Sequence[ListedMachine], now
         other_vms=others,
         tests_backup=Step.BACKUP in wanted,
         untested=untested,
+        restarts={name: restart_outlook(now.inventory, name) for name in steps},
     )
 
 

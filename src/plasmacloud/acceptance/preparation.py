@@ -25,10 +25,14 @@ async def plan_test(site: Site, machine: MachineConfig, options: Options) -> Pla
         raise NotNow(f"{holder.value.decode(errors='replace')} is in progress", hint="retry when it has finished")
     listed, leftover = await list_machines(site.client), await read_project(site.client)
     plan = make_plan(options, machine.name, listed, site.cloud.current(), leftover.name if leftover else "")
-    needed_s = failover_settings_in(site.cloud.view).lease_s + _FAILOVER_S
+    settings = failover_settings_in(site.cloud.view)  # A frozen or partitioned machine gives no evidence of death.
+    needed_s = settings.lease_s + (settings.restart_delay_s or 0) + _FAILOVER_S
     if options.hold_s < needed_s and any(step.is_fault for steps in plan.steps.values() for step in steps):
         hint = f"pass --hold {needed_s}s or more, and a longer --within"
-        raise NotNow(f"with the hosts' lease, a fault of {options.hold_s:g} s would cause no failover", hint=hint)
+        raise NotNow(
+            f"with the hosts' lease and restart delay, a fault of {options.hold_s:g} s would cause no failover",
+            hint=hint,
+        )
     async with contextlib.aclosing(Members(listed, machine.tls)) as members:
         for name in members.urls:
             try:

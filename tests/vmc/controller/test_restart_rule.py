@@ -14,7 +14,9 @@ from plasmacloud.vmc.controller.restart.absences import Observer, Outage
 from plasmacloud.vmc.controller.restart.rule import Absence, Reason, Reply, restart_time
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.failover_settings import RESTART_DELAY_KEY, FailoverSettings, RestartDelay, Suspension
+from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import HostLinks, HostRecord, Phase
+from plasmacloud.vmc.service.what_if import outlook
 
 NEW, OLD = FailoverSettings(restart_delay_s=15), FailoverSettings()
 DARK = {"had_redundant_links": True, "reply": Reply.SILENT_ALONE}
@@ -236,3 +238,19 @@ def test_a_cluster_that_never_had_a_delay_sends_no_probes():
     room.lose("h1")
     assert room.restarts_after(0.2)
     assert not room.probes
+
+
+@pytest.mark.parametrize(
+    ("delay_s", "nics", "wait_s", "clause"),
+    [
+        (15, ("a",), 15, "about 19 s after a power cut; a second link would shorten that to 4 s"),
+        (15, ("a", "b"), 0.2, "about 4 s after a power cut"),
+        (None, ("a",), 0.2, "about 4 s after a power cut"),
+    ],
+)
+def test_the_forecast_is_what_the_controller_does(delay_s, nics, wait_s, clause):
+    room = Room(delay_s=delay_s, nics=nics)
+    (forecast,) = outlook(InventoryReader().read(room.store.view), ["h1"], None).hosts
+    assert forecast.restart.clause == f"would restart {clause}"
+    room.lose("h1")
+    assert room.restarts_after(wait_s)

@@ -33,6 +33,7 @@ def what_if(settings: CloudSettings, name: str | None, zone: str | None = None, 
 
     For a zone, objects, metrics and networks count as well.
     """
+    from plasmacloud.vmc.service.restart_outlook import describe_restarts
     from plasmacloud.vmc.service.what_if import Outlook
 
     if (name is not None) + (zone is not None) + all_zones > 1:
@@ -52,6 +53,8 @@ def what_if(settings: CloudSettings, name: str | None, zone: str | None = None, 
     if rows:
         table(["HOST", "VM", "GOES TO", "WHY"], rows)
         click.echo()
+    for sentence in describe_restarts({it.name: it.restart for it in outlook.hosts if any(vm.to for vm in it.vms)}):
+        click.echo(safe(sentence))
     for host in outlook.hosts:
         if host.rebuild is not None:
             click.echo(safe(f"without {host.name}, {host.rebuild.sentence}"))

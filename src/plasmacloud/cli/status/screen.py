@@ -16,6 +16,7 @@ from plasmacloud.operations.health.incidents import steps
 from plasmacloud.operations.health.overview import HostLine, Overview
 from plasmacloud.operations.health.verdict import Level, format_elapsed
 from plasmacloud.operations.health.zones import zone_sentence
+from plasmacloud.vmc.service.restart_outlook import describe_restarts
 
 COLUMNS: Final = 80
 _COLOURS: Final = {Level.PASS: "green", Level.WARN: "yellow", Level.FAIL: "red"}
@@ -77,6 +78,8 @@ def _hosts(now: Overview) -> Iterator[str]:
         room = COLUMNS - len(left) - len(word) - 2
         says = textwrap.shorten(safe(line.says), max(room, 12), placeholder=" …")
         yield f"{left}{_styled(word, colour)}  {says}".rstrip()
+    for sentence in describe_restarts({line.status.name: line.restart for line in now.hosts if line.status.vms}):
+        yield from _wrapped(safe(sentence), indent="  ")
 
 
 def _zones(now: Overview) -> Iterator[str]:

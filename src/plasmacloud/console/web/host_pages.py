@@ -78,6 +78,7 @@ def host_page(scene: PageContext, name: str) -> Page | None:
     level = Level.FAIL if line.may_die is None else Level.PASS if line.may_die else Level.WARN
     headline = f"{name} " + {None: f"is {status.state}", True: "is safe to lose", False: "must not die"}[line.may_die]
     explanation = f"If it fails: {line.says}" if line.may_die and status.vms else line.says
+    explanation += f". Its VMs {line.restart.clause}." if line.restart and status.vms else ""
     conditions = [each for each in scene.overview.conditions if each.machine == name]
     if line.may_die is not None and conditions and conditions[0].effect.includes(Effect.WARN):
         level, headline = Level.FAIL if conditions[0].down else Level.WARN, f"{name} {conditions[0].summary}"

@@ -13,6 +13,7 @@ from plasmacloud.operations.health.verdict import Figure, Level, is_down
 from plasmacloud.operations.health.zones import ZoneOutlook
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.service.protection import Protection
+from plasmacloud.vmc.service.restart_outlook import RestartOutlook
 from plasmacloud.vmc.service.store_health import StoreHealth
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
 
@@ -24,6 +25,7 @@ class HostVerdict(msgspec.Struct, frozen=True, kw_only=True):
     state: str
     may_die: bool | None
     why: str
+    restart: RestartOutlook | None = None
 
 
 class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,7 +66,13 @@ def cluster_report(now: Overview) -> StatusReport:
         must_not_die=now.dangers,
         advice=now.advice,
         hosts=tuple(
-            HostVerdict(name=line.status.name, state=line.status.state, may_die=line.may_die, why=line.says)
+            HostVerdict(
+                name=line.status.name,
+                state=line.status.state,
+                may_die=line.may_die,
+                why=line.says,
+                restart=line.restart,
+            )
             for line in now.hosts
         ),
         store=now.store,

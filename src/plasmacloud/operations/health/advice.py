@@ -27,6 +27,7 @@ from plasmacloud.operations.health.verdict import is_down, unsafe_services
 from plasmacloud.vmc.controller.capacity import bound_host
 from plasmacloud.vmc.controller.repair.planner import Goal, PlannedMove, Scope, after_move, find_move
 from plasmacloud.vmc.controller.replica_gate import hosts_with_disk
+from plasmacloud.vmc.controller.restart.absences import unexplained_absences
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.model.replica_status import format_progress, format_time_left
@@ -401,11 +402,22 @@ def _of_hosts(snapshot: Snapshot, incidents: list[Incident]) -> Iterator[Advice]
                 down=True,
                 runbook="plasmahostlost",
             )
+        elif (delay_s := snapshot.inventory.failover_times.restart_delay_s) and _is_awaited(host.name, snapshot):
+            says = (
+                f"does not respond, and keeps its VMs for the restart delay of {delay_s} s, or longer after a shared "
+                "outage. If it is dead, restart them now"
+            )
+            command = f"plasma host confirm-dead {quote(host.name)}"
+            yield Advice(subject=host.name, says=says, command=command, down=True, runbook="plasmahostlost")
         elif host.name not in silent and (incident is None or not incident.under_way):
             says = "is lost, but no VM depends on it. If it will not return, remove it"
             yield Advice(
                 subject=host.name, says=says, command=f"plasma host remove {quote(host.name)}", runbook="plasmahostlost"
             )
+
+
+def _is_awaited(host: str, snapshot: Snapshot) -> bool:
+    return not snapshot.failover_suspended and host in unexplained_absences(snapshot.inventory)
 
 
 def _remedy_for_waiting(inventory: Inventory, name: str) -> str:

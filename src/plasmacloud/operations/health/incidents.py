@@ -133,7 +133,7 @@ def steps(incident: Incident, now_ns: int) -> tuple[Step, ...]:
     fenced = bool(moving) and all(each.fenced_ns for each in moving)
     targets = ", ".join(hosts) if len(hosts) <= _NAMED_HOSTS else f"{len(hosts)} hosts"
     says = {
-        "place": f"{_vms(len(moving))} to {targets}" if hosts else "looking for capacity",
+        "place": f"{_vms(len(moving))} to {targets}" if hosts else "waiting for the host to return, or for capacity",
         "fence": "proof: the host is fenced from the disks" if fenced else "fencing the host from the disks",
         "boot": f"{incident.back} of {len(moving)} running",
     }

@@ -17,6 +17,7 @@ from plasmacloud.operations.health.zones import ZoneOutlook, judge_zones, zone_a
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.service.host_status import HostStatus, host_statuses
 from plasmacloud.vmc.service.protection import Protection
+from plasmacloud.vmc.service.restart_outlook import RestartOutlook, restart_outlook
 from plasmacloud.vmc.service.vm_state import state_of
 
 
@@ -39,6 +40,8 @@ class HostLine(msgspec.Struct, frozen=True, kw_only=True):
     may_die: bool | None
     says: str
     blocks: tuple[Block, ...]
+    restart: RestartOutlook | None = None
+    """How soon its VMs would restart. It is None unless the host may die."""
 
 
 class Overview(msgspec.Struct, frozen=True, kw_only=True):
@@ -113,7 +116,8 @@ def _host_lines(snapshot: Snapshot, dangers: list[Risk], incidents: list[Inciden
         says = _where_to(snapshot, status) if may_die else _why_not(status, dangers) if alive else "not responding"
         role = _role(snapshot.store, status.name)
         blocks = _blocks(snapshot, status.name, now)
-        lines.append(HostLine(status=status, role=role, may_die=may_die, says=says, blocks=blocks))
+        restart = restart_outlook(snapshot.inventory, status.name) if may_die else None
+        lines.append(HostLine(status=status, role=role, may_die=may_die, says=says, blocks=blocks, restart=restart))
     return tuple(lines)
 
 

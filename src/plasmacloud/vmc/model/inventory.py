@@ -15,6 +15,7 @@ from plasmacloud.control.zone_records import ZONES, decode_zones
 from plasmacloud.vmc.model import host_health, records
 from plasmacloud.vmc.model.board import Board
 from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
+from plasmacloud.vmc.model.failover_settings import LEASE_KEY, RESTART_DELAY_KEY, FailoverSettings, failover_settings_in
 from plasmacloud.vmc.model.host_health import HISTORIES, HostHistory
 from plasmacloud.vmc.model.host_selectors import HOST_TAGS, selects, tags_in
 from plasmacloud.vmc.model.machine_stops import MACHINE_STOPS, shutdowns_in
@@ -206,6 +207,13 @@ class Inventory(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """Whether automatic repair is on."""
     shutdowns: dict[str, str] = {}
     """By UUID, the VMs that must be down because a stopping machine takes their disk or the quorum with it."""
+    failover_times: FailoverSettings = FailoverSettings()
+    """The cluster's lease and restart delay, without any suspension."""
+
+    @functools.cached_property
+    def owning_hosts(self) -> frozenset[str]:
+        """The hosts to which a VM is assigned."""
+        return frozenset(vm.owner.host for vm in self.vms.values() if vm.owner and vm.owner.host)
 
     @functools.cached_property
     def vms_by_host(self) -> Mapping[str, list[Vm]]:
@@ -251,7 +259,17 @@ _FIELDS: Final[Mapping[str, tuple[type[Any], type[Any], str]]] = {
 """By key prefix: the record type, the object that it belongs to, and the field that holds it."""
 
 
-_SMALL: Final = (ZONES, CONDITIONS, HISTORIES, HOST_TAGS, SETTINGS_KEY, AUTO_REPAIR_KEY, MACHINE_STOPS)
+_SMALL: Final = (
+    ZONES,
+    CONDITIONS,
+    HISTORIES,
+    HOST_TAGS,
+    SETTINGS_KEY,
+    AUTO_REPAIR_KEY,
+    MACHINE_STOPS,
+    LEASE_KEY,
+    RESTART_DELAY_KEY,
+)
 """The other keys of an inventory. Their number does not grow with the VMs, so they are decoded after every change."""
 PREFIXES: Final = (*(prefix for prefix, (_, owner, _) in _FIELDS.items() if owner in (Host, PoolRecord, Vm)), *_SMALL)
 """The key prefixes from which an `Inventory` without replicas is built."""
@@ -338,6 +356,7 @@ class InventoryReader:
             migration_bandwidth=decode_bandwidth(small.get(SETTINGS_KEY)),
             repairs_itself=auto_repair_in(small) is not AutoRepair.OFF,
             shutdowns=shutdowns_in(small),
+            failover_times=failover_settings_in(small),
             disk_hosts=disk_hosts,
             replicas=ReplicaStatus(servers, copies),
         )

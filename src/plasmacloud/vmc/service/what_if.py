@@ -12,6 +12,7 @@ from plasmacloud.vmc.service.double_loss import DoubleLoss, double_loss
 from plasmacloud.vmc.service.hosts import no_such_host
 from plasmacloud.vmc.service.machine_loss import Kind, MachineLosses, Risk
 from plasmacloud.vmc.service.protection import once_placed, read_protections
+from plasmacloud.vmc.service.restart_outlook import RestartOutlook, restart_outlook
 from plasmacloud.vmc.service.space_outlook import RebuildOutlook, rebuild_outlook
 from plasmacloud.vmc.service.store_health import StoreHealth
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
@@ -40,6 +41,7 @@ class HostOutlook(msgspec.Struct, frozen=True, kw_only=True):
     vms: list[Destination]
     risks: list[Risk] = []
     rebuild: RebuildOutlook | None = None
+    restart: RestartOutlook | None = None
 
 
 class Outlook(msgspec.Struct, frozen=True, kw_only=True):
@@ -100,4 +102,8 @@ def _outlook(losses: MachineLosses, hosts: Iterable[str]) -> Outlook:
 def _of_host(losses: MachineLosses, name: str) -> HostOutlook:
     vms = [Destination(name=vm, to=it.host or None, why=it.why) for vm, it in losses.failover(name).items()]
     host, risks = losses.inventory.hosts.get(name), losses.risks(name)
-    return HostOutlook(name=name, alive=host is None or host.lease is not None, may_die=not risks, vms=vms, risks=risks)
+    alive, restart = (
+        host is None or host.lease is not None,
+        None if losses.suspended else restart_outlook(losses.inventory, name),
+    )
+    return HostOutlook(name=name, alive=alive, may_die=not risks, vms=vms, risks=risks, restart=restart)

@@ -133,7 +133,7 @@ def _evidence(absence: Absence, settings: FailoverSettings) -> Reason | None:
     return Reason.LINKS_SILENT if is_dark and was_witnessed else None
 
 
-def power_cut_wait_s(settings: FailoverSettings, *, has_redundant_links: bool) -> float:
+def power_cut_wait_s(settings: FailoverSettings, *, has_redundant_links: bool, is_alone: bool) -> float:
     """Return how long after the end of its lease the VMs of a machine that has lost its power would restart."""
-    absence = Absence(since_s=0.0, had_redundant_links=has_redundant_links, reply=Reply.SILENT_ALONE)
+    absence = Absence(since_s=0.0, had_redundant_links=has_redundant_links, is_alone=is_alone, reply=Reply.SILENT_ALONE)
     return restart_time(absence, settings, Rules()).at_s

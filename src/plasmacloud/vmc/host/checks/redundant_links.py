@@ -13,12 +13,15 @@ from typing import Final
 from plasmacloud.base import netlink
 from plasmacloud.client import Client
 from plasmacloud.control.working_links import WORKING_LINKS, decode_working_links
+from plasmacloud.vmc.host.checks.setup import bond_failover_s
 from plasmacloud.vmc.host.checks.uplinks import Link, read_links
 from plasmacloud.vmc.model.records import HostLinks
 
 _POLL_S: Final = 1.0
 _CONFIRM_S: Final = 0.25
 """The links of a machine that loses its power do not all fail in the same millisecond."""
+_BOND_FAILOVER_S: Final = 1.0
+"""A slower bond can lose the lease with a single cable, and so counts as one link."""
 _ADDRESS: Final = struct.Struct("BBBBI")  # struct ifaddrmsg
 _RTM_GETADDR: Final = 22
 _IFA_ADDRESS, _IFA_LOCAL = 1, 2
@@ -74,8 +77,10 @@ def _nics(link: Link, links: Collection[Link]) -> set[str]:
     if not (link.up and link.carrier):
         return set()
     ports = [each for each in links if each.master == link.number and each.kind != "tun"]
-    if link.kind in ("bond", "team"):
+    if link.kind == "bond":
         below = ports
+        if (failover_s := bond_failover_s(link)) is None or failover_s > _BOND_FAILOVER_S:
+            return {link.name}
     elif link.kind == "bridge":  # Its veth ports lead to containers, unless it has no others.
         below = [each for each in ports if each.kind != "veth"] or ports
         if len(below) > 1:  # Nothing shows that these ports can replace each other.

@@ -40,14 +40,26 @@ def read_setup(host: HostConfig) -> HostSetup:
     )
 
 
+def bond_failover_s(bond: Link) -> float | None:
+    """Return how long a bond needs to leave a member that has lost its carrier, or None if it never does."""
+    values = _settings(bond)
+    if values[_BOND_MIIMON]:
+        return (values[_BOND_MIIMON] + values[_BOND_DOWNDELAY]) / 1000
+    return values[_BOND_ARP_INTERVAL] * (values.get(_BOND_MISSED_MAX, 2) + 1) / 1000 or None
+
+
+def _settings(link: Link) -> dict[int, int]:
+    raw = netlink.attributes(link.settings)
+    return defaultdict(int, {key: int.from_bytes(value, sys.byteorder) for key, value in raw.items()})
+
+
 def link_outages(links: Sequence[Link]) -> Iterator[tuple[str, float | None]]:
     """Yield `HostSetup.link_outages_s`. Bridges that connect only guests and containers are ignored."""
     with_uplink = {link.master for link in links if link.kind not in ("tun", "veth")}
     for link in links:
         if link.kind not in ("bond", "bridge") or not link.up or link.number not in with_uplink:
             continue
-        raw = netlink.attributes(link.settings)
-        values = defaultdict(int, {key: int.from_bytes(value, sys.byteorder) for key, value in raw.items()})
+        values = _settings(link)
         if link.kind == "bridge":
             if values[_BRIDGE_STP_STATE] == _KERNEL_STP:  # A port ages out, listens and learns, in centiseconds.
                 yield (
@@ -58,9 +70,5 @@ def link_outages(links: Sequence[Link]) -> Iterator[tuple[str, float | None]]:
         if values[_BOND_MODE] == _LACP_MODE:  # A switch that fails with its carrier up is dropped after three packets.
             rate, interval_s = ("fast", 1) if values[_BOND_LACP_RATE] else ("slow", 30)
             yield f"the {rate} LACP rate of {link.name}", 3.0 * interval_s
-        if values[_BOND_MIIMON]:
-            yield f"miimon and downdelay of {link.name}", (values[_BOND_MIIMON] + values[_BOND_DOWNDELAY]) / 1000
-        elif interval_ms := values[_BOND_ARP_INTERVAL]:
-            yield f"arp_interval of {link.name}", interval_ms * (values.get(_BOND_MISSED_MAX, 2) + 1) / 1000
-        else:
-            yield f"the lack of miimon on {link.name}", None
+        monitor = "arp_interval of" if values[_BOND_ARP_INTERVAL] else "the lack of miimon on"
+        yield f"{'miimon and downdelay of' if values[_BOND_MIIMON] else monitor} {link.name}", bond_failover_s(link)
