@@ -15,7 +15,7 @@ from plasmacloud.client import Client
 from plasmacloud.sim.cloud import storage_steps
 from plasmacloud.sim.cloud.cloud import Action
 from plasmacloud.sim.cloud.guest import Guest
-from plasmacloud.sim.cloud.hosts import operators
+from plasmacloud.sim.cloud.hosts import operators, room
 from plasmacloud.sim.cloud.hosts.guests import Guests
 from plasmacloud.sim.cloud.hosts.host import Host, install
 from plasmacloud.sim.cloud.server_cloud import ServerCloud
@@ -298,9 +298,12 @@ class HostCloud(ServerCloud):
             guest.hurry(guest.oracle.name in idle)
         return self.stopped_vm(idle) or (f"{idle[0]} cannot write" if idle else "")
 
-    async def _recover(self) -> None:
+    def end_faults_and_power_on(self) -> None:
         self._end_faults()
         self._down_until_s.clear()
+
+    async def _recover(self) -> None:
+        self.end_faults_and_power_on()
         tidying = asyncio.create_task(operators.keep_undoing(self))
         await self._expect("vm-runs", lambda: self.stopped_vm(self.oracles))
         await super()._recover()
@@ -326,6 +329,7 @@ class HostCloud(ServerCloud):
         "put-store-back": (0.3, _put_store_back),
         "lose-safe-host": (1, _lose_safe_host),
         **operators.STEPS,
+        **room.STEPS,
     }
     rare_states: ClassVar[Mapping[str, tuple[str, ...]]] = {
         "guests-run-on-grants": ("stop-store", "isolate-host"),

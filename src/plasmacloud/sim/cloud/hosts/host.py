@@ -33,6 +33,7 @@ from plasmacloud.vmc.host.protocol import Start
 from plasmacloud.vmc.host.qemu import capabilities
 from plasmacloud.vmc.host.qemu.cpu_probe import CpuSupport
 from plasmacloud.vmc.model.hardware import NEWEST
+from plasmacloud.vmc.model.records import HostLinks
 from plasmacloud.vmc.storage.shared.tls import PoolTls
 
 _QEMU = qemu_programs.Qemu(system=Path("/qemu"), version=VERSION)
@@ -49,6 +50,8 @@ class Host:
         """The keeper's process."""
         self.is_disabled = False
         """Whether the machine is shutting down, so that the keeper is not started again."""
+        self.nics: tuple[str, ...] = ("eno1",)
+        """The NICs that have a carrier."""
         self._guests = guests
         self._keeper: keeper.Keeper | None = None
         self._config = HostConfig(
@@ -151,7 +154,7 @@ def install(kernel: Kernel, hosts: Sequence[Host]) -> None:
         },
         guest_loop: {"GuestSandbox": _returning(SimpleNamespace(own_users=False, guest=lambda _, argv, *__: argv))},
         host_checks: {"QemuCheck": _returning(list), "UplinkCheck": _returning(list), "check_kvm": list},
-        redundant_links: {"read_addresses": dict, "read_links": list},
+        redundant_links: {"_read": lambda _: HostLinks(here().nics)},
         disk_sockets: {"_connections_to": _returning(())},
     }
     for owner, attributes in substitutes.items():
