@@ -27,7 +27,8 @@ def check_hosts(
         if host.ready and host.record and (setup := host.record.setup):
             yield from _of_memory(host.record, setup, guests[name])
             if name not in redundant:
-                yield from _of_links(name, setup, lease_s or setup.lease_s)
+                delay_s = 0 if host.record.links.are_redundant else inventory.failover_times.restart_delay_s or 0
+                yield from _of_links(name, setup, lease_s or setup.lease_s, delay_s)
             if stops_migrate and guests[name] and not host.closed:
                 yield from _of_reboot(inventory, name, setup, guests[name])
 
@@ -53,13 +54,12 @@ def _of_memory(host: HostRecord, setup: HostSetup, guests: Sequence[Vm]) -> Iter
         )
 
 
-def _of_links(host: str, setup: HostSetup, lease_s: int) -> Iterator[Advice]:
+def _of_links(host: str, setup: HostSetup, lease_s: int, delay_s: int) -> Iterator[Advice]:
+    limit = f"its lease is {lease_s} s" + (f", and the restart delay {delay_s} s" if delay_s else "")
     for cause, outage_s in setup.link_outages_s.items():
-        if outage_s is None or outage_s >= lease_s:
+        if outage_s is None or outage_s >= lease_s + delay_s:
             length = "indefinitely" if outage_s is None else f"for {outage_s:g} s"
-            says = (
-                f"can lose its network {length} after a link failure because of {cause}, but its lease is {lease_s} s"
-            )
+            says = f"can lose its network {length} after a link failure because of {cause}, but {limit}"
             yield Advice(subject=host, says=says, command="plasma cluster failover show", runbook="slow-link-recovery")
 
 

@@ -19,7 +19,7 @@ from plasmacloud.sim.kernel.descriptors import lookup
 from plasmacloud.sim.kernel.sockets import Socket
 from plasmacloud.vmc import qemu_programs
 from plasmacloud.vmc.host.agent import agent, guest_loop, registration
-from plasmacloud.vmc.host.checks import host_checks, redundant_links
+from plasmacloud.vmc.host.checks import host_checks, redundant_links, setup
 from plasmacloud.vmc.host.config import AgentConfig, HostConfig, StoreConfig
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.keeper import agent_process, guest_process, keeper
@@ -154,6 +154,7 @@ def install(kernel: Kernel, hosts: Sequence[Host]) -> None:
         },
         guest_loop: {"GuestSandbox": _returning(SimpleNamespace(own_users=False, guest=lambda _, argv, *__: argv))},
         host_checks: {"QemuCheck": _returning(list), "UplinkCheck": _returning(list), "check_kvm": list},
+        setup: {"read_links": list},
         redundant_links: {"_read": lambda _: HostLinks(here().nics)},
         disk_sockets: {"_connections_to": _returning(())},
     }

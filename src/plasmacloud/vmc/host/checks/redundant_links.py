@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from plasmacloud.base import netlink
+from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
 from plasmacloud.control.working_links import WORKING_LINKS, decode_working_links
 from plasmacloud.vmc.host.checks.setup import bond_failover_s
@@ -28,6 +29,8 @@ _IFA_ADDRESS, _IFA_LOCAL = 1, 2
 _NICS: Final = ("", "veth", "dsa", "ipoib")
 """The kinds of interface that have a cable of their own. Tunnels and Open vSwitch hide theirs, and so never count."""
 
+log = get_logger("agent")
+
 
 class LinkWatch:
     """Keeps ``links`` current, and then sets ``changed``. The host listens on ``address``."""
@@ -44,6 +47,7 @@ class LinkWatch:
                 report = mirror.current.get(self._key)
                 before, seen = seen, _read(decode_working_links(report) if report else (self._address,))
                 if seen == before != self.links:
+                    log.info("the host's working links have changed", nics=",".join(seen.nics))
                     self.links = seen
                     self._changed.set()
                 await asyncio.sleep(_POLL_S if seen == self.links else _CONFIRM_S)
