@@ -47,7 +47,7 @@ def level(settings: CloudSettings, hold: bool | None, without: tuple[str, ...]) 
 def describe_level(status: "LevelStatus") -> str:
     """Return the level and what it means for the upgrade, in one line."""
     text = f"the release level is {'held at ' if status.held else ''}{status.level} ({release_of(status.level)})"
-    if status.level < PREVIOUS_LEVEL:
+    if status.level < PREVIOUS_LEVEL and not status.lagging:
         text += ", but the cluster has skipped a release and cannot go back"
     if status.lagging or (status.obstacle and not status.held):
         return safe(f"{text}; {status.obstacle}")

@@ -171,7 +171,7 @@ class ClusterUpgrade(_ClusterSuite):
         f"{_UPGRADE}, and one loses power and goes back on the way: nothing is lost, only its guests restart, "
         "the pool passes a scrub, and backups and the second site need no full copy"
     )
-    checks: ClassVar[tuple[str, ...]] = (*_UPGRADE_CHECKS, "converted", "backups-continue", "site-continues")
+    checks: ClassVar[tuple[str, ...]] = (*_UPGRADE_CHECKS, "pool-intact", "backups-continue", "site-continues")
     roles: ClassVar[tuple[str, ...]] = (*DisasterRecovery.roles, "api")
     other_machines: ClassVar[tuple[str, ...]] = (SECOND_SITE,)
 

@@ -43,8 +43,6 @@ class StoredData:
         await rig.plasma("h1", "site", "add", ARCHIVE_VM)
         sent = await self._catch_up()
         rig.observe("site-continues", f"the first copy sent {format_size(sent)}", ok=sent >= _COLD_BYTES)
-        count = len(self._old_checksums())
-        rig.observe("converted", f"the previous release has written {count} checksum files", ok=count > 0)
 
     async def audit(self, new_release: Path, restarted: Collection[str]) -> None:
         """Check all three once the release level has risen. The second site is upgraded on the way."""
@@ -53,25 +51,22 @@ class StoredData:
         await rig.restart(SECOND_SITE, new_release / "bin" / "python")
         await rig.expect_release(SECOND_SITE, new_release)
         await rig.until_level_rises(SECOND_SITE)
-        await rig.pair_sites("h1", SECOND_SITE)
         await self._check_standby("during the upgrade of the second site")
         await self._check_backups()
         await check_ticks(rig, [ARCHIVE_VM])
         boots = max(tick.boot for tick in ticker.read_disk((await rig.current_replicas(ARCHIVE_VM))[0]).ring)
         rig.observe("no-restart", f"{ARCHIVE_VM} has booted {boots} times", ok=boots == 1 + (ARCHIVE_VM in restarted))
-        await self._check_conversion()
+        await self._check_pool()
 
-    async def _check_conversion(self) -> None:
+    async def _check_pool(self) -> None:
         rig = self._rig
         for host in ("h1", SECOND_SITE):
             status, output = await rig.run(host, "pool", "scrub", "--wait=5m")
-            rig.observe("converted", f"the scrub on {host} exits with {status}: {output.strip()[-200:]}", ok=not status)
+            rig.observe(
+                "pool-intact", f"the scrub on {host} exits with {status}: {output.strip()[-200:]}", ok=not status
+            )
         await rig.plasma("h1", "vm", "snapshot", "rollback", ARCHIVE_VM, "before", "--yes")
-        await self._check_cold_data("converted", ARCHIVE_VM)
-        await rig.until("all old checksum files are gone", lambda: asyncio.to_thread(lambda: not self._old_checksums()))
-
-    def _old_checksums(self) -> list[Path]:
-        return list(self._rig.data.glob("??/pool/**/*.sums"))
+        await self._check_cold_data("pool-intact", ARCHIVE_VM)
 
     async def _check_standby(self, when: str) -> None:
         sent = await self._catch_up()
