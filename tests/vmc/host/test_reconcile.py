@@ -287,3 +287,11 @@ def test_a_shutdown_continues_after_a_disk_failover(by_agent) -> None:
 def test_the_observations_of_the_host_change_the_step(phase, state, observed, expected) -> None:
     wanted = VmRecords(owner=with_phase(phase), spec=SPEC, export=EXPORT)
     assert plan_for(wanted, msgspec.structs.replace(GUEST, state=state), **observed).step is expected
+
+
+@pytest.mark.parametrize("phase", [Phase.RUNNING, Phase.STOPPING])
+@pytest.mark.parametrize(("has_moved", "expected"), [(False, Step.NOTHING), (True, Step.KILL)])
+def test_an_isolated_guest_is_neither_resumed_nor_connected_to_a_new_primary(phase, has_moved, expected) -> None:
+    guest = msgspec.structs.replace(GUEST, state=GuestState.PAUSED, isolated=True, shutting_down=True)
+    wanted = VmRecords(owner=with_phase(phase), spec=SPEC, export=EXPORT)
+    assert plan_for(wanted, guest, disk_has_moved=has_moved).step is expected

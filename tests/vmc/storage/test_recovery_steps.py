@@ -20,6 +20,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     PoolView,
     ReplicaState,
     SaveHistory,
+    Share,
     StepDown,
 )
 from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
@@ -375,3 +376,14 @@ def test_the_largest_metadata_fits_in_one_sector(tmp_path):
     directory.write_metadata("disk", metadata)
     assert directory.read_metadata() == {"disk": metadata}
     directory.close()
+
+
+@pytest.mark.parametrize("owner", [OWNER, replace(OWNER, phase=Phase.STOPPED, host="")])
+def test_a_primary_with_the_writes_of_an_isolated_guest_drops_its_secondary_and_marks_the_history(owner):
+    stored = replace(BACKUP, replica="s2", in_sync=True, holders=("s1", "s2"), store_id=SERVER.store_id)
+    server = replace(SERVER, alive={"s2": "b:1"}, linked=frozenset({"s2"}))
+    state = {"shared": True, "term": stored.term, "fresh": {"s2": stored.epoch}}
+    assert settle(stored, stored, owner=owner, server=server, **state)[0].copies.synced == ("s2",)
+    vm, step = settle(stored, stored, owner=owner, server=server, ahead=True, **state)
+    assert (vm.copies.complete, step) == (("s1",), Share(shared=True))
+    assert not includes(stored.history, vm.copies.history[-1])

@@ -61,6 +61,7 @@ class GuestView(msgspec.Struct, frozen=True, kw_only=True):
     unconfirmed: bool = False  # it runs on grants or its process is frozen, and it needs `Confirm`
     shutting_down: bool = False  # it has been told to power down, and its time is not over
     stops_with_host: bool = False  # it was powered down at the deadline of the host's stop
+    isolated: bool = False  # it ends without its network, and nobody may resume or reconnect it
     qemu: str = ""  # the version of the process
     silent_since_s: float = 0.0  # when QEMU was sent a status query that is now overdue, on the `boottime_s` clock
 

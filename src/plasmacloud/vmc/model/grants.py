@@ -21,6 +21,7 @@ For a disk in Ceph, one grant suffices, because Ceph stores it for all servers. 
 """
 
 from collections.abc import Collection, Mapping
+from enum import Enum
 from typing import Final
 
 import msgspec
@@ -44,10 +45,18 @@ class Instance(msgspec.Struct, frozen=True, array_like=True):
     generation: int
 
 
+class Ending(Enum):
+    """What a primary does for a guest that ends without a lease or grants. See `vmc.host.keeper.isolated_shutdown`."""
+
+    FAIL_WRITES = "fail-writes"
+    WRITE_ALONE = "write-alone"
+
+
 class GrantRequest(msgspec.Struct, frozen=True):
-    """A keeper's request for grants."""
+    """A keeper's request for grants. ``endings`` names those of the instances that will never run normally again."""
 
     instances: tuple[Instance, ...]
+    endings: dict[str, Ending] = {}
 
 
 class GrantReply(msgspec.Struct, frozen=True):
@@ -55,6 +64,7 @@ class GrantReply(msgspec.Struct, frozen=True):
 
     server: str
     granted: dict[str, tuple[str, ...]] = {}
+    endings: dict[str, Ending] = {}  # the requested ones that it has carried out, as the primary
 
 
 def is_covered(grants: Mapping[str, Collection[str]]) -> bool:

@@ -15,10 +15,12 @@ import pytest
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.vmc.host.agent.reconcile import how_it_ended
 from plasmacloud.vmc.host.data_dir import DataDir
-from plasmacloud.vmc.host.keeper.guest_process import FACTS, PRESS_EVERY_S, Guest
+from plasmacloud.vmc.host.keeper.guest_process import FACTS, PRESS_EVERY_S, RESUME_WITHIN_S, Guest, Isolation
 from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
 from plasmacloud.vmc.host.keeper.log_relay import LogRelay
 from plasmacloud.vmc.host.protocol import GuestState, Start
+from plasmacloud.vmc.host.qemu.nic_options import netdev_id
+from plasmacloud.vmc.model.devices import NIC_SLOTS, Nic
 from support.wait import DEADLINE_S
 
 # Listens to the power button from the start, and notices it when it is pressed for the third time.
@@ -60,7 +62,8 @@ def test_all_mutable_state_survives_a_keeper_handover() -> None:
     by_themselves = {"monitor", "process", "exit_fd", "state", "mentioned"}
     from_the_order = {"_order", "vm", "uuid", "generation", "epoch", "arrives", "segment", "_directory", "_stem"}
     for_grants = {"instance", "frozen", "grant_servers", "should_run", "_held_back"}  # The next agent renews these.
-    assert vars(guest).keys() - by_themselves - from_the_order - for_grants == set(FACTS)
+    for_a_stop = {"isolation", "_linked_slots", "_deferred_timeout_s"}  # A stopping keeper never hands over.
+    assert vars(guest).keys() - by_themselves - from_the_order - for_grants - for_a_stop == set(FACTS)
 
 
 def test_an_ignored_power_button_is_pressed_again(tmp_path: Path) -> None:
@@ -80,8 +83,8 @@ def test_an_ignored_power_button_is_pressed_again(tmp_path: Path) -> None:
     guest.monitor.close()
 
 
-def running_guest():
-    guest = Guest(Start(id=1, vm="a", uuid="u", generation=1, epoch=1, argv=()), Mock(), Mock(), Mock())
+def running_guest(*argv):
+    guest = Guest(Start(id=1, vm="a", uuid="u", generation=1, epoch=1, argv=argv), Mock(), Mock(), Mock())
     receive(guest, {"event": "RESUME"})
     return guest
 
@@ -181,6 +184,47 @@ def test_neither_a_pause_nor_the_hosts_stop_shortens_a_shutdown() -> None:
     assert not guest.stop_with_host(100.0, 30.0)
     guest.tick(299.0)
     assert guest.view().shutting_down
+
+
+def paused_guest_of_a_stopping_host(*argv):
+    guest = running_guest(*argv)
+    assert not guest.may_be_isolated
+    receive(guest, {"event": "STOP"})
+    guest.stop_with_host(0.0, 300.0)
+    return guest
+
+
+@pytest.mark.parametrize(("resumes", "expected"), [(True, ["human-monitor-command"]), (False, ["quit"])])
+def test_a_stopping_host_waits_briefly_for_a_paused_guest_to_run_and_shut_down(resumes, expected) -> None:
+    guest = paused_guest_of_a_stopping_host()
+    receive(guest, *[{"event": "RESUME"}] * resumes)
+    guest.tick(RESUME_WITHIN_S - 1)
+    guest.tick(RESUME_WITHIN_S)
+    assert commands(guest) == expected
+    assert not resumes or guest.wake_at() == RESUME_WITHIN_S - 1 + 300
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"), [("DeviceNotFound", Isolation.DISCONNECTED), ("GenericError", Isolation.BEGUN)]
+)
+def test_a_guest_is_isolated_only_once_qemu_has_confirmed_every_link(error, expected) -> None:
+    guest = paused_guest_of_a_stopping_host()
+    guest.should_run = guest.frozen = True
+    assert guest.may_be_isolated
+    guest.isolate(0.0, 30.0)
+    pause, *links = (json.loads(call.args[0]) for call in guest.monitor.send.call_args_list)
+    assert pause["execute"] == "stop"
+    names = [netdev_id(Nic(slot=slot, network="")) for slot in (0, *NIC_SLOTS)]
+    assert [it["arguments"] for it in links] == [{"name": name, "up": False} for name in names]
+    receive(guest, *[{"id": "set_link", "return": {}}] * (len(links) - 1))
+    assert (guest.isolation, guest.waits_for_grants, guest.view().isolated) == (Isolation.BEGUN, False, True)
+    receive(guest, {"id": "set_link", "error": {"class": error}})
+    assert guest.isolation is expected
+
+
+@pytest.mark.parametrize("device", ["pcie-root-port,id=hostport0", "qemu-xhci,id=hostusb"])
+def test_a_guest_with_a_host_device_cannot_be_isolated(device) -> None:
+    assert not paused_guest_of_a_stopping_host("-device", device).may_be_isolated
 
 
 def test_the_qemu_version_comes_from_the_running_process() -> None:

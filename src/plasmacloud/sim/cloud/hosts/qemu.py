@@ -9,7 +9,8 @@ import contextlib
 import itertools
 import json
 import random
-from collections.abc import Sequence
+import struct
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -24,11 +25,14 @@ from plasmacloud.vmc.storage.shared.nbd import handshake
 VERSION = (9, 2, 0)
 _VERSION = {"qemu": dict(zip(("major", "minor", "micro"), VERSION, strict=True)), "package": ""}
 _RETRY_S = 0.5
+_LAST_WRITE = struct.pack(">IHHQQI", 0x25609513, 1, 1, 0, 100 << 20, 4096)
+"""The NBD header of an isolated guest's only write, with FUA. The oracle ignores it, but replicas must agree."""
 _CONSTANT_REPLIES: dict[str, object] = {
     "query-version": _VERSION,
     "human-monitor-command": "portw[0x0602] = 0x0120",  # The guest has enabled the power button.
     **dict.fromkeys(("query-chardev", "query-block", "query-blockstats", "qom-list", "x-query-virtio"), ()),
     **{name: {} for name in ("qmp_capabilities", "migrate-set-capabilities", "migrate-set-parameters", "block_resize")},
+    "set_link": {},
 }
 
 Json = dict[str, Any]
@@ -41,6 +45,9 @@ class Refused(Exception):
 class Qemu:
     """One QEMU process. ``status`` is its run state, as in ``query-status``."""
 
+    shutdown_s = (0.1, 2.0)
+    """The bounds of the time that a guest needs to shut down."""
+
     def __init__(self, guests: Guests, argv: Sequence[str], directory: Path) -> None:
         def values(option: str) -> list[str]:
             return [value for name, value in itertools.pairwise(argv) if name == option]
@@ -51,6 +58,8 @@ class Qemu:
         self.status = "inmigrate" if values("-incoming") else "prelaunch"
         self.guest: QemuGuest | None = None
         self.resumptions = 0
+        self.has_shut_down = False
+        self._is_isolated = False
         self.main_loop, self.tasks = asyncio.Lock(), asyncio.TaskGroup()
         self._nodes: dict[str, Json] = {node["node-name"]: node for node in map(json.loads, values("-blockdev"))}
         self._drive = next(name for name, node in self._nodes.items() if node["driver"] == "raw")
@@ -62,7 +71,8 @@ class Qemu:
 
     @property
     def executes(self) -> bool:
-        return self.status == "running" and not self.process.is_paused
+        """Whether the guest runs, and others can notice that."""
+        return self.status == "running" and not (self.process.is_paused or self._is_isolated)
 
     async def run(self, keeper_monitor: Any) -> None:
         self.guests.processes.append(self)
@@ -102,6 +112,9 @@ class Qemu:
 
     async def _answer(self, request: Json, writer: asyncio.StreamWriter) -> None:
         command, reply = request.get("execute") or request["exec-oob"], {"id": request["id"]} if "id" in request else {}
+        if command == "set_link":  # In a real QEMU, the server's errors end the requests that block the main loop.
+            self._is_isolated = True
+            await self.release_disk()
         async with self.main_loop if "execute" in request else contextlib.nullcontext():
             try:
                 result = await self._execute(command, request.get("arguments", {}))
@@ -128,7 +141,10 @@ class Qemu:
     def qmp_cont(self, _: Json) -> None:
         if self.status in ("inmigrate", "finish-migrate"):
             raise Refused("Migration is not finalized yet")
-        if self.status != "running":
+        if self._is_isolated:
+            self.status = "running"
+            self.emit("RESUME")
+        elif self.status != "running":
             self.resume()
 
     def resume(self) -> None:
@@ -158,13 +174,23 @@ class Qemu:
 
     def qmp_system_powerdown(self, _: Json) -> None:
         async def shut_down() -> None:
-            await asyncio.sleep(self.rng.uniform(0.1, 2.0))
+            await asyncio.sleep(self.rng.uniform(*self.shutdown_s))
             if self.status == "running" and self.guest is not None:
                 self.guest.pause()
-                if await self.flush():
+                if await (self._write_in_isolation() if self._is_isolated else self.flush()):
+                    self.has_shut_down = True
                     self._exit("guest-shutdown")
 
         self.tasks.create_task(shut_down())
+
+    async def _write_in_isolation(self) -> bool:
+        with contextlib.suppress(OSError, EOFError):
+            async with _connected(self._connection) as (reader, writer):
+                writer.write(_LAST_WRITE + self.rng.randbytes(4096))
+                if (await reader.readexactly(16))[4:8] == bytes(4):
+                    self.guests.note("isolated-guest-writes")
+                    return True
+        return False
 
     async def qmp_quit(self, _: Json) -> None:
         await self.stop("shutdown")
@@ -191,7 +217,7 @@ class Qemu:
 
     def _io_fails(self) -> bool:
         since_s = self.process.kernel.world.now_s - self._connection.get("reconnect-delay", 0)
-        return self.guest is not None and self.guest.disconnected_s < since_s
+        return self.guest is not None and not self._is_isolated and self.guest.disconnected_s < since_s
 
     async def _drain(self) -> bool:
         """Wait until all requests have completed or failed. Return whether they have completed."""
@@ -259,9 +285,15 @@ async def _open(node: Json) -> None:
     async with asyncio.timeout(node.get("open-timeout")):
         while node["driver"] == "nbd":
             with contextlib.suppress(OSError, EOFError):
-                reader, writer = await asyncio.open_connection(node["server"]["host"], int(node["server"]["port"]))
-                with contextlib.closing(writer):
-                    for exchange in (handshake.greet(node["export"], tls=False), handshake.open_export(node["export"])):
-                        await handshake.run_async(exchange, reader.readexactly, writer.write)
+                async with _connected(node):
                     return
             await asyncio.sleep(_RETRY_S)
+
+
+@contextlib.asynccontextmanager
+async def _connected(node: Json) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+    reader, writer = await asyncio.open_connection(node["server"]["host"], int(node["server"]["port"]))
+    with contextlib.closing(writer):
+        for exchange in (handshake.greet(node["export"], tls=False), handshake.open_export(node["export"])):
+            await handshake.run_async(exchange, reader.readexactly, writer.write)
+        yield reader, writer

@@ -164,6 +164,8 @@ def _role(host: str, incarnation: str, owner: Owner, guest: GuestView | None) ->
 def _with_guest(owner: Owner, wanted: VmRecords, guest: GuestView, local: Observations) -> ReconcilePlan:
     if guest.state is GuestState.ENDED:
         return ReconcilePlan(report=_report(owner, guest, local))
+    if guest.isolated:  # A new primary lacks its last writes, so it must never follow its disk.
+        return _remove(guest) if local.disk_has_moved else ReconcilePlan()
     if guest.arrives and guest.state is GuestState.STARTING and owner.phase in (Phase.FENCING, Phase.STARTING):
         is_ready = owner.phase is Phase.STARTING and _reachable(owner, wanted)
         return ReconcilePlan(Step.TAKE_OVER if is_ready else Step.NOTHING)
@@ -245,7 +247,7 @@ _PLAN_OF = {Phase.STARTING: _starting, Phase.RUNNING: _running, Phase.MIGRATING:
 def export_in_use(wanted: VmRecords, guest: GuestView) -> Export | None:
     """Return the export of a guest that has begun to run, and is neither stopping nor replaced."""
     owner, export = wanted.owner, wanted.export
-    if owner is None or export is None or not guest.running_ns or guest.state is GuestState.ENDED:
+    if owner is None or export is None or not guest.running_ns or guest.state is GuestState.ENDED or guest.isolated:
         return None
     is_current = (owner.uuid, owner.generation) == (guest.uuid, guest.generation)
     return export if is_current and export.address and owner.phase in (Phase.RUNNING, Phase.MIGRATING) else None

@@ -21,6 +21,7 @@ import signal
 import socket
 import time
 from collections.abc import Mapping
+from enum import Enum
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -32,6 +33,7 @@ from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
 from plasmacloud.vmc.host.keeper.log_relay import LogRelay
 from plasmacloud.vmc.host.protocol import DEAD_STATES, HUNG, GuestState, GuestView, Start
 from plasmacloud.vmc.host.qemu import nbd_connection
+from plasmacloud.vmc.model.devices import NIC_SLOTS
 from plasmacloud.vmc.model.grants import Instance
 
 QUIT_WITHIN_S = 2.0
@@ -43,11 +45,28 @@ PRESS_EVERY_S = 5.0
 QUERY_EVERY_S = 2.0
 """How often QEMU is asked for its run state. The reply also shows that its main loop works."""
 
+RESUME_WITHIN_S = 15.0
+"""How long a stopping host waits for a paused guest to run and shut down. This outlasts a failover of its disk."""
+
+_NETDEVS = tuple(f"net{slot}" for slot in (0, *NIC_SLOTS))  # see `netdev_id`
+_HOST_DEVICE_IDS = ("id=hostport", "id=hostusb")  # see `passthrough_options`
 _MAX_LINE_BYTES = 1 << 20
 _POWER_BUTTON = "i/h 0x602"
 """Reads the enable register of ACPI's fixed events (ACPI 6.5, 4.8.4.1.2), which the firmware puts at this port."""
 _POWER_BUTTON_ENABLED = 1 << 8
 _PORT_VALUE = re.compile(r"= 0x([0-9a-f]+)")
+
+
+class Isolation(Enum):
+    """A guest's progress through `isolated_shutdown`. It never goes back."""
+
+    NONE = "none"
+    BEGUN = "begun"
+    DISCONNECTED = "disconnected"  # QEMU has confirmed that the guest is paused, and that no NIC has a link
+    RESUMED = "resumed"
+
+
+_MAY_RUN = (Isolation.NONE, Isolation.RESUMED)
 
 
 class _Message(msgspec.Struct, frozen=True):
@@ -114,6 +133,9 @@ class Guest:
         self.grant_servers: tuple[str, ...] = ()
         self.should_run = False  # the agent knows no reason for a pause
         self.stop_timeout_s = 0.0  # its time to shut down if the host stops; 0: the host's
+        self.isolation = Isolation.NONE
+        self._linked_slots = len(_NETDEVS)  # the NIC slots whose link may be up
+        self._deferred_timeout_s: float | None = None  # the time to shut down that it gets once it runs
         self._host_stops = False
         self._qemu = ""
         self._query_at_s = 0.0
@@ -194,7 +216,7 @@ class Guest:
             uuid=self.uuid,
             generation=self.generation,
             state=GuestState.PAUSED if self.frozen else self.state,
-            unconfirmed=on_grants or self.frozen,
+            unconfirmed=(on_grants or self.frozen) and self.isolation is Isolation.NONE,
             pid=self.process.pid,
             started_ns=self._started_ns,
             running_ns=self._running_ns,
@@ -209,6 +231,7 @@ class Guest:
             segment=self.segment,
             shutting_down=self._quit_at_s is not None and not self._killed,
             stops_with_host=self._host_stops,
+            isolated=self.isolation is not Isolation.NONE,
             qemu=self._qemu,
             silent_since_s=self._queried_s if self._silent else 0.0,
         )
@@ -226,9 +249,35 @@ class Guest:
     @property
     def waits_for_grants(self) -> bool:
         """Whether the guest is stopped, and grants are enough to let it continue without asking the agent."""
+        if self.isolation is not Isolation.NONE:
+            return False
         stopped = self.state is GuestState.BLOCKED or (self.state is GuestState.PAUSED and self._held_back)
         is_ending = self._killed or (self._ordered and self._quit_at_s is None)
         return self.frozen or (stopped and self.should_run and not (self._migrates or is_ending or self._unanswered))
+
+    @property
+    def may_be_isolated(self) -> bool:
+        """Whether the guest should shut down but is stopped, and reaches the world only through its NICs and disk."""
+        has_host_device = any(name in word for word in self._order.argv for name in _HOST_DEVICE_IDS)
+        return self.view().shutting_down and not (self._executes or self._migrates or has_host_device)
+
+    @property
+    def _executes(self) -> bool:
+        return self.state is GuestState.RUNNING and not self.frozen
+
+    def isolate(self, now_s: float, within_s: float) -> None:
+        """Pause the guest and disconnect its NICs. After `run_isolated`, it has ``within_s`` to shut down."""
+        self.isolation = Isolation.BEGUN
+        self._defer_shutdown(now_s, within_s)
+        self._let("stop")
+        for name in _NETDEVS:
+            self._say("set_link", {"name": name, "up": False})
+
+    def run_isolated(self) -> None:
+        """Resume a guest that is `Isolation.DISCONNECTED`. It needs no lease."""
+        assert self.isolation is Isolation.DISCONNECTED
+        self.isolation = Isolation.RESUMED
+        self.run()
 
     def run(self) -> None:
         """Resume the vCPUs."""
@@ -282,25 +331,33 @@ class Guest:
             self._queried_s, self._query_at_s = now_s, now_s + QUERY_EVERY_S
             self._say("query-status")
 
-    def power_down(self, now_s: float, within_s: float) -> None:
+    def power_down(self, now_s: float, within_s: float, *, awaits_resume: bool = False) -> None:
         """Press the ACPI power button if the guest has enabled it; otherwise quit immediately.
 
-        If the guest is already shutting down, only its deadline changes.
+        A guest that is stopped quits too, unless it ``awaits_resume``. If the guest is already shutting down, only its
+        deadline changes.
         """
         self._ordered = True
-        if self._quit_at_s is None:
-            if self.state is not GuestState.RUNNING or self.frozen:
-                self._quit(now_s)
-                return
-            self._say("human-monitor-command", {"command-line": _POWER_BUTTON})
-        self._quit_at_s = now_s + within_s
+        if self._deferred_timeout_s is not None:
+            self._deferred_timeout_s = within_s
+        elif self._quit_at_s is not None or self._executes:
+            if self._quit_at_s is None:
+                self._say("human-monitor-command", {"command-line": _POWER_BUTTON})
+            self._quit_at_s = now_s + within_s
+        elif awaits_resume and self._running_ns and not self._migrates:
+            self._defer_shutdown(now_s, within_s)
+        else:
+            self._quit(now_s)
+
+    def _defer_shutdown(self, now_s: float, within_s: float) -> None:
+        self._deferred_timeout_s, self._quit_at_s = within_s, now_s + RESUME_WITHIN_S
 
     def stop_with_host(self, now_s: float, within_s: float) -> bool:
         """Power the guest down because its host is stopping. Return False if its exit had already been requested."""
         if self._ordered:
             return False
         self._host_stops = True
-        self.power_down(now_s, within_s)
+        self.power_down(now_s, within_s, awaits_resume=True)
         return True
 
     def wake_at(self) -> float:
@@ -312,6 +369,10 @@ class Guest:
         """End a guest whose time to power down is over, and kill a QEMU that does not quit."""
         if self.frozen:
             self.freeze()  # in case another program has sent SIGCONT
+        if self._deferred_timeout_s is not None and self._executes and self.isolation in _MAY_RUN:
+            self._quit_at_s, self._deferred_timeout_s = now_s + self._deferred_timeout_s, None
+            if self._press_at_s is None:
+                self._say("human-monitor-command", {"command-line": _POWER_BUTTON})
         if self._kill_at_s is not None and now_s >= self._kill_at_s:
             self._kill_at_s = None
             self.kill(ordered=True)
@@ -341,6 +402,9 @@ class Guest:
             elif message.id == "query-status":
                 self._queried_s, self._silent = 0.0, False
                 self._on_run_state(message.value)
+            elif message.id == "set_link" and (not message.error or message.error.get("class") == "DeviceNotFound"):
+                self._linked_slots -= 1
+                self.isolation = self.isolation if self._linked_slots else Isolation.DISCONNECTED
             elif message.id == "query-yank":
                 old = nbd_connection.stale_connections(message.value or (), self._keep_way)
                 self._say("yank", {"instances": old}, at_once=True)
@@ -351,7 +415,7 @@ class Guest:
         """Reap the exited process and remove its sockets and seed disk."""
         self.process.wait(1.0)
         self.state, self.frozen = GuestState.ENDED, False
-        self._quit_at_s = self._kill_at_s = self._press_at_s = None
+        self._quit_at_s = self._kill_at_s = self._press_at_s = self._deferred_timeout_s = None
         os.close(self.exit_fd)
         self._remove("qmp", "ctl", "tty", "nic", "vnc", "seed")
 
@@ -410,11 +474,11 @@ class Guest:
 
     def _press_power_button(self, now_s: float) -> None:
         self._press_at_s = now_s + PRESS_EVERY_S
-        if self.state is GuestState.RUNNING and not self.frozen:  # Commands must not pile up in a stalled QEMU.
+        if self._executes:  # Commands must not pile up in a stalled QEMU.
             self._say("system_powerdown")
 
     def _quit(self, now_s: float) -> None:
-        self._quit_at_s = self._press_at_s = None
+        self._quit_at_s = self._press_at_s = self._deferred_timeout_s = None
         self._kill_at_s = now_s + QUIT_WITHIN_S
         self._say("quit")
 

@@ -24,8 +24,9 @@ from plasmacloud.vmc.host import protocol
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.keeper.agent_process import AgentProcess
 from plasmacloud.vmc.host.keeper.grant_holder import GrantHolder
-from plasmacloud.vmc.host.keeper.guest_process import Guest
+from plasmacloud.vmc.host.keeper.guest_process import Guest, Isolation
 from plasmacloud.vmc.host.keeper.handover import REPLACES, Handover, HandoverState, complete_handover
+from plasmacloud.vmc.host.keeper.isolated_shutdown import IsolatedShutdowns
 from plasmacloud.vmc.host.keeper.lease_guard import LeaseGuard, has_time
 from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
 from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
@@ -85,6 +86,7 @@ class Keeper:
         self._said = b""  # the last view
         self._answers: list[tuple[LineSocket, protocol.Answer]] = []  # answers to this iteration's requests
         self._deadline = StopDeadline(initial.config.stop_within_s)
+        self._isolated = IsolatedShutdowns(guard, grants, self._thaw)
         self._had_lease_s = -math.inf
         self._stops = 0  # number of stop signals received
 
@@ -202,7 +204,8 @@ class Keeper:
             guest.hear(now_s)
         except Disconnected:  # QEMU is exiting; `_on_exit` follows
             self._close_monitor(guest)
-        if guest.state is GuestState.RUNNING is not before or (guest.may_execute and not could_execute):
+        has_resumed = guest.state is GuestState.RUNNING is not before or (guest.may_execute and not could_execute)
+        if has_resumed and guest.isolation is not Isolation.RESUMED:
             self._guard.set_running(guest.vm)
         elif could_execute and not guest.may_execute:
             self._guard.set_stopped(guest.vm)
@@ -356,6 +359,8 @@ class Keeper:
                 del self._guests[order.vm]
             case _ if not alive:
                 return f"{order.vm} has ended"
+            case protocol.Resume() | protocol.Confirm() if guest.isolation is not Isolation.NONE:
+                return f"{order.vm} is shutting down without its network"
             case protocol.Pause():
                 guest.pause()
             case protocol.Resume():
@@ -374,7 +379,7 @@ class Keeper:
             case protocol.DisconnectDisk():
                 guest.disconnect_disk(order.keep)
             case protocol.PowerDown():
-                guest.power_down(now_s, order.within_s)
+                guest.power_down(now_s, order.within_s, awaits_resume=self._deadline.has_begun)
             case protocol.End(if_silent=True):
                 guest.kill_if_silent()
             case protocol.End():
@@ -500,6 +505,8 @@ class Keeper:
                 guest.kill(ordered=True)
             elif within_s is not None and guest.stop_with_host(now_s, within_s):
                 log.warning("guest was not drained in time; shutting it down", vm=guest.vm, timeout_s=round(within_s))
+        if self._deadline.has_passed(now_s):
+            self._isolated.advance(self._alive(), now_s, lambda guest: self._deadline.timeout_s(guest.stop_timeout_s))
         is_offline = now_s > self._had_lease_s + _EMPTY_HOST_WAIT_S
         return not self._alive() and (is_forced or self._deadline.has_passed(now_s) or is_offline)
 

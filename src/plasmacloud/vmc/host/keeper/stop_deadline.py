@@ -50,7 +50,11 @@ class StopDeadline:
         """Return how long after the beginning of a stop a guest is shut down, unless it has left."""
         return LEAST_DRAIN_S + max(0.0, self._longest_s - (guest_timeout_s or self._host_timeout_s))
 
+    def timeout_s(self, guest_timeout_s: float) -> float:
+        """Return the time that a guest gets to shut down."""
+        return min(guest_timeout_s or self._host_timeout_s, self._longest_s)
+
     def shutdown_due_s(self, now_s: float, guest_timeout_s: float) -> float | None:
         """Return a guest's time to shut down if it must begin now in order to get all of it, and otherwise None."""
-        timeout_s = min(guest_timeout_s or self._host_timeout_s, self._longest_s)
+        timeout_s = self.timeout_s(guest_timeout_s)
         return timeout_s if self.has_passed(now_s) or now_s + timeout_s >= self._limit_s else None

@@ -36,7 +36,7 @@ def with_history(step: Step | None, vm: Vm, disk: DiskState, replica: ReplicaSta
         return replace(step, copies=replace(step.copies, store_id=server.store_id, since_ns=vm.spec.created_ns))
     if copies is None or copies.deleted or vm.owner is None:
         return step
-    in_use = bool(vm.owner.host or replica.task)
+    in_use = bool(vm.owner.host or replica.task or replica.ahead)
     if isinstance(step, Commit):
         after = replace(step.copies, store_id=server.store_id) if server.name in copies.complete else step.copies
         after = replace(after, history=copies.known_history)  # Later epochs must not count as untracked.

@@ -35,6 +35,8 @@ from plasmacloud.vmc.storage.shared.disks.steps import Close, Note, Remove, Vm
 def serve(now: Situation) -> Step | None:
     """Continue with the export only once each in-sync secondary has a working mirror, or is about to get one."""
     copies, replica, server = now.copies, now.replica, now.server
+    if replica.ahead:
+        return _keep_isolated_writes(copies, replica)
     if _awaits_secondaries(now):
         return None
     if survivors := _with_lost_writes(now):
@@ -269,6 +271,13 @@ def _yield_to_better_connected(copies: Copies, replica: ReplicaState, server: Po
         if name in better and name in server.alive and name not in unfit:
             return Commit(membership.handed_to(copies, name), takes_over=True)
     return None
+
+
+def _keep_isolated_writes(copies: Copies, replica: ReplicaState) -> Step | None:
+    """Drop all secondaries. A resync in place would leave them with only some of the writes that they lack."""
+    if secondaries := membership.secondaries(copies):
+        return Commit(membership.without(copies, secondaries))
+    return next(map(Detach, replica.mirrors), None if replica.pausing else Share(shared=replica.shared))
 
 
 def _begin_term(now: Situation) -> Commit | None:

@@ -73,6 +73,8 @@ class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
     """The record from which that history was saved, which describes the local volumes."""
     suspect: bool = False
     """Acknowledged writes may be missing, whatever the history says. See `DiskMetadata.suspect`."""
+    ahead: bool = False
+    """See `DiskMetadata.ahead`. `Share` and a resync clear it."""
 
     def mirrors_in(self, state: MirrorState) -> set[str]:
         """Return the secondaries whose mirror has this state."""

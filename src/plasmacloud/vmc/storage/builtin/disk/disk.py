@@ -14,6 +14,7 @@ from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
+from plasmacloud.vmc.model.grants import Ending
 from plasmacloud.vmc.model.invariants import Violation
 from plasmacloud.vmc.model.records import Copies, export_name
 from plasmacloud.vmc.model.scrubs import DataDamage, ScrubSubject
@@ -233,6 +234,12 @@ class Disk:
                     await self._open(metadata.generation)
                 except OSError as error:
                     log.warning("cannot reopen the NBD export of a disk", disk=self.name, problem=str(error))
+
+    async def end_guest(self, generation: int, ending: Ending) -> bool:
+        """Serve a guest that ends in isolation. Return False if it has no export here. Raises ``OSError``."""
+        if is_served := generation in self._exports and not self._exports[generation].closed:
+            await self.replica.abandon_secondaries(acknowledges=ending is Ending.WRITE_ALONE)
+        return is_served
 
     def disconnect_hosts(self) -> None:
         """Cut the exports at once, so that hosts turn to the new primary while a step still waits for a hung disk."""

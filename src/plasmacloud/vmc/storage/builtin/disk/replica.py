@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import errno
 import functools
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
@@ -102,6 +103,7 @@ class Replica:
             history=self.files.history,
             record=self.files.record,
             suspect=metadata.suspect,
+            ahead=metadata.ahead,
         )
 
     @property
@@ -287,7 +289,7 @@ class Replica:
     def _do(self, step: ReplicaStep) -> Awaitable[None]:
         match step:
             case Share(shared):
-                return self.files.update_metadata(shared=shared)
+                return self.files.update_metadata(shared=shared, ahead=False)
             case SaveHistory(record):
                 return in_thread(self.files.write_history, record)
             case OpenIncoming():
@@ -307,6 +309,15 @@ class Replica:
             self.forgive(server)
             mirror.break_off("its server does not respond")
             mirror.is_peers_fault = False
+
+    async def abandon_secondaries(self, *, acknowledges: bool) -> None:
+        """Answer an isolated guest without the secondaries: with errors, or as if they had its writes."""
+        for mirror in self.mirrors.values():
+            mirror.break_off("the guest shuts down in isolation")
+        if acknowledges and self.mirrors:
+            await self.files.update_metadata(ahead=True)
+        for mirror in self.mirrors.values():
+            mirror.release(0 if self.files.metadata.ahead else errno.EIO)
 
     def forgive(self, server: str) -> None:
         """Allow a resync at once to a server that has returned."""
@@ -442,7 +453,7 @@ class Replica:
 
     def _resynced(self) -> None:
         self.files.discard_unavailable()
-        self.files.write_metadata(partial=False, suspect=False, boot_id=boot_id())
+        self.files.write_metadata(partial=False, suspect=False, ahead=False, boot_id=boot_id())
 
     def _captured(self, label: str, moment: Moment) -> None:
         self._loop.call_soon_threadsafe(self._pool.captured, self.files.name, label, MomentSource.of(moment))

@@ -88,6 +88,8 @@ class DiskMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """See `plasmacloud.vmc.storage.builtin.server.serials`."""
     suspect: bool = False
     """Whether the replica has gone back in time, lost its metadata or failed, and no resync has ended since."""
+    ahead: bool = False
+    """Whether it has acknowledged an isolated guest's writes that secondaries lack which may still count as in sync."""
 
     @classmethod
     def replacement(cls, vm: str, uuid: str, history: History = ()) -> "DiskMetadata":

@@ -154,6 +154,11 @@ class Mirror:
                 link.fail(problem)
             self._changed()
 
+    def release(self, error: int) -> None:
+        """Complete the requests that a broken mirror holds, and all later ones, with this errno or 0."""
+        for link in self._links.values():
+            link.release(error)
+
     async def close(self) -> None:
         """Remove the mirror. From now on, requests complete without this secondary, including those that are held."""
         self._broken = True

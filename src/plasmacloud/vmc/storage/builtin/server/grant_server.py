@@ -23,6 +23,7 @@ from plasmacloud.vmc.model.grants import PROMISE_S, GrantReply, GrantRequest, In
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, Copies, Export, Owner
 from plasmacloud.vmc.model.replica_status import find_disk
 from plasmacloud.vmc.storage.builtin.server.grant_ledger import GrantLedger, Known
+from plasmacloud.vmc.storage.builtin.server.isolated_guests import IsolatedGuests
 from plasmacloud.vmc.storage.shared.disks.record_view import decoded
 
 _STORE_ANSWERS_S: Final = 0.6
@@ -42,8 +43,9 @@ class GrantServer:
     never grants, because a standby on another machine could record a fence under the same name.
     """
 
-    def __init__(self, client: Client, name: str, marker: Path | None) -> None:
+    def __init__(self, client: Client, name: str, marker: Path | None, isolated: IsolatedGuests | None = None) -> None:
         self._client = client
+        self._isolated = isolated
         self._name = name
         self._marker = marker
         self._marked_until_s = _marked_until_s(marker)
@@ -65,11 +67,14 @@ class GrantServer:
         return lambda request: asyncio.run_coroutine_threadsafe(self.answer(request), loop).result(_REPLY_S)
 
     async def answer(self, request: bytes) -> bytes:
-        """Return the reply to the data of a `GRANT_OPTION`. It takes at most 1.2 s."""
+        """Return the reply to the data of a `GRANT_OPTION`. It takes at most 1.2 s, unless it has endings."""
         try:
-            instances = msgspec.json.decode(request, type=GrantRequest).instances
+            asked = msgspec.json.decode(request, type=GrantRequest)
         except msgspec.MsgspecError:
-            instances = ()
+            asked = GrantRequest(())
+        instances, endings = asked.instances, {}
+        if asked.endings and self._isolated is not None and self._marker is not None and await self._store_is_down():
+            endings = await self._isolated.serve(asked)
         granted: dict[str, tuple[str, ...]] = {}
         if instances and self._marker is not None and await self._store_is_down() and await self._mark(self._marker):
             view, now_s = self._view(), boottime_s()
@@ -77,7 +82,7 @@ class GrantServer:
                 known = _known(view, instance)
                 if known and (needed := self._ledger.grant(instance, known, self._started_at, now_s)):
                     granted[instance.vm] = needed
-        return msgspec.json.encode(GrantReply(self._name, granted))
+        return msgspec.json.encode(GrantReply(self._name, granted, endings))
 
     async def before_write(self, key: str, record: object, compares: Iterable[Compare]) -> None:
         """Wait until a record may be written. ``compares`` are the conditions of the write."""

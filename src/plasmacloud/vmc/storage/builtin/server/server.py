@@ -71,6 +71,7 @@ from plasmacloud.vmc.storage.builtin.scrub.checksummer import convert_pool
 from plasmacloud.vmc.storage.builtin.scrub.scrubber import Scrubber
 from plasmacloud.vmc.storage.builtin.server.definitions import Definitions
 from plasmacloud.vmc.storage.builtin.server.grant_server import GrantServer
+from plasmacloud.vmc.storage.builtin.server.isolated_guests import IsolatedGuests
 from plasmacloud.vmc.storage.builtin.server.placement_view import VM_PREFIXES, PlacementView
 from plasmacloud.vmc.storage.builtin.server.quarantine import Quarantine
 from plasmacloud.vmc.storage.builtin.server.rate_control import RateControl
@@ -153,7 +154,11 @@ class PoolServer:
         self.snapshots = SnapshotManager(client, own.pool, own.name, self._pool, self.disks)
         self._pool.term_of = self._read_term
         self._pool.captured, self._pool.snapshot_source = self.snapshots.keep, self.snapshots.source
-        self._grants = GrantServer(client, self._server, None if files.shared else files.directory / "grants")
+        self._isolated, marker = (
+            IsolatedGuests(client, self.disks),
+            None if files.shared else files.directory / "grants",
+        )
+        self._grants = GrantServer(client, self._server, marker, self._isolated)
         self._records = RecordView(client, self._grants.before_write)
         self._serials = Serials(client, self._server, self.disks, files.directory / "store-receipt")
         self._rollbacks = RollbackMarker(client)
@@ -208,6 +213,7 @@ class PoolServer:
                 tasks.create_task(convert_pool(self._pool))
                 tasks.create_task(self.scrubber.offers.run())
                 tasks.create_task(self._serials.run())
+                tasks.create_task(self._isolated.await_level())
                 tasks.create_task(self._drives.run())
                 tasks.create_task(self._usage.run())
                 tasks.create_task(self._rate.run())
