@@ -1,6 +1,7 @@
 """The simulated operating system, compared with the real one where that is possible."""
 
 import asyncio
+import errno
 import os
 import random
 import secrets
@@ -88,6 +89,63 @@ def test_power_cut_keeps_synced_data_and_any_part_of_the_rest():
         return outcomes
 
     assert simulate(scenario) == {b"oo", b"on", b"no", b"nn"}
+
+
+def error_of(function, *arguments):
+    with pytest.raises(OSError) as raised:
+        function(*arguments)
+    return raised.value.errno
+
+
+def test_bad_sector_fails_reads_and_partial_writes_until_it_is_overwritten():
+    def use():
+        file = os.open("/file", os.O_RDWR)
+        assert os.pread(file, 4096, 0) == b"o" * 4096
+        assert error_of(os.pread, file, 2, 4095) == error_of(os.pwrite, file, b"n" * 512, 4096) == errno.EIO
+        os.pwrite(file, b"n" * 4096, 4096)
+        return os.pread(file, 2, 4095)
+
+    async def scenario(kernel):
+        machine = kernel.add_machine("a")
+        assert machine.drive.install("/file", b"o" * 8192).damage(5000, None)
+        return await on(machine, use)
+
+    assert simulate(scenario) == b"on"
+
+
+def test_failed_sync_loses_its_data_although_the_cache_shows_it_and_the_next_sync_succeeds():
+    def use(drive):
+        file = os.open("/file", os.O_RDWR)
+        os.pwrite(file, b"n", 0)
+        drive.fails = lambda operation, _inode: operation == "sync"
+        assert error_of(os.fdatasync, file) == errno.EIO
+        drive.heal()
+        os.fdatasync(file)
+        cached = os.pread(file, 1, 0)
+        os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
+        return cached, os.pread(file, 1, 0)
+
+    async def scenario(kernel):
+        (machine := kernel.add_machine("a")).drive.install("/file", b"o")
+        return await on(machine, use, machine.drive)
+
+    assert simulate(scenario) == (b"n", b"o")
+
+
+def test_further_drive_is_a_file_system_of_its_own():
+    def use():
+        write_durably(Path("/hdd/file"), b"data")
+        assert os.path.ismount("/hdd")
+        assert error_of(os.rename, "/hdd/file", "/file") == errno.EXDEV
+
+    async def scenario(kernel):
+        drive = (machine := kernel.add_machine("a")).mount("hdd")
+        await on(machine, use)
+        machine.power_off(kernel.rng)
+        machine.power_on()
+        return drive.capacity_bytes - drive.free_bytes(), await on(machine, Path("/hdd/file").read_bytes)
+
+    assert simulate(scenario) == (4096, b"data")
 
 
 def test_partition_holds_data_and_a_rebooted_peer_resets_the_connection():

@@ -2,6 +2,8 @@
 
 A sync covers the writes that were complete when it began. A power cut keeps any subset of the sectors of the other
 writes, and the oldest of the unsynced changes to directories. Linux writes everything back within `_WRITEBACK_NS`.
+
+As on Linux, a failed sync reports its error once and never writes its pages. They stay readable until they are evicted.
 """
 
 import errno
@@ -9,7 +11,7 @@ import itertools
 import random
 import stat
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from plasmacloud.sim.kernel.descriptors import os_error
@@ -24,6 +26,10 @@ _HOLE = bytes(PAGE_BYTES)
 _WRITEBACK_NS = 35 * NS_PER_S
 _TORN_SHARE = 0.05
 _SYNC_S, _STRAGGLER_S = 0.002, 0.15
+
+
+class _BadSector(bytes):
+    """A page that the drive cannot read. Clones share it, and only a write of the whole page replaces it."""
 
 
 class Contents:
@@ -61,6 +67,7 @@ class Inode:
         self.drive, self.mode, self.number = drive, mode, next(drive.serials)
         self.cached, self.durable = Contents(), Contents()
         self.unsynced: deque[_Write] = deque()
+        self._unwritten: set[int] = set()  # the pages of failed syncs
         self.entries: dict[str, Inode] = {}
         self.durable_entries: dict[str, Inode] = {}
         self.target = ""
@@ -81,7 +88,19 @@ class Inode:
         self.unsynced.append(_Write(next(drive.serials), drive.world.now_ns, size_bytes, pages))
         self.modified_ns = EPOCH_NS + drive.world.now_ns
 
+    def is_unreadable(self, offset: int) -> bool:
+        return type(self.cached.pages.get(offset // PAGE_BYTES)) is _BadSector
+
+    def _check_readable(self, offsets: Iterable[int]) -> None:
+        if self.drive.has_bad_sectors and any(map(self.is_unreadable, offsets)):
+            raise os_error(errno.EIO)
+
+    def read(self, offset: int, length: int) -> bytes:
+        self._check_readable(range(offset - offset % PAGE_BYTES, offset + length, PAGE_BYTES))
+        return self.cached.read(offset, length)
+
     def write(self, offset: int, data: bytes) -> None:
+        self._check_readable(edge for edge in (offset, offset + len(data)) if edge % PAGE_BYTES)
         end, first, get = offset + len(data), offset // PAGE_BYTES, self.cached.pages.get
         head = get(first, _HOLE)[: offset % PAGE_BYTES]
         whole = head + data + get(end // PAGE_BYTES, _HOLE)[end % PAGE_BYTES or PAGE_BYTES :]
@@ -90,6 +109,7 @@ class Inode:
 
     def erase(self, start: int, end: int, size_bytes: int) -> None:
         """Punch a hole, and set the size."""
+        self._check_readable(edge for edge in (start, end) if edge % PAGE_BYTES and edge < size_bytes)
         pages: dict[int, bytes | None] = {}
         for number in self.allocated(start, end):
             page, base = self.cached.pages[number], number * PAGE_BYTES
@@ -113,14 +133,29 @@ class Inode:
         if metadata:
             self._durable_metadata = self.modified_ns, self.attributes
 
-    def flip_bit(self, offset: int, bit: int) -> bool:
-        """Damage data at rest, and return False if there is none at this offset."""
+    def fail_writeback(self, before: int) -> None:
+        """Give up the data of the writes that precede this serial number. Sizes and holes are journalled, and stay."""
+        while self.unsynced and self.unsynced[0].serial < before:
+            _, _, size_bytes, pages = self.unsynced.popleft()
+            self.durable.apply(size_bytes, {number: None for number, page in pages.items() if page is None})
+            self._unwritten.update(pages)
+
+    def evict(self) -> None:
+        """Drop the clean pages from the cache, which reveals what failed syncs have lost."""
+        clean = self._unwritten.difference(*(write.pages for write in self.unsynced)) if self._unwritten else set()
+        self.cached.apply(self.cached.size_bytes, {number: self.durable.pages.get(number) for number in sorted(clean)})
+        self._unwritten -= clean
+
+    def damage(self, offset: int, bit: int | None) -> bool:
+        """Flip a bit at rest, or without one make its page unreadable. Return False if no data rests at this offset."""
         number = offset // PAGE_BYTES
-        if number not in self.cached.pages or any(number in write.pages for write in self.unsynced):
+        is_written = number in self._unwritten or any(number in write.pages for write in self.unsynced)
+        if number not in self.cached.pages or is_written or self.is_unreadable(offset):
             return False
         page = bytearray(self.cached.pages[number])
-        page[offset % PAGE_BYTES] ^= 1 << bit
-        self.cached.pages[number] = self.durable.pages[number] = bytes(page)
+        page[offset % PAGE_BYTES] ^= 0 if bit is None else 1 << bit
+        self.cached.pages[number] = self.durable.pages[number] = _BadSector(page) if bit is None else bytes(page)
+        self.drive.has_bad_sectors |= bit is None
         return True
 
     def lose_power(self, rng: random.Random) -> None:
@@ -136,6 +171,7 @@ class Inode:
                     continue
             durable.apply(size_bytes, pages)
         self.unsynced.clear()
+        self._unwritten.clear()
         self.cached.pages, self.cached.size_bytes = dict(durable.pages), durable.size_bytes
         if self.modified_ns - EPOCH_NS > written_back_ns and rng.random() < 0.5:
             self.modified_ns, self.attributes = self._durable_metadata
@@ -143,9 +179,11 @@ class Inode:
         self.entries, self.links = dict(self.durable_entries), 0
 
     def walk(self) -> Iterator["Inode"]:
+        """Yield this inode and those below it on the same drive."""
         yield self
         for child in self.entries.values():
-            yield from child.walk()
+            if child.drive is self.drive:
+                yield from child.walk()
 
 
 def _tear(old: bytes | None, new: bytes | None, rng: random.Random) -> bytes | None:
@@ -159,10 +197,10 @@ Entry = tuple[Inode, str, Inode | None]
 
 
 class Drive:
-    """The drive of a machine."""
+    """A drive of a machine, with the device number ``device``."""
 
-    def __init__(self, world: World, rng: random.Random) -> None:
-        self.world, self.rng = world, rng
+    def __init__(self, world: World, rng: random.Random, device: int = 1) -> None:
+        self.world, self.rng, self.device = world, rng, device
         self.serials = itertools.count(2)
         self.root = Inode(self, stat.S_IFDIR | 0o755)
         self.capacity_bytes = 16 << 30
@@ -176,6 +214,9 @@ class Drive:
         """The share of the operations that take far longer than usual."""
         self.stall: Callable[[str, Inode], float] | None = None
         """Returns for how many seconds a ``read``, ``write`` or ``sync`` hangs."""
+        self.fails: Callable[[str, Inode], bool] | None = None
+        """Returns whether such an operation ends with an I/O error."""
+        self.has_bad_sectors = False
         self._in_use: dict[Inode, Contents] = {}
         self._journal: list[tuple[int, tuple[Entry, ...]]] = []
 
@@ -184,10 +225,10 @@ class Drive:
         return max(0, self.capacity_bytes - self.foreign_bytes - used_bytes)
 
     def heal(self) -> None:
-        self.foreign_bytes, self.latency_s, self.stall = 0, 0.0, None
+        self.foreign_bytes, self.latency_s, self.stall, self.fails = 0, 0.0, None, None
 
-    def delay(self, operation: str, inode: Inode) -> None:
-        """Block for as long as an operation takes."""
+    def access(self, operation: str, inode: Inode) -> None:
+        """Block for as long as an operation takes, and raise its I/O error."""
         longest_s = self.latency_s + (_SYNC_S if operation == "sync" else 0.0)
         stall_s = self.stall(operation, inode) if self.stall else 0.0
         if self.straggler_share and self.rng.random() < self.straggler_share:
@@ -196,6 +237,8 @@ class Drive:
             current_thread().block(longest_s * self.rng.random() + max(0.0, stall_s))
         else:
             current_thread().preempt()
+        if self.fails and self.fails(operation, inode):
+            raise os_error(errno.EIO)
 
     def reference(self, inode: Inode, *, links: int = 0, opens: int = 0) -> None:
         """Count the names and descriptors of an inode, which takes space while it has any."""
@@ -219,7 +262,11 @@ class Drive:
 
     def sync(self, inode: Inode, *, metadata: bool) -> None:
         serial, began_ns = next(self.serials), self.world.now_ns
-        self.delay("sync", inode)
+        try:
+            self.access("sync", inode)
+        except OSError:
+            inode.fail_writeback(serial)
+            raise
         inode.commit(serial, metadata=metadata)
         if stat.S_ISDIR(inode.mode):
             directories, due = {inode}, []
@@ -243,11 +290,11 @@ class Drive:
             self.reference(inode, links=1)
 
     def find(self, path: str) -> Inode | None:
-        """Return the inode at an absolute path, without following links."""
+        """Return the inode at an absolute path. Only its last name may be a link, which is followed."""
         inode: Inode | None = self.root
         for name in path.split("/")[1:]:
             inode = inode and inode.entries.get(name)
-        return inode
+        return self.find(inode.target) if inode and inode.target else inode
 
     def install(self, path: str, data: bytes) -> Inode:
         """Create or replace a file and its directories durably, from outside the machine and even if it is full."""

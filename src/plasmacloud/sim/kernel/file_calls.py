@@ -1,4 +1,4 @@
-"""The substitutes for the file functions of `os`, `fcntl`, `io` and `shutil`, on the drive of the calling process."""
+"""The substitutes for the file functions of `os`, `fcntl`, `io` and `shutil`, on the drives of the calling process."""
 
 import contextlib
 import ctypes
@@ -67,11 +67,17 @@ def find(file: Name | int, *, follow: bool = True) -> Inode:
     return inode
 
 
+def _check_same_drive(one: Inode, other: Inode) -> None:
+    if one.drive is not other.drive:
+        raise os_error(errno.EXDEV)
+
+
 def make_node(path: Name, mode: int, inode: Inode | None = None) -> Inode:
     directory, name, present = _resolve(path, follow=False)
     if present is not None:
         raise os_error(errno.EEXIST, path)
     inode = inode or Inode(directory.drive, mode)
+    _check_same_drive(inode, directory)
     directory.drive.set_entries((directory, name, inode))
     return inode
 
@@ -108,6 +114,7 @@ def _remove_tree(path: Name, ignore_errors: bool = False, **_handlers: object) -
 
 def _rename(source: Name, target: Name) -> None:
     inode, (directory, name, replaced) = find(source, follow=False), _resolve(target, follow=False)
+    _check_same_drive(inode, directory)
     if replaced is not None and replaced.entries:
         raise os_error(errno.ENOTEMPTY, target)
     inode.drive.set_entries((*_resolve(source, follow=False)[:2], None), (directory, name, inode))
@@ -165,7 +172,7 @@ def _stat(file: Name | int, *, follow_symlinks: bool = True) -> SimpleNamespace:
     return SimpleNamespace(
         st_mode=inode.mode,
         st_ino=inode.number,
-        st_dev=1,
+        st_dev=inode.drive.device,
         st_rdev=0,
         st_blksize=PAGE_BYTES,
         st_uid=0,
@@ -212,7 +219,7 @@ def _flock(file: Any, operation: int) -> None:
 
 
 def _ignore(*_arguments: object, **_options: object) -> None:
-    """Accept advice, an owner, permissions or one of QEMU's range locks, none of which is simulated."""
+    """Accept an owner, permissions or one of QEMU's range locks, none of which is simulated."""
 
 
 # Data
@@ -220,19 +227,19 @@ def _ignore(*_arguments: object, **_options: object) -> None:
 
 def _access(operation: str, file: Name | int) -> Inode:
     inode = find(file)
-    inode.drive.delay(operation, inode)
+    inode.drive.access(operation, inode)
     return inode
 
 
 def _pread(descriptor: int, length: int, offset: int) -> bytes:
-    return _access("read", descriptor).cached.read(offset, length)
+    return _access("read", descriptor).read(offset, length)
 
 
 def _preadv(descriptor: int, buffers: Sequence[memoryview], offset: int, flags: int = 0) -> int:
     (buffer,), inode = buffers, find(descriptor) if flags & os.RWF_NOWAIT else _access("read", descriptor)
-    if flags & os.RWF_NOWAIT and inode.drive.rng.random() < _UNCACHED_SHARE:
+    if flags & os.RWF_NOWAIT and (inode.drive.fails or inode.drive.rng.random() < _UNCACHED_SHARE):
         raise os_error(errno.EAGAIN)
-    data = inode.cached.read(offset, len(buffer))
+    data = inode.read(offset, len(buffer))
     buffer[: len(data)] = data
     return len(data)
 
@@ -246,7 +253,7 @@ def _pwrite(descriptor: int, data: bytes | memoryview, offset: int) -> int:
 def _read(descriptor: int, length: int) -> bytes:
     """Read from the position. The product reads only small files in this way, so they count as cached."""
     file = lookup(descriptor, _OpenFile)
-    data = file.inode.cached.read(file.position, length)
+    data = file.inode.read(file.position, length)
     file.position += len(data)
     return data
 
@@ -274,9 +281,15 @@ def _lseek(descriptor: int, offset: int, whence: int) -> int:
     return file.position
 
 
+def _advise(descriptor: int, _offset: int, _length: int, advice: int) -> None:
+    if advice == os.POSIX_FADV_DONTNEED:
+        find(descriptor).evict()
+
+
 def _allocate(descriptor: int, offset: int, length: int) -> None:
     inode = _access("write", descriptor)
-    inode.write(offset, inode.cached.read(offset, length).ljust(length, b"\0"))
+    holes = set(range(offset // PAGE_BYTES, -(-(offset + length) // PAGE_BYTES))) - inode.cached.pages.keys()
+    inode.change(max(offset + length, inode.cached.size_bytes), dict.fromkeys(sorted(holes), bytes(PAGE_BYTES)))
 
 
 def punch_hole(descriptor: int, _mode: int, start: ctypes.c_int64, length: ctypes.c_int64) -> int:
@@ -291,6 +304,7 @@ def _ioctl(descriptor: int, request: int, argument: bytes) -> None:
         raise os_error(errno.EOPNOTSUPP)
     number, offset, length, _ = struct.unpack("qQQQ", argument)
     source, target = find(number), _access("write", descriptor)
+    _check_same_drive(source, target)
     end = offset + length if length else source.cached.size_bytes
     if end > source.cached.size_bytes or offset % PAGE_BYTES or (end % PAGE_BYTES and end < source.cached.size_bytes):
         raise os_error(errno.EINVAL)
@@ -373,6 +387,7 @@ SUBSTITUTES: dict[object, dict[str, Callable[..., object]]] = {
         "write": _write,
         "pwrite": _pwrite,
         "lseek": _lseek,
+        "posix_fadvise": _advise,
         "posix_fallocate": _allocate,
         "fsync": lambda descriptor: find(descriptor).drive.sync(find(descriptor), metadata=True),
         "fdatasync": lambda descriptor: find(descriptor).drive.sync(find(descriptor), metadata=False),
@@ -381,7 +396,7 @@ SUBSTITUTES: dict[object, dict[str, Callable[..., object]]] = {
         **dict.fromkeys(("statvfs", "fstatvfs"), _statvfs),
         **dict.fromkeys(("rename", "replace"), _rename),
         **dict.fromkeys(("unlink", "remove", "rmdir"), _remove),
-        **dict.fromkeys(("posix_fadvise", "chmod", "fchmod", "chown", "fchown"), _ignore),
+        **dict.fromkeys(("chmod", "fchmod", "chown", "fchown"), _ignore),
     },
     fcntl: {"flock": _flock, "ioctl": _ioctl, "fcntl": _ignore},
     shutil: {"rmtree": _remove_tree},

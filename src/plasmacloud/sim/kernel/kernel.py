@@ -30,7 +30,7 @@ class Kernel:
     """The machines of one run. With the same seed and the same ``PYTHONHASHSEED``, a run repeats exactly."""
 
     def __init__(self, seed: int) -> None:
-        self.rng = random.Random(seed)
+        self.seed, self.rng = seed, random.Random(seed)
         self.world = World()
         self.trace = Trace(self.world)
         self.network = Network(self.world, self.rng)
@@ -53,6 +53,10 @@ class Kernel:
         address = f"10.0.0.{len(self.machines) + 1}"
         machine = self.machines[address] = Machine(self, name, address)
         return machine
+
+    def rng_for(self, purpose: str) -> random.Random:
+        """Return random numbers that depend only on the seed, so that drawing them shifts no schedule."""
+        return random.Random(f"{purpose} {self.seed}")
 
     def patch(self, owner: object, name: str, value: object) -> None:
         """Replace an attribute until the run ends."""

@@ -29,13 +29,15 @@ _ORDINARY_ERRORS = (PlasmaError, ClientError, OSError, asyncio.CancelledError, S
 
 
 class Machine:
-    """A machine with one address and one drive. Its monotonic clock begins at each boot."""
+    """A machine with one address, and a system ``drive``. Its monotonic clock begins at each boot."""
 
     name: str
 
     def __init__(self, kernel: "Kernel", name: str, address: str) -> None:
         self.kernel, self.name, self.address = kernel, name, address
         self.drive = Drive(kernel.world, kernel.rng)
+        self.drives = {"/": self.drive}
+        """All drives by mount point."""
         self.processes: list[Process] = []
         self.listeners: dict[object, Socket] = {}
         """The listening sockets, by TCP port or by the inode of a Unix socket."""
@@ -46,6 +48,12 @@ class Machine:
         self.drive.install("/tmp/.keep", b"")
         self.power_on()
         self._booted_ns -= _FIRST_UPTIME_NS
+
+    def mount(self, name: str) -> Drive:
+        """Add an empty drive at ``/name``."""
+        drive = self.drives[f"/{name}"] = Drive(self._world, self.kernel.rng, len(self.drives) + 1)
+        self.drive.root.entries[name] = self.drive.root.durable_entries[name] = drive.root
+        return drive
 
     def monotonic(self) -> float:
         return (self._world.now_ns - self._booted_ns) / NS_PER_S
@@ -68,7 +76,8 @@ class Machine:
             self.is_on = False
             for process in self.processes[:]:
                 process.kill()
-            self.drive.lose_power(rng)
+            for drive in self.drives.values():
+                drive.lose_power(rng)
 
 
 class Process:
