@@ -71,7 +71,10 @@ def _raft(turn: Turn) -> Sequence[str]:
 
 STAGES = {
     "sim": Stage("simulated ChainFire clusters", lambda turn: (*PLASMA, "sim", "run", turn.seeds(1))),
-    "sim-cloud": Stage("the real VM plane on simulated machines", lambda turn: (*PLASMA, "sim", "cloud", turn.minutes)),
+    "sim-cloud": Stage(
+        "the real VM plane and its backups on simulated machines; lists the functions that no seed has reached",
+        lambda turn: (*PLASMA, "sim", "cloud", turn.minutes, "--unreached"),
+    ),
     "sim-vms": Stage("simulated VM failovers and migrations", lambda turn: (*PLASMA, "sim", "vms", turn.seeds(50))),
     "sim-regions": Stage("simulated FlareDB regions", lambda turn: (*PLASMA, "sim", "regions", turn.seeds(3))),
     "raft": Stage("the Raft core under more of its fixed random schedules than CI runs", _raft),

@@ -31,7 +31,7 @@ def planted(bug: Mapping[str, str]) -> Iterator[Run]:
     """Yield a function that runs a plan on sources with this bug."""
     with tempfile.TemporaryDirectory() as copy:
         package = shutil.copytree(ROOT / "src" / "plasmacloud", Path(copy, "plasmacloud"))
-        file = package / "vmc" / bug["file"]
+        file = package / bug["file"]
         if (source := file.read_text()).count(bug["correct"]) != 1:
             raise SystemExit(f"{bug['file']} must contain {bug['correct']!r} exactly once; update planted.toml")
         file.write_text(source.replace(bug["correct"], bug["wrong"]))

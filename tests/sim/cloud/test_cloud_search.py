@@ -7,14 +7,15 @@ import pytest
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.sim.cloud.search.campaign import Campaign, reduce
+from plasmacloud.sim.cloud.search.coverage import Coverage, functions
 from plasmacloud.sim.cloud.search.known_failures import KNOWN_FAILURES, KnownFailure, known_failure
-from plasmacloud.sim.cloud.search.plan import PROFILES, Plan, Step, goal_of_seed, plan_of_seed, read_plan
+from plasmacloud.sim.cloud.search.plan import PROFILES, Plan, Step, plan_of_seed, read_plan
 from plasmacloud.sim.cloud.search.run import Outcome
 
 
 @pytest.mark.parametrize("profile", PROFILES)
 def test_seeds_draw_exactly_the_steps_of_their_profile(profile):
-    drawn = {step.kind for seed in range(300) for step in plan_of_seed(profile, seed).steps}
+    drawn = {step.kind for seed in range(1000) for step in plan_of_seed(profile, seed).steps}
     assert drawn == set(PROFILES[profile].steps)
 
 
@@ -26,15 +27,29 @@ def test_a_case_file_keeps_its_plan_and_names_an_unknown_step(tmp_path):
         read_plan(path)
 
 
-def test_a_campaign_prefers_replayable_seeds_that_aim_at_an_unreached_state():
-    campaign, (unreached, *reached) = Campaign(["hosts"]), PROFILES["hosts"].rare_states
-    for _ in range(50):
-        campaign.add(Outcome(Plan("hosts", 0, ()), states=dict.fromkeys(reached, 1)))
-    plans = list(itertools.islice(campaign.steered_plans(1), 200))
-    goals = Counter(goal_of_seed("hosts", plan.seed) for plan in plans)
-    assert campaign.unreached("hosts") == [unreached]
-    assert goals[unreached] > 3 * max(goals[state] for state in reached)
-    assert plans == [plan_of_seed("hosts", plan.seed) for plan in plans]
+def test_a_campaign_prefers_replayable_seeds_like_the_one_that_has_reached_a_rare_line():
+    def share_of_reboots(campaign):
+        plans = list(itertools.islice(campaign.steered_plans(1), 60))
+        assert plans == [plan_of_seed("hosts", plan.seed) for plan in plans]
+        kinds = Counter(step.kind for plan in plans for step in plan.steps)
+        return kinds["reboot"] / kinds.total()
+
+    campaign = Campaign(["hosts"])
+    for _ in range(20):
+        campaign.add(Outcome(Plan("hosts", 0, (Step("migrate"),)), reached={"a.py": [1]}))
+    before = share_of_reboots(campaign)
+    campaign.add(Outcome(Plan("hosts", 0, (Step("reboot"),)), reached={"a.py": [1, 2]}))
+    assert share_of_reboots(campaign) > 3 * before
+
+
+def test_coverage_names_the_functions_that_no_run_has_entered():
+    coverage, file = Coverage(), "backup/retention.py"
+    entered, *others = (function for function in functions("VM backups") if function.file == file)
+    assert coverage.share("VM backups") == 0
+    assert coverage.add({file: entered.lines[:1]}) == [(file, entered.lines[0])]
+    assert coverage.add({file: entered.lines[:1]}) == []
+    assert coverage.unreached("VM backups")[file] == [function.name for function in others]
+    assert 0 < coverage.share("VM backups") < 0.01
 
 
 def test_reduction_keeps_the_steps_of_a_new_failure_and_does_not_drift_to_a_known_one():

@@ -11,7 +11,7 @@ from plasmacloud.sim.cloud.search.workers import workers
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1800)]
 
-SEEDS = {"disks": 25, "hosts": 8, "sites": 3}
+SEEDS = {"disks": 14, "drives": 3, "backups": 5, "hosts": 8, "sites": 3}
 CASES = Path(__file__).parent
 SCHEDULES = 30
 """Any change of the product shifts the schedule, so a known failure may need its steps under another seed."""
@@ -36,6 +36,15 @@ def test_a_seed_has_no_new_failure(run, profile, seed):
 @pytest.mark.parametrize(
     ("profile", "effects"),
     [
+        ("drives", {"roll-back": "rollback", "drain-drive": "volume-moved"}),
+        (
+            "backups",
+            {
+                "take-backup": "verified-backup-read",
+                "restore-in-place": "restored-in-place",
+                "restore-as-new": "restored-as-new",
+            },
+        ),
         ("hosts", {"migrate": "migration-completes", "lose-safe-host": "safe-host-lost"}),
         ("sites", {"inspect-standby": "standby-read", "switch-over": "switchover", "promote": "promotion"}),
     ],
@@ -47,10 +56,11 @@ def test_commands_succeed_in_a_healthy_cloud(run, profile, effects):
     assert set(effects.values()) <= outcome.states.keys(), report(outcome)
 
 
-def test_a_seed_replays_exactly_in_another_process(run):
-    with workers() as other:
-        for plan in (plan_of_seed(profile, 1) for profile in PROFILES):
-            assert replace(run(plan), cpu_s=0) == replace(other(plan), cpu_s=0)
+def test_a_seed_replays_exactly_in_another_process_that_records_its_coverage(run):
+    with workers(covers=True) as other:
+        for plan in (plan_of_seed(profile, 1) for profile in ("backups", "hosts", "sites")):
+            assert (covered := other(plan)).reached["vmc/storage/builtin/engine/volume.py"]
+            assert replace(run(plan), cpu_s=0) == replace(covered, cpu_s=0, reached={})
 
 
 @pytest.mark.parametrize("name", sorted({*KNOWN_FAILURES, *(path.stem for path in CASES.glob("*/*.json"))}))

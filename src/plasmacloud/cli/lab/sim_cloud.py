@@ -30,7 +30,11 @@ if TYPE_CHECKING:
         "plasma sim cloud --case sim-hosts-4711.json",
     )
 )
-@option("--profile", type=click.Choice(["disks", "hosts", "sites"]), help="Simulate only this profile. [default: all]")
+@option(
+    "--profile",
+    type=click.Choice(["disks", "drives", "backups", "hosts", "sites"]),
+    help="Simulate only this profile. [default: all]",
+)
 @option("--seed", type=click.IntRange(0), help="Run this single seed, and print its steps and trace hash.")
 @option("--seeds", type=SEEDS, help="Run this inclusive range of seeds.")
 @option("--case", "case_file", type=click.Path(path_type=Path), help="Replay a case file written by --shrink.")
@@ -40,6 +44,7 @@ if TYPE_CHECKING:
 @option("--jobs", type=click.IntRange(1, 1024), help="Number of worker processes. [default: number of CPUs]")
 @option("--keep-going", is_flag=True, help="Continue with the remaining seeds after a failure.")
 @option("--shrink", is_flag=True, help="Reduce the first failure to fewer steps and write a case file.")
+@option("--unreached", is_flag=True, help="After a search, list the functions that no run has reached.")
 @option("--log", "shows_log", is_flag=True, help="With --seed or --case, print the log of all simulated processes.")
 @click.pass_context
 def cloud(
@@ -53,11 +58,13 @@ def cloud(
     keep_going: bool,
     shrink: bool,
     shows_log: bool,
+    unreached: bool = False,
 ) -> None:
     """Run the real storage servers, VM hosts and controller on simulated machines.
 
     The seed determines the faults, the operators' commands, all delays and the order of threads. The profile `disks`
-    runs only storage servers, `hosts` a whole cluster, and `sites` two clusters that replicate a VM.
+    runs only storage servers, `drives` gives them several drives, and `backups` backs up and restores their VM.
+    `hosts` runs a whole cluster, and `sites` two clusters that replicate a VM.
 
     The exit status is 1 if a rule was violated. A known failure counts only with --seed or --case.
     """
@@ -82,7 +89,7 @@ def cloud(
         try:
             _search(campaign, plans, jobs or os.cpu_count() or 1, minutes, keep_going)
         finally:
-            _report(campaign)
+            _report(campaign, lists_unreached=unreached)
         failures = campaign.failures
     if failures:
         if shrink:
@@ -121,18 +128,26 @@ def _search(campaign: "Campaign", plans: "Iterator[Plan]", jobs: int, minutes: f
             errors.say(f"{now_s - began_s:6.0f} s  {runs} runs, {len(campaign.failures)} failures")
         return minutes is None or now_s < began_s + 60 * minutes
 
-    with ThreadPoolExecutor(jobs) as executor, workers(jobs) as run:
+    with ThreadPoolExecutor(jobs) as executor, workers(jobs, covers=True) as run:
         run_all(run, plans, executor, jobs, on_outcome=on_outcome, on_idle=on_idle)
 
 
-def _report(campaign: "Campaign") -> None:
+def _report(campaign: "Campaign", *, lists_unreached: bool) -> None:
+    from plasmacloud.sim.cloud.search.coverage import COMPONENTS
+
     for profile, totals in campaign.totals.items():
         click.echo(
             f"{profile}: {totals.runs} runs, {totals.simulated_s / 3600:.2f} simulated hours, "
             f"{totals.hours_per_cpu_minute:.2f} simulated hours per CPU minute"
         )
-        for state, runs in (*totals.states.most_common(), *((each, 0) for each in campaign.unreached(profile))):
+        for state, runs in totals.states.most_common():
             click.echo(f"  {runs:6}  {state}")
+    for component in COMPONENTS:
+        share, unreached = campaign.coverage.share(component), campaign.coverage.unreached(component)
+        count = sum(map(len, unreached.values()))
+        click.echo(f"{component}: {share:.0%} of the statements reached, {count} functions not reached")
+        for file, names in unreached.items() if lists_unreached else ():
+            click.echo(f"  {file}: {', '.join(names)}")
     for name, plans in campaign.known.items():
         click.echo(f"known failure {name}: {len(plans)} runs, such as {_options(plans[0], None)}")
     click.echo(f"new failures: {len(campaign.failures)}")

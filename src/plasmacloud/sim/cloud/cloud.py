@@ -29,8 +29,8 @@ class Cloud(ABC):
 
     steps: ClassVar[Mapping[str, tuple[float, Action]]]
     """The weight and the action of each kind of step."""
-    rare_states: ClassVar[Mapping[str, tuple[str, ...]]] = {}
-    """The states that a campaign should reach, each with the steps that lead towards it. See `note`."""
+    essential: ClassVar[tuple[str, ...]] = ()
+    """The kinds of step that every plan draws from, because the profile exists for them."""
     step_counts: ClassVar[tuple[int, int]] = (6, 24)
     pauses_s: ClassVar[tuple[float, ...]] = (0.0, 0.01, 0.1, 1.0, 3.0, 8.0)
     """The upper bounds from which the pause before a step is drawn."""

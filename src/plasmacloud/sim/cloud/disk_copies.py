@@ -11,9 +11,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.client import Client, ClientError
 from plasmacloud.sim.cloud.cloud import Cloud
-from plasmacloud.sim.cloud.oracle import AREAS, DiskOracle
+from plasmacloud.sim.cloud.oracle import AREAS, DiskOracle, locate
 from plasmacloud.vmc.model.records import VMS, VmSpec
-from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.snapshots import operations
@@ -55,10 +54,11 @@ async def _back_up(cloud: Cloud, client: Client, spec: VmSpec, oracle: DiskOracl
         with contextlib.suppress(PlasmaError, ClientError):
             began_s = world.now_s
             async with open_disk(client, spec, None, since=checkpoint) as disk:
-                opened_s, is_incremental = world.now_s, ROOT in disk.incremental
-                await disk.narrow(ROOT, changed=is_incremental)
+                opened_s, is_incremental = world.now_s, bool(disk.incremental)
+                for volume in disk.sizes:
+                    await disk.narrow(volume, changed=volume in disk.incremental)
                 await asyncio.sleep(rng.choice((0.0, 0.5, 4.0)))
-                areas, checkpoint = await read_areas(disk, areas if is_incremental else {}), disk.checkpoint
+                areas, checkpoint = await read_areas(disk, areas), disk.checkpoint
             kind = "incremental" if is_incremental else "full"
             oracle.check_copy(f"the {kind} backup from {opened_s:.3f} s", areas, began_s, opened_s)
             cloud.note(f"{kind}-backup")
@@ -83,12 +83,15 @@ async def _keep_snapshot(cloud: Cloud, client: Client, spec: VmSpec, oracle: Dis
 
 
 async def read_areas(volumes: RemoteVolumes, base: Mapping[int, bytes]) -> dict[int, bytes]:
-    """Read the extents that the server lists: those that have changed since ``base``, or else all."""
-    extents, areas = await volumes.extents(ROOT, changed=bool(base)), {}
-    for start, size_bytes in AREAS:
-        data = bytearray(base.get(start) or size_bytes)
-        for offset, length in extents:
-            if (first := max(start, offset)) < (end := min(start + size_bytes, offset + length)):
-                data[first - start : end - start] = await volumes.read(ROOT, first, end - first)
-        areas[start] = bytes(data)
+    """Read the extents that the server lists: those that have changed since ``base`` if it knows them, or else all."""
+    areas = {}
+    for volume in (each for each in AREAS if each in volumes.sizes):
+        is_incremental = bool(base) and volume in volumes.incremental
+        extents = await volumes.extents(volume, changed=is_incremental)
+        for address, size_bytes in AREAS[volume]:
+            start, data = locate(address)[1], bytearray((is_incremental and base.get(address)) or size_bytes)
+            for offset, length in extents:
+                if (first := max(start, offset)) < (end := min(start + size_bytes, offset + length)):
+                    data[first - start : end - start] = await volumes.read(volume, first, end - first)
+            areas[address] = bytes(data)
     return areas

@@ -1,16 +1,30 @@
 """The profile ``disks``: real storage servers under scripted hosts, which is the fastest way to search VM storage."""
 
 import asyncio
-import functools
+import contextlib
+import itertools
 import random
 from collections.abc import Mapping
 from typing import ClassVar
 
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.sim.cloud.cloud import Action
+from plasmacloud.sim.cloud.damage import BAD_SECTOR, FLIPPED_BIT, FLIPPED_CRC
 from plasmacloud.sim.cloud.guest import Guest
+from plasmacloud.sim.cloud.oracle import VOLUMES
 from plasmacloud.sim.cloud.scripted_vm import ScriptedVm
-from plasmacloud.sim.cloud.server_cloud import ServerCloud
-from plasmacloud.sim.cloud.storage_steps import check_flushed_writes, choose_server, duration_s, replicas, stall
+from plasmacloud.sim.cloud.server_cloud import RECOVERY_S, ServerCloud
+from plasmacloud.sim.cloud.storage_steps import (
+    check_flushed_writes,
+    choose_server,
+    duration_s,
+    fail_drive,
+    replicas,
+    stall,
+)
+from plasmacloud.vmc.model.bad_blocks import Resolution
+from plasmacloud.vmc.service.bad_blocks import ask_primary
+from plasmacloud.vmc.service.requests.pool_requests import scrub_pool
 
 
 class DiskCloud(ServerCloud):
@@ -26,12 +40,16 @@ class DiskCloud(ServerCloud):
             self._add_server(kernel.add_machine(f"s{number}"))
             self.servers[-1].machine.drive.straggler_share = rng.choice((0.0, 0.01, 0.05))
         names = ("db", "web") if rng.random() < 0.25 else ("db",)
-        self.vms = [ScriptedVm(self, self._client, name, self._hosts) for name in names]
-        for vm in self.vms:
-            vm.oracle.on_flush = functools.partial(check_flushed_writes, self)
-            self.in_background(vm.run())
+        self.vms = []
+        for name in names:
+            self._add_vm(ScriptedVm(self, self._client, name, self._hosts))
         if rng.random() < 0.9:
             await self._await_redundancy()
+
+    def _add_vm(self, vm: ScriptedVm) -> None:
+        self.vms.append(vm)
+        vm.oracle.on_flush = lambda extents: check_flushed_writes(self, extents)
+        self.in_background(vm.run())
 
     def guests(self) -> list[Guest]:
         return [vm.guest for vm in self.vms]
@@ -40,9 +58,8 @@ class DiskCloud(ServerCloud):
         """Also let some faults arrive in the middle of a system call."""
         await super()._aim(rng)
         if (timing := self.kernel.rng).random() < 0.4:
-            stall(
-                self, choose_server(self, timing), timing.choice(("write", "write", "sync")), timing.uniform(0.05, 0.8)
-            )
+            server, affected = choose_server(self, timing), timing.choice(("write", "write", "sync"))
+            stall(self, server, affected, timing.uniform(0.05, 0.8), timing)
             await self._burst(timing)
             await asyncio.sleep(0.02)
 
@@ -107,12 +124,67 @@ class DiskCloud(ServerCloud):
         await vm.change(disk_bytes=vm.spec.disk_bytes + rng.choice((512, 1 << 20, 64 << 20)))
         return f"{vm.spec.name} to {vm.spec.disk_bytes} bytes"
 
+    async def _hot_plug(self, rng: random.Random) -> str:
+        vm = rng.choice(self.vms)
+        return f"{vm.name} {await vm.hot_plug()}"
+
+    # Damage
+
+    async def _inflict(self, kind: str, rng: random.Random, *, on_all: bool = False) -> str:
+        blocks = [self._damage.inflict(kind, rng, on_all=on_all) for _ in range(rng.choice((1, 3, 6)))]
+        return ", ".join(dict.fromkeys(blocks))
+
+    async def _damage_side_file(self, suffix: str, rng: random.Random, *, is_unreadable: bool = False) -> str:
+        return self._damage.damage_side_file(suffix, rng, is_unreadable=is_unreadable)
+
+    async def _lose_side_files(self, suffix: str, rng: random.Random) -> str:
+        """Delete the change logs or the checksums of a stopped server, as a check of its file system may do."""
+        server = choose_server(self, rng)
+        self._down_until_s[server] = self.kernel.world.now_s + 1.0
+        if server.process is not None:
+            server.process.terminate()
+        await asyncio.sleep(0.8)
+        for (disk, _, servers), volume in itertools.product(() if server.is_running else replicas(self), VOLUMES):
+            if place := server.sidecar(disk, volume, suffix):
+                self.note(f"lost{suffix}")
+                if suffix == ".crc" and servers == [server]:  # The last copy can only derive them from its data.
+                    server.crashed_s = self.kernel.world.now_s
+                place[0].drive.set_entries((*place, None))
+                place[0].durable_entries.pop(place[1], None)
+        return server.name
+
+    async def _resolve_bad_blocks(self, rng: random.Random) -> str:
+        vm, action = rng.choice(self.vms), rng.choice((Resolution(action="zero"), Resolution(action="accept")))
+        await self._read_all(rng)
+        await asyncio.sleep(1.0)
+        vm.oracle.abandoned |= vm.oracle.damaged
+        with contextlib.suppress(PlasmaError, TimeoutError):
+            return f"{(await asyncio.wait_for(ask_primary(self._client, vm.name, None, action), 30)).resolved} blocks"
+        return "refused"
+
+    async def _scrub(self, _rng: random.Random | None = None) -> None:
+        with contextlib.suppress(PlasmaError):
+            await scrub_pool(self._client, "default")
+
+    async def _keep_scrubbing(self) -> None:
+        while True:
+            await self._scrub()
+            await asyncio.sleep(RECOVERY_S / 4)
+
     async def _recover(self) -> None:
         for vm in self.vms:
             if vm.is_stopped:
                 await vm.restart()
         await super()._recover()
 
+    async def finish(self) -> None:
+        await self._recover()
+        if self._damage.unrepaired():
+            self.in_background(self._keep_scrubbing())
+            await self._expect("damage-repaired", self._damage.unrepaired)
+        self._check_replicas()
+
+    operations: ClassVar[tuple[str, ...]] = (*ServerCloud.operations, "roll-back", "grow", "hot-plug", "fail-over")
     steps: ClassVar[Mapping[str, tuple[float, Action]]] = {
         **ServerCloud.steps,
         "fail-over": (5, _fail_over),
@@ -120,18 +192,18 @@ class DiskCloud(ServerCloud):
         "lose-primaries": (0.3, _lose_primaries),
         "roll-back": (1, _roll_back),
         "grow": (0.5, _grow),
+        "hot-plug": (1.5, _hot_plug),
         "stop-vm": (1, _stop_vm),
-    }
-    rare_states: ClassVar[Mapping[str, tuple[str, ...]]] = {
-        "takeover": ("isolate", "burst", "recover"),
-        "handover": ("hang-drive", "fill-drive", "burst"),
-        "fence-during-request": ("hang-drive", "fail-over", "read-all"),
-        "power-cut-during-resync": ("power-cut", "kill-server"),
-        "unflushed-writes-lost": ("power-cut-all", "stop-server", "stop-vm"),
-        "resync-in-place": ("fill-drive", "kill-server"),
-        "change-log-lost": ("fill-drive", "backup", "power-cut"),
-        "incremental-backup": ("backup", "burst", "power-cut"),
-        "rollback": ("roll-back", "burst", "power-cut"),
-        "snapshot-read": ("snapshot", "slow-drive", "burst"),
-        "damage-repaired": ("flip-bit", "stop-server", "scrub"),
+        "fail-drive": (2, fail_drive),
+        "flip-bit": (2, lambda cloud, rng: cloud._inflict(FLIPPED_BIT, rng)),
+        "flip-all-copies": (1, lambda cloud, rng: cloud._inflict(FLIPPED_BIT, rng, on_all=True)),
+        "bad-sector": (1, lambda cloud, rng: cloud._inflict(BAD_SECTOR, rng, on_all=rng.random() < 0.2)),
+        "flip-crc": (0.5, lambda cloud, rng: cloud._inflict(FLIPPED_CRC, rng)),
+        "flip-change-log": (0.1, lambda cloud, rng: cloud._damage_side_file(".changes", rng)),
+        "break-change-log": (0.5, lambda cloud, rng: cloud._damage_side_file(".changes", rng, is_unreadable=True)),
+        "break-checksums": (0.1, lambda cloud, rng: cloud._damage_side_file(".crc", rng, is_unreadable=True)),
+        "lose-change-logs": (1, lambda cloud, rng: cloud._lose_side_files(".changes", rng)),
+        "lose-checksums": (0.1, lambda cloud, rng: cloud._lose_side_files(".crc", rng)),
+        "resolve-bad-blocks": (0.3, _resolve_bad_blocks),
+        "scrub": (0.5, _scrub),
     }

@@ -6,12 +6,23 @@ import itertools
 import math
 import random
 import struct
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from plasmacloud.base.address import parse_address
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.base.waiting import wait_for_event
-from plasmacloud.sim.cloud.oracle import AREAS, BLOCK_BYTES, DiskOracle, Write, labelled
+from plasmacloud.sim.cloud.oracle import (
+    AREAS,
+    BLOCK_BYTES,
+    ROOT,
+    VOLUMES,
+    DiskOracle,
+    Write,
+    blocks_of,
+    labelled,
+    locate,
+)
 from plasmacloud.sim.runtime.disk import SECTOR_BYTES
 from plasmacloud.vmc.storage.shared.nbd import handshake
 
@@ -41,16 +52,19 @@ class Guest:
     """One boot of a VM. After a live migration, `run` continues in another process with a higher ``generation``.
 
     Its habits change now and then, so that parts of the disk come to rest. Its requests in flight never overlap. A
-    failed read is given up, which lets the guest continue beside a bad block. Any process may call its methods.
+    failed read is given up, which lets the guest continue beside a bad block. Each volume has a connection of its own.
+    Any process may call its methods.
     """
 
     def __init__(self, oracle: DiskOracle, generation: int, rng: random.Random) -> None:
         self.oracle, self.generation = oracle, generation
         self.is_quiet = False
         """Whether it makes no requests but those of `read_all`, with a flush."""
-        self.unread = list(AREAS) if rng.random() < 0.5 else []
+        self.unread = oracle.areas if rng.random() < 0.5 else []
         self._rng, self._world = rng, oracle.world
-        self._export: tuple[str, str] | None = None
+        self._exports: dict[str, tuple[str, str]] = {}
+        self._connections: dict[str, asyncio.StreamWriter] = {}
+        self._unreadable: set[int] = set()  # the ruined blocks of the reads that have failed
         self._is_paused = False
         self._pending: dict[int, _Request] = {}
         self._handles = itertools.count(1)
@@ -58,7 +72,7 @@ class Guest:
         self._burst = 0
         self._recovery_reads = rng.choice((0, 5, 5))
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._attached, self._due = asyncio.Event(), asyncio.Event()
+        self._attached, self._due = {volume: asyncio.Event() for volume in VOLUMES}, asyncio.Event()
         self._change_habits()
 
     @property
@@ -70,10 +84,20 @@ class Guest:
     def is_stalled(self) -> bool:
         return any(request.began_s + _STALL_S < self._world.now_s for request in self._pending.values())
 
-    def attach(self, address: str, export: str) -> None:
-        """Connect to this export, and give up the present connection."""
-        self._export = address, export
-        self._signal(self._attached)
+    def attach(self, address: str, export: str, volume: str = ROOT) -> None:
+        """Connect a volume to this export, and give up its present connection."""
+        self._exports[volume] = address, export
+        self._signal(self._attached[volume])
+
+    def detach(self, volume: str = ROOT) -> None:
+        self._exports.pop(volume, None)
+        self._signal(self._attached[volume])
+
+    def unplug(self, volume: str) -> None:
+        """Disconnect a volume, and give up its requests."""
+        self.detach(volume)
+        self._pending = {handle: it for handle, it in self._pending.items() if locate(it.offset)[0] != volume}
+        self.unread = [area for area in self.unread if area not in AREAS[volume]]
 
     def pause(self) -> None:
         """Begin no further request."""
@@ -93,11 +117,11 @@ class Guest:
     def scatter(self) -> None:
         """Fill the queue with requests all over the disk, including the parts that were at rest."""
         self.hurry(2 * _QUEUE_DEPTH)
-        self._areas = list(AREAS)
+        self._areas = self.oracle.areas
 
     def read_all(self) -> None:
         """Read the whole disk. A range stays in ``unread`` until that has succeeded."""
-        self.unread = list(AREAS)
+        self.unread = self.oracle.areas
         self._signal(self._due)
 
     def _signal(self, event: asyncio.Event) -> None:
@@ -106,40 +130,63 @@ class Guest:
 
     async def run(self) -> None:
         """Use the disk until cancelled. Raises `Violation`."""
-        self._loop, self._attached, self._due = asyncio.get_running_loop(), asyncio.Event(), asyncio.Event()
-        while True:
-            self._attached.clear()
-            if self._export is not None:
-                with contextlib.suppress(OSError, EOFError):
-                    await run_until_first_ends(self._use(*self._export), self._attached.wait())
-            await wait_for_event(self._attached, _RETRY_S)
+        self._loop, self._due = asyncio.get_running_loop(), asyncio.Event()
+        await run_until_first_ends(*map(self._keep_connected, VOLUMES), self._submit())
 
-    async def _use(self, address: str, export: str) -> None:
+    async def _keep_connected(self, volume: str) -> None:
+        attached = self._attached[volume] = asyncio.Event()
+        while True:
+            attached.clear()
+            if volume not in self._exports:
+                await attached.wait()
+                continue
+            with contextlib.suppress(OSError, EOFError):
+                await run_until_first_ends(self._use(volume, *self._exports[volume]), attached.wait())
+            await wait_for_event(attached, _RETRY_S)
+
+    async def _use(self, volume: str, address: str, export: str) -> None:
         reader, writer = await asyncio.wait_for(asyncio.open_connection(*parse_address(address)), _CONNECT_S)
         try:
             async with asyncio.timeout(_CONNECT_S):
                 for exchange in (handshake.greet(export, tls=False), handshake.open_export(export)):
                     await handshake.run_async(exchange, reader.readexactly, writer.write)
             self.oracle.fence(self.generation)
-            writer.write(b"".join(request.message for request in self._pending.values()))
-            await run_until_first_ends(self._receive(reader, writer), self._submit(writer))
+            self._connections[volume] = writer
+            self._send(self._pending.values(), volume)
+            self._due.set()
+            await self._receive(reader, writer)
         finally:
+            self._connections.pop(volume, None)
             writer.transport.abort()
 
-    async def _submit(self, writer: asyncio.StreamWriter) -> None:
+    def _send(self, requests: Iterable[_Request | None], only: str | None = None) -> None:
+        """Send requests in one batch for each volume. Those of a disconnected one wait for its next connection."""
+        located = [(locate(request.offset)[0], request.message) for request in requests if request]
+        for volume, writer in self._connections.items():
+            if only in (None, volume) and not writer.is_closing():
+                writer.write(b"".join(message for its_volume, message in located if its_volume == volume))
+
+    def _begin_flushes(self) -> list[_Request | None]:
+        return [self._begin(_FLUSH, AREAS[volume][0][0], 0) for volume in self.oracle.volumes]
+
+    async def _submit(self) -> None:
         rng = self._rng
-        while not writer.is_closing():
+        while True:
             self._due.clear()
+            if not self._connections:
+                await self._due.wait()
+                continue
             if self._world.now_s > self._habits_end_s:
                 self._change_habits()
-            is_ready = not self._is_paused and len(self._pending) < _QUEUE_DEPTH
-            if is_ready:
+            if not self._is_paused and len(self._pending) < _QUEUE_DEPTH:
                 is_installing = not self.oracle.writes and rng.random() < 0.7  # Lost data shows only in a full disk.
-                messages = [self._begin(_WRITE, *area) for area in AREAS[1:] if is_installing]
-                messages += [self._begin(_READ, *area) for area in self.unread or self._interrupted_writes()]
-                messages += [self._begin(_FLUSH, 0, 0)] if self.is_quiet and any(messages) else []
-                messages += [self._choose() for _ in range(0 if self.is_quiet else rng.choice((1, 1, 1, 3)))]
-                writer.write(b"".join(messages))
+                requests = [self._begin(_WRITE, *area) for area in self.oracle.areas[1:] if is_installing]
+                while self.is_quiet and self._unreadable:  # This is one of the manual's remedies for a bad block.
+                    requests.append(self._begin(_WRITE, self._unreadable.pop() * BLOCK_BYTES, BLOCK_BYTES))
+                requests += [self._begin(_READ, *area) for area in self.unread or self._interrupted_writes()]
+                requests += self._begin_flushes() if self.is_quiet and any(requests) else []
+                requests += [self._choose() for _ in range(0 if self.is_quiet else rng.choice((1, 1, 1, 3)))]
+                self._send(requests)
             self._burst = max(0, self._burst - 1)
             await wait_for_event(self._due, rng.expovariate(1 / (0.001 if self._burst else self._think_s)))
 
@@ -153,17 +200,23 @@ class Guest:
     def _change_habits(self) -> None:
         rng = self._rng
         self._habits_end_s = self._world.now_s + rng.uniform(0, _HABIT_S)
-        self._areas = rng.sample(AREAS, rng.choice((1, 1, 1, 2, len(AREAS))))
+        self._areas = rng.sample(self.oracle.areas, rng.choice((1, 1, 1, 2, len(self.oracle.areas))))
         self._think_s = rng.choice((0.15, 0.5, 2.0, 8.0))
         self._weights = rng.choice((1, 4)), 6, rng.choice((0, 1, 4)), rng.choice((0, 1, 3)), rng.choice((0, 1))
         self._fua_share = rng.choice((0.0, 0.1, 0.6))
+        self._damaged_share = rng.choice((0.0, 0.0, 0.5))
 
-    def _choose(self) -> bytes:
+    def _choose(self) -> _Request | None:
         rng = self._rng
         (command,) = rng.choices((_READ, _WRITE, _FLUSH, _TRIM, _ZERO), self._weights)
-        if command == _FLUSH:
-            return self._begin(_FLUSH, 0, 0)
         start, size_bytes = rng.choice(self._areas)
+        if command == _FLUSH:
+            return self._begin(_FLUSH, start, 0)
+        if command == _TRIM and rng.random() < 0.1:
+            return self._begin(_TRIM, start, size_bytes)
+        if self.oracle.damaged and rng.random() < self._damaged_share:
+            first, end = sorted(rng.sample(range(0, BLOCK_BYTES + 1, SECTOR_BYTES), 2))
+            return self._begin(command, rng.choice(sorted(self.oracle.damaged)) * BLOCK_BYTES + first, end - first)
         (unit,) = rng.choices((SECTOR_BYTES, BLOCK_BYTES, _CHUNK_BYTES), (5, 8, 10 if command == _TRIM else 1))
         length = unit * rng.randint(1, 2 if unit == _CHUNK_BYTES else 5)
         offset = rng.randrange(0, size_bytes, unit)
@@ -171,26 +224,27 @@ class Guest:
             offset = max(0, rng.randrange(0, size_bytes, _CHUNK_BYTES) - rng.randrange(0, length + 1, unit))
         return self._begin(command, start + offset, min(length, size_bytes - offset))
 
-    def _begin(self, command: int, offset: int, length: int) -> bytes:
-        """Record a request and return its message, or nothing if the request is not possible now."""
+    def _begin(self, command: int, offset: int, length: int) -> _Request | None:
+        """Record and return a request for an address, or nothing if it is not possible now."""
         oracle, end, flags, data = self.oracle, offset + length, 0, b""
-        if any(other.offset < end and offset < other.offset + other.length for other in self._pending.values()):
-            return b""
+        volume, position = locate(offset)
+        overlaps = length and any(it.offset < end and offset < it.offset + it.length for it in self._pending.values())
+        if overlaps or volume not in oracle.volumes or (volume != ROOT and volume not in self._exports):
+            return None
         request, handle = _Request(command, offset, length, self._world.now_s), next(self._handles)
         if command == _FLUSH:
-            request.flushes = self._unflushed = [it for it in self._unflushed if it.flushed_s > request.began_s]
+            self._unflushed = [it for it in self._unflushed if it.flushed_s > request.began_s]
+            request.flushes = [it for it in self._unflushed if locate(it.extent[0])[0] == volume]
         elif command != _READ:
-            if not oracle.damaged.isdisjoint(range(offset // BLOCK_BYTES, -(-end // BLOCK_BYTES))):
-                return b""
             if command == _WRITE:
                 data = labelled(f"{oracle.name} g{self.generation} #{oracle.writes}", offset, length)
             request.write = oracle.begin_write(self, self.generation, offset, data or bytes(length))
             flags = self._rng.choice((0, _NO_HOLE)) if command == _ZERO else 0
             if request.write and self._rng.random() < self._fua_share:
                 flags, request.flushes = flags | _FUA, [request.write]
-        request.message = _REQUEST.pack(_MAGIC, flags, command, handle, offset, length) + data
+        request.message = _REQUEST.pack(_MAGIC, flags, command, handle, position if length else 0, length) + data
         self._pending[handle] = request
-        return request.message
+        return request
 
     async def _receive(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         def repeat(request: _Request) -> None:
@@ -199,18 +253,21 @@ class Guest:
 
         while True:
             error, handle = _REPLY.unpack(await reader.readexactly(_REPLY.size))
-            request = self._pending[handle]
+            if (request := self._pending.get(handle)) is None:
+                return  # Its volume was unplugged.
             if error and request.command != _READ:
                 asyncio.get_running_loop().call_later(2 * _RETRY_S, repeat, request)
                 continue
             if not error:
                 self._complete(request, await reader.readexactly(request.length if request.command == _READ else 0))
-            del self._pending[handle]
+            else:
+                self._unreadable |= self.oracle.ruined.intersection(blocks_of(request.offset, request.length))
+            self._pending.pop(handle, None)
 
     def _complete(self, request: _Request, data: bytes) -> None:
         if request.command not in (_READ, _FLUSH):
             self._unflushed = [*self._unflushed, self.oracle.acknowledge(request.write)]
-        elif data and self.generation >= self.oracle.generation:
+        elif data and self.generation >= self.oracle.generation and locate(request.offset)[0] in self.oracle.volumes:
             self.oracle.check_read(self, request.offset, data)
             self.unread = [area for area in self.unread if area != (request.offset, request.length)]
         self.oracle.flush(request.flushes)

@@ -2,6 +2,8 @@
 
 A sector holds its last *firm* write, or any later one. A write is firm for everybody once it was flushed, and for its
 own guest once it was acknowledged. What a guest has read is firm for that guest too.
+
+All volumes of a disk share one range of *addresses*, so that a copy must show one moment of them all.
 """
 
 import math
@@ -15,14 +17,29 @@ from plasmacloud.sim.violation import Violation
 
 _KIB, _MIB = 1 << 10, 1 << 20
 BLOCK_BYTES = 4 * _KIB
-DISK_BYTES = 192 * _MIB + 70 * _KIB
-AREAS = (
-    (0, 256 * _KIB),
-    (64 * _MIB - 128 * _KIB, 256 * _KIB),
-    (160 * _MIB, 192 * _KIB),
-    (192 * _MIB - 64 * _KIB, 134 * _KIB),
-)
-"""The ranges that guests use. They lie around the boundaries of chunks and regions, and at the unaligned end."""
+ROOT, DATA = VOLUMES = "", "data"
+DISK_BYTES, DATA_BYTES = 192 * _MIB + 70 * _KIB, 65 * _MIB
+_SPAN = 1 << 30
+AREAS = {
+    ROOT: (
+        (0, 256 * _KIB),
+        (64 * _MIB - 128 * _KIB, 256 * _KIB),
+        (160 * _MIB, 192 * _KIB),
+        (192 * _MIB - 64 * _KIB, 134 * _KIB),
+    ),
+    DATA: ((_SPAN, 128 * _KIB), (_SPAN + 64 * _MIB - 64 * _KIB, 128 * _KIB)),
+}
+"""The addresses that guests use. They lie around the boundaries of chunks and regions, and at the unaligned end."""
+_ZEROS = {address: bytes(length) for areas in AREAS.values() for address, length in areas}
+
+
+def locate(address: int) -> tuple[str, int]:
+    """Return the volume of an address, and the offset in it."""
+    return VOLUMES[address // _SPAN], address % _SPAN
+
+
+def blocks_of(address: int, length: int) -> range:
+    return range(address // BLOCK_BYTES, -(-(address + length) // BLOCK_BYTES))
 
 
 def labelled(label: str, offset: int, length: int) -> bytes:
@@ -57,8 +74,14 @@ class DiskOracle:
         self.generation = 0
         """The highest generation that has had the disk. No write of a lower one may take effect any more."""
         self.writes = 0
+        self.volumes = [ROOT]
+        """The volumes that are plugged in. The others hold zeros."""
         self.damaged: set[int] = set()
-        """The blocks of which a replica has had a bit flipped. Guests only read them, so the others stay current."""
+        """The blocks that have been damaged on a replica."""
+        self.ruined: set[int] = set()
+        """The damaged blocks of which no intact copy may be left, so that reading them may fail."""
+        self.abandoned: set[int] = set()
+        """The damaged blocks whose loss an operator has accepted. They may hold anything."""
         self.doubtful_until_s: dict[int, float] = {}
         """The damaged blocks that no in-sync replica could verify after a crash, and when that ended."""
         self.lost: set[int] = set()
@@ -70,9 +93,23 @@ class DiskOracle:
         created = Write(None, -math.inf, -math.inf, -math.inf)
         self._history = {
             sector: [(created, data)]
-            for offset, length in AREAS
-            for sector, data in _split(offset, areas[offset] if areas else IMAGE[offset:].ljust(length, b"\0"))
+            for address, zeros in _ZEROS.items()
+            for sector, data in _split(address, (areas or {0: IMAGE}).get(address, b"").ljust(len(zeros), b"\0"))
         }
+
+    @property
+    def areas(self) -> list[tuple[int, int]]:
+        return [area for volume in self.volumes for area in AREAS[volume]]
+
+    def begin_overwrite(self, areas: Mapping[int, bytes]) -> list[Write]:
+        """Record the writes of an operation such as a rollback, which either `flush` or `withdraw` concludes."""
+        return list(filter(None, [self.begin_write(None, self.generation, *area) for area in areas.items()]))
+
+    def withdraw(self, writes: Iterable[Write]) -> None:
+        """Forget writes that were certainly never requested."""
+        for write in writes:
+            for sector in sectors_of(*write.extent):
+                self._history[sector] = [each for each in self._history[sector] if each[0] is not write]
 
     def fence(self, generation: int) -> None:
         self.generation = max(self.generation, generation)
@@ -105,6 +142,11 @@ class DiskOracle:
         """Return since when a range has been at rest, which is minus infinity if no guest has written to it."""
         return max(self._history[sector][-1][0].flushed_s for sector in sectors_of(offset, length))
 
+    def was_written(self, block: int, from_s: float, until_s: float) -> bool:
+        """Return whether a write to a block began between these times."""
+        writes = (it for sector in sectors_of(block * BLOCK_BYTES, BLOCK_BYTES) for it, _ in self._history[sector])
+        return any(write.extent[1] and from_s <= write.began_s <= until_s for write in writes)
+
     def check_read(self, guest: object, offset: int, data: bytes) -> None:
         """Judge a read during which the guest has not written to its range."""
         now_s = self.world.now_s
@@ -123,9 +165,9 @@ class DiskOracle:
                     self._origin(what, sector, part, None, (now_s, now_s))
 
     def check_copy(self, what: str, areas: Mapping[int, bytes], from_s: float, until_s: float) -> None:
-        """Check that a copy of the `AREAS`, by offset, shows the disk at one moment between these times."""
+        """Check that a copy of the `AREAS`, by address, shows the disk at one moment between these times."""
         survivor = self.latest.guest if self.latest and self.latest.began_s > until_s else None
-        parts = [each for offset, data in areas.items() for each in _split(offset, data)]
+        parts = [each for offset, data in {**_ZEROS, **areas}.items() for each in _split(offset, data)]
         newest_s = max(self._origin(what, *each, survivor, (from_s, until_s)).began_s for each in parts)
         for each in parts if newest_s > from_s else ():
             self._origin(what, *each, survivor, (newest_s, until_s))
@@ -144,7 +186,8 @@ class DiskOracle:
         if origin is not None:
             return origin
         times = [each.began_s for each, written in history if written == data]
-        block = sector * SECTOR_BYTES // BLOCK_BYTES
+        if (block := sector * SECTOR_BYTES // BLOCK_BYTES) in self.abandoned:
+            return history[0][0]
         reads_since = [it for it, written in history if written == data and it.began_s > until_s and not it.extent[1]]
         is_unwritten = len(reads_since) == len(times)
         if is_unwritten and (block in self.lost or from_s <= self.doubtful_until_s.get(block, -math.inf)):
@@ -155,7 +198,8 @@ class DiskOracle:
             rule = "flushed-write-kept"
         else:
             rule = "damage-detected" if self._is_damaged(sector) and not times else "right-data"
-        place = f"offset {sector * SECTOR_BYTES} of {self.name}"
+        volume, offset = locate(sector * SECTOR_BYTES)
+        place = f"offset {offset} of {self.name}/{volume or 'root'}"
         raise Violation(rule, f"{what} has {_describe(data)} at {place}, instead of {_describe(expected)}")
 
 

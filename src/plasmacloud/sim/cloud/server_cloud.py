@@ -5,22 +5,22 @@ import contextlib
 import random
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import ClassVar
 
-from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import Facts
 from plasmacloud.base.waiting import wait_for_event
 from plasmacloud.sim.cloud import storage_steps
-from plasmacloud.sim.cloud.bit_rot import BitRot
 from plasmacloud.sim.cloud.cloud import Action, Cloud
+from plasmacloud.sim.cloud.damage import Damage
 from plasmacloud.sim.cloud.guest import Guest
 from plasmacloud.sim.cloud.storage import StorageServer
 from plasmacloud.sim.cloud.storage_steps import choose_server, duration_s
 from plasmacloud.sim.kernel import Kernel, Machine, Process
-from plasmacloud.vmc.service.requests.pool_requests import scrub_pool
-from plasmacloud.vmc.storage.builtin.settings import PoolSettings
+from plasmacloud.vmc.storage.builtin.settings import DriveSetting, PoolSettings
 
-_RECOVERY_S = 180.0
+RECOVERY_S = 180.0
+_OPERATION_S = 20.0
 _RATES = (256 << 10, 2 << 20, 100 << 20)
 """Low rates stretch a resync or a scrub of these small disks, so that writes and faults fall into it."""
 _BUSY_SHARE, _BUSY_IN_RESYNC_SHARE = 0.05, 0.6
@@ -28,6 +28,7 @@ _BUSY_SHARE, _BUSY_IN_RESYNC_SHARE = 0.05, 0.6
 _LOGGED_STATES = {
     "taking over as the primary of a disk": "takeover",
     "handing the primary role of a disk to another server": "handover",
+    "moved a volume to another drive": "volume-moved",
     "repaired damaged data from another copy": "damage-repaired",
     "no space to stage a resync; overwriting the outdated replica in place": "resync-in-place",
     "cannot track changes; the next resync compares everything": "change-log-lost",
@@ -41,7 +42,7 @@ class ServerCloud(Cloud):
         super().__init__(kernel, prefix)
         self._replicas = 2
         self._hosts: list[Machine] = []
-        self._loop, self._logged, self._rot = asyncio.get_running_loop(), asyncio.Event(), BitRot(self)
+        self._loop, self._logged, self._damage = asyncio.get_running_loop(), asyncio.Event(), Damage(self)
         self._down_until_s: dict[StorageServer, float] = {}
         self._client = self.connect()
         self.store_delay_s = kernel.rng.choice((0.001, 0.001, 0.05))
@@ -54,8 +55,14 @@ class ServerCloud(Cloud):
 
     def _add_server(self, machine: Machine, host: str = "") -> None:
         rng = self.kernel.rng
-        settings = PoolSettings(replicas=self._replicas, resync_rate=rng.choice(_RATES), scrub_rate=rng.choice(_RATES))
-        machine.drive.has_reflinks = rng.random() < 0.5
+        settings = PoolSettings(
+            replicas=self._replicas,
+            resync_rate=rng.choice(_RATES),
+            scrub_rate=rng.choice(_RATES),
+            drives=tuple(DriveSetting("hdd", Path(path)) for path in machine.drives if path != "/"),
+        )
+        for drive in machine.drives.values():
+            drive.has_reflinks = rng.random() < 0.5
         self.servers.append(StorageServer(machine, self.connect, settings, host))
 
     async def _supervise(self) -> None:
@@ -74,7 +81,7 @@ class ServerCloud(Cloud):
         if self.kernel.rng.random() < (_BUSY_IN_RESYNC_SHARE if event == "starting a replica resync" else _BUSY_SHARE):
             for guest in self.guests():
                 guest.hurry(10)
-        self._rot.observe()
+        self._damage.observe()
         self._loop.call_soon_threadsafe(self._logged.set)
 
     async def _aim(self, rng: random.Random) -> None:
@@ -118,6 +125,22 @@ class ServerCloud(Cloud):
         await self._aim(rng)
         return self._cut_power_of(self.servers, rng)
 
+    async def _cut_at_sync(self, rng: random.Random) -> str:
+        """Begin an operation, and cut a server's power in the middle of one of the syncs that follow."""
+        kind, server, count = rng.choice(self.operations), choose_server(self, rng), int(50 ** rng.random() ** 0.7)
+        choice = await self.steps[kind][1](self, rng)
+
+        async def cut() -> None:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(storage_steps.hang_in_sync(server.machine, count, 1.0), _OPERATION_S)
+                self.note("power-cut-in-sync")
+                self._cut_power_of([server], rng)
+
+        if kind.endswith("-server"):  # The resync begins when that server returns.
+            await asyncio.sleep(min(_OPERATION_S, max(self._down_until_s.values()) - self.kernel.world.now_s))
+        self.in_background(cut())
+        return f"sync {count} of {server.name} after {kind} {choice or ''}"
+
     async def _end_server(self, rng: random.Random, end: Callable[[Process], None]) -> str:
         await self._aim(rng)
         if (server := choose_server(self, rng)).process is not None:
@@ -146,12 +169,25 @@ class ServerCloud(Cloud):
         for guest in self.guests():
             guest.read_all()
 
-    async def _flip_bit(self, rng: random.Random) -> str:
-        return ", ".join(dict.fromkeys(self._rot.flip(rng) for _ in range(rng.choice((1, 3, 6)))))
-
-    async def _scrub(self, _rng: random.Random | None = None) -> None:
-        with contextlib.suppress(PlasmaError):
-            await scrub_pool(self._client, "default")
+    async def _long_outage(self, rng: random.Random) -> str:
+        """Keep a server off or cut off for up to minutes, so that long timers expire and lists of writes are folded."""
+        await self._aim(rng)
+        server, lasts_s = choose_server(self, rng), round(20 * 12 ** rng.random() ** 2)
+        how, until_s = rng.choice(("off", "stopped", "cut off")), self.kernel.world.now_s + lasts_s
+        others = [machine for machine in self.kernel.machines.values() if machine is not server.machine]
+        for other in others if how == "cut off" else ():
+            self.kernel.network.cut(server.machine, other)
+            self._loop.call_later(lasts_s, self.kernel.network.heal, server.machine, other)
+        if how == "off":
+            self._cut_power_of([server], rng)
+        elif how == "stopped" and server.process is not None:
+            server.process.terminate()
+        self._down_until_s[server] = until_s
+        while self.kernel.world.now_s < until_s:
+            await asyncio.sleep(rng.uniform(2, 10))
+            for guest in self.guests():
+                guest.hurry(2)
+        return f"{server.name} is {how} for {lasts_s} s"
 
     async def _recover(self) -> None:
         """End all faults, and check that the disks become redundant, readable and equal on all replicas."""
@@ -183,31 +219,25 @@ class ServerCloud(Cloud):
         await self._expect("redundancy-returns", lambda: storage_steps.missing_redundancy(self, self._replicas))
 
     async def _expect(self, rule: str, problem: Callable[[], str]) -> None:
-        await self.eventually(rule, problem, _RECOVERY_S)
-
-    async def _keep_scrubbing(self) -> None:
-        while True:
-            await self._scrub()
-            await asyncio.sleep(_RECOVERY_S / 4)
+        await self.eventually(rule, problem, RECOVERY_S)
 
     async def finish(self) -> None:
         await self._recover()
-        if self._rot.unrepaired():
-            self.in_background(self._keep_scrubbing())
-            await self._expect("damage-repaired", self._rot.unrepaired)
         self._check_replicas()
 
+    operations: ClassVar[tuple[str, ...]] = ("stop-server", "kill-server", "snapshot")
+    """The steps that begin work with many syncs. The first two lead to a resync."""
     steps: ClassVar[Mapping[str, tuple[float, Action]]] = {
         "burst": (2, _burst),
         "read-all": (1, _read_all),
         "power-cut": (3, _power_cut),
         "power-cut-all": (2, _power_cut_all),
+        "cut-at-sync": (3, _cut_at_sync),
         "kill-server": (2, lambda cloud, rng: cloud._end_server(rng, Process.kill)),
         "stop-server": (2, lambda cloud, rng: cloud._end_server(rng, Process.terminate)),
         "freeze-server": (1, _freeze_server),
         "partition": (3, _partition),
-        "flip-bit": (0.5, _flip_bit),
-        "scrub": (0.5, _scrub),
+        "long-outage": (0.3, _long_outage),
         "recover": (2, lambda cloud, _: cloud._recover()),
         **storage_steps.STEPS,
     }

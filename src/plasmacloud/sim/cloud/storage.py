@@ -4,18 +4,19 @@ import itertools
 import math
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from plasmacloud.client import Client
-from plasmacloud.sim.cloud.oracle import AREAS, IMAGE
+from plasmacloud.sim.cloud.limits import scale_down
+from plasmacloud.sim.cloud.oracle import AREAS, IMAGE, ROOT, locate
 from plasmacloud.sim.kernel import Kernel, Machine, Process
 from plasmacloud.sim.kernel.drive import Inode
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.builtin.engine import channel, pacing
 from plasmacloud.vmc.storage.builtin.engine.connection import Connection
 from plasmacloud.vmc.storage.builtin.images import scanner
-from plasmacloud.vmc.storage.builtin.replication import resync, staged_resync, survey
+from plasmacloud.vmc.storage.builtin.replication import resync
 from plasmacloud.vmc.storage.builtin.server import main
 from plasmacloud.vmc.storage.builtin.settings import PoolSettings
 from plasmacloud.vmc.storage.shared import reserve, workers
@@ -34,6 +35,7 @@ class StorageServer:
         self.machine, self.name = machine, machine.name
         self.process: Process | None = None
         self.crashed_s = -math.inf
+        """When a crash or an I/O error has last left checksums in doubt."""
         self._connect = connect
         self._config = main.make_config(
             name="default",
@@ -47,6 +49,7 @@ class StorageServer:
         machine.drive.install(f"{DATA_DIR}/server", self.name.encode())
         machine.drive.install(f"{DATA_DIR}/images/{IMAGE_NAME}.raw", IMAGE)
         _separate_processes(machine.kernel)
+        scale_down(machine.kernel)
 
     @property
     def is_running(self) -> bool:
@@ -66,14 +69,30 @@ class StorageServer:
         if self.process is not None and self.process.error is None:
             self.crashed_s = self.machine.kernel.world.now_s
 
-    def volume(self, disk: str) -> Inode | None:
-        """Return the file of a disk's root volume."""
-        return self.machine.drive.find(f"{DATA_DIR}/disks/{disk}.raw")
+    def volume(self, disk: str, volume: str = ROOT) -> Inode | None:
+        """Return the file of a disk's volume."""
+        return self.machine.drive.find(_path(disk, volume))
 
-    def contents(self, disk: str) -> dict[int, bytes]:
-        """Return what that file has in each of the `AREAS`. Missing data counts as zeros."""
-        file = self.volume(disk)
-        return {at: (file.cached.read(at, length) if file else b"").ljust(length, b"\0") for at, length in AREAS}
+    def sidecar(self, disk: str, volume: str, suffix: str) -> tuple[Inode, str] | None:
+        """Return the directory and the name of a volume's checksum file or change log."""
+        path, find = Path(_path(disk, volume)), self.machine.drive.find
+        name, directory = path.with_suffix(suffix).name, find(str(path.parent))
+        if directory and name not in directory.entries and (link := directory.entries.get(path.name)) and link.target:
+            directory = find(str(Path(link.target).parent))
+        return (directory, name) if directory and name in directory.entries else None
+
+    def contents(self, disk: str, areas: Iterable[tuple[int, int]] = AREAS[ROOT]) -> dict[int, bytes]:
+        """Return what a power cut would certainly leave in these areas. Missing data counts as zeros."""
+        contents = {}
+        for address, length in areas:
+            volume, offset = locate(address)
+            file = self.volume(disk, volume)
+            contents[address] = (file.durable.read(offset, length) if file else b"").ljust(length, b"\0")
+        return contents
+
+
+def _path(disk: str, volume: str) -> str:
+    return f"{DATA_DIR}/disks/{disk}{'@' if volume else ''}{volume}.raw"
 
 
 def _complete_slowly(
@@ -90,10 +109,6 @@ def _separate_processes(kernel: Kernel) -> None:
     kernel.per_process(pacing.GUEST_LOAD, "__dict__", lambda: vars(pacing.GuestLoad()))
     for kind in (channel.Channel, Connection):
         kernel.hash_in_order(kind)
-    # The disks are tiny, so these limits shrink until they take the paths of large disks too.
-    kernel.patch(survey, "DEFERRED_REGIONS", 1)
-    kernel.patch(resync, "LEG_BLOCKS", 16)
-    kernel.patch(staged_resync, "LISTED_BLOCKS", 32)
     kernel.patch(resync.VolumeResync, "complete", _complete_slowly)
     for module in (main, scanner):
         kernel.patch(module, "find_qemu", lambda: _QEMU)

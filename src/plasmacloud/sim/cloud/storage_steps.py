@@ -1,14 +1,16 @@
 """The faults of drives, and the checks of replicas, for every profile that has storage servers."""
 
 import asyncio
+import itertools
 import random
 from collections.abc import Iterator, Sequence
 
 from plasmacloud.sim.cloud import disk_copies
 from plasmacloud.sim.cloud.cloud import Action, Cloud
-from plasmacloud.sim.cloud.oracle import AREAS, DiskOracle
+from plasmacloud.sim.cloud.oracle import AREAS, BLOCK_BYTES, VOLUMES, DiskOracle, locate
 from plasmacloud.sim.cloud.storage import StorageServer
-from plasmacloud.sim.kernel.drive import Contents, Inode
+from plasmacloud.sim.kernel import Machine
+from plasmacloud.sim.kernel.drive import Drive, Inode
 from plasmacloud.vmc.model.records import COPIES, Copies
 
 
@@ -32,25 +34,34 @@ def choose_server(cloud: Cloud, rng: random.Random) -> StorageServer:
     return ordered[int(rng.random() ** 1.3 * len(ordered))]
 
 
+def choose_drive(server: StorageServer, rng: random.Random) -> tuple[str, Drive]:
+    """Return the name of one of a server's drives, and the drive."""
+    path, drive = rng.choice(list(server.machine.drives.items()))
+    return f"{server.name}:{path}", drive
+
+
+def volume_files(cloud: Cloud, server: StorageServer) -> list[Inode | None]:
+    return [server.volume(disk, volume) for disk, _, _ in replicas(cloud) for volume in VOLUMES]
+
+
 async def slow_drive(cloud: Cloud, rng: random.Random) -> str:
-    server, lasts_s = choose_server(cloud, rng), duration_s(rng)
-    server.machine.drive.latency_s = rng.choice((0.003, 0.03, 0.3))
-    asyncio.get_running_loop().call_later(lasts_s, setattr, server.machine.drive, "latency_s", 0.0)
-    return f"{server.name} for {lasts_s} s"
+    server, lasts_s, latency_s = choose_server(cloud, rng), duration_s(rng), rng.choice((0.003, 0.03, 0.3))
+    name, drive = choose_drive(server, rng)
+    drive.latency_s = latency_s
+    asyncio.get_running_loop().call_later(lasts_s, setattr, drive, "latency_s", 0.0)
+    return f"{name} for {lasts_s} s"
 
 
 async def hang_drive(cloud: Cloud, rng: random.Random) -> str:
     """Let a whole drive hang, or only one kind of operation on the volumes, as throttled writeback does."""
     server, lasts_s = choose_server(cloud, rng), duration_s(rng)
     affected = rng.choice(("all", "all", "read", "write", "write", "sync"))
-    stall(cloud, server, affected, lasts_s)
-    return f"{affected} operations of {server.name} for {lasts_s} s"
+    return f"{affected} operations of {stall(cloud, server, affected, lasts_s, rng)} for {lasts_s} s"
 
 
-def stall(cloud: Cloud, server: StorageServer, affected: str, lasts_s: float) -> None:
-    world, drive = cloud.kernel.world, server.machine.drive
-    until_s, earlier = world.now_s + lasts_s, drive.stall
-    volumes = [server.volume(disk) for disk, _, _ in replicas(cloud)]
+def stall(cloud: Cloud, server: StorageServer, affected: str, lasts_s: float, rng: random.Random) -> str:
+    world, (name, drive) = cloud.kernel.world, choose_drive(server, rng)
+    until_s, earlier, volumes = world.now_s + lasts_s, drive.stall, volume_files(cloud, server)
 
     def stall_s(operation: str, inode: Inode) -> float:
         if world.now_s < until_s and (affected == "all" or (operation == affected and inode in volumes)):
@@ -58,16 +69,60 @@ def stall(cloud: Cloud, server: StorageServer, affected: str, lasts_s: float) ->
         return earlier(operation, inode) if earlier else 0.0
 
     drive.stall = stall_s
+    return name
+
+
+async def hang_in_sync(machine: Machine, count: int, lasts_s: float) -> None:
+    """Return once a machine is in the middle of its ``count``-th sync from now, which then hangs for a while."""
+    loop, reached, earlier = (
+        asyncio.get_running_loop(),
+        asyncio.Event(),
+        {it: it.stall for it in machine.drives.values()},
+    )
+
+    def stall_s(operation: str, inode: Inode) -> float:
+        nonlocal count
+        if count > 0 and operation == "sync" and not (count := count - 1):
+            loop.call_soon_threadsafe(reached.set)
+            return lasts_s
+        return other(operation, inode) if (other := earlier[inode.drive]) else 0.0
+
+    for drive in earlier:
+        drive.stall = stall_s
+    try:
+        await reached.wait()
+    finally:
+        count = 0
+
+
+async def fail_drive(cloud: Cloud, rng: random.Random) -> str:
+    """Let all or some operations of one kind or of every kind end with I/O errors, on the volumes or on any file."""
+    server, lasts_s = choose_server(cloud, rng), duration_s(rng)
+    affected, share = rng.choice(("all", "all", "read", "write", "sync")), rng.choice((1.0, 1.0, 0.3, 0.05))
+    volumes = volume_files(cloud, server) if rng.random() < 0.4 else None
+    name, drive = choose_drive(server, rng)
+
+    def fails(operation: str, inode: Inode) -> bool:
+        if affected not in ("all", operation) or (volumes and inode not in volumes) or rng.random() >= share:
+            return False
+        cloud.note(f"{operation}-error")
+        server.crashed_s = cloud.kernel.world.now_s
+        return True
+
+    drive.fails = fails
+    asyncio.get_running_loop().call_later(lasts_s, setattr, drive, "fails", None)
+    return f"{share:.0%} of {affected} operations on {'the volumes of ' * bool(volumes)}{name} for {lasts_s} s"
 
 
 async def fill_drive(cloud: Cloud, rng: random.Random) -> str:
     """Fill a drive completely, or to about the floor or the reserve."""
     server, lasts_s = choose_server(cloud, rng), duration_s(rng)
-    drive = server.machine.drive
-    left_bytes = int(rng.choice((0, 0, 0.01, 0.02, 0.04)) * drive.capacity_bytes) + rng.choice((0, 16, 256)) * 1024
+    left_share, left_kib = rng.choice((0, 0, 0.01, 0.02, 0.04)), rng.choice((0, 16, 256))
+    name, drive = choose_drive(server, rng)
+    left_bytes = int(left_share * drive.capacity_bytes) + left_kib * 1024
     drive.foreign_bytes += drive.free_bytes() - left_bytes
     asyncio.get_running_loop().call_later(lasts_s, setattr, drive, "foreign_bytes", 0)
-    return f"{server.name} for {lasts_s} s, leaving {left_bytes} bytes"
+    return f"{name} for {lasts_s} s, leaving {left_bytes} bytes"
 
 
 STEPS: dict[str, tuple[float, Action]] = {
@@ -82,19 +137,20 @@ STEPS: dict[str, tuple[float, Action]] = {
 def heal(cloud: Cloud) -> None:
     """End the faults of all drives."""
     for server in cloud.servers:
-        server.machine.drive.heal()
+        for drive in server.machine.drives.values():
+            drive.heal()
 
 
-def check_flushed_writes(cloud: Cloud, extents: Sequence[tuple[int, int]] = AREAS) -> None:
+def check_flushed_writes(cloud: Cloud, extents: Sequence[tuple[int, int]] = ()) -> None:
     """Check that a power cut would leave all flushed writes on every replica that may take over.
 
-    The store must not have gone back in time.
+    Only these ``extents`` are checked, if any are given. The store must not have gone back in time.
     """
     for disk, oracle, servers in replicas(cloud):
+        areas = sorted(area for area in extents or oracle.areas if locate(area[0])[0] in oracle.volumes)
         for server in servers:
-            durable = file.durable if (file := server.volume(disk)) else Contents()
-            data = {offset: durable.read(offset, length).ljust(length, b"\0") for offset, length in sorted(extents)}
-            oracle.check_replica(f"the synced data of the in-sync replica on {server.name}", data)
+            what = f"the synced data of the in-sync replica on {server.name}"
+            oracle.check_replica(what, server.contents(disk, areas))
 
 
 def missing_redundancy(cloud: Cloud, wanted: int) -> str:
@@ -106,8 +162,10 @@ def missing_redundancy(cloud: Cloud, wanted: int) -> str:
 def differing_replicas(cloud: Cloud) -> str:
     """Describe a difference between in-sync replicas other than injected damage. The guests must be idle."""
     for disk, oracle, (primary, *secondaries) in replicas(cloud):
-        for server in secondaries:
-            if blocks := _differing_blocks(primary.volume(disk), server.volume(disk)) - oracle.damaged:
+        for server, volume in itertools.product(secondaries, oracle.volumes):
+            first = AREAS[volume][0][0] // BLOCK_BYTES
+            differing = _differing_blocks(primary.volume(disk, volume), server.volume(disk, volume))
+            if blocks := {first + block for block in differing} - oracle.damaged:
                 return f"block {min(blocks)} of {oracle.name} differs between {primary.name} and {server.name}"
     return ""
 

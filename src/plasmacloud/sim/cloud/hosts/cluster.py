@@ -10,7 +10,7 @@ from typing import ClassVar
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import Facts
-from plasmacloud.base.waiting import wait_for_event
+from plasmacloud.base.waiting import Polling, wait_for_event
 from plasmacloud.client import Client
 from plasmacloud.sim.cloud import storage_steps
 from plasmacloud.sim.cloud.cloud import Action
@@ -77,10 +77,15 @@ class HostCloud(ServerCloud):
             is_up = self.store.records(records.POOLS) and len(self.store.records(records.HOSTS)) == len(self.hosts)
             return "" if is_up else "a host or the pool has not registered"
 
+        def unreported() -> str:
+            reports = self.records(records.REPORTS, records.Report)
+            running = {name for name, report in reports.items() if report.state is records.RunState.RUNNING}
+            return "" if running.issuperset(names) else "a host has not reported that its VM runs"
+
         await self._expect("vm-runs", unregistered)
         for name in names:
             self.oracles[name] = self.qemus.oracle(name, (await operators.launch(self._client, name)).uuid)
-        await self._expect("vm-runs", lambda: self.stopped_vm(names))
+        await self._expect("vm-runs", lambda: self.stopped_vm(names) or unreported())
         await self._await_redundancy()
 
     def guests(self) -> list[Guest]:
@@ -249,6 +254,21 @@ class HostCloud(ServerCloud):
             f"power cuts of {self._cut_power_of(self.servers, rng)}" if rng.random() < 0.5 else "services keep running"
         )
 
+    async def _restore_during_failover(self, rng: random.Random) -> str:
+        """Restore the store just after it has recorded one of the steps with which a VM or its disk fails over."""
+
+        def failover_records() -> object:
+            return [self.store.records(prefix) for prefix in (records.OWNERS, records.COPIES)]
+
+        kind, changes = rng.choice(("power-cut-host", "isolate-host", "power-cut")), rng.randint(1, 5)
+        choice, seen = await self.steps[kind][1](self, rng), failover_records()
+        async for _ in Polling(_DETECTION_S, 0.05):
+            changes, seen = changes - (failover_records() != seen), failover_records()
+            if not changes:
+                self.note("store-restored-during-failover")
+                break
+        return f"{kind} {choice}; {await self._restore_store(rng)}"
+
     async def _put_store_back(self, rng: random.Random) -> str:
         revision = self.store.mvcc.revision
         self.store.put_back(self._old_backup(rng, "store-put-back"))
@@ -312,10 +332,11 @@ class HostCloud(ServerCloud):
     def _waiting_guest(self) -> str:
         return self.stopped_vm(self.oracles) or super()._waiting_guest()
 
+    operations = (*ServerCloud.operations, "migrate", "restart-vm", "drain")
     step_counts = (5, 16)
     pauses_s = (0.01, 1.0, 3.0, 3.0, 8.0, 20.0)
     steps: ClassVar[Mapping[str, tuple[float, Action]]] = {
-        **{name: (it[0] / 2, it[1]) for name, it in ServerCloud.steps.items() if name not in ("flip-bit", "scrub")},
+        **{name: (it[0] / 2, it[1]) for name, it in ServerCloud.steps.items()},
         "power-cut-host": (2, _power_cut_host),
         "isolate-host": (3, _isolate_host),
         "kill-process": (2, _kill_process),
@@ -326,22 +347,9 @@ class HostCloud(ServerCloud):
         "stop-store": (2, _stop_store),
         "slow-store": (1, _slow_store),
         "restore-store": (0.5, _restore_store),
+        "restore-during-failover": (1, _restore_during_failover),
         "put-store-back": (0.3, _put_store_back),
         "lose-safe-host": (1, _lose_safe_host),
         **operators.STEPS,
         **room.STEPS,
-    }
-    rare_states: ClassVar[Mapping[str, tuple[str, ...]]] = {
-        "guests-run-on-grants": ("stop-store", "isolate-host"),
-        "guest-frozen": ("isolate-host", "hang-drive"),
-        "guest-stopped-by-io-error": ("kill-server", "partition"),
-        "guest-follows-disk": ("kill-server", "migrate"),
-        "agent-pauses-guests": ("freeze-process", "migrate"),
-        "stale-guest-killed": ("isolate-host", "freeze-machine", "confirm-dead"),
-        "migration-fails": ("migrate", "kill-process", "cancel-migration"),
-        "migration-fails-at-switchover": ("disturb-switchover",),
-        "drain-times-out": ("reboot", "drain", "stop-store"),
-        "safe-host-lost-while-degraded": ("power-cut", "kill-server", "drain", "lose-safe-host"),
-        "store-restored": ("restore-store", "power-cut-host", "migrate"),
-        "store-put-back": ("put-store-back", "migrate", "restart-vm", "lose-safe-host"),
     }

@@ -7,7 +7,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from plasmacloud.sim.cloud.guest import _FLUSH, Guest
+from plasmacloud.sim.cloud.guest import Guest
 from plasmacloud.sim.cloud.oracle import DiskOracle
 from plasmacloud.sim.violation import Violation
 
@@ -23,23 +23,16 @@ class QemuGuest(Guest):
         self.resumptions = 0
         self.disconnected_s = self._world.now_s
         """When the connection was lost, or infinity while there is one."""
-        self._connection: asyncio.StreamWriter | None = None
 
-    async def _submit(self, writer: asyncio.StreamWriter) -> None:
-        self._connection, self.disconnected_s = writer, math.inf
+    async def _receive(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.disconnected_s = math.inf
         try:
-            await super()._submit(writer)
+            await super()._receive(reader, writer)
         finally:
-            self._connection, self.disconnected_s = None, self._world.now_s
+            self.disconnected_s = self._world.now_s
 
     def flush(self) -> None:
-        message = self._begin(_FLUSH, 0, 0)
-        if self._connection is not None:
-            self._connection.write(message)
-
-    def detach(self) -> None:
-        self._export = None
-        self._signal(self._attached)
+        self._send(self._begin_flushes())
 
 
 class Guests:

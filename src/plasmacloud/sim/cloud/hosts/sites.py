@@ -42,7 +42,7 @@ _MEASURED_WITHIN_S = 10.0
 _ROUNDING_S = 0.05
 _LOCAL_STEPS = (
     *("burst", "power-cut", "power-cut-all", "kill-server", "stop-server", "partition", "slow-drive", "hang-drive"),
-    *("fill-drive", "isolate-host", "stop-store", "migrate", "restart-vm", "start-vm"),
+    *("fill-drive", "isolate-host", "stop-store", "migrate", "restart-vm", "start-vm", "cut-at-sync"),
 )
 
 
@@ -271,12 +271,6 @@ class SiteCloud(Cloud):
         "inspect-standby": (4, _inspect_standby),
         "promote": (1, _promote),
         "demote": (0.3, _demote),
-    }
-    rare_states: ClassVar[Mapping[str, tuple[str, ...]]] = {
-        "lagging-standby-read": ("cut-link", "inspect-standby", "burst", "power-cut-all"),
-        "switchover": ("switch-over", "kill-api", "power-cut"),
-        "promotion": ("promote", "hang-drive", "power-cut-all", "burst"),
-        "mistaken-promotion": ("promote", "switch-over", "kill-server"),
     }
 
 

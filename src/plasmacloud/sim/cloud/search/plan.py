@@ -1,7 +1,7 @@
 """A plan lists the steps of one run. It is drawn from a seed, and can be stored, edited and reduced.
 
 Each seed uses only some kinds of step ("swarm testing", Groce et al., 2012), because one kind often suppresses the
-states that another needs. Most seeds also have a *goal*: a rare state whose steps they favour.
+states that another needs. Most seeds also favour a few kinds, so that these meet again and again.
 """
 
 import random
@@ -12,13 +12,20 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.sim.case import read_case_as
+from plasmacloud.sim.cloud.backups import BackupCloud
 from plasmacloud.sim.cloud.cloud import Cloud
 from plasmacloud.sim.cloud.disks import DiskCloud
+from plasmacloud.sim.cloud.drives import DriveCloud
 from plasmacloud.sim.cloud.hosts.cluster import HostCloud
 from plasmacloud.sim.cloud.hosts.sites import SiteCloud
 
-PROFILES: Mapping[str, type[Cloud]] = {"disks": DiskCloud, "hosts": HostCloud, "sites": SiteCloud}
-_WITHOUT_GOAL = 0.3
+PROFILES: Mapping[str, type[Cloud]] = {
+    "disks": DiskCloud,
+    "drives": DriveCloud,
+    "backups": BackupCloud,
+    "hosts": HostCloud,
+    "sites": SiteCloud,
+}
 
 
 class Step(msgspec.Struct, frozen=True, array_like=True):
@@ -48,19 +55,14 @@ def profile_named(name: str) -> type[Cloud]:
     return PROFILES[name]
 
 
-def goal_of_seed(profile: str, seed: int) -> str:
-    """Return the rare state that a seed aims at, or an empty string."""
-    rng, states = random.Random(f"goal {seed}"), list(PROFILES[profile].rare_states)
-    return rng.choice(states) if states and rng.random() > _WITHOUT_GOAL else ""
-
-
 def plan_of_seed(profile: str, seed: int) -> Plan:
     cloud, rng = profile_named(profile), random.Random(f"plan {seed}")
     kinds = rng.sample(list(cloud.steps), rng.randint(2, len(cloud.steps)))
     weights = {kind: cloud.steps[kind][0] for kind in kinds}
-    favoured, total = cloud.rare_states.get(goal_of_seed(profile, seed), ()), sum(weights.values())
+    favoured = rng.choices(list(cloud.steps), [it[0] for it in cloud.steps.values()], k=rng.choice((0, 2, 3, 4)))
+    favoured, total = [*favoured, *cloud.essential], sum(weights.values())
     for kind in favoured:
-        weights[kind] = weights.get(kind, 0.0) + 2 * total / len(favoured)
+        weights[kind] = weights.get(kind, 0.0) + 2 * total / max(3, len(favoured))
     chosen = rng.choices(list(weights), list(weights.values()), k=rng.randint(*cloud.step_counts))
     steps = (Step(kind, round(rng.random() * rng.choice(cloud.pauses_s), 4), rng.getrandbits(24)) for kind in chosen)
     return Plan(profile, seed, tuple(steps))

@@ -9,6 +9,7 @@ import traceback
 import msgspec
 
 from plasmacloud.base.logging import Facts
+from plasmacloud.sim.cloud.search.coverage import reached_lines
 from plasmacloud.sim.cloud.search.known_failures import known_failure
 from plasmacloud.sim.cloud.search.plan import Plan, profile_named
 from plasmacloud.sim.kernel import Kernel, Process
@@ -27,6 +28,7 @@ class Outcome(msgspec.Struct):
     known: str = ""
     steps: list[str] = []  # a line for each step that was begun
     states: dict[str, int] = {}
+    reached: dict[str, list[int]] = {}  # see `coverage`
     digest: str = ""
     simulated_s: float = 0.0
     cpu_s: float = 0.0
@@ -69,6 +71,7 @@ def run_plan(plan: Plan, *, shows_log: bool = False) -> Outcome:
     except Exception:  # noqa: BLE001 - a bug in a step or a check is a failure of this seed
         outcome.rule, outcome.text = "no-crash", f"no-crash: {traceback.format_exc()}"
     outcome.states, outcome.digest = kernel.trace.counts, kernel.trace.digest()
+    outcome.reached = reached_lines()
     outcome.known = known_failure(outcome.rule, outcome.states)
     outcome.simulated_s, outcome.cpu_s = world.now_s, time.process_time() - began_s
     return outcome

@@ -17,6 +17,7 @@ import msgspec
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.process import die_with_parent
+from plasmacloud.sim.cloud.search import coverage
 from plasmacloud.sim.cloud.search.plan import Plan
 from plasmacloud.sim.cloud.search.run import Outcome, run_plan
 
@@ -24,8 +25,11 @@ Run = Callable[[Plan], Outcome]
 
 
 @contextlib.contextmanager
-def workers(count: int = 1, *, shows_log: bool = False) -> Iterator[Run]:
-    """Yield a function that runs a plan, and that ``count`` threads can call at once."""
+def workers(count: int = 1, *, shows_log: bool = False, covers: bool = False) -> Iterator[Run]:
+    """Yield a function that runs a plan, and that ``count`` threads can call at once.
+
+    With ``covers``, outcomes list the lines that were reached, and each worker takes a few seconds longer to start.
+    """
     idle: queue.SimpleQueue[subprocess.Popen[bytes]] = queue.SimpleQueue()
 
     def run(plan: Plan) -> Outcome:
@@ -40,7 +44,9 @@ def workers(count: int = 1, *, shows_log: bool = False) -> Iterator[Run]:
         finally:
             idle.put(worker)
 
-    command = [sys.executable, "-P", "-c", f"from {__name__} import serve; serve({os.getpid()}, shows_log={shows_log})"]
+    script = f"from {coverage.__name__} import instrument; instrument(); " * covers
+    script += f"from {__name__} import serve; serve({os.getpid()}, shows_log={shows_log})"
+    command = [sys.executable, "-P", "-c", script]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PLASMA_")}
     with contextlib.ExitStack() as stack:
         for _ in range(count):

@@ -1,0 +1,290 @@
+"""The profile ``backups``: like ``disks``, with the real backup, prune and restore on a machine that has a folder.
+
+One command runs at a time, in a process that may be killed or lose power. After each, every backup that counts as
+verified is read, and must hold the bytes of one moment of the attempt that finished it.
+"""
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import ClassVar, NamedTuple
+
+from plasmacloud.backup.chunks.manifest import Manifest
+from plasmacloud.backup.chunks.reader import ChunkDamaged
+from plasmacloud.backup.chunks.writer import ChunkWriter
+from plasmacloud.backup.creation import take_backup
+from plasmacloud.backup.destinations import FolderDestination
+from plasmacloud.backup.integrity import check_source
+from plasmacloud.backup.pruning import prune_source
+from plasmacloud.backup.reading import open_chunks
+from plasmacloud.backup.records import BY_COMMAND, Backup
+from plasmacloud.backup.retention import Retention
+from plasmacloud.backup.services.disk_restore import restore_in_place
+from plasmacloud.backup.services.vm_restore import VmRestore
+from plasmacloud.backup.services.vms import VmSource
+from plasmacloud.backup.services.volume_upload import VolumeUpload
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.client import Client, ClientError
+from plasmacloud.sim.cloud.cloud import Action
+from plasmacloud.sim.cloud.disks import DiskCloud
+from plasmacloud.sim.cloud.oracle import AREAS, locate
+from plasmacloud.sim.cloud.scripted_vm import ScriptedVm
+from plasmacloud.sim.cloud.storage_steps import duration_s, hang_in_sync
+from plasmacloud.sim.kernel import current_process
+from plasmacloud.sim.violation import Violation
+from plasmacloud.vmc.model.records import VMS
+
+_VM, _RESTORED = "db", "restored"
+_FOLDER = f"/backups/vms/{_VM}"
+_COMMAND_S = 25.0
+"""The operator interrupts a command that takes longer."""
+_Command = Callable[[Client], Awaitable[object]]
+
+
+class _Restorable(NamedTuple):
+    backup: Backup
+    areas: dict[int, bytes]
+
+
+class _TimedSource(VmSource):
+    """Notes, by the backup's name, between which times its data was read."""
+
+    def __init__(self) -> None:
+        super().__init__(_VM, None)
+        self.periods: dict[str, tuple[float, float]] = {}
+
+    async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest:
+        world = current_process().kernel.world
+        began_s, manifest = world.now_s, await super().save_chunks(client, writer)
+        self.periods[writer.name] = began_s, world.now_s
+        return manifest
+
+
+class BackupCloud(DiskCloud):
+    async def start(self) -> None:
+        rng = self.kernel.rng_for("backups")
+        self._machine, self._place = self.kernel.add_machine("backup"), FolderDestination(Path(_FOLDER))
+        self._source, self._key, self._keep = _TimedSource(), rng.choice((None, bytes(32))), rng.choice((1, 2, 4))
+        self._restorable: list[_Restorable] = []  # newest first
+        self._damaged_chunks: set[str] = set()
+        self._turn = asyncio.Lock()
+        await super().start()
+
+    # Commands and their check
+
+    async def _run(self, command: _Command, rng: random.Random | None) -> bool:
+        """Run a command, which ``rng`` may interrupt at a sync of any machine. Return whether it succeeded."""
+        ended, succeeded = asyncio.Event(), list[bool]()
+
+        async def main() -> None:
+            with contextlib.suppress(PlasmaError, ClientError):
+                async with self.connect() as client:
+                    await command(client)
+                succeeded.append(True)
+
+        process = self._machine.spawn("plasma", main)
+        process.on_exit.append(lambda: self._loop.call_soon_threadsafe(ended.set))
+        waits: list[asyncio.Task[object]] = [asyncio.create_task(ended.wait())]
+        if rng is not None:
+            machine = rng.choice((self._machine, self._machine, *(server.machine for server in self.servers)))
+            count = int(100 ** rng.random() ** 0.5)
+            waits.append(asyncio.create_task(hang_in_sync(machine, count, 0.1)))
+        await asyncio.wait(waits, timeout=_COMMAND_S, return_when=asyncio.FIRST_COMPLETED)
+        for wait in waits:
+            wait.cancel()
+        if process.is_alive:
+            self.note("backup-command-interrupted")
+            if rng is not None and rng.random() < 0.5:
+                self._machine.power_off(rng)
+                self._machine.power_on()
+            process.kill()
+        return bool(succeeded)
+
+    async def _check_backups(self) -> None:
+        async def read_all(_client: Client) -> None:
+            try:
+                read = [await self._read(backup) for backup in await self._place.backups() if backup.proven]
+            except PlasmaError as error:
+                raise Violation("backup-restores", f"a verified backup cannot be read: {error}") from error
+            self._restorable = list(filter(None, read))
+
+        self._machine.drive.heal()
+        await self._run(read_all, None)
+
+    async def _read(self, backup: Backup) -> _Restorable | None:
+        areas: dict[int, bytes] = {}
+        async with open_chunks(self._place, backup, self._key, self._source.below) as reader:
+            try:
+                for volume in reader.manifest.files:
+                    areas |= await _gather(volume, reader.read_allocated(volume))
+            except ChunkDamaged:
+                if reader.damaged.keys().isdisjoint(self._damaged_chunks):
+                    raise
+                return None
+        try:
+            self.oracles[_VM].check_copy(backup.name, areas, *self._source.periods[backup.name])
+        except Violation as violation:
+            raise Violation("backup-restores", str(violation)) from None
+        self.note("verified-backup-read")
+        return _Restorable(backup, areas)
+
+    def _in_turn(self, work: Callable[[], Awaitable[object]]) -> None:
+        async def run() -> None:
+            async with self._turn:
+                await work()
+                await self._check_backups()
+
+        self.in_background(run())
+
+    async def _persist(self, attempt: Callable[[random.Random | None], Awaitable[object]], rng: random.Random) -> None:
+        """Make up to two attempts that are interrupted, and then one that is not. The guests write in between."""
+        for interruption in (*[rng] * rng.choice((0, 1, 1, 2)), None):
+            await attempt(interruption)
+            await self._burst(rng)
+            await asyncio.sleep(rng.uniform(0, 2))
+
+    # Steps
+
+    async def _take(self, client: Client) -> None:
+        await take_backup(
+            client, self._place, self._source, machine="backup", key=self._key, trial=True, keep=self._keep
+        )
+
+    async def _take_backup(self, rng: random.Random) -> None:
+        self._in_turn(lambda: self._persist(lambda interruption: self._run(self._take, interruption), rng))
+
+    async def _prune(self, rng: random.Random) -> None:
+        rules = {BY_COMMAND: Retention(last=rng.choice((1, 2)))}
+        self._in_turn(lambda: self._run(lambda client: prune_source(client, self._place, rules), rng))
+
+    async def _verify(self, rng: random.Random) -> None:
+        async def verify(client: Client) -> None:
+            async for _ in check_source(client, self._place, self._source, self._key):
+                pass
+
+        self._in_turn(lambda: self._run(verify, rng))
+
+    def _with_backup(self, restore: Callable[[_Restorable, random.Random | None], Awaitable[None]], seed: int) -> None:
+        async def run(rng: random.Random) -> None:
+            if not self._restorable:
+                await self._run(self._take, None)
+                await self._check_backups()
+                await self._burst(rng)
+                await asyncio.sleep(rng.uniform(0, 5))
+            if self._restorable:
+                chosen = rng.choice(self._restorable)
+                await self._persist(lambda interruption: restore(chosen, interruption), rng)
+
+        self._in_turn(lambda: run(random.Random(seed)))
+
+    async def _restore_in_place(self, rng: random.Random) -> None:
+        async def restore(chosen: _Restorable, interruption: random.Random | None) -> None:
+            async def command(client: Client) -> None:
+                async with open_chunks(self._place, chosen.backup, self._key, self._source.below) as reader:
+                    await restore_in_place(VolumeUpload(client, reader, None), _VM, lambda _: None, start=False)
+                self.note("restored-in-place")
+
+            await self.vms[0].overwrite(chosen.areas, lambda: self._run(command, interruption))
+
+        self._with_backup(restore, rng.getrandbits(24))
+
+    async def _restore_as_new(self, rng: random.Random) -> None:
+        async def restore(chosen: _Restorable, interruption: random.Random | None) -> None:
+            def command(client: Client) -> Awaitable[object]:
+                job = VmRestore(client, None, lambda _: None)
+                return job.run(self._place, chosen.backup, self._key, _VM, _RESTORED, start=True)
+
+            if _RESTORED not in self.oracles:
+                await self._run(command, interruption)
+                await asyncio.sleep(2 * self.store_delay_s)
+                if self.store.records(VMS + _RESTORED):
+                    self.note("restored-as-new")
+                    self._add_vm(ScriptedVm(self, self._client, _RESTORED, self._hosts, chosen.areas))
+
+        self._with_backup(restore, rng.getrandbits(24))
+
+    async def _damage_chunk(self, rng: random.Random) -> str:
+        folders = folder.entries if (folder := self._machine.drive.find(f"{_FOLDER}/chunks")) else {}
+        chunks = {f"{name}/{it}": file for name, each in folders.items() for it, file in each.entries.items()}
+        if not (names := [name for name, file in chunks.items() if file.cached.size_bytes]):
+            return "there is none"
+        self._damaged_chunks.add(name := rng.choice(names))
+        chunks[name].damage(rng.randrange(chunks[name].cached.size_bytes), rng.choice((None, rng.randrange(8))))
+        return name
+
+    async def _hide_metadata(self, rng: random.Random) -> None:
+        """Take a backup while the metadata of another one is missing, as in a folder that is still being copied."""
+
+        async def run() -> None:
+            if self._restorable and (folder := self._machine.drive.find(_FOLDER)):
+                file = folder.entries[name := f"{rng.choice(self._restorable).backup.name}.json"]
+                file.drive.set_entries((folder, name, None))
+                await self._run(self._take, None)
+                file.drive.install(f"{_FOLDER}/{name}", file.cached.read(0, file.cached.size_bytes))
+
+        self._in_turn(run)
+
+    async def _fill_destination(self, rng: random.Random) -> None:
+        drive, left_bytes = self._machine.drive, rng.choice((0, 16, 64, 256)) << 10
+
+        async def run() -> None:
+            drive.foreign_bytes += drive.free_bytes() - left_bytes
+            await self._run(self._take, None)
+
+        self._in_turn(run)
+
+    async def _slow_destination(self, rng: random.Random) -> str:
+        """Take a backup that lasts long enough for faults to fall into it."""
+
+        async def run() -> None:
+            self._machine.drive.latency_s = latency_s
+            await self._run(self._take, None)
+
+        latency_s = duration_s(rng) / 100
+        self._in_turn(run)
+        return f"by {latency_s:g} s"
+
+    async def _recover(self) -> None:
+        async with self._turn:
+            await super()._recover()
+
+    async def finish(self) -> None:
+        await super().finish()
+        async with self._turn:
+            is_taken = await self._run(self._take, None) or await self._run(self._take, None)
+            await self._check_backups()
+        if not is_taken:
+            raise Violation("backup-restores", "no backup succeeds after the faults have ended")
+
+    step_counts = (6, 16)
+    pauses_s = (0.01, 0.1, 1.0, 3.0, 8.0)
+    operations = ("take-backup", "restore-in-place", "restore-as-new")
+    essential = ("take-backup",)
+    steps: ClassVar[Mapping[str, tuple[float, Action]]] = {
+        **{kind: (weight / 2, action) for kind, (weight, action) in DiskCloud.steps.items()},
+        "take-backup": (6, _take_backup),
+        "slow-backup": (2, _slow_destination),
+        "prune": (1, _prune),
+        "verify-backups": (0.5, _verify),
+        "restore-in-place": (4, _restore_in_place),
+        "restore-as-new": (1, _restore_as_new),
+        "damage-chunk": (1, _damage_chunk),
+        "hide-metadata": (2, _hide_metadata),
+        "fill-destination": (1, _fill_destination),
+    }
+
+
+async def _gather(volume: str, pieces: AsyncIterator[tuple[list[tuple[int, int]], bytes]]) -> dict[int, bytes]:
+    """Return a volume's areas, by address, from the ranges that a backup has stored."""
+    areas = {address: bytearray(length) for address, length in AREAS[volume]}
+    async for ranges, data in pieces:
+        position = 0
+        for offset, length in ranges:
+            for address, area in areas.items():
+                start = locate(address)[1]
+                if (first := max(start, offset)) < (end := min(start + len(area), offset + length)):
+                    area[first - start : end - start] = data[position + first - offset : position + end - offset]
+            position += length
+    return {address: bytes(area) for address, area in areas.items()}
