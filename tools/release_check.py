@@ -69,6 +69,8 @@ def all_steps() -> Steps:
         "package": ("./dev", "package", "test"),
     }
     steps |= {f"lab/{name}": (*lab, name) for name in (*SUITES, *SCENARIOS)}
+    # The default limit leaves room for slower computers than the one on which releases are measured.
+    steps["lab/vm-power-cut"] = (*lab, "--threshold=vm-power-cut.running_p50_ms=4500", "vm-power-cut")
     canaries = (name for name, suite in SUITES.items() if suite.target in MUST_FAIL)
     steps |= {f"lab/{name}": (sys.executable, "tools/run_canary.py", *lab, name) for name in canaries}
     for target, names in COMPLETE.on_targets.items():
