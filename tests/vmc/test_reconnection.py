@@ -16,7 +16,8 @@ from plasmacloud.vmc.host.qemu.nbd_connection import nbd_node
 from plasmacloud.vmc.model.records import Export
 from plasmacloud.vmc.sites import coordinator, follower
 from plasmacloud.vmc.sites.records import SiteError, SiteReport, StandbyProgress
-from plasmacloud.vmc.storage.builtin.engine import reopening
+from plasmacloud.vmc.storage.builtin.engine import closed_exports
+from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.shared.tls import PoolTls
 from support.virtual_time import in_virtual_time, running
 
@@ -28,25 +29,40 @@ def guest_in(state: GuestState) -> GuestView:
     return GuestView(vm="web", uuid="u", generation=1, state=state, pid=1, started_ns=1, running_ns=1)
 
 
+def closed(monkeypatch, *, reopens):
+    """Return the closed exports of two VMs, and the list of pauses that make up the time."""
+    pauses, exports = [], closed_exports.ClosedExports()
+    monkeypatch.setattr(closed_exports, "time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=pauses.append))
+    group = SimpleNamespace(volumes={"": Mock(size_bytes=1 << 42), "data": Mock(size_bytes=4096)})
+    for vm in ("web", "db"):
+        exports.note([DiskExport(f"{vm}.g1", group, guest=vm)], reopens=reopens)
+    return exports, pauses
+
+
 @pytest.mark.parametrize(
-    ("name", "opens_after_s", "expected", "waited_s"),
+    ("name", "reopens", "opens_after_s", "expected", "waited_s"),
     [
-        ("web.g1", 0.3, "open", 0.3),
-        ("web.g1.data", 1.2, "open", 1.2),
-        ("web.g1", 99, None, 5),
-        ("web.g2", 0.3, None, 0),
+        ("web.g1", True, 0.3, "open", 0.3),
+        ("web.g1.data", True, 1.2, "open", 1.2),
+        ("web.g1", True, 99, None, 5),
+        ("web.g2", True, 0.3, None, 0),
+        ("web.g1", False, 0.3, None, 0),
     ],
 )
 def test_a_handshake_waits_only_for_an_export_that_is_expected_back(
-    monkeypatch, name, opens_after_s, expected, waited_s
+    monkeypatch, name, reopens, opens_after_s, expected, waited_s
 ):
-    pauses = []
-    monkeypatch.setattr(reopening, "time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=pauses.append))
-    exports = reopening.ReopeningExports()
-    exports.expect(["web.g1"])
-    exports.expect(["db.g1"])
+    exports, pauses = closed(monkeypatch, reopens=reopens)
     assert exports.wait_for(name, lambda: "open" if sum(pauses) >= opens_after_s else None) == expected
     assert sum(pauses) == pytest.approx(waited_s, abs=0.03)
+
+
+def test_only_its_own_guest_gets_a_moved_volume_with_its_true_size_for_a_minute(monkeypatch):
+    exports, pauses = closed(monkeypatch, reopens=False)
+    assert [exports.moved_size("web.g1", guest) for guest in ("web", "db", None)] == [1 << 42, None, None]
+    assert exports.moved_size("web.g1.data", "web") == 4096
+    pauses.append(60)
+    assert exports.moved_size("web.g1", "web") is None
 
 
 def test_a_disk_connection_checks_its_server_every_five_seconds_and_outlasts_ten_minutes():

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import errno
 import os
 import socket
 import stat
@@ -46,6 +47,30 @@ def machine(tmp_path):
 def files_of(data_dir, credentials):
     directory = data_dir / credentials["dir"]
     return TlsFiles(directory / "client-cert.pem", directory / "client-key.pem", directory / "ca-cert.pem")
+
+
+def test_a_former_primary_fails_its_guests_requests_until_the_export_is_back(tmp_path, machine):
+    address = Address("127.0.0.1", free_ports(1)[0])
+    web = files_of(tmp_path, HostTls("n1", machine, tmp_path, required=True).for_disk(WEB, EXPORT))
+
+    def error_of(channel, command, data=b""):
+        channel.send(wire.REQUEST.pack(wire.REQUEST_MAGIC, 0, command, 7, 0, 0 if command == wire.FLUSH else 512), data)
+        return wire.REPLY.unpack(channel.read(wire.REPLY.size))[1]
+
+    with contextlib.closing(NbdListener(address, DiskTls(machine))) as listener:
+        listener.trust_guests_of([open_authority(machine, tmp_path).certificate])
+        export = DiskExport("web.g1", opened(tmp_path)[0], guest=WEB.uuid)
+        listener.closed_exports.note([export], reopens=False)
+        with pytest.raises(OSError, match="export"):
+            dial(address, "web.g1", ClientTls(machine, protocols=()).context)
+        with contextlib.closing(dial(address, "web.g1", ClientTls(web, protocols=()).context)) as guest:
+            errors = [error_of(guest, wire.WRITE, b"x" * 512), error_of(guest, wire.READ), error_of(guest, wire.FLUSH)]
+            assert errors == [errno.EIO] * 3
+            listener.exports["web.g1"] = export
+            with pytest.raises(ConnectionError):
+                error_of(guest, wire.READ)
+        with contextlib.closing(dial(address, "web.g1", ClientTls(web, protocols=()).context)) as guest:
+            assert (error_of(guest, wire.READ), guest.read(512)) == (0, bytes(512))
 
 
 @pytest.mark.parametrize("closed", [False, True])

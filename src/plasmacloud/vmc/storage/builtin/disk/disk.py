@@ -353,8 +353,7 @@ class Disk:
 
     async def _step_down(self, generations: frozenset[int], *, reconnects: bool) -> None:
         """Disconnect the hosts first, so that no write that only this server has is acknowledged."""
-        if reconnects:
-            self.pool.reopening.expect(export.name for export in self._exports.values())
+        self.pool.closed_exports.note(self._exports.values(), reopens=reconnects)
         self.disconnect_hosts()
         await self._cancel_tasks()
         await self.replica.remove_mirrors()

@@ -10,9 +10,9 @@ from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
 from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
+from plasmacloud.vmc.storage.builtin.engine.closed_exports import ClosedExports
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
-from plasmacloud.vmc.storage.builtin.engine.reopening import ReopeningExports
 from plasmacloud.vmc.storage.builtin.files.directory import PoolDirectory
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
@@ -38,7 +38,7 @@ class Pool:
     """Reads from the store the term in which this server is a disk's primary, or None. Raises `PlasmaError`."""
     exports: dict[str, DiskExport] = field(default_factory=dict)
     """The open exports by name, which the listener reads."""
-    reopening: ReopeningExports = field(default_factory=ReopeningExports)
+    closed_exports: ClosedExports = field(default_factory=ClosedExports)
     tls: PoolTls = field(default_factory=PoolTls)
     stored: StoredFiles | None = None
     """Verifies and repairs the snapshots and images that are read."""

@@ -17,9 +17,9 @@ from plasmacloud.vmc import local_disk_socket
 from plasmacloud.vmc.guest_certificates import guest_of
 from plasmacloud.vmc.model.grants import GRANT_OPTION
 from plasmacloud.vmc.storage.builtin.engine.channel import Channel
+from plasmacloud.vmc.storage.builtin.engine.closed_exports import ClosedExports, fail_requests
 from plasmacloud.vmc.storage.builtin.engine.connection import Connection
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport, guest_volumes
-from plasmacloud.vmc.storage.builtin.engine.reopening import ReopeningExports
 from plasmacloud.vmc.storage.builtin.engine.routing import ConnectionPipe, Handshake, Router, relay, transfer
 from plasmacloud.vmc.storage.builtin.engine.server_tls import DiskTls
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
@@ -53,7 +53,7 @@ class NbdListener:
 
     def __init__(self, address: Address | None, tls: DiskTls | None = None) -> None:
         self.exports: dict[str, DiskExport] = {}
-        self.reopening = ReopeningExports()
+        self.closed_exports = ClosedExports()
         self.options: dict[int, Callable[[bytes], bytes]] = {}
         """Handlers of private NBD options. Their result is sent as one reply whose type is the option's number."""
         self.router: Router | None = None
@@ -215,14 +215,21 @@ class NbdListener:
         return None
 
     def _open(self, channel: Channel, handshake: Handshake, option: int, name: str) -> _Transmission | None:
-        found = self.reopening.wait_for(name, lambda: self._find(name, handshake.guest))
-        if found is None and name != PULSE:
+        find = functools.partial(self._find, name, handshake.guest)
+        moved_size = functools.partial(self.closed_exports.moved_size, name, handshake.guest)
+        found = self.closed_exports.wait_for(name, find)
+        size_bytes = found[2].size_bytes if found else _PULSE_BYTES if name == PULSE else moved_size()
+        if size_bytes is None:
             _refuse(channel, option, wire.ERR_UNKNOWN, b"the export is not open")
             return None
-        _describe(channel, option, handshake.flags, found)
+        _describe(channel, option, handshake.flags, size_bytes)
         if option == wire.OPT_INFO:
             return None
-        return functools.partial(_serve_pulse, channel) if found is None else Connection(channel, *found).serve
+        if found is not None:
+            return Connection(channel, *found).serve
+        if name == PULSE:
+            return functools.partial(_serve_pulse, channel)
+        return functools.partial(fail_requests, channel, lambda: moved_size() is not None and find() is None)
 
     def _start_tls(self, channel: Channel) -> str | None:
         """Start TLS if this server offers it, and return the VM whose guest certificate the client has presented."""
@@ -286,8 +293,8 @@ def _is_malformed(option: int, data: bytes) -> bool:
     return len(requests) != 2 + 2 * int.from_bytes(requests[:2])
 
 
-def _describe(channel: Channel, option: int, client_flags: int, found: _Found | None) -> None:
-    export = struct.pack(">QH", _PULSE_BYTES if found is None else found[2].size_bytes, wire.TRANSMISSION_FLAGS)
+def _describe(channel: Channel, option: int, client_flags: int, size_bytes: int) -> None:
+    export = struct.pack(">QH", size_bytes, wire.TRANSMISSION_FLAGS)
     if option == wire.OPT_EXPORT_NAME:
         channel.send(export, b"" if client_flags & wire.NO_ZEROES else bytes(124))
         return

@@ -80,7 +80,7 @@ class Worker:
             changed=self._changed,
             term_of=lambda disk: server.call(ServerCalls.term_of, disk),
             exports=self._listener.exports,
-            reopening=self._listener.reopening,
+            closed_exports=self._listener.closed_exports,
             tls=tls,
             stored=self._stored,
             captured=self._captured,

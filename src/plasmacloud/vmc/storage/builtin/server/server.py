@@ -133,7 +133,7 @@ class PoolServer:
             qemu=qemu,
             changed=self._mark_due,
             exports=listener.exports,
-            reopening=listener.reopening,
+            closed_exports=listener.closed_exports,
             tls=tls,
             limit=self._rate.limit,
             checksum_limit=RateLimit(settings.scrub_rate),
