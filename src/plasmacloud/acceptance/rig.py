@@ -31,7 +31,7 @@ from plasmacloud.lab.targets.cluster.acceptance.observations import CLEANUP
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.linux.observations import INSPECTIONS, Inspection
 from plasmacloud.lab.targets.vmc.store_records import OwnerSeen, StoreWatch
-from plasmacloud.operations.health.overview import build_overview
+from plasmacloud.operations.health.maintenance_gate import why_not_now
 from plasmacloud.operations.health.snapshot_watcher import follow
 from plasmacloud.operations.maintenance.machine import NotNow, Site
 from plasmacloud.verify.checks import Verdict
@@ -182,7 +182,7 @@ class AcceptanceRig(BaseRig):
     async def wait_until_safe(self, machine: str) -> None:
         """Wait until the cluster can lose a machine. Raises `NotNow` if the operator has not agreed to the effects."""
         await self._catch_up()
-        await self.until(f"the cluster can lose {machine}", self._why_fragile)
+        await self.until(f"the cluster can lose {machine}", lambda: self._why_fragile(machine))
         self._check_lock()
         check_still_agreed(self.agreed, machine, self.site.cloud.current(), self.project.name)
         self._had_failed = HISTORIES + machine in self.site.cloud.view
@@ -192,9 +192,8 @@ class AcceptanceRig(BaseRig):
         if not self._had_failed:
             await self.client.delete(HISTORIES + self.faulted)
 
-    def _why_fragile(self) -> str:
-        now = build_overview(self.site.cloud.current())
-        risk = "" if now.verdict.may_die else now.verdict.sentence(now.now_ns)
+    def _why_fragile(self, machine: str) -> str:
+        risk = why_not_now(self.site.cloud.current(), machine)
         return self.why_unsettled(self.project.guest) or self.site.why_unhealthy() or risk
 
     def _check_lock(self) -> None:
@@ -230,7 +229,7 @@ class AcceptanceRig(BaseRig):
         self.workload.places = {host.name: VmLocation(host.name, host.console, tls=host.tls) for host in hosts}
         await self.until("the guest runs", lambda: self.why_unsettled(self.project.guest))
         await self.commits()
-        await self.until("the cluster is healthy", self._why_fragile)
+        await self.until("the cluster is healthy", lambda: self._why_fragile(""))
         if self.faulted:
             await self._forget_fault()
         self.faulted = ""

@@ -12,6 +12,8 @@ from plasmacloud.operations.health.storage_links import storage_link_conditions
 from plasmacloud.vmc.model.devices import STATE_PROCESS_DIED
 from plasmacloud.vmc.model.records import RunState
 
+VM_DEVICE: Final = "vm-device"
+
 
 def _reported(snapshot: Snapshot) -> Iterator[Condition]:
     for conditions in snapshot.inventory.conditions.values():
@@ -26,7 +28,7 @@ def _failed_devices(snapshot: Snapshot) -> Iterator[Condition]:
         if report.plugged.problem == STATE_PROCESS_DIED:
             yield Condition(
                 machine=report.host,
-                kind="vm-device",
+                kind=VM_DEVICE,
                 subject=name,
                 message=f"runs {name} with a failed device: {STATE_PROCESS_DIED}",
                 command=f"plasma vm restart {name}",

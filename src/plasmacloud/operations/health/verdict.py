@@ -1,7 +1,7 @@
 """The verdict: one sentence on whether the cluster can lose any one machine now, with its key figures."""
 
 import itertools
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from enum import Enum
 from typing import Final, NamedTuple
 
@@ -70,17 +70,27 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def judge(
-    snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident], protections: Mapping[str, Protection]
+    snapshot: Snapshot,
+    dangers: list[Risk],
+    incidents: list[Incident],
+    protections: Mapping[str, Protection],
+    *,
+    excused: Container[str] = (),
+    counts: Callable[[Condition], bool] = lambda _: True,
 ) -> Verdict:
-    """Compute the verdict. Lost quorum takes precedence over outages, and outages over single points of failure."""
-    wanted = [vm for vm in snapshot.inventory.vms.values() if _is_wanted(vm)]
+    """Compute the verdict. Lost quorum takes precedence over outages, and outages over single points of failure.
+
+    It ignores the state of the ``excused`` VMs, and the conditions that ``counts`` rejects.
+    """
+    wanted = [vm for vm in snapshot.inventory.vms.values() if _is_wanted(vm) and vm.name not in excused]
+    conditions = [*filter(counts, _warning_conditions(snapshot))]
     without_quorum = snapshot.store is not None and snapshot.store.spare < 0  # No host can report on its guests.
     up = 0 if without_quorum else sum(_is_up(vm, snapshot) for vm in wanted)
     findings = itertools.chain(
         _cluster_outages(snapshot, wanted),
-        _vm_outages(snapshot, incidents, wanted),
+        _vm_outages(snapshot, incidents, wanted, conditions),
         _risks(snapshot, dangers),
-        _defects(snapshot),
+        _defects(snapshot, conditions),
     )
     level, headline, why, since_ns = next(findings, _Finding(Level.PASS, "Any one host may die"))
     return Verdict(
@@ -132,7 +142,9 @@ def _cluster_outages(snapshot: Snapshot, wanted: list[Vm]) -> Iterator[_Finding]
         yield _Finding(Level.FAIL, backends[0].sentence, backends[0].why)
 
 
-def _vm_outages(snapshot: Snapshot, incidents: list[Incident], wanted: list[Vm]) -> Iterator[_Finding]:
+def _vm_outages(
+    snapshot: Snapshot, incidents: list[Incident], wanted: list[Vm], conditions: list[Condition]
+) -> Iterator[_Finding]:
     """Yield what keeps single VMs or disks down."""
     hosts = snapshot.inventory.hosts.values()
     if running := next((incident for incident in incidents if incident.under_way), None):
@@ -148,7 +160,7 @@ def _vm_outages(snapshot: Snapshot, incidents: list[Incident], wanted: list[Vm])
         level = Level.FAIL if any(vm.name in lost for vm in wanted) else Level.WARN
         which = f"disk of {lost[0]} is" if len(lost) == 1 else f"disks of {join_names(lost)} are"
         yield _Finding(level, f"The {which} unavailable", "no server with a complete copy is online")
-    if (conditions := _warning_conditions(snapshot)) and conditions[0].down:
+    if conditions and conditions[0].down:
         yield _Finding(Level.FAIL, conditions[0].sentence)
 
 
@@ -163,7 +175,7 @@ def _risks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[_Finding]:
         yield _Finding(Level.WARN if unsafe[0][0] else Level.FAIL, unsafe[0][1])
 
 
-def _defects(snapshot: Snapshot) -> Iterator[_Finding]:
+def _defects(snapshot: Snapshot, conditions: list[Condition]) -> Iterator[_Finding]:
     """Yield what needs attention although any one machine may die."""
     store = snapshot.store
     if full := [pool for pool in snapshot.inventory.pools if snapshot.disks.is_full(pool)]:
@@ -174,7 +186,7 @@ def _defects(snapshot: Snapshot) -> Iterator[_Finding]:
         yield _Finding(Level.WARN, "A pool has damaged data", f"{damage[0].description}: {damage[0].problem.value}")
     if backends := sorted(backend_problems(snapshot), key=lambda problem: not problem.down):
         yield _Finding(Level.WARN, backends[0].sentence, backends[0].why)
-    if conditions := _warning_conditions(snapshot):
+    if conditions:
         yield _Finding(Level.WARN, conditions[0].sentence)
     if store is not None and store.alarms:
         yield _Finding(Level.WARN, f"The store {' and '.join(store.alarms.values())}")

@@ -14,8 +14,8 @@ from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.records import MAINTENANCE
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state, running_supervisor
 from plasmacloud.cluster.supervisor.releases import release_in_force
-from plasmacloud.operations.health.overview import build_overview
-from plasmacloud.operations.health.risks import Kind, find_risks
+from plasmacloud.operations.health.maintenance_gate import binding_risks, why_not_now
+from plasmacloud.operations.health.risks import Kind
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher
 from plasmacloud.operations.health.verdict import unsafe_data
@@ -92,14 +92,13 @@ class Site:
         now = self.cloud.current()
         if any(role.name == "host" for role in state.roles) and self.name not in now.inventory.hosts:
             return "its VM host is not registered under the machine's name"
-        return _missing_copy(now) or next((why for _, why in unsafe_data(now)), "")
+        return _missing_copy(now, self.name) or next((why for _, why in unsafe_data(now)), "")
 
     def why_needed(self) -> str:
         """Return why the machine cannot be taken down now, or "" if it is healthy and the cluster can do without it."""
-        now = build_overview(self.cloud.current())
         host = self.cloud.current().inventory.hosts.get(self.name)
         emptied = host is not None and host.closed and not self.guests()  # its capacity is already excluded
-        return self.why_unhealthy() or ("" if emptied or now.verdict.may_die else now.verdict.sentence(now.now_ns))
+        return self.why_unhealthy() or ("" if emptied else why_not_now(self.cloud.current(), self.name))
 
     async def outwait(self, why_not: Callable[[], str]) -> str:
         """Return the problem of ``why_not`` if it outlasts a lapse of leases and the resyncs that follow, or ""."""
@@ -172,9 +171,14 @@ class Site:
             yield Turn(lease, key, tokens[key], queue.header.revision)
 
 
-def _missing_copy(now: Snapshot) -> str:
+def _missing_copy(now: Snapshot, machine: str) -> str:
     if now.store is not None and now.store.silent:
         return f"store members are unreachable: {', '.join(now.store.silent)}"
     return next(
-        (f"{each.machine}: {each.why}" for each in find_risks(now) if each.kind in (Kind.DISKS, Kind.STORE)), ""
+        (
+            f"{each.machine}: {each.why}"
+            for each in binding_risks(now, machine)
+            if each.kind in (Kind.DISKS, Kind.STORE)
+        ),
+        "",
     )
