@@ -22,6 +22,8 @@ _FIRST_LEVELS: Final = (0,)
 FEATURE_LEVELS: Final[Mapping[str, int]] = {
     # An entry and its checks are deleted once its level is `PREVIOUS_LEVEL`.
     "cluster-defaults": 7,
+    "connection-handover": 7,
+    "jumbo-frames": 7,
     "icmp-type-and-esp-rules": 7,
     "isolated-shutdown": 7,
     "restart-delay": 7,

@@ -108,6 +108,22 @@ ALERTS: Final = (
         "plasma network status",
     ),
     Alert(
+        "PlasmaUplinkDown",
+        "max by (host, uplink) (plasma_network_uplink_up) == 0",
+        "2m",
+        False,
+        "the uplink {{ $labels.uplink }} of {{ $labels.host }} carries no packets",
+        "plasma network status",
+    ),
+    Alert(
+        "PlasmaLoadBalancerDown",
+        "max by (balancer) (plasma_network_balancer_member_up) == 0",
+        "1m",
+        True,
+        "the load balancer {{ $labels.balancer }} has no healthy member",
+        "plasma network balancer list",
+    ),
+    Alert(
         "PlasmaObjectsLackCopies",
         "max(plasma_s3_safe) == 0",
         "15m",

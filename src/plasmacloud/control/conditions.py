@@ -17,6 +17,8 @@ CONDITIONS: Final = "/plasmacloud/vmc/v1/conditions/"
 """The key prefix. It lies in the range that the VM controller watches."""
 SPACE: Final = "space"
 """The kind of a condition whose subject is the mount point of a file system that is filling up."""
+UPLINK: Final = "uplink"
+"""The kind of a condition whose subject is a bridge that is cut off. It concerns only the VMs on that bridge."""
 
 
 class Effect(StrEnum):

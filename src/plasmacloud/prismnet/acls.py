@@ -1,14 +1,15 @@
 """Translate security groups into OVN port groups and ACLs, in the match syntax of ovn-sb(5). No I/O.
 
-Replies are normally allowed by the host's connection tracking, whose state does not migrate with a VM. For a VM that
-has moved, each rule therefore also allows TCP segments in the reverse direction, as long as they cannot open a
-connection.
+Replies are allowed by the host's connection tracking, which `handover` moves with a VM. That needs both hosts' network
+roles, and a migration does not wait for them. For a VM that has moved, each rule therefore also allows TCP segments in
+the reverse direction, as long as they cannot open a connection.
 
 Every port with an IPv6 address is also in one port group of its project. That group's ACLs below the security groups'
 priorities do what NAT does for IPv4: they refuse connections from outside. Those above apply whatever the rules say.
 """
 
 from collections.abc import Iterable, Iterator
+from ipaddress import IPv4Address, IPv4Network
 from typing import Final, NamedTuple
 
 from plasmacloud.common.authorization.projects import qualify
@@ -23,13 +24,14 @@ from plasmacloud.common.network_model.rules import (
     Rule,
     parse_rule,
 )
-from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.common.network_model.state import Member, NetworkState
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.prismnet.rows import Ref, Rows
 
 NUMBERED_PROTOCOLS: Final = {"vrrp": "ip.proto == 112", "esp": "ip.proto == 50"}
 _MOVED: Final = "moved"
 _MID_STREAM: Final = "tcp.flags == 0x010/0x012"  # ACK, and not SYN
+_NO_SYN: Final = "tcp.flags == 0/0x002"
 _FIRST_CLIENT_PORT: Final = 32768  # Linux's first ephemeral port; Windows starts higher
 _EVERY_ADDRESS: Final = (str(ANYWHERE), str(ANYWHERE6))
 _MAX_ACL_NAME: Final = 63
@@ -74,6 +76,18 @@ def group_rows(state: NetworkState, project: str = DEFAULT_PROJECT) -> Rows:
         port_group(dual_stack_group(project), "IPv6", dual_stack, _dual_stack_acls(rules))
     if rows:
         port_group(moved_group, _MOVED, moved, ())
+    if restricted := {name: servers for name in members if (servers := _forbidden_name_servers(state, name))}:
+        for servers in set(restricted.values()):
+            identifier = _spelled(qualify(f"vm-names-{'-'.join(servers).replace('.', '-')}", project))
+            names = [name for name in restricted if restricted[name] == servers]
+            port_group(identifier, "VM names", names, [_Acl(_OUT, "allow-related", _queries(servers))])
+            # OVN answers between its two pipelines, so only the queries that it has passed on get this far.
+            match = f"ip4.src == {rules.addresses(identifier, names, 'ip4')} && {_queries(servers)}"
+            rows[Ref("ACL", match)] = {"direction": _IN, "priority": _ALWAYS, "match": match, "action": "drop"}
+            rows[Ref("Port_Group", identifier)]["acls"].append(Ref("ACL", match))
+    if moving := {name: it for name, it in members.items() if len(it.hosts) > 1 or it.interface in state.moving}:
+        acls = (acl for member in moving.values() for acl in _handover_acls(state, member))
+        port_group(_spelled(qualify("moving", project)), "handover", moving, acls)
     return rows
 
 
@@ -106,6 +120,42 @@ def _group_acls(state: NetworkState, group: SecurityGroup, rules: "_RuleTranslat
         yield from rules.acls(group, ip)
 
 
+def _forbidden_name_servers(state: NetworkState, member: str) -> tuple[str, ...]:
+    """Return the name servers that DHCP gives to a member, but that its groups do not let it query."""
+    topology = state.topology
+    if not (groups := topology.groups_of(member)):
+        return ()
+    rules = (parse_rule(text, "to") for group in groups.values() for text in group.allow_out)
+    allowed = [subnet for rule in rules if rule.covers("udp", 53) for subnet in state.peers(rule)]
+    servers = [it for it in state.name_servers(state.members[member].network) if not _is_in(it, allowed)]
+    # The router may be queried anyway. A query to a load balancer has another destination when it would be dropped.
+    exempt = {str(it.gateway) for it in topology.network.values()} if servers else set()
+    return tuple(
+        it for it in servers if it not in exempt and all(it != lb.address for lb in topology.balancer.values())
+    )
+
+
+def _is_in(address: str, subnets: Iterable[IPv4Network]) -> bool:
+    return any(IPv4Address(address) in subnet for subnet in subnets)
+
+
+def _queries(servers: Iterable[str]) -> str:
+    return f"ip4.dst == {one_of(servers)} && udp.dst == 53"
+
+
+def _handover_acls(state: NetworkState, member: Member) -> Iterator[_Acl]:
+    """Yield the ACLs that drop the packets of connections which have not reached a migration's target yet.
+
+    Until the switchover, they apply only on the target, which gets a copy of every packet for the VM.
+    """
+    port = f'"{member.interface}"'
+    unknown = "ct.new" + f" && !is_chassis_resident({port})" * (len(member.hosts) > 1)
+    yield _Acl(_OUT, "drop", f"inport == {port} && {unknown} && {_NO_SYN}", _ALWAYS)
+    yield _Acl(_IN, "drop", f"outport == {port} && {unknown} && {_NO_SYN}", _ALWAYS)
+    if ports := {it.member_port or it.port for it in state.topology.balancer.values() if it.protocol == "udp"}:
+        yield _Acl(_IN, "drop", f"outport == {port} && {unknown} && udp.src == {one_of(sorted(ports))}", _ALWAYS)
+
+
 def _dual_stack_acls(rules: "_RuleTranslator") -> Iterator[_Acl]:
     """Yield the ACLs of all IPv6 ports. OVN itself always allows neighbour discovery; see `router_guard`."""
     yield _Acl(_IN, "drop", "ip6", _FALLBACK)
@@ -123,7 +173,7 @@ class _RuleTranslator:
 
     def __init__(self, state: NetworkState, moved_group: str, moved: list[str]) -> None:
         self._state = state
-        self._moved = {ip: self._addresses(moved_group, moved, ip) for ip in ("ip4", "ip6")}
+        self._moved = {ip: self.addresses(moved_group, moved, ip) for ip in ("ip4", "ip6")}
 
     def acls(self, group: SecurityGroup, ip: str) -> Iterator[_Acl]:
         for rule, peers in self._applicable(group.allow, "from", ip):
@@ -145,11 +195,11 @@ class _RuleTranslator:
                 continue
             if isinstance(rule.peer, str) and rule.peer not in state.topology.network:
                 members = state.topology.group.get(rule.peer, SecurityGroup()).members
-                yield rule, self._addresses(_identifier(rule.peer), members, ip)
+                yield rule, self.addresses(_identifier(rule.peer), members, ip)
             elif peers := one_of(state.peers(rule) if ip == "ip4" else state.peers6(rule, direction)):
                 yield rule, peers
 
-    def _addresses(self, port_group: str, members: Iterable[str], ip: str) -> str:
+    def addresses(self, port_group: str, members: Iterable[str], ip: str) -> str:
         """Return the operand for a port group's addresses. OVN's own address set lacks the shared ones."""
         return one_of([f"${port_group}_{ip}", *(self._state.shared_addresses(members) if ip == "ip4" else ())])
 

@@ -5,6 +5,7 @@ import hashlib
 import json
 import time
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.logging import get_logger
@@ -12,10 +13,12 @@ from plasmacloud.common.network_model.interfaces import (
     address_on,
     has_carrier,
     interfaces,
+    mtu_of,
     shield_host,
     switch_off_offloads,
 )
 from plasmacloud.common.network_model.nics import INTEGRATION_BRIDGE, INTERFACE_PREFIX, derived_mac
+from plasmacloud.common.network_model.topology import ETHERNET_MTU, MAX_MTU, TUNNEL_OVERHEAD
 from plasmacloud.prismnet.config import SCHEMAS, HostConfig, run_tool, tls_flags
 from plasmacloud.prismnet.daemon import Daemon
 from plasmacloud.prismnet.jsonrpc import JsonRpc, OvnError, as_map, select
@@ -25,6 +28,7 @@ TUNNEL_BRIDGE: Final = "br-tunnel"
 _DATABASE: Final = "Open_vSwitch"
 _INDEX: Final = "plasma-ifindex"
 _GUARD_RETRY_S: Final = 10.0
+_ACCEPT_RESETS: Final = Path("/proc/sys/net/netfilter/nf_conntrack_tcp_ignore_invalid_rst")
 
 log = get_logger("network")
 
@@ -44,10 +48,13 @@ class Chassis:
             self._cables[TUNNEL_BRIDGE] = config.tunnel_interface
         self._relaxed_pid = 0
         self._plugged: dict[str, int] | None = None
+        self._plugged_mtu = 0
         self._guard_errors: dict[tuple[str, int], str] = {}
         self._guard_retry_s = 0.0
         self.setup_problem = ""
         """Why the switch could not be configured, and so has not been started."""
+        self.mtu = 0
+        """The last result of `tunnel_mtu`, which the supervisor refreshes."""
         self.revision = 0
         self.unreachable: tuple[str, ...] = ()
 
@@ -55,6 +62,13 @@ class Chassis:
     def guard_problem(self) -> str:
         """Why an attached interface lacks the filter of `router_guard`, or ""."""
         return max(self._guard_errors.values(), default="")
+
+    def tunnel_mtu(self) -> int:
+        """Return the MTU of the link that carries the tunnels, or 0 if there is no such link."""
+        address = str(self._config.tunnel_address.ip)
+        return mtu_of(
+            self._config.tunnel_interface or next((it for it in interfaces() if address_on(it) == address), "")
+        )
 
     async def start(self) -> None:
         """Start the configuration database. Processes that already run correctly are left alone."""
@@ -84,11 +98,12 @@ class Chassis:
                 await self._run("ip", "address", "add", str(address), "dev", TUNNEL_BRIDGE)
             if not has_carrier(TUNNEL_BRIDGE):
                 await self._run("ip", "link", "set", TUNNEL_BRIDGE, "up")
-        if self._config.userspace and self.vswitchd.answers and self._relaxed_pid != self.vswitchd.pid:
+        if self.vswitchd.answers and self._relaxed_pid != self.vswitchd.pid:
             await self._relax_connection_tracking()
         nics = {name: index for name, index in there.items() if name.startswith(INTERFACE_PREFIX)}
-        if nics != self._plugged:
-            await self._plug(nics)
+        mtu = max(ETHERNET_MTU, min(MAX_MTU, self.mtu - TUNNEL_OVERHEAD))
+        if mtu != self._plugged_mtu or nics != self._plugged:
+            await self._plug(nics, mtu)
         await self._retry_guards()
         reads = (
             select("Bridge", "external_ids", name=INTEGRATION_BRIDGE),
@@ -121,14 +136,17 @@ class Chassis:
         await self.conf.stop()
 
     async def _relax_connection_tracking(self) -> None:
-        """Turn off the userspace datapath's TCP sequence checks, which every new ovs-vswitchd has on.
+        """Turn off the datapath's TCP sequence checks. The guests still check sequence numbers themselves.
 
-        A migration's destination starts tracking a busy connection in mid-stream, without its window scale. It may then
-        drop the connection's segments as out of window for ever. The guests still check sequence numbers themselves.
+        A migration's destination does not know the sequence numbers of the connections that it takes over. A new
+        userspace datapath would drop their segments as out of window, and the kernel's would drop their resets.
         """
         pid, control = self.vswitchd.pid, f"--target={self._config.directory.absolute() / 'vswitchd.ctl'}"
-        with contextlib.suppress(OvnError):  # The datapath may not exist yet, and the next step tries again.
-            await self._run("ovs-appctl", "--timeout=2", "-vsyslog:off", control, "dpctl/ct-disable-tcp-seq-chk")
+        with contextlib.suppress(OvnError, OSError):  # The datapath may not exist yet, and the next step tries again.
+            if self._config.userspace:
+                await self._run("ovs-appctl", "--timeout=2", "-vsyslog:off", control, "dpctl/ct-disable-tcp-seq-chk")
+            else:
+                _ACCEPT_RESETS.write_text("1")
             self._relaxed_pid = pid
 
     async def _run(self, *words: str) -> str:
@@ -168,8 +186,11 @@ class Chassis:
             commands.append(["--may-exist", "add-port", bridge, interface])
         await self._vsctl(commands)
 
-    async def _plug(self, nics: dict[str, int]) -> None:
-        """Attach these interfaces to the integration bridge. One recreated under the same name is detached first."""
+    async def _plug(self, nics: dict[str, int], mtu: int = ETHERNET_MTU) -> None:
+        """Attach these interfaces to the integration bridge. One recreated under the same name is detached first.
+
+        All get the largest MTU that the tunnels allow, because the switch drops what exceeds an interface's MTU.
+        """
         (rows,) = await self._database.transact(_DATABASE, select("Interface", "name", "external_ids"))
         plugged = {row["name"]: int(ids[_INDEX]) for row in rows if _INDEX in (ids := as_map(row["external_ids"]))}
         if gone := plugged.items() - nics.items():
@@ -184,9 +205,10 @@ class Chassis:
             await self._run("ip", "link", "set", "dev", name, "up")
             marks = f"external_ids:iface-id={json.dumps(name)}", f"external_ids:{_INDEX}={index}"
             commands += [["--may-exist", "add-port", INTEGRATION_BRIDGE, name], ["set", "Interface", name, *marks]]
+        commands += [["set", "Interface", name, f"mtu_request={mtu}"] for name in nics if 0 < mtu_of(name) < mtu]
         if commands:
             await self._vsctl(commands)
-        self._plugged = nics
+        self._plugged, self._plugged_mtu = nics, mtu
 
     async def _retry_guards(self) -> None:
         """Install the missing filters. The first failure ends the attempt, because the cause is usually the host's."""

@@ -1,10 +1,12 @@
 """A host's OVN configuration, and helpers for running OVN's programs."""
 
 import asyncio
+import contextlib
 import os
+import re
 import subprocess
 from collections.abc import Mapping
-from ipaddress import IPv4Interface
+from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +21,7 @@ SCHEMAS: Final = {
     "conf": "/usr/share/openvswitch/vswitch.ovsschema",
 }
 _COMMAND_S: Final = 20.0
+_RESOLVER_FILES: Final = ("/etc/resolv.conf", "/run/systemd/resolve/resolv.conf")
 
 
 class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,6 +39,16 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     userspace: bool
     uplinks: Mapping[str, str]
     tls: TlsFiles | None
+
+
+def name_servers() -> tuple[str, ...]:
+    """Return this host's IPv4 name servers that guests could use too, looking behind systemd-resolved's local stub."""
+    for file in _RESOLVER_FILES:
+        with contextlib.suppress(OSError, ValueError):
+            found = map(IPv4Address, re.findall(r"(?m)^nameserver[ \t]+([\d.]+)\s", Path(file).read_text() + "\n"))
+            if usable := [str(it) for it in found if not (it.is_loopback or it.is_link_local or it.is_unspecified)]:
+                return tuple(usable[:3])
+    return ()
 
 
 def search_path() -> str:

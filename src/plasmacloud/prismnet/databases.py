@@ -8,13 +8,14 @@ of either database.
 import asyncio
 import contextlib
 import time
+from collections import defaultdict
 from typing import Final
 
 from plasmacloud.base.address import parse_address
 from plasmacloud.common.network_model.records import CLIENT_PORTS, DATABASES, ProcessStatus, Voter
 from plasmacloud.prismnet.config import HostConfig, run_tool, tls_flags
 from plasmacloud.prismnet.daemon import Daemon
-from plasmacloud.prismnet.jsonrpc import JsonRpc, OvnError, select
+from plasmacloud.prismnet.jsonrpc import JsonRpc, OvnError, as_map, select
 from plasmacloud.prismnet.northbound import uplink_port
 from plasmacloud.prismnet.raft_status import RaftStatus, parse_status
 
@@ -34,6 +35,7 @@ class Databases:
         self.status = dict.fromkeys(DATABASES, RaftStatus())
         self.northd = Daemon("northd", config.directory)
         self.gateways: dict[str, str] = {}
+        self.failed_checks: dict[str, list[str]] | None = None
         self.outdated: list[str] = []
         """The databases whose schema is too old for this host's northd."""
         self._flags = tls_flags(config.tls)
@@ -101,6 +103,21 @@ class Databases:
             return
         with contextlib.suppress(OvnError):
             self.status[name] = parse_status(await server.control.call("cluster/status", DATABASES[name], timeout=0.2))
+
+    async def find_failed_checks(self) -> None:
+        """Refresh the services of load balancer members whose health check fails. Raises `OvnError`."""
+        if not self.status["sb"].leads:
+            self.failed_checks = None
+            return
+        south, columns = self.clients["sb"], ("logical_port", "protocol", "port")
+        reads = (select("Service_Monitor", *columns, status=status) for status in ("offline", "error"))
+        checks = [check for rows in await south.transact(DATABASES["sb"], *reads) for check in rows]
+        reads = (select("Port_Binding", "external_ids", logical_port=check["logical_port"]) for check in checks)
+        failed = defaultdict(list)
+        for check, ports in zip(checks, await south.transact(DATABASES["sb"], *reads), strict=True):
+            for name in filter(None, (as_map(port["external_ids"]).get("name") for port in ports)):
+                failed[name].append(f"{check['protocol']}/{check['port']}")
+        self.failed_checks = {name: sorted(failed[name]) for name in sorted(failed)}
 
     async def find_gateways(self) -> None:
         """Refresh the active gateway host of each router. Raises `OvnError`."""

@@ -13,7 +13,7 @@ from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model.nics import derived_mac
 from plasmacloud.common.network_model.rules import LINK_LOCAL
 from plasmacloud.common.network_model.state import Member, NetworkState
-from plasmacloud.common.network_model.topology import LoadBalancer, Network, Router
+from plasmacloud.common.network_model.topology import ETHERNET_MTU, LoadBalancer, Network, Router
 from plasmacloud.prismnet.acls import dual_stack_group, group_rows, one_of
 from plasmacloud.prismnet.router_guard import marking_rule
 from plasmacloud.prismnet.rows import Ref, Rows
@@ -23,6 +23,8 @@ OPTIONS: Final = {"bfd-min-rx": "100", "bfd-min-tx": "100", "bfd-mult": "3"}
 """Options for NB_Global: BFD declares a gateway dead after 300 ms."""
 _LEASE_S: Final = 86400
 _MOST_GATEWAYS: Final = 5
+_ROUTER_OPTIONS: Final = {"mac_binding_age_threshold": "300"}
+"""Routers forget MAC addresses. OVN 23.03 also forgets those in use, and drops some packets while it asks again."""
 _NO_HOST: Final = "-"
 _ADVERTISEMENTS: Final = {"address_mode": "dhcpv6_stateful", "send_periodic": "true", "max_interval": "60"}
 _HEALTH_CHECK: Final = {"interval": "1", "timeout": "1", "success_count": "1", "failure_count": "2"}
@@ -60,10 +62,15 @@ def uplink_port(router: str) -> str:
 
 
 def gateway_order(state: NetworkState, name: str) -> list[str]:
-    """Rank the gateway hosts of a router by hash, so that routers spread out and few move when a host is added."""
-    hosts = [each for each, host in state.hosts.items() if state.topology.router[name].uplink in host.uplinks]
+    """Rank the gateway hosts of a router by hash, so that routers spread out and few move when a host is added.
+
+    Hosts whose uplink has failed come last instead of being left out, in case that verdict is wrong or outdated.
+    """
+    uplink = state.topology.router[name].uplink
+    hosts = [each for each, host in state.hosts.items() if uplink in (*host.uplinks, *host.failed_uplinks)]
     hosts.sort(key=lambda host: hashlib.sha256(f"{name} {host}".encode()).digest())
-    return spread_over_zones(hosts, lambda host: state.hosts[host].zone)[:_MOST_GATEWAYS]
+    ranked = spread_over_zones(hosts, lambda host: state.hosts[host].zone)
+    return sorted(ranked, key=lambda host: uplink in state.hosts[host].failed_uplinks)[:_MOST_GATEWAYS]
 
 
 class _Builder:
@@ -104,7 +111,7 @@ class _Builder:
             "router": gateway,
             "lease_time": str(_LEASE_S),
             "mtu": str(network.mtu),
-            "dns_server": "{" + ", ".join(network.dns or [gateway]) + "}",
+            "dns_server": "{" + ", ".join(self._state.name_servers(name) or [gateway]) + "}",
             "domain_name": f'"{DOMAIN}"',
         }
         self._add("DHCP_Options", name, cidr=network.subnet, options=options)
@@ -150,6 +157,7 @@ class _Builder:
     def router(self, name: str, router: Router) -> None:
         """Add a router. Routing between networks is distributed; external traffic uses one gateway host at a time."""
         row, networks = self._router(name), self._state.topology.network
+        row["options"] = _ROUTER_OPTIONS
         for each in router.networks:
             self._attach(
                 name, each, f"{name}.to.{each}", f"{networks[each].gateway}/{networks[each].addresses.prefixlen}"
@@ -163,7 +171,7 @@ class _Builder:
             chassis.append(self._add("Gateway_Chassis", key, name=key, chassis_name=host, priority=100 - rank))
         port = self._attach(name, switch, uplink_port(name), str(router.outside), {"nat-addresses": "router"})
         self.rows[port]["gateway_chassis"] = chassis
-        mtu = min((networks[each].mtu for each in router.networks), default=1500)
+        mtu = min([ETHERNET_MTU, *(networks[each].mtu for each in router.networks)])
         self.rows[port]["options"] = {"gateway_mtu": str(mtu)}  # oversized packets get an ICMP error
         for each in router.networks:
             self.nat(name, "snat", str(router.outside.ip), networks[each].subnet)

@@ -21,14 +21,18 @@ from plasmacloud.common.network_model.nics import VM_INTERFACE_PREFIX
 from plasmacloud.common.network_model.records import Host, HostStatus, ProcessStatus
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.control.cluster_level import check_release, keep_level
+from plasmacloud.control.condition_publisher import publish_conditions
 from plasmacloud.control.duties import announce, repeat
 from plasmacloud.control.zone_records import REFRESH_S, read_zone
 from plasmacloud.prismnet.chassis import Chassis
-from plasmacloud.prismnet.config import HostConfig
+from plasmacloud.prismnet.config import HostConfig, name_servers
 from plasmacloud.prismnet.controller import Controller
 from plasmacloud.prismnet.credentials import HostCredentials
 from plasmacloud.prismnet.databases import Databases
+from plasmacloud.prismnet.handover import Handover
 from plasmacloud.prismnet.membership import Membership
+from plasmacloud.prismnet.path_monitor import PathMonitor
+from plasmacloud.prismnet.port_zones import PortZones
 from plasmacloud.prismnet.schema_upgrade import SchemaUpgrade
 from plasmacloud.prismnet.southbound_selection import SouthboundSelector
 
@@ -90,10 +94,12 @@ class _Supervisor:
         self._membership = Membership(config, client, self._databases)
         self._schemas = SchemaUpgrade(config, client, self._databases)
         self._steering = SouthboundSelector(config, self._chassis, self._membership.central)
+        self._paths = PathMonitor(client, config)
         self._local = self._chassis.conf, self._chassis.vswitchd, self._chassis.controller
         self._central = self._databases.northd, *self._databases.servers.values()
         self._registered: Host | None = None
         self._zone = ""
+        self._name_servers: tuple[str, ...] = ()
         self._incarnation = secrets.token_hex(8)
 
     async def run(self, has_successor: Callable[[], bool] = lambda: False) -> None:
@@ -114,6 +120,7 @@ class _Supervisor:
                 repeat("following the leaders", self._databases.follow_leaders, _TURN_S / 2),
                 repeat("checking schemas", lambda: self._schemas.step(self._membership.central.cluster), _SLOW_TURN_S),
                 repeat("finding the gateways", self._databases.find_gateways, _SLOW_TURN_S),
+                repeat("reading the health checks", self._databases.find_failed_checks, _SLOW_TURN_S),
                 repeat("selecting a southbound server", lambda: self._steering.step(self._membership.central), _TURN_S),
                 self._with_store(),
             )
@@ -128,13 +135,20 @@ class _Supervisor:
     async def _with_store(self) -> None:
         await self._enter()
         controller = Controller(self._client, self._databases.clients["nb"], lambda: self._databases.status["nb"])
+        name, zones = self._config.name, PortZones(self._config.directory)
+        handover = Handover(self._client, name, zones)
         await run_until_first_ends(
-            repeat("reading the zone", self._read_zone, REFRESH_S),
+            repeat("reading the host's settings", self._read_settings, REFRESH_S),
+            repeat("probing the uplinks and tunnels", self._paths.run, _SLOW_TURN_S),
+            announce(self._client, records.PATHS + name, self._paths.report, every_s=_TURN_S),
+            publish_conditions(self._client, name, "network", self._paths.conditions),
+            repeat("sending tracked connections", handover.send, _TURN_S),
+            repeat("receiving tracked connections", handover.receive, _TURN_S),
             repeat("registering", self._register, _TURN_S),
             repeat("updating the database membership", self._membership.step, _SLOW_TURN_S),
             repeat("writing the northbound database", controller.run, _TURN_S / 2),
             keep_level(self._client),
-            announce(self._client, records.STATUS + self._config.name, self._status, every_s=_TURN_S),
+            announce(self._client, records.STATUS + name, self._status, every_s=_TURN_S),
         )
 
     async def _enter(self) -> None:
@@ -142,19 +156,32 @@ class _Supervisor:
         while self._registered is None:
             try:
                 await check_release(self._client)
-                await self._read_zone()
+                await self._read_settings()
+                before = (await read_state(self._client, records.HOSTS)).hosts.get(self._config.name)
+                self._paths.resume(before.failed_uplinks if before else ())
                 await self._register()
             except ClientError as error:
                 log.warning("waiting for the store", problem=str(error))
                 await asyncio.sleep(_SLOW_TURN_S)
 
-    async def _read_zone(self) -> None:
+    async def _read_settings(self) -> None:
+        self._name_servers, self._chassis.mtu = name_servers(), self._chassis.tunnel_mtu() or self._chassis.mtu
         self._zone = await read_zone(self._client, self._config.name)
 
     async def _register(self) -> None:
         config, key = self._config, records.HOSTS + self._config.name
-        uplinks = tuple(name for name, interface in config.uplinks.items() if has_carrier(interface))
-        host = Host(config.address, str(config.tunnel_address.ip), uplinks, zone=self._zone)
+        failed = tuple(
+            name for name, it in config.uplinks.items() if self._paths.has_failed(name) or not has_carrier(it)
+        )
+        host = Host(
+            config.address,
+            str(config.tunnel_address.ip),
+            tuple(name for name in config.uplinks if name not in failed),
+            zone=self._zone,
+            failed_uplinks=failed,
+            mtu=self._chassis.mtu,
+            name_servers=self._name_servers,
+        )
         if host != self._registered or not self._membership.is_registered:
             state = await read_state(self._client, records.HOSTS, records.CENTRAL)
             check_newcomer(config, state)
@@ -177,5 +204,6 @@ class _Supervisor:
             self._incarnation,
             chassis.guard_problem,
             self._schemas.installed,
+            self._databases.failed_checks,
         )
         return encode_registration(status)

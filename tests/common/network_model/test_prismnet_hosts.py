@@ -9,19 +9,24 @@ import signal
 from dataclasses import replace
 
 import pytest
-from ovn_hosts import Hosts, arrives
+from ovn_hosts import Hosts, arrives, count_packets
 
 from plasmacloud.client import LeaseNotFound, SyncClient
 from plasmacloud.common.authorization.project_limits import LIMITS
 from plasmacloud.common.authorization.records import PROJECTS
-from plasmacloud.common.network_model.health import gateways
+from plasmacloud.common.network_model.health import gateways, judge_networks
 from plasmacloud.common.network_model.records import STATUS
 from plasmacloud.common.network_model.state import NetworkState, trial_key
 from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.control.conditions import CONDITIONS, decode_reports
 from plasmacloud.lab.targets.prismnet.machines import GUESTS, OUTSIDE, site_problem
+from plasmacloud.prismnet.config import name_servers
 from plasmacloud.prismnet.controller import EPOCH, read_northbound
 from plasmacloud.prismnet.jsonrpc import JsonRpc, PreconditionFailed
+from plasmacloud.prismnet.northbound import gateway_order
 from plasmacloud.sandbox.cloud.plan import LONG_TIMERS
+from plasmacloud.sandbox.network.base import both
+from plasmacloud.sandbox.network.namespaces import SWITCH
 from support.cli import PLASMA
 from support.wait import DEADLINE_S, wait_until
 
@@ -158,9 +163,25 @@ def test_a_guest_cannot_take_another_address_or_reach_its_host(cloud):
 def test_dhcp_and_dns_work_regardless_of_security_groups(cloud):
     (script := cloud.data / "lease").write_text('#!/bin/sh\necho "$hostname $ip/$mask $router $dns $mtu"\n')
     script.chmod(0o755)
-    assert "c 10.0.2.2/24 10.0.2.1 10.0.2.1 1442" in cloud.on("c", "busybox", "udhcpc", "-qfn", "-s", script).stdout
+    servers = " ".join(name_servers() or ["10.0.2.1"])
+    assert f"c 10.0.2.2/24 10.0.2.1 {servers} 1442" in cloud.on("c", "busybox", "udhcpc", "-qfn", "-s", script).stdout
     for name, address in (("a", "10.0.1.2"), ("inner.internal", "10.0.2.100")):
         assert f"Address: {address}" in cloud.on("c", "busybox", "nslookup", "-type=a", name, "10.0.2.1").stdout
+
+
+def test_restricted_egress_resolves_vm_names_but_does_not_reach_the_name_server(cloud):
+    def lookup(machine, name):
+        return cloud.on(machine, "busybox", "nslookup", "-type=a", "-timeout=1", name, "192.0.2.1").stdout
+
+    cloud.enter("set lan --dns 192.0.2.1")  # The network back inherits it.
+    try:
+        wait_until(lambda: "Address: 10.0.1.2" in lookup("c", "a.internal"), "c resolves a VM's name")
+        is_asked = count_packets(cloud, OUTSIDE, "udp dport 53")
+        lookup("c", "example.org")
+        assert not is_asked()
+        wait_until(lambda: lookup("a", "example.org") and is_asked(), "a's query arrives")
+    finally:
+        cloud.enter("set lan --remove-dns 192.0.2.1")
 
 
 def test_dns_works_without_a_router_and_after_a_nic_is_recreated(cloud):
@@ -202,6 +223,11 @@ def test_a_load_balancer_uses_only_healthy_members(cloud):
     wait_until(lambda: answers() == {"a", "b"}, "both answer")
     cloud.web_servers["b", 80].stop()
     wait_until(lambda: all(cloud.fetch(OUTSIDE, "192.0.2.30", 8080) == "a" for _ in range(12)), "only a is asked")
+    wait_until(lambda: "a (healthy), b (failing)" in cloud.enter("balancer list").stdout, "the list shows it")
+    cloud.web_servers["a", 80].stop()
+    wait_until(lambda: "note: balancer shop has no healthy member" in cloud.enter("status").stdout, "it is reported")
+    assert "✗ the tcp/80 check fails on a, b" in cloud.enter("trace 192.0.2.1 shop tcp/8080", 1).stdout
+    cloud.serve("a", 80)
     cloud.serve("b", 80)
     wait_until(lambda: answers() == {"a", "b"}, "both answer again")
 
@@ -273,6 +299,71 @@ def test_the_gateway_moves_when_its_uplink_goes_down(cloud):
     cloud.settle(lambda state: gateways(state).get("gw", first) != first)
     cloud.carries()
     cloud.on(first, "ip", "link", "set", "eth2", "up")
+
+
+@pytest.mark.release("scenarios")
+def test_a_next_hop_that_answers_no_host_moves_nothing_and_a_silent_uplink_does(cloud):
+    def remarks(state):
+        return " ".join(judge_networks(state).remarks)
+
+    before = cloud.settle(
+        lambda state: gateways(state).get("gw") == gateway_order(state, "gw")[0] and not remarks(state)
+    )
+    first = gateways(before)["gw"]
+    asyncio.run(cloud.site.cut_uplink(OUTSIDE))
+    cloud.settle(
+        lambda state: all("public" in it.silent for it in state.paths.values()) and "no next hop" in remarks(state)
+    )
+    asyncio.run(cloud.site.cut_data(()))
+    after = cloud.settle(lambda state: all("public" in it.responders for it in state.paths.values()))
+    assert after.revision == before.revision, "no host has changed its record"
+    asyncio.run(cloud.site.cut_uplink(first))
+    try:
+        state = cloud.settle(lambda state: gateways(state).get("gw", first) != first)
+        assert f"the uplink public of {first} carries no packets" in remarks(state)
+        cloud.carries()
+    finally:
+        asyncio.run(cloud.site.cut_data(()))
+    cloud.settle(lambda state: gateways(state).get("gw") == first)
+
+
+@pytest.mark.release("scenarios")
+def test_only_the_host_whose_tunnel_link_is_silent_asks_for_its_vms_to_move(cloud):
+    def reporters():
+        with SyncClient(cloud.endpoints, timeout=DEADLINE_S) as client:
+            reports = decode_reports(client.get(CONDITIONS, prefix=True))
+        return [(host, it.subject) for host, sources in reports.items() for it in sources.get("network", ())]
+
+    asyncio.run(cloud.site.cut_data([*both("h2", "h1"), *both("h2", "h3")]))
+    try:
+        assert wait_until(reporters, "a condition") == [("h2", "br-int")]
+        wait_until(lambda: "h2 reaches no other host" in cloud.enter("status", None).stdout, "the status says so")
+    finally:
+        asyncio.run(cloud.site.cut_data(()))
+    wait_until(lambda: not reporters(), "the condition ends")
+    cloud.carries()
+
+
+@pytest.mark.release("scenarios")
+def test_a_network_carries_jumbo_frames_once_all_tunnel_links_do(cloud):
+    def has_arrived():
+        cloud.on("a", "bash", "-c", "head -c 8900 /dev/zero >/dev/udp/10.0.1.3/9")
+        return received()
+
+    assert "needs 9000 on the tunnel link of every host" in cloud.enter("set lan --mtu 8942", None).stderr
+    for host in GUESTS:
+        cloud.shell(host, "ip link set eth1 mtu 9000")
+        cloud.site._run(SWITCH, f"ip link set {cloud.site._port(host)}.1 mtu 9000")
+    cloud.settle(lambda state: all(host.mtu == 9000 for host in state.hosts.values()))
+    cloud.enter("set lan --mtu 8942")
+    cloud.enter("group set front-end --allow udp/9")
+    for guest in "ab":
+        cloud.shell(guest, "ip link set eth0 mtu 8942")
+    received = count_packets(cloud, "b", "udp dport 9")
+    wait_until(has_arrived, "a jumbo frame arrives")
+    for guest in "ab":
+        cloud.shell(guest, "ip link set eth0 mtu 1442")
+    cloud.enter("set lan --mtu 1442")
 
 
 def test_hosts_that_lost_their_disks_can_be_replaced(cloud):

@@ -164,6 +164,18 @@ def test_a_dead_uplink_concerns_only_the_vms_on_its_bridge():
     assert plan_failover(cluster.inventory, "h3")["lan"].host == "h2"
 
 
+def test_a_dead_tunnel_link_moves_only_the_vms_on_ovn():
+    cluster = Hosts()
+    for host in HOSTS:
+        cluster.register(host, ovn=True)
+    cluster.launch("lan", segment="ovn:lan:10.0.0.2/24", prefer_hosts=("h1",))
+    cluster.settle()
+    assert cluster.where() == {"web": "running h1", "lan": "running h1"}
+    cluster.report("h1", replace(UPLINK, subject="br-int"), source="network")
+    cluster.run_for(20)
+    assert (cluster.owner("web").host, cluster.owner("lan").host) == ("h1", "h2")
+
+
 def test_hosts_that_cannot_start_guests_offer_no_failover_capacity():
     cluster = Hosts()
     cluster.report("h2", QEMU)

@@ -4,15 +4,20 @@ A whole cluster misses its deadlines there, so the program drives the components
 northbound rows, and one guest's TAP interfaces, command line and confinement. Each name is a network namespace::
 
     guest eth0 - br-int = Geneve = br-int in `h2` - port in `peer`
-                   `- router with NAT - uplink - `outside`
+                   |- router with NAT - uplink - `outside`
+                   `- port in `client`, which is being handed over, and reaches `peer` through a load balancer
     guest eth1 - VLAN 20 of br0 - trunk - VLANs 20 and 30 in `switch`
 """
 
 import asyncio
+import contextlib
+import ctypes
 import hashlib
 import json
 import os
 import re
+import socket
+import struct
 import subprocess
 import sys
 import time
@@ -25,12 +30,15 @@ from plasmacloud.client import KeyValue
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.nics import derived_mac, port_interface
 from plasmacloud.common.network_model.state import NetworkState
-from plasmacloud.common.network_model.topology import Network, Port, Router, SecurityGroup, Topology
+from plasmacloud.common.network_model.topology import LoadBalancer, Network, Port, Router, SecurityGroup, Topology
 from plasmacloud.prismnet.chassis import Chassis
 from plasmacloud.prismnet.config import SCHEMAS, HostConfig, environment
+from plasmacloud.prismnet.conntrack import open_connections
 from plasmacloud.prismnet.controller import read_northbound
 from plasmacloud.prismnet.jsonrpc import JsonRpc, OvnError
+from plasmacloud.prismnet.port_zones import PortZones
 from plasmacloud.prismnet.preflight import kernel_has_switch
+from plasmacloud.prismnet.probe_sockets import ArpSocket, PingSocket
 from plasmacloud.vmc.host.agent.bridge_nics import create_tap, remove_unused_taps, tap_features
 from plasmacloud.vmc.host.data_dir import file_stem, run_stem
 from plasmacloud.vmc.host.qemu.command_line import Program, qemu_command
@@ -59,16 +67,20 @@ TOPOLOGY = Topology(
     network={"lan": Network("10.0.0.0/24", backend="ovn", subnet6="fd00:1::/64")},
     router={"gw": Router(("lan",), address="192.0.2.10/24", via="192.0.2.1")},
     group={"web": SecurityGroup(members=("web",), allow=("tcp/80",))},
-    port={"peer": Port("lan", "h2", "10.0.0.9")},
+    port={"peer": Port("lan", "h2", "10.0.0.9"), "client": Port("lan", "h1", "10.0.0.8")},
+    balancer={"db": LoadBalancer("10.0.0.50", 5432, ("peer",), member_port=7000)},
 )
+CLIENT = port_interface("client")
 WIRING = f"""
-for name in h2 peer outside switch; do ip netns add $name; done
+for name in h2 peer client outside switch; do ip netns add $name; done
 ip link add underlay up type veth peer name underlay netns h2
 ip address add 10.1.0.1/24 dev underlay
 ip -n h2 address add 10.1.0.2/24 dev underlay; ip -n h2 link set underlay up
 ip -n h2 link add {port_interface("peer")} type veth peer name eth0 netns peer
 ip -n peer link set eth0 address {derived_mac("10.0.0.9")} mtu 1442 up; ip -n peer address add 10.0.0.9/24 dev eth0
 ip -n peer address add fd00:1::9/64 dev eth0 nodad
+ip link add {CLIENT} type veth peer name eth0 netns client
+ip -n client link set eth0 address {derived_mac("10.0.0.8")} mtu 1442 up; ip -n client address add 10.0.0.8/24 dev eth0
 ip link add uplink type veth peer name eth0 netns outside
 ip -n outside link set eth0 up; ip -n outside address add 192.0.2.1/24 dev eth0
 ip link add br0 up type bridge vlan_filtering 1
@@ -117,6 +129,7 @@ async def start_central():
     vm = records.VmSummary(SPEC.uuid, SPEC.segment, host="h1")
     stored = {records.TOPOLOGY: TOPOLOGY, records.VMS + SPEC.name: vm, records.OWNERS + SPEC.name: vm}
     stored[records.HOSTS + "h1"] = records.Host("10.1.0.1", "10.1.0.1", ("public",))
+    stored[f"{records.MOVING}{CLIENT}/h2"] = ""
     view = {key: KeyValue(key.encode(), msgspec.json.encode(it), EPOCH, EPOCH, 1, 0) for key, it in stored.items()}
     database = JsonRpc(CENTRAL / "nb.sock")
     transaction = (await read_northbound(database)).transaction(NetworkState(view), EPOCH)
@@ -226,6 +239,56 @@ async def observe_networks(guest):
     observe("bridge address", shell("cat /sys/class/net/br0/address"))
 
 
+def socket_in(namespace):
+    with open("/proc/thread-self/ns/net") as home, open(f"/run/netns/{namespace}") as there:
+        ctypes.CDLL(None).setns(there.fileno(), 0)
+        made = socket.socket()
+        ctypes.CDLL(None).setns(home.fileno(), 0)
+    made.settimeout(120)
+    return made
+
+
+def receive(connection, timeout_s=120):
+    connection.settimeout(timeout_s)
+    try:
+        return connection.recv(100).decode()
+    except OSError as error:
+        return type(error).__name__
+
+
+async def observe_handover():
+    """Lose a balanced connection's entry, as a migration does, and restore it after the member has sent more."""
+    (listener := socket_in("peer")).bind(("", 7000))
+    listener.listen()
+    await until(lambda: shell("ovn-sbctl --db=unix:/central/sb.sock find service_monitor status=online"))
+    client = await until(lambda: not (it := socket_in("client")).connect_ex(("10.0.0.50", 5432)) and it)
+    member, zones = listener.accept()[0], PortZones(Path("/ovn1"))
+    connections, zone = open_connections(await zones.read(CLIENT)), await zones._zone(CLIENT)
+    appctl = "ovs-appctl -t /ovn1/vswitchd.ctl dpctl/{}-conntrack {} zone=" + str(zone)
+    shell(appctl.format("flush", ""))
+    member.send(b"early")
+    before = receive(client, 2)
+    await zones.install(CLIENT, [each._replace(reply=each.reply._replace(source="10.0.0.7")) for each in connections])
+    await zones.install(CLIENT, [*connections])
+    after = receive(client)
+    client.send(b"reply")
+    reply = receive(member)
+    observe("entry", shell(appctl.format("dump", "-s")))
+    member.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    member.close()
+    observe("accepts resets", shell("cat /proc/sys/net/netfilter/nf_conntrack_tcp_ignore_invalid_rst"))
+    observe("handover", [before, after, reply, receive(client, 30)])
+
+
+async def observe_probes():
+    responders = []
+    for probes, target in ((ArpSocket("uplink"), "192.0.2.1"), (PingSocket("10.1.0.1"), "10.1.0.2")):
+        with contextlib.closing(probes):
+            probes.probe([target], works_elsewhere=True)
+            responders.append(await until(lambda probes=probes, target=target: probes.responder([target])))
+    observe("responders", responders)
+
+
 def vhost_wakeups(pid):
     """Return how often each of a QEMU's vhost threads has run."""
     statuses = shell(f"cat $(grep -slx 'Name:.vhost-{pid}' /proc/[0-9]*/task/*/status) /dev/null")
@@ -238,6 +301,8 @@ async def main():
     print(f"{time.monotonic():.0f} s: starting the switches", flush=True)
     shell(f"ip netns exec h2 {sys.executable} {__file__} h2 >&2")
     await run_chassis(1, {"public": "uplink"})
+    await observe_probes()
+    await observe_handover()
     taps = tap_features(SPEC, "kvm")
     create_tap(HOST / "vms", SPEC, taps)
     await run_chassis(1, {"public": "uplink"})

@@ -5,6 +5,7 @@ One emulated machine without a NIC runs `real_kernel_program` for several minute
 
 import hashlib
 import json
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -79,6 +80,16 @@ def test_ovn_on_the_kernel_datapath_serves_dhcp_tunnels_nat_and_security_groups(
 
 def test_the_kernel_datapath_carries_ipv6_and_drops_a_forged_router_advertisement(observed: dict) -> None:
     assert (observed["ipv6"], observed["ipv6 routers"]) == (INTACT, "via fe80::850:aff:fe00:1")
+
+
+def test_the_kernel_datapath_takes_over_a_balanced_connection_and_still_passes_its_reset(observed: dict) -> None:
+    assert observed["handover"] == ["TimeoutError", "early", "reply", "ConnectionResetError"]
+    assert observed["accepts resets"] == "1", "otherwise that depends on the sequence number"
+    assert int(re.search(r"dport=5432.*timeout=(\d+)", observed["entry"])[1]) > 3600, "it may stay idle"
+
+
+def test_the_kernel_datapath_lets_the_probes_of_uplinks_and_tunnels_see_their_answers(observed: dict) -> None:
+    assert observed["responders"] == ["192.0.2.1", "10.1.0.2"]
 
 
 def test_a_nic_reaches_only_its_tagged_vlan_and_leaves_the_bridge_its_address(observed: dict) -> None:

@@ -49,8 +49,8 @@ KINDS: Final = {
             Field("subnet", "CIDR", "Address range; addresses at both ends are reserved.", required=True),
             Field("subnet6", "CIDR", "An IPv6 /64, which needs a router. '' removes it."),
             Field("backend", "ovn|socket", "Default: ovn if any host runs OVN."),
-            Field("dns", "ADDRESS", "DNS server for names other than VM names.", many="dns"),
-            Field("mtu", "BYTES", "58 bytes less than the MTU between hosts. Default: 1442."),
+            Field("dns", "ADDRESS", "DNS server for names other than VM names. Default: inherited.", many="dns"),
+            Field("mtu", "BYTES", "At most 58 bytes less than the MTU between hosts. Default: 1442."),
         ),
     ),
     "router": Kind(

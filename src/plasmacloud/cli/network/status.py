@@ -18,7 +18,7 @@ def status(settings: CloudSettings) -> None:
     """Show OVN's processes, quorum and lag.
 
     The exit code is 0 only if the networks are healthy and can survive the loss of any one host. ↻ counts the crashes
-    and hangs of a process.
+    and hangs of a process. Notes, such as those on a project's resources, do not affect the exit code.
     """
     state = NetworkState(settings.run(lambda cloud: cloud.state("networks")).view)
     judged = health.judge_networks(state)
@@ -30,12 +30,13 @@ def status(settings: CloudSettings) -> None:
     if settings.output != "table":
         facts = {
             "databases": databases,
+            "balancers": health.balancer_health(state) if judged.serving else {},
             "revision": state.revision,
             "hosts": dict.fromkeys(state.hosts) | state.statuses,
         }
         emit(msgspec.json.decode(msgspec.json.encode(msgspec.structs.asdict(judged) | facts)), settings.output)
     else:
-        click.echo("\n  ".join((judged.sentence, *judged.problems[1:])))
+        click.echo("\n  ".join((judged.sentence, *judged.problems[1:], *(f"note: {it}" for it in judged.remarks))))
         if state.hosts:
             table([column.upper() for column in health.HOST_COLUMNS], health.host_rows(state))
             for name, it in databases.items():

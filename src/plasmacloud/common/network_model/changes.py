@@ -33,7 +33,7 @@ from plasmacloud.common.network_model.lockout import lockouts
 from plasmacloud.common.network_model.projects import check_share, check_size, uplink_addresses, with_full_references
 from plasmacloud.common.network_model.references import without_members
 from plasmacloud.common.network_model.state import NetworkState, read_state, trial_key
-from plasmacloud.common.network_model.topology import KINDS, Topology, differences
+from plasmacloud.common.network_model.topology import ETHERNET_MTU, KINDS, Topology, differences
 from plasmacloud.common.network_model.validation import checked, members_named
 from plasmacloud.control.cluster_level import require
 from plasmacloud.control.record_rewrite import rewrite
@@ -80,6 +80,8 @@ async def change(
         wanted, made = await asyncio.to_thread(_evaluate, state, wanted)
         if _has_typed_rules(wanted) and not _has_typed_rules(state.topology):
             await require(client, "icmp-type-and-esp-rules")
+        if _has_jumbo_frames(wanted) and not _has_jumbo_frames(state.topology):
+            await require(client, "jumbo-frames")
         txn, tried = unchanged(state), bool(made.lockouts and trial_s)
         incarnations, recording = await _incarnations(client, state.topology, wanted, projects, on_trial=tried)
         extra = also(incarnations) if callable(also) else also or Txn()
@@ -111,6 +113,10 @@ def _evaluate(state: NetworkState, wanted: Topology) -> tuple[Topology, Change]:
     return wanted, Change(
         differences(state.topology, wanted), lockouts(state, after), [*_remarks(state.topology, after)]
     )
+
+
+def _has_jumbo_frames(topology: Topology) -> bool:
+    return any(network.mtu > ETHERNET_MTU for network in topology.network.values())
 
 
 def _has_typed_rules(topology: Topology) -> bool:

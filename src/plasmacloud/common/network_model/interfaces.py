@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 _SIOCGIFFLAGS, _IFF_RUNNING = 0x8913, 0x40
-_SIOCGIFADDR, _SIOCETHTOOL = 0x8915, 0x8946
+_SIOCGIFADDR, _SIOCGIFMTU, _SIOCETHTOOL = 0x8915, 0x8921, 0x8946
 _ETHTOOL_STXCSUM, _ETHTOOL_SGRO = 0x17, 0x2C
 _SHIELD: Final = (("ipv4", "rp_filter", "1"), ("ipv4", "arp_ignore", "8"), ("ipv6", "disable_ipv6", "1"))
 
@@ -41,6 +41,14 @@ def address_on(name: str) -> str:
         return socket.inet_ntoa(_ask(name, _SIOCGIFADDR)[20:24])
     except OSError:
         return ""
+
+
+def mtu_of(name: str) -> int:
+    """Return the interface's MTU, or 0 if it does not exist."""
+    try:
+        return int(struct.unpack_from("i", _ask(name, _SIOCGIFMTU), 16)[0])
+    except OSError:
+        return 0
 
 
 def shield_host(name: str) -> None:

@@ -9,6 +9,9 @@
     /plasmacloud/vnet/v1/central      `Central`     hosts: which of them run OVN's databases
     /plasmacloud/vnet/v1/hosts/HOST   `Host`        the host; remains while the host is down
     /plasmacloud/vnet/v1/status/HOST  `HostStatus`  the host, on a lease
+    /plasmacloud/vnet/v1/paths/HOST   `PathReport`  the host, on a lease
+    /plasmacloud/vnet/v1/moving/INTERFACE/HOST      the source of a migration, on a lease, until the target has all of
+                                                    the VM's tracked connections
 
 The prefix sorts next to the VM prefix, so one watch covers both and nothing else.
 """
@@ -26,6 +29,10 @@ ALLOCATION: Final = PREFIX + "allocation"
 CENTRAL: Final = PREFIX + "central"
 HOSTS: Final = PREFIX + "hosts/"
 STATUS: Final = PREFIX + "status/"
+PATHS: Final = PREFIX + "paths/"
+MOVING: Final = PREFIX + "moving/"
+CONNECTIONS: Final = "/plasmacloud/vnet/volatile/connections/"
+"""The batches of `prismnet.handover`, by target host and interface. They lie outside the range that others watch."""
 VMS: Final = "/plasmacloud/vmc/v1/vms/"
 OWNERS: Final = "/plasmacloud/vmc/v1/owners/"
 
@@ -33,6 +40,8 @@ DATABASES: Final = {"nb": "OVN_Northbound", "sb": "OVN_Southbound"}
 CLIENT_PORTS: Final = {"nb": 6641, "sb": 6642}
 RAFT_PORTS: Final = {"nb": 6643, "sb": 6644}
 VOTERS: Final = 3
+TUNNELS: Final = "tunnel network"
+"""The name of the path that carries the tunnels. The other paths are named after their uplinks."""
 
 
 class Voter(msgspec.Struct, frozen=True):
@@ -59,13 +68,32 @@ class Central(msgspec.Struct, frozen=True):
 
 
 class Host(msgspec.Struct, frozen=True):
-    """A host that runs OVN. ``uplinks`` lists only those whose link is up."""
+    """A host that runs OVN.
+
+    ``uplinks`` lists only those that work. The ``failed_uplinks`` have no carrier, or do not reach a next hop that
+    answers other hosts. ``mtu`` is that of its tunnel link, or 0 if it is unknown.
+    """
 
     address: str
     tunnel_address: str
     uplinks: tuple[str, ...] = ()
     projects: bool = True  # a constant that only API clients read
     zone: str = ""
+    failed_uplinks: tuple[str, ...] = ()
+    mtu: int = 0
+    name_servers: tuple[str, ...] = ()
+
+
+class PathReport(msgspec.Struct, frozen=True):
+    """What a live host's probes find. A path that has nothing to probe is not mentioned.
+
+    ``responders``: for each path that has just carried a packet, the address that answered. ``silent``: the paths on
+    which nothing has answered for seconds. ``isolated``: its tunnel link has failed, while other hosts' links work.
+    """
+
+    responders: dict[str, str] = {}
+    silent: tuple[str, ...] = ()
+    isolated: bool = False
 
 
 class ProcessStatus(msgspec.Struct, frozen=True):
@@ -86,7 +114,8 @@ class HostStatus(msgspec.Struct, frozen=True):
     that do not answer BFD. ``gateways``: the active gateway host of each router, reported by the southbound leader.
     ``incarnation`` identifies one run of the reporting process; `plasma server` needs it to consider the role ready.
     ``guard_problem``: why it cannot filter forged router advertisements. ``schemas``: the schema version of each
-    database in the OVN that the host has installed.
+    database in the OVN that the host has installed. ``failed_checks``: for each member of a load balancer, the services
+    (such as ``tcp/80``) whose health check fails, reported by the southbound leader.
     """
 
     pieces: dict[str, ProcessStatus]
@@ -96,6 +125,7 @@ class HostStatus(msgspec.Struct, frozen=True):
     incarnation: str = ""
     guard_problem: str = ""
     schemas: dict[str, str] = {}
+    failed_checks: dict[str, list[str]] | None = None
 
 
 class VmSummary(msgspec.Struct, frozen=True):

@@ -14,7 +14,7 @@ from plasmacloud.common.http_api import problems
 from plasmacloud.common.http_api.problems import Problem, answer_refusals, refusals
 from plasmacloud.common.network_model.changes import TRIAL_S, Change, change, end_trial
 from plasmacloud.common.network_model.errors import InvalidNetwork, UnknownName
-from plasmacloud.common.network_model.health import NetworkHealth, judge_networks
+from plasmacloud.common.network_model.health import MemberHealth, NetworkHealth, balancer_health, judge_networks
 from plasmacloud.common.network_model.records import HostStatus
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import KINDS, Topology
@@ -57,6 +57,7 @@ class TopologyStatus(msgspec.Struct, frozen=True):
     health: NetworkHealth
     on_trial: bool
     hosts: dict[str, HostStatus]
+    balancers: dict[str, dict[str, MemberHealth]] = {}
 
 
 async def _visible(client: Client, scope: Scope, project: str = "") -> NetworkState:
@@ -105,9 +106,11 @@ class TopologyRoutes(Controller):
 
     @get("/status", summary="Get the status of OVN on each host", **_READ_ANY)
     async def get_topology_status(self, client: Client, scope: Scope) -> TopologyStatus:
-        """Return the network health and each live host's report."""
+        """Return the network health, each live host's report, and the state of each load balancer's members."""
         state = await _visible(client, scope)
-        return TopologyStatus(judge_networks(state), state.on_trial, state.statuses)
+        health = judge_networks(state)
+        balancers = balancer_health(state) if health.serving else {}
+        return TopologyStatus(health, state.on_trial, state.statuses, balancers)
 
     @get("/trace", summary="Explain why a packet is delivered or dropped", **_READ_ANY)
     async def trace_packet(

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
 from ipaddress import IPv4Network, IPv6Network
+from statistics import mode
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
@@ -12,12 +13,12 @@ from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model import nics, records
 from plasmacloud.common.network_model.errors import NetworkError
-from plasmacloud.common.network_model.records import Central, Host, HostStatus, VmSummary
+from plasmacloud.common.network_model.records import Central, Host, HostStatus, PathReport, VmSummary
 from plasmacloud.common.network_model.rules import ANYWHERE, ANYWHERE6, LINK_LOCAL, Direction, Rule
 from plasmacloud.common.network_model.topology import Topology
 
 T = TypeVar("T")
-WANTED: Final = (records.TOPOLOGY, records.TRIAL, records.HOSTS, records.VMS, records.OWNERS)
+WANTED: Final = (records.TOPOLOGY, records.TRIAL, records.HOSTS, records.MOVING, records.VMS, records.OWNERS)
 """The keys from which OVN's northbound database is derived."""
 
 
@@ -101,6 +102,33 @@ class NetworkState:
     def statuses(self) -> dict[str, HostStatus]:
         """The reports of the live hosts."""
         return dict(self._all(records.STATUS, HostStatus))
+
+    @cached_property
+    def paths(self) -> dict[str, PathReport]:
+        """The results of the live hosts' probes."""
+        return dict(self._all(records.PATHS, PathReport))
+
+    @cached_property
+    def moving(self) -> set[str]:
+        """The interfaces whose tracked connections are being handed over to another host."""
+        return {key.split("/")[-2] for key in self.view if key.startswith(records.MOVING)}
+
+    def name_servers(self, network: str) -> tuple[str, ...]:
+        """Return the servers that resolve a network's other names than those of VMs.
+
+        A network without its own uses those of another network on its router. Failing that, it uses those of most
+        hosts, if its router has a way out.
+        """
+        topology = self.topology
+        for each in (network, *topology.reachable_from(network)):
+            if servers := topology.network[each].dns:
+                return servers
+        router = topology.router.get(topology.router_of(network))
+        return self._usual_name_servers if router and router.via else ()
+
+    @cached_property
+    def _usual_name_servers(self) -> tuple[str, ...]:
+        return mode(sorted(host.name_servers for host in self.hosts.values() if host.name_servers) or [()])
 
     @cached_property
     def vms(self) -> dict[str, VmSummary]:
@@ -235,6 +263,7 @@ class _ProjectState(NetworkState):
         self.topology = whole.topology.of_project(project) if proposed is None else proposed
         self.trials = [each for each in whole.trials if each == project]
         self.hosts, self.vms, self._placed = whole.hosts, whole.vms, whole._placed
+        self.statuses, self.moving = whole.statuses, whole.moving
         self.segments = [(vm, segment) for vm, segment in whole.segments if _project_of_segment(segment) == project]
 
     def with_topology(self, proposed: Topology) -> NetworkState:

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from plasmacloud.common.network_model.health import gateways
+from plasmacloud.common.network_model.health import balancer_health, gateways
 from plasmacloud.common.network_model.state import NetworkState
 
 
@@ -18,7 +18,7 @@ class Table(NamedTuple):
 
 def topology_tables(state: NetworkState) -> dict[str, Table]:
     """Return one table per kind of resource. Raises `NetworkError` if the topology cannot be decoded."""
-    topology, active = state.topology, gateways(state)
+    topology, active, checked = state.topology, gateways(state), balancer_health(state)
     used = Counter(member.network for member in state.members.values())
 
     def named(members: Iterable[str]) -> str:
@@ -52,7 +52,12 @@ def topology_tables(state: NetworkState) -> dict[str, Table]:
     )
     floating = ([name, it.address, named([it.to])] for name, it in topology.floating.items())
     balancers = (
-        [name, it.address, f"{it.protocol}/{it.port} to {it.member_port or it.port}", named(it.members)]
+        [
+            name,
+            it.address,
+            f"{it.protocol}/{it.port} to {it.member_port or it.port}",
+            ", ".join(f"{member} ({health})" for member, health in checked[name].items()),
+        ]
         for name, it in topology.balancer.items()
     )
     ports = (

@@ -14,6 +14,9 @@ from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.network_model.errors import UnknownName
 from plasmacloud.common.network_model.subnet_index import SubnetIndex
 
+ETHERNET_MTU: Final = 1500
+MAX_MTU: Final = 9000
+TUNNEL_OVERHEAD: Final = 58
 PortNumber = Annotated[int, msgspec.Meta(ge=1, le=65535)]
 _subnet = lru_cache(maxsize=4096)(IPv4Network)
 _subnet6 = lru_cache(maxsize=4096)(IPv6Network)
@@ -30,7 +33,7 @@ class Network(Described, frozen=True):
     subnet: str
     backend: Literal["auto", "ovn", "socket"] = "auto"
     dns: tuple[str, ...] = ()
-    mtu: Annotated[int, msgspec.Meta(ge=576, le=1500)] = 1442
+    mtu: Annotated[int, msgspec.Meta(ge=576, le=MAX_MTU)] = 1442
     """With OVN, this must be 58 bytes less than the MTU between hosts, to leave space for Geneve."""
     subnet6: str = ""
     """An IPv6 /64. It takes effect while the network has a router, which sends the router advertisements."""
@@ -98,6 +101,11 @@ class LoadBalancer(Described, frozen=True):
     members: tuple[str, ...] = ()
     member_port: PortNumber | None = None
     protocol: Literal["tcp", "udp"] = "tcp"
+
+    @property
+    def service(self) -> str:
+        """What the members serve, and what their health checks test, such as ``tcp/80``."""
+        return f"{self.protocol}/{self.member_port or self.port}"
 
 
 class Port(Described, frozen=True):

@@ -9,7 +9,7 @@ import msgspec
 from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model.errors import InvalidNetwork, UnknownName
-from plasmacloud.common.network_model.health import problems_of_host
+from plasmacloud.common.network_model.health import member_health, problems_of_host
 from plasmacloud.common.network_model.rules import ANYWHERE, Direction, parse_rule
 from plasmacloud.common.network_model.state import NetworkState
 
@@ -146,7 +146,7 @@ def _uplink(state: NetworkState, name: str, external: str) -> Step:
     if not (router.via6 if is_ipv6 else router.via) and ip_address(external) not in outside.network:
         return Step(False, f"the router {name} has no route beyond {outside.network}: set --via{'6' * is_ipv6}")
     if not any(router.uplink in host.uplinks for host in state.hosts.values()):
-        return Step(False, f"no host has the uplink {router.uplink}")
+        return Step(False, f"no host has the uplink {router.uplink} in working order")
     return Step(True, f"the router {name} forwards to the uplink {router.uplink}")
 
 
@@ -169,6 +169,12 @@ def _arrival(state: NetworkState, packet: Packet) -> Iterator[Step]:
         router, members = state.behind(to, floating if balancer is None else balancer.members)
         members = {name: member for name, member in members.items() if member.hosts}
         yield Step(bool(members), f"{to} forwards to {', '.join(members) or 'no running member on this port'}")
+        if balancer is not None:
+            health = member_health(state, balancer)
+            if failing := [name for name in members if not health[name].may_serve]:
+                members = {name: member for name, member in members.items() if name not in failing}
+                left = f"only {', '.join(members)}" if members else "no member"
+                yield Step(bool(members), f"the {balancer.service} check fails on {', '.join(failing)}: {left} is used")
         if floating or topology.network_at(packet.source) not in topology.router[router].networks:
             yield _uplink(state, router, _translated(state, packet.source))
             packet = packet._replace(source=_translated(state, packet.source))

@@ -25,7 +25,9 @@ from plasmacloud.common.network_model.projects import check_uplinks, with_full_r
 from plasmacloud.common.network_model.rules import Rule, normalized, parse_rule
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import (
+    ETHERNET_MTU,
     KINDS,
+    TUNNEL_OVERHEAD,
     Described,
     FloatingAddress,
     LoadBalancer,
@@ -74,6 +76,7 @@ def _checked_project(state: NetworkState, wanted: Topology) -> Topology:
     _check_subnets(wanted)
     _check_references(wanted)
     check_router_mtus(wanted)
+    _check_mtus(state, wanted)
     _check_shared_addresses(state.topology, wanted)
     _check_vms(state, wanted)
     wanted = _with_addresses(state, wanted)
@@ -181,6 +184,23 @@ def _with_backends(state: NetworkState, wanted: Topology) -> Topology:
             raise NetworkError(f"network {name}: IPv6, name servers and an MTU need OVN", hint=_NEEDS_OVN)
         networks[name] = replace(network, backend=backend, subnet=str(network.addresses))
     return replace(wanted, network=networks)
+
+
+def hosts_below_mtu(state: NetworkState, network: Network) -> list[str]:
+    """Return the hosts whose tunnel links are too small for a network with jumbo frames."""
+    needed = network.mtu + TUNNEL_OVERHEAD if network.mtu > ETHERNET_MTU else 0
+    return sorted(name for name, host in state.hosts.items() if host.mtu < needed)
+
+
+def _check_mtus(state: NetworkState, wanted: Topology) -> None:
+    for name, network in wanted.network.items():
+        before = state.topology.network.get(name)
+        if (before is None or before.mtu < network.mtu) and (small := hosts_below_mtu(state, network)):
+            raise NetworkError(
+                f"network {name}: an MTU of {network.mtu} needs {network.mtu + TUNNEL_OVERHEAD} on the tunnel link "
+                f"of every host, but {small[0]} has {state.hosts[small[0]].mtu or 'not reported its MTU'}",
+                hint="raise the MTU of those links and their switches, or choose a smaller one",
+            )
 
 
 def _check_subnets(wanted: Topology) -> None:

@@ -8,7 +8,7 @@ from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.common.authorization.records import EVERYWHERE
 from plasmacloud.common.network_model import records
-from plasmacloud.common.network_model.records import HostStatus
+from plasmacloud.common.network_model.records import HostStatus, PathReport
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Topology
 
@@ -32,7 +32,11 @@ def visible_network_record(key: str, value: bytes, actor: Actor, project: str | 
         if key.startswith(records.STATUS):
             status = msgspec.json.decode(value, type=HostStatus)
             gateways = {router: host for router, host in status.gateways.items() if sees(router)}
-            return msgspec.json.encode(msgspec.structs.replace(status, gateways=gateways))
+            checks = status.failed_checks and {name: it for name, it in status.failed_checks.items() if sees(name)}
+            return msgspec.json.encode(msgspec.structs.replace(status, gateways=gateways, failed_checks=checks))
+        if key.startswith(records.PATHS) and not actor.may_in("network.read", EVERYWHERE):
+            report = msgspec.json.decode(value, type=PathReport)  # A next hop may belong to another project's router.
+            return msgspec.json.encode(msgspec.structs.replace(report, responders=dict.fromkeys(report.responders, "")))
     except (msgspec.MsgspecError, UnicodeError):
         return value if actor.may_in("network.read", EVERYWHERE) else None
     return value

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.common.network_model.errors import NetworkError
-from plasmacloud.common.network_model.health import HOST_COLUMNS, host_rows, judge_networks
+from plasmacloud.common.network_model.health import HOST_COLUMNS, host_rows, judge_networks, remarks_on_resources
 from plasmacloud.common.network_model.tables import Table, topology_tables
 from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.forms.catalog import FORMS, actions, button
@@ -23,15 +23,17 @@ def networks_page(scene: PageContext) -> Page:
     vms = [vm for vm in scene.snapshot.inventory.vms.values() if vm.spec is not None and scene.selects(vm.name)]
     nics = sorted((nic.network, vm.name, nic.address or "–", nic.mac, nic.state) for vm in vms for nic in list_nics(vm))
     said = f"{len({nic[1] for nic in nics})} of {len(vms)} VMs are on a network"
-    level, remarks, panels = Level.PASS, [], []
+    level, notes, panels = Level.PASS, list[str](), []
     with contextlib.suppress(NetworkError):  # the banner shows this error
         panels += [_resources(scene, kind, table) for kind, table in topology_tables(state).items()]
+        notes += remarks_on_resources(state)
     if scene.sees_cluster:
         health = scene.hidden.redact(judge_networks(state))
-        said = health.sentence.removeprefix("Networks: ") if state.hosts or not health.safe else said
-        level = Level.PASS if health.safe else Level.WARN if health.serving else Level.FAIL
-        remarks = [el("p", components.check(each, holds=False), class_="why") for each in health.problems[1:]]
+        said = health.sentence.removeprefix("Networks: ") if state.hosts or notes or not health.safe else said
+        notes = [*health.problems[1:], *health.remarks]
+        level = Level.PASS if health.safe and not notes else Level.WARN if health.serving else Level.FAIL
         panels += [components.listing("OVN on the hosts", HOST_COLUMNS, scene.hidden.redact(host_rows(state)))]
+    remarks = [el("p", components.check(each, holds=False), class_="why") for each in notes]
     return Page(
         title="Networks",
         at="/networks",

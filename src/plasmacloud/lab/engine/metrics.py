@@ -29,6 +29,7 @@ _WORDS = {
     "failover_term_ms": "log line, SIGTERM",
     "failover_kill_ms": "log line, SIGKILL",
     "gateway_ms": "gateway failover",
+    "uplink_ms": "silent uplink replaced",
     "change_ms": "new rule effective",
     "interruption_ms": "interruption",
     "own_host_ms": "VMs of that host",

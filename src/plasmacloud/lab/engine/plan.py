@@ -327,7 +327,7 @@ COMPLETE = Preset(
         "vm-migration-faults": 14,
         "vm-lifecycle": 12,
         "iam-failover": 11,
-        "prismnet-processes": 10,
+        **dict.fromkeys(("prismnet-processes", "prismnet-migration"), 10),
         "leader-kill": 20,
         "vm-power-cut": 10,
         "vm-switch-reboot": 5,

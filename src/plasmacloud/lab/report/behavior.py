@@ -135,9 +135,7 @@ COMPONENTS: Final = (
         "are not applied, so a VM that starts or migrates has no network. NAT connections may break when their gateway "
         "fails.\n\n"
         "**What to do**: restart the host. If it is permanently lost, run `plasma network remove-host`; if two hosts "
-        "are, run `plasma network rebuild`. [More](failure-behaviour.md)\n\n"
-        "Without KVM, QEMU 7.2 pauses a migrating guest while it copies the memory, so `prismnet-migration` can fail. "
-        "QEMU 10 copies a running guest.",
+        "are, run `plasma network rebuild`. [More](failure-behaviour.md)",
     ),
     Component(
         "IAM",

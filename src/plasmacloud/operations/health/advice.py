@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.common.network_model.health import judge_networks
 from plasmacloud.control.conditions import Effect
 from plasmacloud.control.silence import PAUSED, RESUME_COMMAND
 from plasmacloud.flaredb.health import judge_metrics
@@ -132,6 +133,14 @@ def _of_services(snapshot: Snapshot) -> Iterator[Advice]:
             command=f"plasma {name} status",
             down=not serving,
             runbook="service-degraded",
+        )
+    for remark in judge_networks(snapshot.networks).remarks[:1]:
+        yield Advice(
+            subject=_SERVICES["network"],
+            says=f"needs attention: {remark}",
+            command="plasma network status",
+            runbook="service-degraded",
+            optional=True,
         )
     for bucket, problem in list(summary_in(snapshot.objects.view).problems.items())[:_SAID]:
         yield Advice(

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence, Set
 import msgspec
 
 from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.common.network_model.health import needed_uplinks
 from plasmacloud.common.network_model.records import DATABASES, STATUS
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.flaredb.records import Region, RegionMap, store_of
@@ -159,7 +160,7 @@ def _metrics_problems(regions: RegionMap, lost: Set[str]) -> Iterator[str]:
 
 def _network_problems(state: NetworkState, lost: Set[str]) -> Iterator[str]:
     try:
-        voters, hosts, routers = state.central.voters, state.hosts, state.topology.router
+        voters, hosts, needed = state.central.voters, state.hosts, needed_uplinks(state)
         left = {name: status.pieces for name, status in state.statuses.items() if name not in lost}
     except NetworkError as error:
         yield f"the networks cannot be checked: {error}"
@@ -170,6 +171,5 @@ def _network_problems(state: NetworkState, lost: Set[str]) -> Iterator[str]:
     if voters and votes <= len(voters) // 2:
         yield f"OVN's databases would have no quorum, with {votes} of {len(voters)} votes left"
     uplinks = {uplink for name, host in hosts.items() if name in left for uplink in host.uplinks}
-    for name, router in routers.items():
-        if router.address and router.uplink not in uplinks:
-            yield f"no remaining host has the uplink {router.uplink} of the router {name}"
+    for uplink in sorted(needed.keys() - uplinks):
+        yield f"no remaining host has the uplink {uplink} of the router {needed[uplink]}"

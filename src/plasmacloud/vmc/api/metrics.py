@@ -1,6 +1,7 @@
 """``/metrics``: the state of all VMs, hosts and pools in one scrape, plus this server's request counts."""
 
 import asyncio
+import contextlib
 import time
 from collections import Counter as Count
 from collections.abc import Iterable, Iterator
@@ -17,7 +18,8 @@ from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.common.authorization.guard import actor_of, lists
 from plasmacloud.common.authorization.metrics import render_staleness
 from plasmacloud.common.authorization.verifier import Verifier
-from plasmacloud.common.network_model.health import judge_networks
+from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.common.network_model.health import balancer_health, judge_networks, needed_uplinks
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.control.conditions import Effect
 from plasmacloud.vmc.api.pool_access import PoolAccess
@@ -118,14 +120,32 @@ def cluster_page(losses: MachineLosses, networks: NetworkState, site: SiteState,
     inventory, may_die = losses.inventory, False
     if simulate and any(host.lease for host in inventory.hosts.values()):
         may_die = not any(map(losses.with_state(once_placed(inventory), losses.store).risks, inventory.hosts))
-    what = "1 if the networks can survive the loss of any one host"
-    safe = GaugeMetricFamily("plasma_network_safe", what, judge_networks(networks).safe)
     what = "Space level of a storage server's file system: 0 ok, 1 nearly full, 2 no new replicas, 3 full"
     levels = GaugeMetricFamily(_PREFIX + "drive_space_level", what, labels=["pool", "server", "mount"])
     for server in losses.disks.servers.values():
         for usage in server.file_systems:
             levels.add_metric([server.pool, server.name, usage.mount], usage.level)
-    return _render([*_plane_metrics(inventory, may_die=may_die), safe, levels, *_site_metrics(inventory, site)])
+    plane = _plane_metrics(inventory, may_die=may_die)
+    return _render([*plane, *_network_metrics(networks), levels, *_site_metrics(inventory, site)])
+
+
+def _network_metrics(networks: NetworkState) -> list[Metric]:
+    what = "1 if the networks can survive the loss of any one host"
+    safe = GaugeMetricFamily("plasma_network_safe", what, judge_networks(networks).safe)
+    what = "0 if an uplink that routers use has no carrier on a host, or none of its next hops answers that host"
+    uplinks = GaugeMetricFamily("plasma_network_uplink_up", what, labels=["host", "uplink"])
+    what = "0 if a load balancer's member is absent, is stopped or fails its health check"
+    members = GaugeMetricFamily("plasma_network_balancer_member_up", what, labels=["balancer", "member"])
+    with contextlib.suppress(NetworkError):  # An unreadable topology is not safe.
+        needed = needed_uplinks(networks)
+        for name, host in networks.hosts.items():
+            silent = networks.paths[name].silent if name in networks.paths else ()
+            for uplink in needed.keys() & {*host.uplinks, *host.failed_uplinks}:
+                uplinks.add_metric([name, uplink], uplink in host.uplinks and uplink not in silent)
+        for balancer, states in balancer_health(networks).items():
+            for member, state in states.items():
+                members.add_metric([balancer, member], state.may_serve)
+    return [safe, uplinks, members]
 
 
 def _site_metrics(inventory: Inventory, site: SiteState) -> list[Metric]:

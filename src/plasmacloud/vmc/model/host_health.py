@@ -6,6 +6,8 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.common.network_model.nics import INTEGRATION_BRIDGE, is_on_ovn
+from plasmacloud.control.conditions import UPLINK as UPLINK
 from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.network_names import bridge_of
@@ -18,7 +20,6 @@ HEARTBEAT_SOURCE: Final = "agent"
 
 AGENT: Final = "agent"
 BRIDGE: Final = "bridge"
-UPLINK: Final = "uplink"
 PROBATION: Final = "probation"
 
 PROBATION_AFTER: Final = 3
@@ -68,8 +69,9 @@ def probation(host: str, reason: str) -> Condition:
 
 
 def bridges_used(segment: str, devices: Devices) -> set[str]:
-    """Return the bridges to which a VM is attached."""
-    return {bridge_of(network) for network in (segment, *(nic.network for nic in devices.nics))} - {""}
+    """Return the bridges to which a VM is attached. All OVN networks share one."""
+    networks = (segment, *(nic.network for nic in devices.nics))
+    return {INTEGRATION_BRIDGE if is_on_ovn(network) else bridge_of(network) for network in networks} - {""}
 
 
 def affecting(conditions: Iterable[Condition], bridges: Collection[str], effect: Effect) -> list[Condition]:

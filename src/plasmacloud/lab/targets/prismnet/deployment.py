@@ -119,14 +119,20 @@ class NetworkCloud(LocalCloud):
                 shutil.copyfile(log, self._logs / f"{host}-network-{log.name}")
 
 
-async def settled(client: Client, also: Callable[[NetworkState], object] = lambda _: True) -> NetworkState:
-    """Wait until no problem is reported and every host has applied the configuration. Raises `WaitTimeout`."""
+async def settled(
+    client: Client, also: Callable[[NetworkState], object] = lambda _: True, *, uplinks: bool = False
+) -> NetworkState:
+    """Wait until no problem is reported and every host has applied the configuration. Raises `WaitTimeout`.
+
+    With ``uplinks``, every host's uplink must work too, so that no gateway is about to return.
+    """
     problems = "the store does not respond"
     async for _ in Polling(_SETTLE_S, _POLL_S):
         with contextlib.suppress(ClientError):
             state = await read_state(client)
             behind = [f"{name} is behind" for name, it in state.statuses.items() if it.revision < state.revision]
-            problems = "; ".join((*judge_networks(state).problems, *behind))
+            failed = [f"the uplink of {name} has failed" for name, it in state.hosts.items() if it.failed_uplinks]
+            problems = "; ".join((*judge_networks(state).problems, *behind, *(failed if uplinks else ())))
             if state.hosts and not problems and also(state):
                 return state
     raise WaitTimeout(f"the networks did not settle within {_SETTLE_S:g} s: {problems or 'no host reports a problem'}")

@@ -31,6 +31,8 @@ class NetworkFault(Fault[NetworkRig]):
     stops_changes = False
     """Whether the host cannot apply changes until the fault is undone."""
     stops_store = False
+    stops_uplink = False
+    """Whether the host can no longer be a gateway, although its guests are unaffected."""
 
     def __init__(self, name: str, role: Role) -> None:
         self.name = name
@@ -142,6 +144,25 @@ class CutLink(Cut):
         await rig.site.cut(
             both(rig.victim, max(GUESTS.keys() - {rig.victim}))
         )  # changes go through the first of the other hosts
+
+
+class SilenceUplink(NetworkFault):
+    """Drops all frames on the gateway's uplink, which keeps its carrier, as a switch port without the VLAN does."""
+
+    stops_uplink = True
+
+    def __init__(self) -> None:
+        super().__init__("silent-uplink", "gateway")
+
+    async def begin(self, rig: NetworkRig) -> None:
+        await rig.site.cut_uplink(rig.victim)
+
+    async def proof(self, rig: NetworkRig) -> tuple[bool, str]:
+        frames = await rig.site.stopped_data()
+        return frames > 0, f"nft: {frames} frames from and to the uplink of {rig.victim} were dropped"
+
+    async def undo(self, rig: NetworkRig) -> None:
+        await rig.site.cut_data(())
 
 
 class LoseQuorum(NetworkFault):

@@ -54,12 +54,20 @@ class Site(Machines):
             f'comment "{way.src}>{way.dst}"; '
             for way in ways
         )
+        await self._drop(rules)
+
+    async def cut_uplink(self, host: str) -> None:
+        """Make the switch port of a host's uplink drop all frames but keep its carrier, replacing any earlier cut."""
+        port = f"{self._port(host)}.2"
+        await self._drop("".join(f'{side} "{port}" counter drop comment "{side}"; ' for side in ("iifname", "oifname")))
+
+    async def _drop(self, rules: str) -> None:
         table = f"table bridge {_TABLE}"
         chain = f"chain cut {{ type filter hook forward priority 0; {rules}}}"
         await self._nft("-f", "-", script=f"add {table}\ndelete {table}\n{table} {{ {chain}; }}\n")
 
     async def stopped_data(self) -> int:
-        """Return the number of frames dropped since `cut_data`."""
+        """Return the number of frames dropped since the last cut."""
         return sum(
             each.packets for each in read_counters(await self._nft("-j", "list", "table", "bridge", _TABLE)).values()
         )

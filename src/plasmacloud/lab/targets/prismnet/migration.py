@@ -1,10 +1,13 @@
-"""Live-migrates a Linux guest in a security group between hosts, with three TCP connections that must survive.
+"""Live-migrates a Linux guest in a security group between hosts, with six TCP connections that must survive.
 
-One connection comes from the guest's own network, one from outside through a floating IP, and one is outbound.
+Connections arrive directly, through a floating address, and through an internal and an external load balancer. The
+guest opens one directly, and one to a load balancer with two members.
 """
 
+import asyncio
 import os
 import shutil
+import subprocess
 import time
 from pathlib import Path
 from typing import ClassVar, Final
@@ -13,7 +16,7 @@ import msgspec
 
 from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.state import NetworkState
-from plasmacloud.common.network_model.topology import FloatingAddress, SecurityGroup
+from plasmacloud.common.network_model.topology import FloatingAddress, LoadBalancer, SecurityGroup
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.status_poller import WaitTimeout
@@ -26,6 +29,7 @@ from plasmacloud.lab.targets.prismnet.rig import TOPOLOGY, CloudRig
 from plasmacloud.lab.targets.prismnet.scenarios import NetworkSuite
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.scenarios import find_qemu
+from plasmacloud.lab.targets.vmc.store_records import MoveSeen
 from plasmacloud.verify.events import (
     CaughtUp,
     FaultInjected,
@@ -38,8 +42,14 @@ from plasmacloud.verify.events import (
 
 IMAGE: Final = "PLASMA_LINUX_IMAGE"
 VM: Final = "vm"
-FLOWS: Final = (f"a>{VM}", f"{OUTSIDE}>{VM}", f"{VM}>a")
 _FLOATING: Final = "192.0.2.20"
+_BALANCERS: Final = {
+    "inner": LoadBalancer("10.0.1.100", stream.ECHO_PORT, (VM,)),
+    "outer": LoadBalancer("192.0.2.30", stream.ECHO_PORT, (VM,)),
+    "db": LoadBalancer("10.0.1.101", 5432, ("a", "c"), member_port=7002),
+}
+FLOWS: Final = (f"a>{VM}", f"{OUTSIDE}>{VM}", f"a>inner>{VM}", f"{OUTSIDE}>outer>{VM}", f"{VM}>a", f"{VM}>db")
+_MOVES: Final = f"/plasmacloud/vmc/v1/moves/{VM}/"
 _BOOT_S: Final = 120.0
 _SECOND_NS: Final = 1_000_000_000
 
@@ -52,7 +62,7 @@ def linux_image() -> Path:
 class MigrationRig(CloudRig):
     """A rig whose hosts also run VMs."""
 
-    more = ("a", names.STORAGE)
+    more = ("a", "c", names.STORAGE)
 
     async def plasma(self, *words: str) -> None:
         """Run a `plasma` command. Raises `WaitTimeout` if it fails."""
@@ -63,26 +73,59 @@ class MigrationRig(CloudRig):
             raise WaitTimeout(transcript)
 
     async def start_all(self) -> NetworkState:
-        """Start the hosts and the guest, and wait until all three connections carry traffic."""
+        """Start the hosts and the guest, and wait until all connections carry traffic."""
         (images := self.cloud.data / names.STORAGE / "pool" / "images").mkdir(parents=True)
         shutil.copyfile(linux_image(), images / "linux.raw")
         await self.start_hosts()
         group, floating = SecurityGroup((VM,), (f"tcp/{stream.ECHO_PORT}",)), FloatingAddress(_FLOATING, VM)
-        wanted = msgspec.structs.replace(TOPOLOGY, group={"echo": group}, floating={"echo": floating})
+        wanted = msgspec.structs.replace(
+            TOPOLOGY, group={"echo": group}, floating={"echo": floating}, balancer=_BALANCERS
+        )
         await change(self.client, lambda _: wanted)
         await self.plug("h1")
+        await self.plug("h3")
         self.doing("booting Linux")
         await self.plasma("vm", "launch", "linux", VM, "--memory", "128MiB", "--network", "lan")
         state = await settled(self.client)
-        ends = (("a", state.members[VM].address), (OUTSIDE, _FLOATING), ("a", ""))
-        for flow, (machine, address) in zip(FLOWS, ends, strict=True):
+        inner, outer, db = _BALANCERS.values()
+        ends = (("a", state.members[VM].address), (OUTSIDE, _FLOATING), ("a", inner.address), (OUTSIDE, outer.address))
+        for flow, (machine, address) in zip(FLOWS[:-1], (*ends, ("a", "")), strict=True):
             await self.workload.start(flow, self.site.inside(machine), (stream.__file__, flow, address))
-        if not await self.workload.carry(FLOWS, 0, timeout=_BOOT_S):
+        for member in db.members:
+            program = (stream.__file__, FLOWS[-1], "", str(db.member_port))
+            await self.workload.start(f"db on {member}", self.site.inside(member), program)
+        call = f"until nc {db.address} {db.port} -e cat; do sleep 1; done &"
+        if not (await self.workload.carry(FLOWS[:-1], 0, timeout=_BOOT_S) and await self._type(call, FLOWS[-1])):
             console = (await self.cloud.run("vm", "console", VM, "--log")).output[-500:]
             raise WaitTimeout(
                 f"only the guest connections {[*self.workload.heard_ns]} carry traffic; console output: {console}"
             )
         return state
+
+    async def _type(self, line: str, flow: str) -> bool:
+        """Enter a command on the guest's console, and return whether a flow then carries traffic."""
+        words, environment = self.cloud.command("vm", "console", VM)
+        console = await asyncio.create_subprocess_exec(
+            *words,
+            env=os.environ | environment,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+        )
+        assert console.stdin is not None
+        try:
+            console.stdin.write(f"{line}\n".encode())
+            return await self.workload.carry([flow], 0, timeout=_BOOT_S)
+        finally:
+            if console.returncode is None:
+                console.kill()
+            await console.wait()
+
+    async def paused_ms(self) -> float:
+        """Return for how long the last migration paused the guest, or 0 if its record does not say."""
+        moves = [msgspec.json.decode(kv.value, type=MoveSeen) for kv in await self.client.get(_MOVES, prefix=True)]
+        move = max(moves, key=lambda each: each.generation)
+        return (move.running_ns - move.stopped_ns) / 1e6 if move.stopped_ns and move.running_ns else 0.0
 
 
 class NetworkMigration(NetworkSuite):
@@ -93,8 +136,11 @@ class NetworkMigration(NetworkSuite):
 
     def __init__(self) -> None:
         super().__init__(
-            "prismnet-migration", "a Linux guest is live-migrated: no TCP connection breaks or stalls for 1 s"
+            "prismnet-migration",
+            "a Linux guest is live-migrated: no direct, floating or balanced TCP connection breaks, or stalls for 1 s "
+            "longer than the guest is paused",
         )
+        self.default_trials = 10
 
     def missing(self) -> str | None:
         lacks = f"no Linux guest image: run `tools/make_linux_image build/linux.img`, or set {IMAGE} to its path"
@@ -119,6 +165,7 @@ class NetworkMigration(NetworkSuite):
             ok = await rig.workload.carry(
                 FLOWS, time.monotonic_ns() + 2 * _SECOND_NS, timeout=rig.plan.recovery_deadline_s
             )
+            rig.expect(Expectation(number, [*FLOWS], paused_ms=await rig.paused_ms()))
             where = [each for each in hosts for _ in rig.cloud.running(each, f"guest={VM}")]
             rig.record(FaultProof, fault=names.MIGRATE, landed=where == [host], evidence=f"/proc: QEMU runs on {where}")
             rig.record(ServiceResumed, ok=ok, waited_ms=(time.monotonic_ns() - at_ns) / 1e6)

@@ -29,6 +29,10 @@ class Expectation(msgspec.Struct, frozen=True):
     opened: list[str] = []
     own: list[str] = []
     """The flows of a host whose switch is hit by the fault and must recover by itself."""
+    needs_probes: bool = False
+    """Whether only the probes of the uplink can detect the fault, which takes longer than the loss of a host."""
+    paused_ms: float = 0.0
+    """For how long a migration paused the guest. This is recorded after the fault, and replaces the earlier record."""
 
 
 class Measured(NamedTuple):
@@ -57,7 +61,8 @@ def measure(case: Case, directory: Path) -> list[Measured]:
         echoes[op.node].append(op.return_ns)
     trials = {trial.number: trial for trial in case.trials if trial.closed_ns}
     expected: list[Expectation] = list(read_lines(directory / EXPECTATIONS, Expectation)) if trials else []
-    return [measure_trial(trials[each.trial], each, echoes) for each in expected if each.trial in trials]
+    latest = {each.trial: each for each in expected}
+    return [measure_trial(trials[number], each, echoes) for number, each in latest.items() if number in trials]
 
 
 def measure_trial(trial: Trial, expected: Expectation, echoes: Mapping[str, Sequence[int]]) -> Measured:
@@ -68,9 +73,13 @@ def measure_trial(trial: Trial, expected: Expectation, echoes: Mapping[str, Sequ
     whole_ns = closed_ns if trial.caught_up is None else trial.caught_up.at_ns
     first = {flow: next((ns for ns in echoes[flow] if ns > trial.began_ns), closed_ns) for flow in expected.opened}
     times = {
-        "interruption": [longest_silence_ms(echoes[flow], at_ns, whole_ns) for flow in expected.steady],
+        "interruption": [
+            max(0.0, longest_silence_ms(echoes[flow], at_ns, whole_ns) - expected.paused_ms) for flow in expected.steady
+        ],
         "change": [(ns - at_ns) / 1e6 for ns in first.values()],
-        "gateway": [longest_silence_ms(echoes[flow], at_ns, closed_ns) for flow in expected.failing_over],
+        "uplink" if expected.needs_probes else "gateway": [
+            longest_silence_ms(echoes[flow], at_ns, closed_ns) for flow in expected.failing_over
+        ],
         "own_host": [longest_silence_ms(echoes[flow], at_ns, whole_ns) for flow in expected.own],
         "return": [longest_silence_ms(echoes[flow], closed_ns, whole_ns) for flow in expected.failing_over],
     }

@@ -117,7 +117,7 @@ class NetworkRig(CloudRig):
 
     async def whole(self, quiet_s: float = 1.0) -> NetworkState:
         """Wait until the networks are healthy and every flow still works ``quiet_s`` later. Raises `WaitTimeout`."""
-        await settled(self.client)
+        await settled(self.client, uplinks=True)
         if not await self.workload.carry(
             [*STEADY], time.monotonic_ns() + int(quiet_s * 1e9), timeout=self.plan.recovery_deadline_s
         ):

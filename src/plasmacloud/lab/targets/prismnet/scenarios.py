@@ -14,7 +14,16 @@ from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.suite import AnyRig, Suite, WriteCounts
 from plasmacloud.lab.targets.prismnet.checks import check_flows, time_checks
-from plasmacloud.lab.targets.prismnet.faults import Cut, CutLink, HitProcess, LoseQuorum, NetworkFault, PowerCut, Role
+from plasmacloud.lab.targets.prismnet.faults import (
+    Cut,
+    CutLink,
+    HitProcess,
+    LoseQuorum,
+    NetworkFault,
+    PowerCut,
+    Role,
+    SilenceUplink,
+)
 from plasmacloud.lab.targets.prismnet.machines import GUESTS, ovn_version, site_problem
 from plasmacloud.lab.targets.prismnet.observations import measure
 from plasmacloud.lab.targets.prismnet.probe import EVERY_S
@@ -87,7 +96,7 @@ class NetworkSuite(Suite):
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         values = defaultdict(list)
         for each in measure(case, directory):
-            values["rto_ms"].append(max(each.times_ms.get(name, 0.0) for name in ("interruption", "gateway")))
+            values["rto_ms"].append(max(each.times_ms.get(name, 0.0) for name in ("interruption", "gateway", "uplink")))
             for name, value in each.times_ms.items():
                 values[f"{name}_ms"].append(value)
                 values[f"{each.fault}{OF_FAULT}{name}_ms"].append(value)
@@ -114,6 +123,12 @@ class LinkSuite(NetworkSuite):
     thresholds: ClassVar[dict[str, float]] = {"interruption_max_ms": 300, "change_max_ms": 15_000}
 
 
+class GatewaySuite(NetworkSuite):
+    """A suite that also limits how long a silent uplink interrupts the traffic."""
+
+    thresholds: ClassVar[dict[str, float]] = NetworkSuite.thresholds | {"uplink_max_ms": 5000}
+
+
 def _kill_and_freeze(**pieces: Role) -> list[NetworkFault]:
     return [HitProcess(piece, role, how) for how in (SIGKILL, SIGSTOP) for piece, role in pieces.items()]
 
@@ -138,10 +153,10 @@ NETWORK_SUITES: Final = (
         "a leader loses half of its links: traffic continues, and all hosts apply new rules",
         [CutLink("nb"), CutLink("sb")],
     ),
-    NetworkSuite(
+    GatewaySuite(
         "prismnet-gateway",
-        "a router's gateway host is lost: another host routes external traffic within 1 s",
-        [PowerCut("gateway")],
+        "a router's gateway host is lost, or its uplink falls silent: another host takes over within 1 s, or 5 s",
+        [PowerCut("gateway"), SilenceUplink()],
     ),
     NetworkSuite(
         "prismnet-processes",

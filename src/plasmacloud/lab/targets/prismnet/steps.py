@@ -69,7 +69,10 @@ def expect(number: int, fault: NetworkFault, host: str, gateway: str, port: int)
     def spared(flows: dict[str, str], hit: bool) -> list[str]:
         return [flow for flow in flows if not hit or GUESTS[host] not in flow.split(">")]
 
-    outwards, moves = spared(OUTWARDS, fault.stops_packets), fault.stops_packets and host == gateway
+    outwards, moves = (
+        spared(OUTWARDS, fault.stops_packets),
+        (fault.stops_packets or fault.stops_uplink) and host == gateway,
+    )
     changed = spared(BETWEEN, fault.stops_changes or fault.stops_packets)
     return Expectation(
         trial=number,
@@ -77,4 +80,5 @@ def expect(number: int, fault: NetworkFault, host: str, gateway: str, port: int)
         failing_over=outwards if moves else [],
         own=[] if fault.stops_changes else [flow for flow in BETWEEN if flow not in changed],
         opened=[] if fault.stops_store else [f"{flow}:{port}" for flow in changed],
+        needs_probes=fault.stops_uplink,
     )

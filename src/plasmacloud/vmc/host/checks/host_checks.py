@@ -12,6 +12,7 @@ from typing import Final
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
+from plasmacloud.common.network_model.nics import INTEGRATION_BRIDGE
 from plasmacloud.control.condition_publisher import publish_conditions
 from plasmacloud.control.conditions import Condition
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient
@@ -79,7 +80,7 @@ class HostChecks:
                 bridges |= bridges_used(guest.segment, self._plugged.of(guest).devices)
             elif not guest.running_ns:
                 failed_starts.add((guest.uuid, guest.generation))
-        self._bridges, self._failed_starts = bridges, failed_starts or self._failed_starts
+        self._bridges, self._failed_starts = bridges - {INTEGRATION_BRIDGE}, failed_starts or self._failed_starts
 
     def _publish(self, stop: threading.Event) -> None:
         asyncio.run(self._poll_and_publish(stop))

@@ -11,8 +11,6 @@ from plasmacloud.lab.targets.cluster.storm.model.disks import ROOT
 from plasmacloud.lab.targets.cluster.storm.state import RoundFailed, Storm
 
 _REMEDY: Final = re.compile(r"`(plasma (?:pool (?!list)|vm start|disk replaced)[^`]*)`")
-_NO_OVN: Final = "Networks: no host runs"
-"""The status rightly says this while a network needs OVN, which these machines do not have."""
 _REMEDY_AFTER_S: Final = 20.0
 """How long the cluster must keep naming a command before the storm runs it."""
 BOOT_S: Final = 240.0
@@ -79,8 +77,7 @@ class _Healing:
                     return f"the snapshot {snapshot['name']} of {vm['name']} is {snapshot['state']}"
         status = await api.get("/v1/status")
         self.rule = "healing/unprotected"
-        lacks_only_ovn = status["sentence"].startswith(_NO_OVN) and not status["must_not_die"]
-        if (status["may_die"] or lacks_only_ovn) and all(host["may_die"] for host in status["hosts"]):
+        if status["may_die"] and all(host["may_die"] for host in status["hosts"]):
             return ""
         await self._apply([advice["command"] for advice in status["advice"] if advice["cures"]])
         return "; ".join([status["sentence"], *(f"{it['subject']} {it['says']}" for it in status["advice"])])
