@@ -41,6 +41,7 @@ PARTS = {
 _DEBIAN_PACKAGES = {
     "package": ("systemd-container", "debootstrap", "e2fsprogs"),
     "third-party/tests": ("mmdebstrap", "fdisk", "e2fsprogs", "dosfstools"),
+    "third-party/opentofu-example": ("mmdebstrap", "fdisk", "e2fsprogs", "dosfstools"),
     "figures/disk": ("fio", "nbdkit"),
     "figures/growth": ("nbdkit", "libnbd-bin"),
     "figures/metrics": ("victoria-metrics",),
@@ -64,7 +65,9 @@ def all_steps() -> Steps:
         "scenarios": (*tests, "scenarios"),
         "third-party/tests": (*tests, "third-party"),
         "third-party/opentofu": (*client, "opentofu", _OUT),
+        "third-party/opentofu-example": (*client, "opentofu-example", _OUT),
         "third-party/ansible": (*client, "ansible", _OUT),
+        "third-party/packer": (*client, "packer", _OUT),
         "nested-kvm": (*tests, "nested-kvm"),
         "package": ("./dev", "package", "test"),
     }

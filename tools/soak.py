@@ -97,7 +97,7 @@ STAGES = {
         lambda turn: _storm(turn, f"--nodes={3 + turn.seed % 2}", scenario="cluster-storm"),
     ),
     "opentofu": Stage(
-        "the OpenTofu example, with a host failure between two empty plans", lambda turn: _client("opentofu", turn)
+        "OpenTofu, with empty plans after a replacement and a restore", lambda turn: _client("opentofu", turn)
     ),
     "ansible": Stage(
         "the Ansible example, which must change nothing the second time", lambda turn: _client("ansible", turn)

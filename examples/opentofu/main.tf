@@ -1,4 +1,4 @@
-# A web server with a data volume, on a network of its own. See docs/vms/console-cli-terraform.md.
+# Two database servers on a bridge, which survive the loss of any machine. See docs/vms/console-cli-terraform.md.
 
 terraform {
   required_providers {
@@ -32,13 +32,25 @@ variable "public_key" {
 variable "instance_type" {
   description = "c2m4 has 2 vCPUs and 4 GiB of memory."
   type        = string
-  default     = "c1m1"
+  default     = "c2m4"
 }
 
-variable "firewall" {
-  description = "Whether the instance joins the security group. This needs OVN on the hosts."
-  type        = bool
-  default     = false
+variable "subnet" {
+  description = "subnet-bridge-BRIDGE, or subnet-vlanTAG-BRIDGE."
+  type        = string
+  default     = "subnet-bridge-vmbr0"
+}
+
+variable "servers" {
+  description = "The static address of each server, by name."
+  type        = map(string)
+  default     = { db1 = "192.0.2.21/24", db2 = "192.0.2.22/24" }
+}
+
+variable "gateway" {
+  description = "The router on the bridge, which is also the name server."
+  type        = string
+  default     = "192.0.2.1"
 }
 
 # The keys come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. The region can be any name.
@@ -53,70 +65,62 @@ provider "aws" {
   }
 }
 
-data "aws_vpcs" "project" {}
-
-resource "aws_subnet" "lan" {
-  vpc_id     = one(data.aws_vpcs.project.ids)
-  cidr_block = "10.20.0.0/24"
-  tags       = { Name = "lan" }
-}
-
-resource "aws_security_group" "web" {
-  name        = "web"
-  description = "HTTPS from anywhere, SSH from the subnet"
-
-  ingress {
-    protocol    = "tcp"
-    from_port   = 443
-    to_port     = 443
-    cidr_blocks = ["0.0.0.0/0"]
-  }
-
-  ingress {
-    description = "SSH"
-    protocol    = "tcp"
-    from_port   = 22
-    to_port     = 22
-    cidr_blocks = [aws_subnet.lan.cidr_block]
-  }
-
-  egress {
-    protocol    = "-1"
-    from_port   = 0
-    to_port     = 0
-    cidr_blocks = ["0.0.0.0/0"]
-  }
-}
-
 resource "aws_key_pair" "admin" {
   key_name   = "admin"
   public_key = var.public_key
 }
 
-resource "aws_instance" "web" {
-  ami                    = var.image
-  instance_type          = var.instance_type
-  subnet_id              = aws_subnet.lan.id
-  vpc_security_group_ids = var.firewall ? [aws_security_group.web.id] : null
-  key_name               = aws_key_pair.admin.key_name
-  user_data              = "#cloud-config\ntimezone: UTC\n"
-  tags                   = { Name = "web", Role = "frontend" }
+resource "aws_placement_group" "db" {
+  name     = "db"
+  strategy = "spread"
 }
 
 # Do not take the zone from the instance: replacing the instance would then replace the volume too.
 resource "aws_ebs_volume" "data" {
+  for_each          = var.servers
   availability_zone = "us-east-1a"
-  size              = 1
-  tags              = { Name = "web-data" }
+  size              = 10
+  tags              = { Name = "${each.key}-data" }
+}
+
+resource "aws_instance" "db" {
+  for_each        = var.servers
+  ami             = var.image
+  instance_type   = var.instance_type
+  subnet_id       = var.subnet
+  placement_group = aws_placement_group.db.name
+  key_name        = aws_key_pair.admin.key_name
+
+  tags = {
+    Name                  = each.key
+    backup                = "daily" # A backup job selects this as the tag backup=daily.
+    "plasma:replicas"     = 3
+    "plasma:priority"     = 10
+    "plasma:stop-timeout" = "10m"
+    "plasma:ip"           = each.value
+    "plasma:gateway"      = var.gateway
+    "plasma:dns"          = var.gateway
+  }
+
+  # This runs once on each new instance. A replacement gets the volume with its data, so only a blank one is formatted.
+  user_data = <<-END
+    #!/bin/sh -e
+    disk=/dev/disk/by-id/virtio-${replace(aws_ebs_volume.data[each.key].id, "-", "")}
+    until [ -e $disk ]; do sleep 1; done
+    blkid -p $disk || mkfs.ext4 -q $disk
+    echo "$disk /srv/data ext4 defaults,nofail 0 2" >> /etc/fstab
+    mount --mkdir /srv/data
+  END
 }
 
 resource "aws_volume_attachment" "data" {
-  instance_id                    = aws_instance.web.id
-  volume_id                      = aws_ebs_volume.data.id
+  for_each                       = var.servers
+  instance_id                    = aws_instance.db[each.key].id
+  volume_id                      = aws_ebs_volume.data[each.key].id
   device_name                    = "/dev/sdf"
-  stop_instance_before_detaching = true
+  stop_instance_before_detaching = true # The file system is mounted.
 }
 
-output "address" {
-  value = aws_instance.web.private_ip
+output "addresses" {
+  value = { for name, server in aws_instance.db : name => server.private_ip }
 }

@@ -19,13 +19,18 @@ PROJECT = "shop"
 
 
 class Ec2Cluster:
-    """``with``: the project has an administrator, whose access key is in ``keys``."""
+    """``with``: the project has an administrator, whose access key is in ``keys``.
 
-    def __init__(self, directory: Path, hosts: int) -> None:
+    With ``replicated``, each host HOST has the storage server HOST-pool. With ``ovn``, which needs root and a network
+    namespace of its own, the first host runs OVN.
+    """
+
+    def __init__(self, directory: Path, hosts: int, *, replicated: bool = False, ovn: bool = False) -> None:
+        self._replicated, self._ovn = replicated, ovn
         self._directory = directory
         self._hosts = [f"h{number}" for number in range(1, hosts + 1)]
         self._processes: dict[str, ManagedProcess] = {}
-        self._addresses = iter(f"127.0.0.1:{port}" for port in free_ports(4 + hosts))
+        self._addresses = iter(f"127.0.0.1:{port}" for port in free_ports(4 + 3 * hosts))
         self._store = ChainFire(directory / "store")
 
     def __enter__(self) -> "Ec2Cluster":
@@ -44,8 +49,14 @@ class Ec2Cluster:
     def _start(self) -> None:
         self._store.start()
         store, api, iam = ("--endpoints", self._store.address), next(self._addresses), next(self._addresses)
-        image_port = next(self._addresses).rpartition(":")[2]
-        self._launch("pool", "pool", "serve", "--listen", next(self._addresses), "--image-port", image_port, *store)
+        pools = {f"{host}-pool": ("--host", host) for host in self._hosts} if self._replicated else {"pool": ()}
+        for name, flags in pools.items():
+            ports = "--listen", next(self._addresses), "--image-port", next(self._addresses).rpartition(":")[2]
+            self._launch(name, "pool", "serve", *ports, *flags, *store)
+        if self._ovn:
+            self._launch(
+                "ovn", "network", "serve", "--name", "h1", "--datapath", "userspace", "--uplink", "up0", *store
+            )
         for host in self._hosts:
             self._launch(
                 host,
@@ -74,6 +85,8 @@ class Ec2Cluster:
         self.endpoint = f"http://{api}/ec2/{PROJECT}"
         self.wait("the API answers", lambda: _answers(f"http://{api}/readyz"))
         self.wait("the hosts are ready", lambda: self.plasma("host", "list").count(" ready ") == len(self._hosts))
+        if self._ovn:
+            self.wait("OVN runs", lambda: "running" in self.plasma("network", "status", check=False))
 
     def _launch(self, name: str, *words: str, data: bool = True) -> None:
         argv = [*PLASMA, *words, *(["--data-dir", str(self._directory / name)] if data else [])]
@@ -81,11 +94,11 @@ class Ec2Cluster:
         self._processes[name] = ManagedProcess(name, argv, log_path=log, env=os.environ | LONG_TIMERS)
         self._processes[name].start()
 
-    def plasma(self, *words: str, text: str = "") -> str:
-        """Run a command that must succeed, and return its output."""
+    def plasma(self, *words: str, text: str = "", check: bool = True) -> str:
+        """Run a command, which must succeed if ``check`` is set, and return its output."""
         env = dict.fromkeys(name for name in os.environ if name.startswith(("PLASMA_", "AWS_")))
         env |= {"PLASMA_ENDPOINTS": self._store.address, "PLASMA_TIMEOUT": "60s", "XDG_CONFIG_HOME": self._directory}
-        return Cli(env=env).ok(*words, input=text)
+        return Cli(env=env).ok(*words, input=text) if check else Cli(env=env)(*words, input=text).output
 
     def wait(self, what: str, condition: Callable[[], object]) -> None:
         """Wait for a condition, and fail at once if a server has exited."""

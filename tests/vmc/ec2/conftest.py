@@ -53,6 +53,7 @@ class Cloud:
         for kv in await client.get(records.HOSTS, prefix=True):
             features = (BASE_FEATURE, "projects")
             more = {"features": features, "hardware": NEWEST, "ovn": True, "tunnels": True, "memory_mib": 1 << 20}
+            more |= {"bridges": ("vmbr0",)}
             await client.put(kv.key, msgspec.json.encode(msgspec.json.decode(kv.value) | more))
         await client.put(
             network.HOSTS + "h1", msgspec.json.encode(network.Host("127.0.0.1", "127.0.0.1", projects=True))
@@ -94,9 +95,9 @@ class Cloud:
         self.set_limits(project, **limits)
         return project
 
-    def set_limits(self, project: str, **limits) -> None:
+    def set_limits(self, project: str, networks=("user",), **limits) -> None:
         self.put(
-            LIMITS + project, ProjectLimits(networks=("user",), uplink_addresses=("public:192.0.2.0/24",), **limits)
+            LIMITS + project, ProjectLimits(networks=networks, uplink_addresses=("public:192.0.2.0/24",), **limits)
         )
 
     def add_key(self, key_id: str, **fields) -> None:

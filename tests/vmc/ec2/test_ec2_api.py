@@ -38,7 +38,7 @@ from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.common.s3_protocol.access_keys import STORE_LINK
 from plasmacloud.vmc.ec2 import call as calls
-from plasmacloud.vmc.ec2 import images, instance_changes, jobs, termination_protection
+from plasmacloud.vmc.ec2 import images, jobs, termination, termination_protection
 from plasmacloud.vmc.ec2.authentication import read_key
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.cloud_init import stored_seed
@@ -182,11 +182,11 @@ def test_a_volume_outlives_its_instance_and_is_never_deleted_by_surprise(cloud, 
     ec2.terminate_instances(InstanceIds=[db])
     reach(ec2, "terminated", db)
     assert ec2.describe_volumes(VolumeIds=[volume])["Volumes"][0]["State"] == "available"
-    holder = specs(cloud, project)["db"]
+    (holder,) = (spec for name, spec in specs(cloud, project).items() if name.startswith("db-volumes-"))
     assert holder.site is None
     assert (holder.deleted, holder.running, holder.network, holder.volumes) == (False, False, "none", (stored,))
     ec2.delete_volume(VolumeId=volume)
-    wait_until(lambda: "db" not in specs(cloud, project), "the holder is gone")
+    wait_until(lambda: list(specs(cloud, project)) == ["other"], "the holder is gone")
 
     db, volume = run(ec2, "db"), ec2.create_volume(AvailabilityZone="plasmaa", Size=1)["VolumeId"]
     ec2.attach_volume(VolumeId=volume, InstanceId=db, Device="/dev/sdg")
@@ -302,7 +302,7 @@ def test_unsupported_parameters_are_refused_by_name(cloud, project, ec2):
         return {"BlockDeviceMappings": [{"DeviceName": "/dev/vda", "Ebs": ebs}]}
 
     for more, code, text in (
-        ({"IamInstanceProfile": {"Name": "x"}}, "UnknownParameter", "IamInstanceProfile"),
+        ({"IamInstanceProfile": {"Name": "x"}}, "InvalidParameterValue", "IamInstanceProfile"),
         (root(Iops=3000), "UnknownParameter", "BlockDeviceMapping.1.Ebs.Iops"),
         (root(Encrypted=True), "InvalidParameterValue", "BlockDeviceMapping.1.Ebs.Encrypted"),
         (root(DeleteOnTermination=False), "InvalidParameterValue", "DeleteOnTermination"),
@@ -520,15 +520,16 @@ def test_deleting_the_last_volume_during_a_termination_leaves_no_vm(cloud, proje
     reach(ec2, "stopped", db)
     ec2.attach_volume(VolumeId=volume, InstanceId=db, Device="/dev/sdf")
     ec2.detach_volume(VolumeId=volume)
-    retire = instance_changes.retire
+    complete = termination.complete
 
-    async def retire_after_the_deletion(*arguments):
+    async def complete_after_the_deletion(*arguments):
+        monkeypatch.undo()
         await asyncio.to_thread(ec2.delete_volume, VolumeId=volume)
-        await retire(*arguments)
+        await complete(*arguments)
 
-    monkeypatch.setattr(instance_changes, "retire", retire_after_the_deletion)
+    monkeypatch.setattr(termination, "complete", complete_after_the_deletion)
     ec2.terminate_instances(InstanceIds=[db])
-    assert all(spec.deleted for spec in specs(cloud, project).values())
+    wait_until(lambda: not specs(cloud, project), "no VM is left")
 
 
 def test_a_restored_instance_has_its_ids_and_its_free_elastic_ip_even_with_a_new_uuid(cloud, project, ec2, monkeypatch):

@@ -70,12 +70,12 @@ def test_data_reaches_other_instances_through_snapshots_and_images(tmp_path):
             lambda: ec2.describe_volumes_modifications(VolumeIds=[volume], Filters=done)["VolumesModifications"],
         )
 
-        ec2.stop_instances(InstanceIds=[second], Force=True)
+        ec2.stop_instances(InstanceIds=[second], SkipOsShutdown=True)
         wait("instance_stopped", InstanceIds=[second])
         assert ec2.detach_volume(VolumeId=volume, Force=True)["State"] == "detached"
         ec2.delete_snapshot(SnapshotId=snapshot)
         ec2.terminate_instances(InstanceIds=[second])
-        ec2.stop_instances(InstanceIds=[first], Force=True)
+        ec2.stop_instances(InstanceIds=[first], SkipOsShutdown=True)
         wait("instance_stopped", InstanceIds=[first])
         ec2.attach_volume(VolumeId=volume, InstanceId=first, Device="/dev/sdf")
         cluster.wait("the old VM is gone", lambda: "second" not in cluster.plasma("vm", "list", "--project", PROJECT))

@@ -30,13 +30,14 @@ NEEDS = {
     "GetConsoleOutput": ["vm.console web@*"],
     "CreateImage": ["vm.export web@*", "image.put new@*"],
     "DeregisterImage": ["image.delete own@*"],
-    "(Create|Detach|Modify)Volume|.*KeyPair": ["vm.put *"],
+    "ModifyImageAttribute": ["image.put own@*"],
+    "(Create|Detach|Modify)Volume|.*KeyPair|.*PlacementGroup": ["vm.put *"],
     "DeleteVolume": ["vm.delete vol-*"],
     "CreateSnapshot": ["vm.snapshot vol-*"],
     "DeleteSnapshot": ["vm.delete-snapshot web@*"],
     "(Create|Delete)Tags": ["vm.put web@*"],
     ".*(Subnet|SecurityGroup|Ingress|Egress|Address)|ModifySecurityGroupRules": ["network.change ?*@*"],
-    "DescribeImages": ["image.read @*"],
+    "DescribeImage.*": ["image.read @*"],
     "Describe(Vpc|Subnet|SecurityGroup|Address).*": ["network.read @*"],
     "Describe.*": [],
 }
@@ -50,7 +51,7 @@ def requests_for_all_actions(cloud, project):
     cloud.put(records.POOLS + "default", pool)
     lan = subnet(ec2)
     add_router(cloud, project)
-    instance = run(ec2, "web", SubnetId=lan, UserData="a password")
+    instance = run(ec2, "web", SubnetId=lan, UserData="a password", Placement={"GroupName": "apart"})
     reach(ec2, "running", instance)
     add_snapshot(cloud, specs(cloud, project)["web"])
     ec2.import_key_pair(KeyName="k", PublicKeyMaterial=KEY)
@@ -69,6 +70,10 @@ def requests_for_all_actions(cloud, project):
         "GetConsoleOutput": one,
         "CreateImage": one | {"Name": "new"},
         "DeregisterImage": {"ImageId": "own"},
+        "DescribeImageAttribute": {"ImageId": "own", "Attribute": "description"},
+        "ModifyImageAttribute": {"ImageId": "own", "Description": {"Value": "new"}},
+        "CreatePlacementGroup": {"GroupName": "new", "Strategy": "spread"},
+        "DeletePlacementGroup": {"GroupName": "apart"},
         "CreateVolume": {"AvailabilityZone": "plasmaa", "Size": 1},
         "AttachVolume": one | volume | {"Device": "/dev/sdf"},
         "ModifyVolume": volume | {"Size": 2},
@@ -218,3 +223,9 @@ def test_a_launch_is_authorized_for_the_name_that_it_finally_uses(cloud, project
     with name_conflict, denied("vm.put db@*"), refused("UnauthorizedOperation", DENIAL):
         run(ec2)
     assert list(specs(cloud, project)) == ["web"]
+
+
+def test_kept_volumes_cannot_escape_a_policy_under_the_name_of_their_holder(cloud, project, ec2):
+    kept = {"DeviceName": "/dev/sdb", "Ebs": {"VolumeSize": 1, "DeleteOnTermination": False}}
+    termination = {"InstanceIds": [run(ec2, "safe", BlockDeviceMappings=[kept])]}
+    assert_needs(ec2, "TerminateInstances", termination, "vm.export safe@*")

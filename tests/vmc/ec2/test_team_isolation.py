@@ -30,6 +30,7 @@ from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metadata.project_quotas import ProjectQuotas
 from plasmacloud.vmc.ec2 import call as calls
 from plasmacloud.vmc.ec2.records import derived_id
+from plasmacloud.vmc.model import associations
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
 from plasmacloud.vmc.model.ec2_keys import prefix_of
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
@@ -37,7 +38,6 @@ from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.projects.limits import LimitsChange, change_limits, read_quota
 from plasmacloud.vmc.service.snapshots.quota import check_snapshot_quota
-from plasmacloud.vmc.service.vms import associations
 from plasmacloud.vmc.service.vms.memberships import read_groups
 from plasmacloud.vmc.storage.shared.images import allowance
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused

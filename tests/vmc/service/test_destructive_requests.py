@@ -29,7 +29,7 @@ from virtual_cloud import (
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.common.authorization.actor import UNRESTRICTED
 from plasmacloud.sim.cloud.store import STORE_ID
-from plasmacloud.vmc.ec2 import instance_changes, retained_volumes, snapshots, volumes
+from plasmacloud.vmc.ec2 import retained_volumes, snapshots, termination, volumes
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.ec2.view import read_view
@@ -106,7 +106,8 @@ def has(key, **fields):
 
 
 def has_lost_volume(cloud):
-    return cloud.spec.deleted or cloud.spec.volumes[0].deleted
+    spec = cloud.spec or next(cloud.read(key, VmSpec) for key in cloud.keys(VMS + "web-volumes-"))
+    return spec.deleted or spec.volumes[0].deleted
 
 
 async def briefly(request):
@@ -356,7 +357,7 @@ def ec2(action, *parameters):
 
 INSTANCE, VOLUME_KEY = instance_id(UUID), prefix_of("default") + "vol-1"
 keep_volume = write(VOLUME_KEY, Record(vm=UUID, disk="data", keep=True))
-terminate = ec2(instance_changes.terminate_instances, instance_changes.TerminateInstances(instance_id=[INSTANCE]))
+terminate = ec2(termination.terminate_instances, termination.TerminateInstances(instance_id=[INSTANCE]))
 move_volume = ec2(
     volumes.attach_volume, volumes.AttachVolume(volume_id="vol-1", instance_id=instance_id(OTHER.uuid), device="sdf")
 )
@@ -373,8 +374,8 @@ REQUESTS |= {
         terminate,
         has_lost_volume,
         setup=(attach,),
-        before={"a snapshot": take_snapshot, "a retained volume": keep_volume, "protection": protect, **READ_ONLY},
-        until_commit={"a detachment": edit(SPEC_KEY, devices={})},
+        before={"a snapshot": take_snapshot, "a retained volume": keep_volume, **GUESTS, **READ_ONLY},
+        until_commit={"a detachment": edit(SPEC_KEY, devices={}), "protection": protect},
     ),
     "EC2: terminate but keep a volume": Guarded(
         terminate,

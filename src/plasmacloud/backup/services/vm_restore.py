@@ -26,6 +26,7 @@ from plasmacloud.common.network_model.references import Reference, unassigned
 from plasmacloud.common.network_model.topology import SecurityGroup, Topology
 from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.associations import begin_associations
 from plasmacloud.vmc.model.devices import for_clone
 from plasmacloud.vmc.model.guest_copies import is_bound_to_one_vm, with_own_addresses
 from plasmacloud.vmc.model.guest_network import address_conflicts
@@ -38,7 +39,6 @@ from plasmacloud.vmc.model.site_roles import SiteLink, from_backup
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.adoption import list_orphans
-from plasmacloud.vmc.service.vms.associations import begin_associations
 
 _OLD_DISK_S: Final = 15.0
 

@@ -24,6 +24,7 @@ from plasmacloud.common.network_model.references import Reference
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.associations import read_associations
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import CloudInit, VmSpec, decode_record
 from plasmacloud.vmc.model.site_roles import JOURNAL
@@ -31,7 +32,6 @@ from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.disk_reader import OpenDisk, find_copies, open_disk
-from plasmacloud.vmc.service.vms.associations import read_associations
 from plasmacloud.vmc.storage.shared.chunks import joined
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 

@@ -225,10 +225,14 @@ def require(scope: Scope, action: str, name: str) -> None:
 
 def require_no_gain(scope: Scope, old_name: str, new_name: str) -> None:
     """Raise `Problem` if renaming a VM would free it from a policy that restricts the caller."""
-    actor = actor_of(scope)
-    for action in NEEDED:
-        if action.startswith(("vm.", "backup.")) and actor.may(action, new_name) and not actor.may(action, old_name):
-            require(scope, action, old_name)
+    for action in gained_actions(actor_of(scope), old_name, new_name):
+        require(scope, action, old_name)
+
+
+def gained_actions(actor: Actor, old_name: str, new_name: str) -> list[str]:
+    """Return what the actor may do to a VM only after it has been renamed."""
+    actions = (action for action in NEEDED if action.startswith(("vm.", "backup.")))
+    return [action for action in actions if actor.may(action, new_name) and not actor.may(action, old_name)]
 
 
 def require_lasting(scope: Scope) -> None:

@@ -4,12 +4,13 @@ import asyncio
 from collections.abc import Callable
 
 from plasmacloud.base.tasks import cancel_all
-from plasmacloud.client import Client, ClientError, Mirror, RequestRefused, StatusCode
+from plasmacloud.client import Client, ClientError, Leadership, Mirror, RequestRefused, StatusCode
 from plasmacloud.control.cluster_level import MAINTENANCE
 from plasmacloud.control.loop import Companion, ElectedLoop
 from plasmacloud.vmc.controller.reconciler import Controller
 from plasmacloud.vmc.controller.restart.absences import Absences, Observer
 from plasmacloud.vmc.controller.restart.probes import KeeperProbes
+from plasmacloud.vmc.controller.termination import complete_terminations
 from plasmacloud.vmc.model.invariant_alerts import RETRY_REFUSED_S, raise_alert
 from plasmacloud.vmc.model.invariants import Violation
 from plasmacloud.vmc.model.records import ALIVE, CONTROLLER_ELECTION, PREFIX
@@ -31,11 +32,19 @@ async def run_controller(
     controller = Controller(
         host_name, observer=observer, probe=probes, in_maintenance=maintenance.is_held, on_violation=alerts.add
     )
+
+    async def accompany(client: Client, leadership: Leadership) -> None:
+        terminations = asyncio.create_task(complete_terminations(client, leadership))
+        try:
+            await (terminations if companion is None else companion(client, leadership))
+        finally:
+            await cancel_all(terminations)
+
     loop = ElectedLoop(
         client,
         election=CONTROLLER_ELECTION,
         identity=host_name,
-        companion=companion,
+        companion=accompany,
         prefixes=[PREFIX],
         reconciler=controller,
     )

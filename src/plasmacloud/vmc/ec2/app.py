@@ -29,7 +29,15 @@ from plasmacloud.vmc.ec2.authentication import Connect, identify, read_claim, re
 from plasmacloud.vmc.ec2.call import Call, digest_of
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid, translate
 from plasmacloud.vmc.ec2.jobs import Jobs
-from plasmacloud.vmc.ec2.query import VERSION, parse_form, parse_parameters, render_error, render_response
+from plasmacloud.vmc.ec2.query import (
+    VERSION,
+    parse_form,
+    parse_parameters,
+    render_error,
+    render_identity,
+    render_response,
+)
+from plasmacloud.vmc.ec2.termination import complete_due
 from plasmacloud.vmc.ec2.view import read_view
 
 MAX_BODY_BYTES: Final = 256 * 1024
@@ -111,13 +119,17 @@ class Ec2Api:
         body = await _read_body(receive)
         headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]}
         request.ssm_target = headers.get(image_parameters.TARGET_HEADER, "")
-        claim = read_claim(scope["path"], headers, body, time.time(), "ssm" if request.ssm_target else "ec2")
+        is_sts = b"Action=GetCallerIdentity" in body.split(b"&")
+        service = "ssm" if request.ssm_target else "sts" if is_sts else "ec2"
+        claim = read_claim(scope["path"], headers, body, time.time(), service)
         key = await read_key(self._client, self._connect, claim.access_key)
         if verifier.stale_s > _MAX_IAM_LAG_S:  # The store has just answered, so the mirror should be current.
             raise Ec2Error("Unavailable", "this server's copy of the IAM data is out of date; try again")
         request.caller = identify(claim, key, verifier)
         if request.ssm_target:
             return image_parameters.get_parameter(request.ssm_target, body)
+        if is_sts:
+            return render_identity(request.project, request.caller.name, scope["state"]["request_id"])
 
         form = parse_form(body)
         request.action, dry_run = form.get("Action", "")[:80], form.pop("DryRun", "false")
@@ -134,10 +146,12 @@ class Ec2Api:
         if request.project not in (DEFAULT_PROJECT, *verifier.directory.projects):
             raise invalid(f"the project {request.project!r} in the endpoint's URL does not exist")
         asked = parse_parameters({name: it for name, it in form.items() if name != "Action"}, action.parameters)
+        view = await read_view(self._client, request.project, actor)
+        await complete_due(self._client, view)
         request.call = Call(
             client=self._client,
             actor=actor,
-            view=await read_view(self._client, request.project, actor),
+            view=view,
             region=claim.region,
             digest=digest_of(form),
             dry_run=dry_run == "true",

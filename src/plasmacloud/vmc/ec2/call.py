@@ -20,9 +20,9 @@ from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
 from plasmacloud.vmc.ec2.records import Record, derived_id, network_id
 from plasmacloud.vmc.ec2.view import ProjectView, read_view
+from plasmacloud.vmc.model.associations import record_associations
 from plasmacloud.vmc.model.ec2_keys import prefix_of
 from plasmacloud.vmc.service.vms import Busy
-from plasmacloud.vmc.service.vms.associations import record_associations
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.ec2.jobs import Jobs

@@ -10,6 +10,7 @@ from websockets.exceptions import WebSocketException
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error
 from plasmacloud.vmc.ec2.query import Document, Parameters, timestamp
+from plasmacloud.vmc.ec2.view import find
 from plasmacloud.vmc.service.console_location import NoConsole, locate_vm
 from plasmacloud.vmc.service.host_connection import connect_to_host
 
@@ -25,7 +26,7 @@ class GetConsoleOutput(Parameters, frozen=True, kw_only=True):
 
 
 async def get_console_output(call: Call, asked: GetConsoleOutput) -> Document:
-    instance = call.view.live_instance(asked.instance_id)
+    instance = find("instance", call.view.instances, asked.instance_id)
     call.authorize(instance.name)
     location, output = await locate_vm(call.client, instance.name, last=True), b""
     if location.address:

@@ -23,7 +23,7 @@ _CODES: Final[tuple[tuple[type[PlasmaError], str], ...]] = (
     (ClientError, "Unavailable"),
     (vms.Busy, "Unavailable"),
     (vms.QuotaExceeded, "ResourceLimitExceeded"),
-    (TooLarge, "InsufficientInstanceCapacity"),
+    (TooLarge, "Unsupported"),  # Terraform would retry InsufficientInstanceCapacity for minutes, and say nothing.
     (vms.NoSuchVm, "InvalidInstanceID.NotFound"),
     (vms.NoSuchImage, "InvalidAMIID.NotFound"),
     (vms.VmRuns, "IncorrectInstanceState"),
@@ -38,6 +38,7 @@ _NOT_FOUND: Final = {
     "volume": "InvalidVolume.NotFound",
     "snapshot": "InvalidSnapshot.NotFound",
     "key-pair": "InvalidKeyPair.NotFound",
+    "placement-group": "InvalidPlacementGroup.Unknown",
     "vpc": "InvalidVpcID.NotFound",
     "subnet": "InvalidSubnetID.NotFound",
     "security-group": "InvalidGroup.NotFound",

@@ -15,7 +15,7 @@ from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
 from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
 from plasmacloud.vmc.ec2.query import Document, Parameters
 from plasmacloud.vmc.ec2.records import Record
-from plasmacloud.vmc.ec2.tags import Tagged, tag_set
+from plasmacloud.vmc.ec2.tags import Tagged, TagSpecification, tag_set
 from plasmacloud.vmc.ec2.view import GroupRule, find
 
 Description = Annotated[str, Meta(max_length=255)]
@@ -26,13 +26,16 @@ _PROTOCOLS: Final = {
     "1": "icmp",
     "6": "tcp",
     "17": "udp",
+    "50": "esp",
     "112": "vrrp",
     "icmp": "icmp",
     "tcp": "tcp",
     "udp": "udp",
 }
+_NUMBERS: Final = {"any": "-1", "esp": "50", "vrrp": "112"}
 _FIELDS: Final[dict[Direction, str]] = {"from": "allow", "to": "allow_out"}
 _MAX_PORT: Final = 65535
+_MAX_ICMP: Final = 255
 _MAX_RULES: Final = 60
 _FILTERS: Final = filter_paths("group-id security-group-rule-id")
 
@@ -90,11 +93,41 @@ class Revoke(Parameters, frozen=True, kw_only=True):
     security_group_rule_id: tuple[str, ...] = ()
 
 
-class RevokeIngress(Revoke, frozen=True, kw_only=True):
-    """The parameters of RevokeSecurityGroupIngress, which also accepts the group's name."""
+class ShortForm(GroupReference, frozen=True, kw_only=True):
+    """The ingress actions also accept the group's name, and one rule without ``IpPermissions``."""
 
-    group_id: str = ""
-    group_name: str = ""
+    ip_permissions: tuple[Permission, ...] = ()
+    ip_protocol: str = ""
+    from_port: int | None = None
+    to_port: int | None = None
+    cidr_ip: str = ""
+    source_security_group_name: str = ""
+
+    def permissions(self) -> tuple[Permission, ...]:
+        """Return the rules in their long form. Raises `Ec2Error`."""
+        peer = self.source_security_group_name
+        short = Permission(
+            ip_protocol=self.ip_protocol,
+            from_port=self.from_port,
+            to_port=self.to_port,
+            ip_ranges=(IpRange(cidr_ip=self.cidr_ip),) if self.cidr_ip else (),
+            groups=(PeerGroup(group_name=peer),) if peer else (),
+        )
+        if short == Permission(ip_protocol=""):
+            return self.ip_permissions
+        if self.ip_permissions or (peer and self.cidr_ip):
+            problem = "give only one of IpPermissions, CidrIp and SourceSecurityGroupName"
+            raise Ec2Error("InvalidParameterCombination", problem)
+        if peer and not self.ip_protocol:  # This grants the group all ICMP, TCP and UDP.
+            ranges = {"icmp": (-1, -1), "tcp": (0, _MAX_PORT), "udp": (0, _MAX_PORT)}.items()
+            return tuple(replace(short, ip_protocol=it, from_port=low, to_port=high) for it, (low, high) in ranges)
+        return (short,)
+
+
+class RevokeIngress(ShortForm, frozen=True, kw_only=True):
+    """The parameters of RevokeSecurityGroupIngress."""
+
+    security_group_rule_id: tuple[str, ...] = ()
 
 
 class Authorize(Tagged, frozen=True, kw_only=True):
@@ -104,11 +137,10 @@ class Authorize(Tagged, frozen=True, kw_only=True):
     ip_permissions: list[Permission]
 
 
-class AuthorizeIngress(Authorize, frozen=True, kw_only=True):
-    """The parameters of AuthorizeSecurityGroupIngress, which also accepts the group's name."""
+class AuthorizeIngress(ShortForm, frozen=True, kw_only=True):
+    """The parameters of AuthorizeSecurityGroupIngress."""
 
-    group_id: str = ""
-    group_name: str = ""
+    tag_specification: tuple[TagSpecification, ...] = ()
 
 
 class DescribeSecurityGroupRules(Listing, frozen=True, kw_only=True):
@@ -169,10 +201,15 @@ def traffic_of(permission: Permission) -> str:
     """Return the part of a rule before its peer. Raises `Ec2Error` if no rule means the same."""
     protocol, ports = _PROTOCOLS.get(permission.ip_protocol.lower()), (permission.from_port, permission.to_port)
     if protocol is None:
-        raise invalid(f"IpProtocol {permission.ip_protocol!r} is not supported; use tcp, udp, icmp, 112 or -1")
+        raise invalid(f"IpProtocol {permission.ip_protocol!r} is not supported; use tcp, udp, icmp, 50, 112 or -1")
     if protocol == "icmp" and not {*ports} <= {-1, None}:
-        raise invalid("a rule cannot select ICMP types; FromPort and ToPort must be -1")
-    if protocol in ("any", "icmp", "vrrp") or ports == (0, _MAX_PORT):
+        selected = ports[:1] if ports[1] in (-1, None) else ports
+        if not all(number is not None and 0 <= number <= _MAX_ICMP for number in selected):
+            raise invalid(f"FromPort must be an ICMP type and ToPort a code or -1, each at most {_MAX_ICMP}")
+        if permission.ipv6_ranges:
+            raise invalid("an ICMP type can be selected only for IPv4")
+        return "/".join(map(str, ("icmp", *selected)))
+    if protocol not in ("tcp", "udp") or ports == (0, _MAX_PORT):
         return protocol
     first, last = ports
     if first is None or last is None or not 1 <= first <= last <= _MAX_PORT:
@@ -213,10 +250,11 @@ def _peers(call: Call, permission: Permission) -> Iterator[tuple[str, str]]:
 
 def _traffic_document(rule: GroupRule) -> Document:
     protocol, ports, _ = rule.parsed
-    if protocol == "vrrp":
-        return {"ipProtocol": "112"}
-    if protocol in ("any", "icmp"):
-        return {"ipProtocol": "-1"} if protocol == "any" else {"ipProtocol": protocol, "fromPort": -1, "toPort": -1}
+    if protocol in _NUMBERS:
+        return {"ipProtocol": _NUMBERS[protocol]}
+    if protocol.startswith("icmp"):
+        kind, code, *_ = (*rule.parsed.icmp_type, -1, -1)
+        return {"ipProtocol": "icmp", "fromPort": kind, "toPort": code}
     first = ports[0] if re.match(r"\w+/", rule.text) else 0
     return {"ipProtocol": protocol, "fromPort": first, "toPort": ports[-1]}
 
@@ -338,11 +376,17 @@ async def revoke(direction: Direction, call: Call, asked: Revoke) -> Document:
 
 
 async def authorize_ingress(call: Call, asked: AuthorizeIngress) -> Document:
-    return await authorize("from", call, asked)
+    group_id, permissions = call.view.id_of("group", find_group(call, asked)), [*asked.permissions()]
+    if not permissions:
+        raise Ec2Error("MissingParameter", "the parameter IpPermissions is required")
+    whole = Authorize(group_id=group_id, ip_permissions=permissions, tag_specification=asked.tag_specification)
+    return await authorize("from", call, whole)
 
 
 async def revoke_ingress(call: Call, asked: RevokeIngress) -> Document:
-    return await revoke("from", call, asked)
+    group_id, rule_ids = call.view.id_of("group", find_group(call, asked)), asked.security_group_rule_id
+    whole = Revoke(group_id=group_id, ip_permissions=asked.permissions(), security_group_rule_id=rule_ids)
+    return await revoke("from", call, whole)
 
 
 async def update_descriptions(direction: Direction, call: Call, asked: Rules) -> Document:

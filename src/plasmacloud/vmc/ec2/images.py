@@ -2,9 +2,10 @@
 
 import re
 import time
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.vmc.ec2.call import Call
@@ -14,7 +15,7 @@ from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
 from plasmacloud.vmc.ec2.query import Document, Off, Parameters, timestamp
 from plasmacloud.vmc.ec2.records import Record, derived_id, slug
 from plasmacloud.vmc.ec2.tags import Tagged, tag_set
-from plasmacloud.vmc.ec2.view import JOB, find
+from plasmacloud.vmc.ec2.view import JOB, Image, find
 from plasmacloud.vmc.ec2.volumes import ROOT_DEVICE
 from plasmacloud.vmc.service.requests.image_requests import delete_image
 from plasmacloud.vmc.service.snapshots.copies import save_image
@@ -52,6 +53,27 @@ class DeregisterImage(Parameters, frozen=True, kw_only=True):
     delete_associated_snapshots: Off = "false"
 
 
+class DescribeImageAttribute(Parameters, frozen=True, kw_only=True):
+    """The parameters of DescribeImageAttribute."""
+
+    image_id: str
+    attribute: Literal["bootMode", "description", "launchPermission", "productCodes"]
+
+
+class ImageDescription(Parameters, frozen=True, kw_only=True):
+    """The new description of an image."""
+
+    value: Annotated[str, Meta(max_length=255)]
+
+
+class ModifyImageAttribute(Parameters, frozen=True, kw_only=True):
+    """The parameters of ModifyImageAttribute. An image cannot be shared through this API."""
+
+    image_id: str
+    description: ImageDescription
+    attribute: Literal["description", "Description"] = "description"
+
+
 def _image(call: Call, name: str) -> Document:
     image, record_id = call.view.images[name], derived_id("ami", name)
     record = call.view.record(record_id)
@@ -60,7 +82,7 @@ def _image(call: Call, name: str) -> Document:
     return {
         "imageId": name,
         "name": record.display_name or name,
-        "description": record.description or None,
+        "description": record.description,
         "imageLocation": image.name if image.pool is None else f"{image.pool.name}/{image.name}",
         "imageState": state,
         "stateReason": {"code": "Server.Status", "message": problem} if state == "failed" else None,
@@ -87,11 +109,34 @@ async def describe_images(call: Call, asked: DescribeImages) -> Document:
     return {"imagesSet": [it for it in page if not owners or it["imageOwnerId"] in owners], "nextToken": token}
 
 
+async def describe_image_attribute(call: Call, asked: DescribeImageAttribute) -> Document:
+    find("image", call.view.images, asked.image_id)
+    image = _image(call, asked.image_id)
+    lists = {"launchPermission": [{"group": "all"}] if image["isPublic"] else [], "productCodes": []}
+    value = lists[asked.attribute] if asked.attribute in lists else {"value": image[asked.attribute]}
+    return {"imageId": asked.image_id, asked.attribute: value}
+
+
+async def modify_image_attribute(call: Call, asked: ModifyImageAttribute) -> Document:
+    _own_image(call, asked.image_id)
+    await call.update(derived_id("ami", asked.image_id), lambda it: replace(it, description=asked.description.value))
+    return {"return": True}
+
+
+def _own_image(call: Call, image_id: str) -> Image:
+    """Authorise a change to an image, which must not be a shared one."""
+    image = find("image", call.view.images, image_id)
+    call.authorize(image.name)
+    if project_of(image.name) != call.project:
+        raise Ec2Error("OperationNotPermitted", f"{image_id} is shared by the project {project_of(image.name)}")
+    return image
+
+
 async def create_image(call: Call, asked: CreateImage) -> Document:
     image_id = asked.name if _VALID_ID.fullmatch(asked.name) else derived_id(slug(asked.name, 40) or "ami", asked.name)
     instance, name = call.view.live_instance(asked.instance_id), check_image_name(call.qualify(image_id))
     record = Record(
-        tags=asked.tags_for("image"),
+        tags=asked.tags_for("image", "snapshot"),
         name=image_id,
         display_name="" if image_id == asked.name else asked.name,
         description=asked.description,
@@ -111,10 +156,7 @@ async def create_image(call: Call, asked: CreateImage) -> Document:
 
 
 async def deregister_image(call: Call, asked: DeregisterImage) -> Document:
-    image, record_id = find("image", call.view.images, asked.image_id), derived_id("ami", asked.image_id)
-    call.authorize(image.name)
-    if project_of(image.name) != call.project:
-        raise Ec2Error("OperationNotPermitted", f"{asked.image_id} is shared by the project {project_of(image.name)}")
+    image, record_id = _own_image(call, asked.image_id), derived_id("ami", asked.image_id)
     if JOB + record_id in call.view.records:
         raise Ec2Error("IncorrectState", f"{asked.image_id} is still being created")
     if image.pool is not None:

@@ -4,16 +4,16 @@ import base64
 import time
 from typing import Final, Literal
 
-from plasmacloud.common.authorization.projects import relative_name, short_name
-from plasmacloud.common.network_model.nics import parse_nic
+from plasmacloud.common.authorization.projects import short_name
 from plasmacloud.vmc.ec2.call import TERMINATED_S, Call
+from plasmacloud.vmc.ec2.instance_tags import tags_of
 from plasmacloud.vmc.ec2.instance_types import type_of
 from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
 from plasmacloud.vmc.ec2.query import Document, Parameters, timestamp
 from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.ec2.tags import tag_set
 from plasmacloud.vmc.ec2.termination_protection import is_protected
-from plasmacloud.vmc.ec2.view import USER_SUBNET, Instance, find
+from plasmacloud.vmc.ec2.view import Instance, find
 from plasmacloud.vmc.ec2.volumes import ROOT_DEVICE, attachment_of
 from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.lifecycle import Cause
@@ -81,7 +81,7 @@ def instance_state(instance: Instance) -> str:
     """Return a VM's state in EC2's terms. It stays ``running`` during a failover, a migration or a reboot."""
     spec, owner = instance.spec, instance.vm.owner
     at_rest = owner is None or owner.phase in (Phase.STOPPED, Phase.FAILED)
-    if spec.deleted:
+    if instance.is_ending:
         return "shutting-down"
     if not spec.running:
         return "stopped" if at_rest else "stopping"
@@ -95,6 +95,10 @@ def instance_state(instance: Instance) -> str:
 
 def state_document(state: str) -> Document:
     return {"code": _CODES[state], "name": state}
+
+
+def transition(name: str, before: str, after: str) -> Document:
+    return {"instanceId": name, "previousState": state_document(before), "currentState": state_document(after)}
 
 
 def instance_documents(call: Call) -> dict[str, Document]:
@@ -164,7 +168,7 @@ def _instance(call: Call, instance: Instance) -> Document:
         "launchTime": timestamp(spec.created_ns / 1e9),
         "placement": {
             "availabilityZone": call.zone,
-            "groupName": relative_name(spec.spread, call.project) if "@" in spec.spread else spec.spread,
+            "groupName": view.placement_group_of(spec),
             "tenancy": "default",
         },
         "cpuOptions": {"coreCount": spec.cpus, "threadsPerCore": 1},
@@ -173,7 +177,8 @@ def _instance(call: Call, instance: Instance) -> Document:
         "ipAddress": nic and nic["association"] and nic["association"]["publicIp"],
         "subnetId": nic and nic["subnetId"],
         "vpcId": view.vpc_id,
-        "sourceDestCheck": True,
+        "sourceDestCheck": not view.record(instance.id).forwards,
+        "tagSet": tag_set(tags_of(view, instance)),
         "groupSet": groups_of(call, instance),
         "networkInterfaceSet": [nic] if nic else [],
         "blockDeviceMapping": [
@@ -183,17 +188,15 @@ def _instance(call: Call, instance: Instance) -> Document:
 
 
 def _interface(call: Call, instance: Instance) -> Document | None:
-    """Describe the first NIC. It has no subnet on a bridge, or on a network without addresses of its own."""
+    """Describe the first NIC. It has no subnet on a network without addresses of its own."""
     spec = instance.spec
     nic = next((nic for nic in nics_of(spec) if not nic.slot), None)
     if nic is None:
         return None
-    card = parse_nic(spec.segment)
-    subnet_id = call.view.id_of("network", card.network) if card else USER_SUBNET if nic.network == "user" else None
     floating = next((it for it in call.view.network.topology.floating.values() if it.to == spec.name), None)
     return {
         "networkInterfaceId": interface_id(instance),
-        "subnetId": subnet_id,
+        "subnetId": call.view.subnet_of(spec) or None,
         "vpcId": call.view.vpc_id,
         "ownerId": call.project,
         "description": "",
@@ -201,7 +204,7 @@ def _interface(call: Call, instance: Instance) -> Document | None:
         "status": "in-use",
         "macAddress": nic.mac_address(spec.uuid),
         "privateIpAddress": ip_address(spec) or next(iter(instance.vm.guest.addresses), None),
-        "sourceDestCheck": True,
+        "sourceDestCheck": not call.view.record(instance.id).forwards,
         "groupSet": groups_of(call, instance),
         "association": floating and {"publicIp": floating.address, "ipOwnerId": call.project},
         "attachment": {

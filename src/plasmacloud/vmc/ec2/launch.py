@@ -4,7 +4,7 @@ import base64
 import contextlib
 import time
 from ipaddress import IPv4Address
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -12,8 +12,9 @@ from msgspec import Meta
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.client import ClientError, Txn
 from plasmacloud.common.authorization.projects import short_name
-from plasmacloud.vmc.ec2.call import NOT_CREATED, Call, ClientToken
+from plasmacloud.vmc.ec2.call import NOT_CREATED, TERMINATED_S, Call, ClientToken
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid, not_found
+from plasmacloud.vmc.ec2.instance_tags import settings_in, vm_tags
 from plasmacloud.vmc.ec2.instance_types import size_of
 from plasmacloud.vmc.ec2.instances import instance_documents, reservation
 from plasmacloud.vmc.ec2.key_pairs import key_id
@@ -21,16 +22,20 @@ from plasmacloud.vmc.ec2.query import Document, Off, Parameters
 from plasmacloud.vmc.ec2.records import Record, derived_id, slug, unique_name
 from plasmacloud.vmc.ec2.security_groups import groups_named, with_member
 from plasmacloud.vmc.ec2.tags import Tagged
-from plasmacloud.vmc.ec2.view import USER_SUBNET, find
+from plasmacloud.vmc.ec2.termination import is_leaving, wait_for_name
+from plasmacloud.vmc.ec2.view import find
 from plasmacloud.vmc.ec2.volumes import GIB, ROOT_DEVICES, Device, SizeGib, VolumeType, snapshot_source
 from plasmacloud.vmc.model.admission import host_refusals
-from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
+from plasmacloud.vmc.model.associations import begin_associations
+from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_options
+from plasmacloud.vmc.model.configuration import WantedDisk
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.ec2_keys import instance_id
 from plasmacloud.vmc.model.network_names import ip_address
 from plasmacloud.vmc.model.records import CloudInit, VmSpec
+from plasmacloud.vmc.model.references import full_network, relative_network
 from plasmacloud.vmc.service import vms
-from plasmacloud.vmc.service.vms.associations import begin_associations
+from plasmacloud.vmc.service.vms.creation import NewVm, launch_vm
 from plasmacloud.vmc.service.vms.errors import TooLarge
 
 MAX_COUNT: Final = 50
@@ -72,6 +77,12 @@ class Placement(Parameters, frozen=True, kw_only=True):
     availability_zone: str = ""
     group_name: Annotated[str, Meta(max_length=63)] = ""
     tenancy: Literal["default"] = "default"
+
+
+class InstanceProfile(Parameters, frozen=True, kw_only=True):
+    """An IAM instance profile. There are none, but Packer always sends an empty name."""
+
+    name: Literal[""] = ""
 
 
 class Monitoring(Parameters, frozen=True, kw_only=True):
@@ -127,6 +138,7 @@ class RunInstances(Tagged, frozen=True, kw_only=True):
     network_interface: Annotated[tuple[NetworkInterface, ...], Meta(max_length=1)] = ()
     block_device_mapping: Annotated[tuple[BlockDeviceMapping, ...], Meta(max_length=17)] = ()
     placement: Placement = Placement()
+    iam_instance_profile: InstanceProfile = InstanceProfile()
     disable_api_termination: bool = False
     disable_api_stop: Off = "false"
     ebs_optimized: Off = "false"
@@ -149,6 +161,12 @@ def decode_user_data(encoded: str) -> str:
     raise invalid("UserData must be UTF-8 text in base64; compressed data is not supported")
 
 
+def check_fits(call: Call, spec: VmSpec) -> None:
+    """Refuse an instance that no host could ever run, since its client would wait for it in vain."""
+    for refusal in host_refusals(None, spec, call.view.inventory):
+        raise TooLarge(refusal.problem, hint=refusal.hint)
+
+
 class _Launch:
     """A validated RunInstances request."""
 
@@ -158,17 +176,28 @@ class _Launch:
         call.check_zone(asked.placement.availability_zone)
         self._size = size_of(asked.instance_type)
         self._tags = asked.tags_for("instance", "volume")
+        wanted = slug(self._tags.get("Name", ""), _NAME_LENGTH)
+        self.wanted_name = call.qualify(wanted) if wanted else ""
+        self._vm_tags = vm_tags(self._tags)
         self._volume_tags = asked.tags_for("volume", "instance")
         image = find("image", view.images, asked.image_id)
         if image.pool is None:
             raise Ec2Error("InvalidAMIID.Unavailable", f"the image {asked.image_id!r} is not available")
-        self._image, self._pool = image.name, image.pool.name
+        self._image = image.name
 
         (nic,) = asked.network_interface or [NetworkInterface()]
         if asked.network_interface and (asked.subnet_id or asked.security_group_id or asked.security_group):
             raise Ec2Error("InvalidParameterCombination", "give the subnet and groups in NetworkInterface.1 only")
-        subnet_id = asked.subnet_id or nic.subnet_id or view.default_subnet
-        self._network = "user" if subnet_id == USER_SUBNET else find("subnet", view.subnets, subnet_id)
+        self._settings: dict[str, Any] = settings_in(self._tags)
+        subnet_id = asked.subnet_id or nic.subnet_id
+        for field, given in (("network", subnet_id), ("vlan", subnet_id), ("spread", asked.placement.group_name)):
+            if given and field in self._settings:
+                raise Ec2Error("InvalidParameterCombination", f"the tag plasma:{field} contradicts {given}")
+        if not subnet_id and "network" not in self._settings:
+            subnet_id = self._default_subnet()
+        own = full_network(self._settings.get("network", ""), call.project)
+        self._network, vlan = view.network_of_subnet(subnet_id) if subnet_id else (own, 0)
+        self._settings = {"vlan": vlan, "spread": asked.placement.group_name, "pool": image.pool.name, **self._settings}
         self._address = asked.private_ip_address or nic.private_ip_address
         if self._address:
             self._check_address()
@@ -180,7 +209,9 @@ class _Launch:
             raise not_found("key-pair", asked.key_name)
         keys = (view.key_pairs[key_id(asked.key_name)].public_key,) if asked.key_name else msgspec.UNSET
         text = decode_user_data(asked.user_data)
-        self._seed = CloudInit(user_data=text, ssh_keys=keys) if text or asked.key_name else None
+        seed = CloudInit(user_data=text, ssh_keys=keys) if text or asked.key_name else None
+        options = {field: self._settings.pop(field) for field in CLOUD_INIT_OPTIONS if field in self._settings}
+        self._seed = with_options(seed, CloudInitOptions(**options))
 
         self._mappings = {
             ROOT_DISK if it.device_name in ROOT_DEVICES else it.device_name.removeprefix("/dev/"): it
@@ -202,6 +233,17 @@ class _Launch:
             if name != ROOT_DISK
         }
 
+    def _default_subnet(self) -> str:
+        """Return the default subnet, unless that would move the replacement of an instance to another network."""
+        view = self._call.view
+        earlier = [it for it in view.terminated.values() if it.name and it.name == self.wanted_name]
+        earlier = [it for it in earlier if time.time() - it.ended_s <= TERMINATED_S]
+        subnet_id = max(earlier, key=lambda it: it.ended_s).subnet if earlier else view.default_subnet
+        if subnet_id != view.default_subnet and self.wanted_name not in (it.name for it in view.instances.values()):
+            problem = f"the previous instance named {short_name(self.wanted_name)} was on {subnet_id or 'no subnet'}"
+            raise Ec2Error("MissingParameter", f"{problem}, but the default is {view.default_subnet}; give SubnetId")
+        return view.default_subnet
+
     def _check_address(self) -> None:
         network = self._call.view.network.topology.network.get(self._network)
         if network is None or self._asked.max_count > 1:
@@ -212,35 +254,35 @@ class _Launch:
         raise invalid(f"PrivateIpAddress must be an address in {network.subnet}")
 
     def propose_name(self, *, plain: bool) -> str:
-        """Return a full name for a VM: that in the tag ``Name`` if it is free, or else one with a random ending."""
-        wanted = self._tags.get("Name", "")
-        name = self._call.qualify(slug(wanted, _NAME_LENGTH))
-        if plain and name and name not in self._call.view.inventory.vms:
+        """Return a full name for a VM: that in the tag ``Name`` unless it is in use, or one with a random ending."""
+        name = self.wanted_name
+        if plain and name and (name not in self._call.view.inventory.vms or is_leaving(self._call, name)):
             return name
-        return self._call.qualify(unique_name(wanted, "vm"))
+        return self._call.qualify(unique_name(self._tags.get("Name", ""), "vm"))
 
     async def create(self, index: int, name: str, first_id: str) -> tuple[str, VmSpec | None]:
         """Return the ID of one instance, and its spec unless a request with the same token has created it."""
         call, asked = self._call, self._asked
-        protected = asked.disable_api_termination
+        parameters = {
+            "image": self._image,
+            "cpus": self._size[0],
+            "memory_mib": self._size[1],
+            "disk_bytes": self._root.volume_size * GIB,
+            "disks": self._disks or None,
+            "running": not self.groups,  # A VM without groups is unrestricted, so it must join them first.
+            "network": relative_network(self._network, call.project),
+            "cloud_init": self._seed,
+            "tags": tuple(self._vm_tags.values()),
+            "deletion_protection": asked.disable_api_termination,
+        }
         for attempt in range(_ATTEMPTS):
             if earlier := call.created_before(asked.client_token, index):
                 return earlier, None
             try:
-                spec = await vms.launch(
+                spec = await launch_vm(
                     call.client,
-                    self._image,
-                    name,
-                    cpus=self._size[0],
-                    memory_mib=self._size[1],
-                    disk_bytes=self._root.volume_size * GIB,
-                    pool=self._pool,
-                    running=not self.groups,  # A VM without groups is unrestricted, so it must join them first.
-                    spread=asked.placement.group_name,
-                    network=self._network,
+                    NewVm(name=name, **self._settings | parameters),
                     preferred_address=self._address,
-                    cloud_init=self._seed,
-                    configuration=Configuration(disks=self._disks or None, deletion_protection=protected),
                     also=lambda spec: self._records(spec, index, first_id),
                 )
                 return instance_id(spec.uuid), spec
@@ -257,12 +299,12 @@ class _Launch:
         asked = self._asked
         if self._address and ip_address(spec) != self._address:
             raise Ec2Error("InvalidIPAddress.InUse", f"the address {self._address} is reserved or in use")
-        view = self._call.view
-        for refusal in host_refusals(None, spec, view.inventory) if view.is_strict else ():
-            raise TooLarge(refusal.problem, hint=refusal.hint)  # It is created stopped only to join its groups.
+        check_fits(self._call, spec)
         records = {
             instance_id(spec.uuid): Record(
                 tags=self._tags,
+                shares_tags=True,
+                shared_keys=tuple(self._vm_tags),
                 created_s=time.time(),
                 vm=spec.uuid,
                 image=short_name(self._image),
@@ -302,6 +344,9 @@ async def run_instances(call: Call, asked: RunInstances) -> Document:
     for group in launch.groups:
         call.require("network.change", group)
     call.authorize(*names)
+    if is_leaving(call, names[0]) and not call.created_before(asked.client_token):
+        await wait_for_name(call, names[0])
+        launch = _Launch(call, asked)  # Only now is the predecessor's subnet on record.
     await call.sweep()
 
     ids: list[str] = []

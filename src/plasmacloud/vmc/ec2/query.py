@@ -97,6 +97,13 @@ def render_response(action: str, request_id: str, content: Document) -> bytes:
     return f'{_HEADER}<{root} xmlns="{namespace}">{elements}</{root}>'.encode(errors="replace")
 
 
+def render_identity(project: str, user: str, request_id: str) -> bytes:
+    """Answer STS's GetCallerIdentity, from which Ansible learns the owner of security groups."""
+    result = {"Account": project, "UserId": user, "Arn": f"arn:aws:iam::{project}:user/{user}"}
+    content = {"GetCallerIdentityResult": result, "ResponseMetadata": {"RequestId": request_id}}
+    return (_HEADER + _elements({"GetCallerIdentityResponse": content})).encode(errors="replace")
+
+
 def render_error(error: Ec2Error, request_id: str) -> bytes:
     errors = {"Error": {"Code": error.code, "Message": str(error)}}
     return (_HEADER + _elements({"Response": {"Errors": errors, "RequestID": request_id}})).encode(errors="replace")

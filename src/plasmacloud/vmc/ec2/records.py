@@ -21,7 +21,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The EC2 attributes of one resource. Each kind of resource uses some of the fields."""
 
     tags: dict[str, str] = {}
-    name: str = ""  # of a key pair, security group or image; in a client token, the ID of what it has created
+    name: str = ""  # of a key pair, group or image; in a client token, the ID of what it has created
     display_name: str = ""  # of an image whose requested name is not a valid ID
     description: str = ""
     created_s: float = 0.0
@@ -38,6 +38,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     protected: bool = False  # see `termination_protection`
     termination_only: bool = False  # likewise
     metadata_options: dict[str, str] = {}
+    forwards: bool = False  # the opposite of SourceDestCheck
+    shares_tags: bool = False  # see `instance_tags`
+    shared_keys: tuple[str, ...] = ()  # likewise
+    subnet: str = ""  # where a terminated instance was; its VM's name is in ``name``
 
     device: str = ""  # the device name with which a volume was attached
     keep: bool = False  # the opposite of DeleteOnTermination

@@ -1,7 +1,7 @@
 """Lets data volumes outlive their instance and move to another.
 
-A disk cannot exist without a VM. An instance whose volumes must be kept therefore becomes a *holder*: a stopped VM
-without a network, which this API reports as terminated. It is deleted once it has no volumes or snapshots.
+A disk cannot exist without a VM. An instance whose volumes must be kept therefore becomes a *holder* (see
+`controller.termination`), which this API reports as terminated. It is deleted once it has no volumes or snapshots.
 
 A volume moves as a clone's disk does. One transaction deletes it from the old VM and gives the new VM a disk that is
 created from a snapshot. Every replica has that snapshot beforehand, and the pool keeps its files until every replica
@@ -14,71 +14,23 @@ import time
 from collections.abc import AsyncIterator
 from typing import Final
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
-from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Txn, mod_revision, put
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error
-from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.ec2.view import Instance
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.devices import Devices
-from plasmacloud.vmc.model.network_names import stored
 from plasmacloud.vmc.model.snapshots import snapshot_image
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.snapshots import operations
 from plasmacloud.vmc.service.vms.actions import may_run
-from plasmacloud.vmc.service.vms.errors import check_writable, refuse_if_protected
-from plasmacloud.vmc.service.vms.memberships import release_references, release_remaining_followers
-from plasmacloud.vmc.service.vms.writes import join_transactions
+from plasmacloud.vmc.service.vms.errors import check_writable
 
-_POWER_OFF_S: Final = 30.0
 _REPLICATION_S: Final = 60.0
 """How much longer than the primary the secondaries may take to get a snapshot."""
 _POLL_S: Final = 0.3
-
-
-def kept_disks(call: Call, instance: Instance) -> set[str]:
-    """Return the names of the disks that must survive an instance's termination."""
-    disks = call.view.disks_of(instance).items()
-    return {disk.name for name, disk in disks if call.view.record(name).keep or disk.state in ("detaching", "detached")}
-
-
-async def retire(call: Call, instance: Instance, record: Record) -> None:
-    """Power an instance off, and make it the holder of its kept volumes. ``record`` is that of its termination."""
-    await vms.stop(call.client, instance.name, force=True)
-    # A guest without security groups is unrestricted, so it must be off before it leaves them.
-    async for _ in Polling(_POWER_OFF_S, _POLL_S):
-        instance = (await call.refresh()).live_instance(instance.id)
-        if not instance.spec.running and not (instance.vm.owner and instance.vm.owner.host):
-            break
-    else:
-        raise vms.Busy(f"{instance.id} is still being powered off", hint="try again")
-    refuse_if_protected(instance.spec)
-    check_writable(instance.spec)
-    kept = kept_disks(call, instance)
-    holder = replace(
-        instance.spec,
-        **asdict(stored("none")),
-        cpus=1,
-        memory_mib=min(instance.spec.memory_mib, vms.DEFAULT_MEMORY_MIB),
-        health_check="",
-        devices=Devices(),
-        site=None,  # Its standby must not lose the other disks and the devices too.
-        former_site=None,
-        volumes=tuple(it if it.name in kept else replace(it, deleted=True) for it in instance.spec.volumes),
-    )
-    txn = join_transactions(
-        _rewriting(call, holder),
-        call.replacing({instance.id: replace(record, final_starts=holder.starts)}),
-        await release_references(call.client, instance.spec),
-    )
-    if not (await call.client.txn(txn)).succeeded:
-        raise vms.Busy(f"{instance.id} was changed by another request", hint="try again")
-    await release_remaining_followers(call.client, holder)
-    await delete_empty_holders(call)  # Terraform deletes a detached volume and its instance at the same time.
 
 
 @contextlib.asynccontextmanager

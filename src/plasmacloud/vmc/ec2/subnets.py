@@ -4,9 +4,11 @@ from typing import Final, Literal
 
 from msgspec.structs import replace
 
-from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.common.authorization.projects import project_of, relative_name
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model.nics import parse_nic
 from plasmacloud.common.network_model.topology import Network, Topology
+from plasmacloud.vmc.ec2.bridges import parse_bridge_subnet
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
 from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
@@ -15,6 +17,7 @@ from plasmacloud.vmc.ec2.records import Record, derived_id, slug, unique_name
 from plasmacloud.vmc.ec2.tags import Tagged, tag_set
 from plasmacloud.vmc.ec2.view import USER_SUBNET, find
 from plasmacloud.vmc.ec2.vpc_ranges import USER_NETWORK, vpc_blocks
+from plasmacloud.vmc.model.network_names import bridge_of
 from plasmacloud.vmc.service.vms import Busy
 
 _RESERVED: Final = 4
@@ -92,12 +95,17 @@ async def describe_vpc_attribute(call: Call, asked: DescribeVpcAttribute) -> Doc
 
 
 def _subnet(call: Call, name: str) -> Document:
-    cidr, free = str(USER_NETWORK), None
-    if name != USER_SUBNET:
-        full_name = call.view.subnets[name]
-        network = call.view.network.topology.network[full_name]
-        used = sum(member.network == full_name for member in call.view.network.members.values())
+    view, free = call.view, None
+    full_name, vlan = view.network_of_subnet(name)
+    cidr, tags = str(USER_NETWORK) if name == USER_SUBNET else None, view.record(name).tags
+    if name in view.subnets:
+        network = view.network.topology.network[full_name]
+        used = sum(member.network == full_name for member in view.network.members.values())
         cidr, free = network.subnet, network.addresses.num_addresses - _RESERVED - used
+    elif bridge_of(full_name):  # The addresses on a bridge are not managed here.
+        tags = {"Name": f"{full_name}/{vlan}" if vlan else full_name}
+    elif name != USER_SUBNET:
+        cidr, tags = view.network.topology.network[full_name].subnet, {"Name": relative_name(full_name, call.project)}
     return {
         "subnetId": name,
         "vpcId": call.view.vpc_id,
@@ -111,13 +119,17 @@ def _subnet(call: Call, name: str) -> Document:
         "mapPublicIpOnLaunch": False,
         "assignIpv6AddressOnCreation": False,
         "ipv6CidrBlockAssociationSet": [],
-        "tagSet": tag_set(call.view.record(name).tags),
+        "tagSet": tag_set(tags),
     }
 
 
 async def describe_subnets(call: Call, asked: DescribeSubnets) -> Document:
-    built_in = {USER_SUBNET} & {call.view.default_subnet, *asked.subnet_id}
-    documents = {name: _subnet(call, name) for name in (*built_in, *call.view.subnets)}
+    view = call.view
+    built_in = {USER_SUBNET} & {view.default_subnet, *asked.subnet_id}
+    bridges = [view.subnet_of(instance.spec) for instance in view.instances.values()]
+    bridges += asked.subnet_id if call.project == DEFAULT_PROJECT else ()  # That project may use any VLAN.
+    names = (*built_in, *filter(parse_bridge_subnet, bridges), *view.outside_subnets, *view.subnets)
+    documents = {name: _subnet(call, name) for name in dict.fromkeys(names)}
     page, token = select(asked, "subnet", documents, asked.subnet_id, _FILTERS)
     return {"subnetSet": page, "nextToken": token}
 
@@ -148,8 +160,8 @@ async def create_subnet(call: Call, asked: CreateSubnet) -> Document:
 
 
 async def delete_subnet(call: Call, asked: DeleteSubnet) -> Document:
-    if asked.subnet_id == USER_SUBNET:
-        raise invalid(f"{USER_SUBNET} is built in and cannot be deleted")
+    if asked.subnet_id == USER_SUBNET or asked.subnet_id in call.view.outside_subnets:
+        raise invalid(f"{asked.subnet_id} does not belong to the project, and cannot be deleted")
     name = find("subnet", call.view.subnets, asked.subnet_id)
     call.authorize(name)
     if any((card := parse_nic(segment)) and card.network == name for _, segment in call.view.network.segments):

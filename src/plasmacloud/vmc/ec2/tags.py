@@ -8,9 +8,10 @@ from msgspec.structs import replace
 
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid, not_found
+from plasmacloud.vmc.ec2.instance_tags import TagChange, TagEdit, tags_of
 from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
 from plasmacloud.vmc.ec2.query import Document, Parameters
-from plasmacloud.vmc.ec2.records import Record, derived_id
+from plasmacloud.vmc.ec2.records import derived_id
 from plasmacloud.vmc.ec2.view import USER_SUBNET
 
 MAX_TAGS: Final = 50
@@ -20,6 +21,7 @@ _KINDS: Final = {
     "vol": "volume",
     "snap": "snapshot",
     "key": "key-pair",
+    "pg": "placement-group",
     "subnet": "subnet",
     "sg": "security-group",
     "sgr": "security-group-rule",
@@ -90,7 +92,7 @@ async def describe_tags(call: Call, asked: Listing) -> Document:
     documents = {
         f"{it.id}/{tag['key']}": {"resourceId": it.id, "resourceType": it.kind, **tag}
         for it in _taggables(call)
-        for tag in tag_set(call.view.record(it.record_id).tags)
+        for tag in tag_set(_tags(call, it))
     }
     for document in documents.values():
         document["tagSet"] = [{"key": document["key"], "value": document["value"]}]
@@ -99,19 +101,35 @@ async def describe_tags(call: Call, asked: Listing) -> Document:
 
 
 async def create_tags(call: Call, asked: CreateTags) -> Document:
-    for name in _authorized(call, asked.resource_id):
-        await call.update(name, lambda record: replace(record, tags=_with_tags(record.tags, asked.tag)))
-    return {"return": True}
+    return await _retag(call, asked.resource_id, lambda tags: _with_tags(tags, asked.tag), {it.key for it in asked.tag})
 
 
 async def delete_tags(call: Call, asked: DeleteTags) -> Document:
-    def without(record: Record) -> Record:
-        gone = {tag.key for tag in asked.tag if tag.value in (None, record.tags.get(tag.key))}
-        return replace(record, tags={key: it for key, it in record.tags.items() if asked.tag and key not in gone})
+    def without(tags: dict[str, str]) -> dict[str, str]:
+        gone = {tag.key for tag in asked.tag if tag.value in (None, tags.get(tag.key))}
+        return {key: value for key, value in tags.items() if asked.tag and key not in gone}
 
-    for name in _authorized(call, asked.resource_id):
-        await call.update(name, without)
+    return await _retag(call, asked.resource_id, without, set())
+
+
+async def _retag(call: Call, ids: Sequence[str], edit: TagEdit, written: set[str]) -> Document:
+    """Edit the tags of resources. A mistake in a setting is refused before any resource is changed."""
+    view, names = call.view, _authorized(call, ids)
+    changes = [TagChange(view, view.instances[name], edit, written) for name in names if name in view.instances]
+    for change in changes[1:]:
+        await change.write_vm(call.client, dry_run=True)
+    for change in changes:
+        await change.write_vm(call.client)
+        await call.update(change.instance.id, change.edit_record)
+    for name in names:
+        if name not in view.instances:
+            await call.update(name, lambda record: replace(record, tags=edit(record.tags)))
     return {"return": True}
+
+
+def _tags(call: Call, resource: _Taggable) -> dict[str, str]:
+    instance = call.view.instances.get(resource.id)
+    return call.view.record(resource.record_id).tags if instance is None else tags_of(call.view, instance)
 
 
 def _with_tags(before: dict[str, str], tags: Sequence[Tag]) -> dict[str, str]:
@@ -125,7 +143,7 @@ def _authorized(call: Call, ids: Sequence[str]) -> list[str]:
     """Check the permission to change each resource, and return the IDs of their records."""
     known = {it.id: it for it in _taggables(call)}
     for name in ids:
-        if name in (USER_SUBNET, call.view.vpc_id):
+        if name in (USER_SUBNET, call.view.vpc_id, *call.view.outside_subnets):
             raise invalid(f"{name} is built in and cannot be tagged")
         if name not in known:
             raise not_found(_KINDS.get(name.partition("-")[0], "image"), name)
@@ -146,6 +164,8 @@ def _taggables(call: Call) -> Iterator[_Taggable]:
         yield _Taggable(name, "snapshot", "vm.snapshot", snapshot.instance.name)
     for name, record_id in view.key_pair_ids.items():
         yield _Taggable(name, "key-pair", "vm.put", call.qualify(record_id), record_id)
+    for name in view.placement_groups:
+        yield _Taggable(name, "placement-group", "vm.put", call.qualify(name))
     for kind, resources in (("subnet", view.subnets), ("security-group", view.groups), ("elastic-ip", view.addresses)):
         for name, full_name in resources.items():
             yield _Taggable(name, kind, "network.change", full_name)

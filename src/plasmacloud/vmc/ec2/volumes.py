@@ -264,7 +264,10 @@ async def delete_volume(call: Call, asked: DeleteVolume) -> Document:
         raise Ec2Error("VolumeInUse", f"{asked.volume_id} is attached to {instance.id}")
     else:
         is_exempt = call.view.record(instance.id).termination_only
-        await vm_devices.delete_disk(call.client, instance.name, disk.name, ignore_protection=is_exempt)
+        try:
+            await vm_devices.delete_disk(call.client, instance.name, disk.name, ignore_protection=is_exempt)
+        except vms.NoSuchVm:  # Terraform terminates the instance at the same time, which renames its VM.
+            raise vms.Busy(f"{instance.id} was changed by another request", hint="try again") from None
         await call.client.txn(call.storing({asked.volume_id: None}))
         await delete_empty_holders(call)
     return {"return": True}

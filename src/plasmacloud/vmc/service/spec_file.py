@@ -127,6 +127,24 @@ def read_descriptions(text: str, file: str) -> Descriptions:
     return Descriptions(_in_order(wanted, text, file), vms)
 
 
+def read_setting(setting: DeclaredSetting, text: str) -> Any:
+    """Parse one value as in a YAML file, but accept a list without brackets. Raises `ConfigError`.
+
+    The settings that name files need `read_descriptions`.
+    """
+    value: Any = text
+    if setting.kind is dict or (setting.kind is tuple and text.startswith("[")):
+        value = _parse(text, "value.yaml")
+    elif setting.kind is tuple:
+        value = [item.strip() for item in text.split(",") if item.strip()]
+    try:
+        annotation = _field_types(DescribedVm)[setting.key]
+        value = msgspec.convert(_from_text(value, annotation), annotation)
+    except msgspec.ValidationError as error:
+        raise ConfigError(f"{str(error)[:1].lower()}{str(error)[1:]}") from error
+    return setting.validate(setting.parse(value, setting.key) if setting.unit else value)
+
+
 def describe(vm: WantedVm) -> dict[str, Any]:
     """Convert a VM to its file form, omitting cloud-init data and default values."""
     table = {}

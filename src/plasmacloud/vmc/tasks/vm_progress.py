@@ -26,6 +26,8 @@ def observe_request(view: View, kind: str, vm: str, goal: VmGoal) -> Observation
         return Observation("created, and not started", TaskState.SUCCEEDED)
     if spec is None or spec.uuid != goal.uuid:
         return Observation("deleted", TaskState.SUCCEEDED) if kind == "delete" else _GONE
+    if kind == "delete" and not spec.deleted and (spec.running or spec.deletion_protection):
+        return _REPLACED  # A termination has lapsed.
     if kind == "delete":
         return _step(view, vm, owner) if owner and owner.host else Observation("removing its disks")
     if spec.deleted:

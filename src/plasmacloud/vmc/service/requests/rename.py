@@ -6,12 +6,12 @@ changes on any storage server.
 """
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.client import KeyValue, OutcomeUnknown, RangeResult, Txn, delete, get, mod_revision, put, still_unknown
+from plasmacloud.client import KeyValue, OutcomeUnknown, RangeResult, Txn, get, mod_revision, put, still_unknown
 from plasmacloud.client.ops import Op
 from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.network_model import records as network_records
@@ -23,6 +23,7 @@ from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records, replica_status
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
 from plasmacloud.vmc.model.records import Phase, VmSpec
+from plasmacloud.vmc.model.renaming import move_records
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.model.snapshots import is_copy
 from plasmacloud.vmc.service import vms
@@ -30,9 +31,6 @@ from plasmacloud.vmc.service.vms.errors import staging_only
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
-
-_MOVED: Final = (records.OWNERS, records.EXPORTS, records.REPORTS, records.SEEDS)
-_DROPPED: Final = (records.VMS, records.ARRIVALS, records.DEPARTURES)
 
 
 async def rename(client: "Client", name: str, new_name: str) -> VmSpec:
@@ -69,32 +67,11 @@ def plan_rename(view: Mapping[str, KeyValue], networks: NetworkState, name: str,
     """Return the new spec, and a transaction that fails if the records have changed. Raises `VmError`."""
     inventory, disks = InventoryReader().read(view), replica_status.replica_status_in(view)
     spec = _check(inventory, disks, networks, name, new_name)
-    original = spec.original_name or name
-    renamed = replace(spec, name=new_name, staging="", original_name="" if original == new_name else original)
-    writes = {records.VMS + new_name: rewrite(view[records.VMS + name], renamed)}
-    writes |= {kind + new_name: view[kind + name].value for kind in _MOVED if kind + name in view}
-    moves = f"{records.MOVES}{name}/"
-    writes |= {
-        f"{records.MOVES}{new_name}/{key.removeprefix(moves)}": kv.value
-        for key, kv in view.items()
-        if key.startswith(moves)
-    }
-    if (copies := disks.copies.get(spec.disk)) is not None:
-        moved = replace(copies, vm=new_name, original_name=renamed.original_name)
-        writes[records.COPIES + spec.disk] = rewrite(view[records.COPIES + spec.disk], moved)
+    renamed, txn = move_records(view, spec, disks.copies.get(spec.disk), new_name)
     for other in (vm.spec for vm in inventory.vms.values() if vm.spec is not None and name in vm.spec.after):
-        follower = replace(other, after=_with_name(other.after, name, new_name))
-        writes[records.VMS + other.name] = rewrite(view[records.VMS + other.name], follower)
-
-    removed = [kind + name for kind in (*_MOVED, *_DROPPED)]
-    read = {*writes, *removed, records.OWNERS + new_name, records.COPIES + spec.disk}
-    compares = (mod_revision(key) == (view[key].mod_revision if key in view else 0) for key in sorted(read))
-    ops: tuple[Op, ...] = (
-        *(put(key, value) for key, value in writes.items()),
-        *map(delete, removed),
-        delete(moves, prefix=True),
-    )
-    return renamed, unchanged(networks).when(*compares).then(*ops, *_network_changes(networks, name, new_name))
+        key, follower = records.VMS + other.name, replace(other, after=_with_name(other.after, name, new_name))
+        txn = txn.when(mod_revision(key) == view[key].mod_revision).then(put(key, rewrite(view[key], follower)))
+    return renamed, txn.when(*unchanged(networks).compares).then(*_network_changes(networks, name, new_name))
 
 
 def _check(inventory: Inventory, disks: ReplicaStatus, networks: NetworkState, name: str, new_name: str) -> VmSpec:

@@ -107,12 +107,13 @@ async def change(
     warn: Warn = None,
     dry_run: bool = False,
     also: Also = None,
+    keep_instance_id: bool = False,
     **fields: Any,
 ) -> VmSpec:
     """Apply ``patch``, whose fields may also be keyword arguments. Raises `VmError` or `ConfigError`.
 
     ``cloud_init`` and ``configuration`` replace those parts of the patch. They may be functions of the stored state,
-    which are called again after a conflict.
+    which are called again after a conflict. With ``keep_instance_id``, cloud-init stores new data without running it.
 
     A running guest gets new disk sizes and hot-pluggable devices at once, and other hardware at its next start.
     """
@@ -156,6 +157,7 @@ async def change(
             if not before.cloud_init and owner is not None and may_run(owner):
                 raise VmRuns(f"{name} runs without a cloud-init disk", hint=f"stop {name} first")
             spec = with_seed(spec, old, check_size(seed), patch.login_edit, say)
+            spec = msgspec.structs.replace(spec, instance_id=before.instance_id) if keep_instance_id else spec
             for warning in seed_warnings(seed, name):
                 say(warning)
             txn = txn.then(put(records.SEEDS + name, rewrite((await client.get(records.SEEDS + name)).first, seed)))

@@ -1,7 +1,6 @@
 """Puts a clone into the security groups of its original, and removes the references to a VM that is deleted."""
 
 import contextlib
-import time
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
@@ -21,11 +20,9 @@ from plasmacloud.common.network_model.rules import Direction, parse_rule
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.control.record_rewrite import rewrite
-from plasmacloud.vmc.model import records, site_roles
-from plasmacloud.vmc.model.invariant_alerts import refuse
-from plasmacloud.vmc.model.invariants import Grounds, judge
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.associations import end_identity, record_associations
 from plasmacloud.vmc.model.records import VmSpec
-from plasmacloud.vmc.service.vms.associations import end_associations, record_associations
 from plasmacloud.vmc.service.vms.errors import Busy, VmError
 from plasmacloud.vmc.service.vms.live_inventory import read_records
 from plasmacloud.vmc.service.vms.reads import decode_or_none
@@ -41,13 +38,7 @@ MAX_FOLLOWERS: Final = 100
 async def release_references(client: "Client", spec: VmSpec) -> Txn:
     """Return the transaction that ends a VM's associations and replication, and the start dependencies on it."""
     state = NetworkState(await read_records(client, network_records.TOPOLOGY, network_records.TRIAL, records.VMS))
-    txn = await end_associations(client, state, spec)
-    if spec.site_link is not None and not spec.is_temporary:
-        tombstone = site_roles.deleted(spec.site_link, time.time_ns())
-        if violation := judge(spec.name, spec.site_link, tombstone, Grounds()):
-            await refuse(client, violation)
-        txn = txn.then(put(site_roles.TOMBSTONES + spec.uuid, msgspec.json.encode(tombstone)))
-    return _release_followers(state, spec.name, txn)
+    return _release_followers(state, spec.name, await end_identity(client, state, spec))
 
 
 async def release_remaining_followers(client: "Client", deleted: VmSpec) -> None:

@@ -5,6 +5,7 @@ the EC2 API or a clone has added for one particular VM. Each has an empty key, `
 written in the same transaction as the topology.
 """
 
+import time
 from collections.abc import Iterable
 from typing import Final
 
@@ -14,7 +15,10 @@ from plasmacloud.client import Client, Txn, delete, put
 from plasmacloud.common.network_model.references import Reference, references_to, release_vm
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.vmc.model import site_roles
 from plasmacloud.vmc.model.ec2_keys import instance_id, prefix_of
+from plasmacloud.vmc.model.invariant_alerts import refuse
+from plasmacloud.vmc.model.invariants import Grounds, judge
 from plasmacloud.vmc.model.records import VmSpec
 
 PREFIX: Final = "/plasmacloud/vmc/associations/v1/"
@@ -31,10 +35,15 @@ def record_associations(spec: VmSpec, before: Topology, after: Topology) -> Txn:
     return Txn().then(*(put(_key(spec, it), b"") if it in new else delete(_key(spec, it)) for it in sorted(old ^ new)))
 
 
-async def end_associations(client: Client, state: NetworkState, spec: VmSpec) -> Txn:
-    """Return the transaction that removes a VM's associations from the topology. Raises `ClientError`."""
-    ending = await read_associations(client, state, spec)
-    return release_vm(state, spec.name, ending).then(delete(_key(spec), prefix=True))
+async def end_identity(client: Client, state: NetworkState, spec: VmSpec) -> Txn:
+    """Return the transaction that ends a VM's associations and its replication. Raises `PlasmaError`."""
+    txn = release_vm(state, spec.name, await read_associations(client, state, spec))
+    if spec.site_link is not None and not spec.is_temporary:
+        tombstone = site_roles.deleted(spec.site_link, time.time_ns())
+        if violation := judge(spec.name, spec.site_link, tombstone, Grounds()):
+            await refuse(client, violation)
+        txn = txn.then(put(site_roles.TOMBSTONES + spec.uuid, msgspec.json.encode(tombstone)))
+    return txn.then(delete(_key(spec), prefix=True))
 
 
 async def read_associations(client: Client, state: NetworkState, spec: VmSpec) -> set[Reference]:

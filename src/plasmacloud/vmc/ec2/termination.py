@@ -1,0 +1,159 @@
+"""TerminateInstances: stops each VM, and stores the wish that `controller.termination` completes."""
+
+import contextlib
+import secrets
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.waiting import Polling
+from plasmacloud.client import Client, Txn, put
+from plasmacloud.common.authorization.guard import gained_actions
+from plasmacloud.common.authorization.projects import project_of, short_name
+from plasmacloud.common.network_model.references import references_to
+from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.vmc.controller.termination import TERMINATIONS, Termination, complete, is_due
+from plasmacloud.vmc.ec2.call import Call
+from plasmacloud.vmc.ec2.errors import Ec2Error, not_found
+from plasmacloud.vmc.ec2.instance_tags import tags_of
+from plasmacloud.vmc.ec2.instance_types import type_of
+from plasmacloud.vmc.ec2.instances import instance_state, transition
+from plasmacloud.vmc.ec2.query import Document, Parameters
+from plasmacloud.vmc.ec2.records import slug
+from plasmacloud.vmc.ec2.termination_protection import is_protected
+from plasmacloud.vmc.ec2.view import Instance, ProjectView, find
+from plasmacloud.vmc.model.records import Owner, VmSpec
+from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.vms.errors import check_writable, refuse_if_protected
+from plasmacloud.vmc.tasks.goals import record_vm_request
+
+_NAME_S: Final = 30.0
+"""How long one request waits for a name. Clients time out after a minute, and repeat a request that was too early."""
+_POLL_S: Final = 0.5
+
+
+class TerminateInstances(Parameters, frozen=True, kw_only=True):
+    """The parameters of TerminateInstances.
+
+    ``force`` asks for a power-off after a shutdown that takes too long, which every shutdown has here.
+    """
+
+    instance_id: list[str]
+    force: bool = False
+    skip_os_shutdown: bool = False
+
+
+async def terminate_instances(call: Call, asked: TerminateInstances) -> Document:
+    view, ids = call.view, list(dict.fromkeys(asked.instance_id))
+    instances = [find("instance", view.instances, name) for name in ids if name not in view.terminated]
+    wishes = {instance.id: _wish(call, instance) for instance in instances}
+    for instance in instances:
+        if references_to(view.network.topology, instance.name):
+            call.require("network.change", instance.name)
+    call.authorize(*(instance.name for instance in instances))
+    alive = [instance for instance in instances if not instance.spec.deleted]
+    for instance in alive:
+        _refuse_data_loss(call, instance)
+    for instance in alive:
+        await _terminate(call, instance, wishes[instance.id], power_off=asked.skip_os_shutdown)
+    before = {instance.id: instance_state(instance) for instance in instances}
+    return {
+        "instancesSet": [
+            transition(name, before.get(name, "terminated"), "shutting-down" if name in before else "terminated")
+            for name in ids
+        ]
+    }
+
+
+def _refuse_data_loss(call: Call, instance: Instance) -> None:
+    """Refuse to delete what would outlive the instance in EC2, but cannot here."""
+    view = call.view
+    check_writable(instance.spec)
+    if is_protected(call, instance):
+        raise Ec2Error("OperationNotPermitted", f"{instance.id} is protected; set DisableApiTermination to false first")
+    kept = [name for name, snapshot in view.snapshots.items() if snapshot.instance is instance and snapshot.stored]
+    if kept:
+        raise Ec2Error(
+            "OperationNotPermitted",
+            f"terminating {instance.id} would also delete {', '.join(kept)}, because snapshots cannot "
+            "outlive their instance; delete them first",
+        )
+
+
+def _wish(call: Call, instance: Instance) -> Termination:
+    """Describe an instance's termination. Raises `Problem` if its volumes would escape a policy with its name."""
+    view, spec, key = call.view, instance.spec, call.key(instance.id)
+    record = view.record(instance.id)
+    if instance.id in view.instances:  # Otherwise it is a holder, whose record is complete.
+        record = replace(
+            record,
+            name=spec.name,
+            subnet=view.subnet_of(spec),
+            tags=tags_of(view, instance),
+            created_s=spec.created_ns / 1e9,
+            final_starts=None,
+            image=record.image or short_name(spec.declared_image),
+            instance_type=type_of(spec.cpus, spec.memory_mib, record.instance_type),
+        )
+    wish = Termination(
+        uuid=spec.uuid,
+        created_ns=spec.created_ns,
+        starts=spec.starts,
+        discard=tuple(disk.name for name, disk in view.disks_of(instance).items() if not view.record(name).keep),
+        holder=call.qualify(f"{slug(short_name(spec.name), 15)}-volumes-{secrets.token_hex(4)}"),
+        ec2_key=key,
+        ec2_record=msgspec.json.decode(rewrite(view.stored.get(key), record)),
+    )
+    for action in gained_actions(call.actor, spec.name, wish.holder) if wish.kept_disks(spec) else ():
+        call.actor.require(action, spec.name)
+    return wish
+
+
+async def _terminate(call: Call, instance: Instance, wish: Termination, *, power_off: bool) -> None:
+    def stopped(spec: VmSpec, _owner: Owner | None) -> VmSpec:
+        if (spec.uuid, spec.created_ns) != (wish.uuid, wish.created_ns):
+            raise not_found("instance", instance.id)
+        refuse_if_protected(spec)
+        check_writable(spec)
+        return replace(spec, running=False, force=power_off or (spec.force and not spec.running))
+
+    def storing(spec: VmSpec) -> Txn:
+        return Txn().then(put(TERMINATIONS + spec.name, msgspec.json.encode(replace(wish, starts=spec.starts))))
+
+    try:
+        written = await vms.update_spec(call.client, instance.name, stopped, storing)
+    except vms.NoSuchVm:
+        if not instance.is_terminating:
+            raise
+        return  # An earlier request has just been completed.
+    await record_vm_request(call.client, "delete", written, "termination requested")
+    await complete(call.client, instance.name)  # A stopped instance need not wait for the controller.
+
+
+async def complete_due(client: Client, view: ProjectView) -> None:
+    """Complete the terminations that are due, which the controller of release 0.6.0 does not do."""
+    for name in (key.removeprefix(TERMINATIONS) for key in view.stored if key.startswith(TERMINATIONS)):
+        if project_of(name) == view.project and is_due(view.stored, name):
+            with contextlib.suppress(PlasmaError):  # The controller reports the problem.
+                await complete(client, name)
+
+
+def is_leaving(call: Call, name: str) -> bool:
+    """Return whether a VM's name is taken only by an instance that is terminated, or is being terminated."""
+    leaving = (*call.view.holders.values(), *(it for it in call.view.instances.values() if it.is_ending))
+    return any(it.name == name for it in leaving)
+
+
+async def wait_for_name(call: Call, name: str) -> None:
+    """Wait until a replacement can have its predecessor's name. Raises `Busy`, after which clients try again."""
+    for holder in call.view.holders.values():
+        if holder.name == name and not holder.spec.deleted:  # Up to release 0.6.0, a holder kept its name.
+            await _terminate(call, holder, _wish(call, holder), power_off=False)
+    async for _ in Polling(_NAME_S, _POLL_S):
+        await complete(call.client, name)
+        await call.refresh()
+        if not is_leaving(call, name):
+            return
+    raise vms.Busy(f"the previous instance named {short_name(name)} is still being terminated", hint="try again")
