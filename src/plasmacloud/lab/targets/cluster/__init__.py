@@ -11,7 +11,8 @@ Among its scenarios are these, each with its steps and with what must hold:
   within 15 s. Disks and migrations use the storage network. RTO is the longest stall of a guest's writes.
 - `cluster-ups`: Each machine gets SIGTERM at its time in one of the `ups_orders`, which `--only` selects, and loses its
   power as soon as `plasma server` has exited. Each host has a guest that needs 10 s to shut down and then counts that
-  on its disk. After the next boot, both replicas must have that count. RTO lasts from that boot until a guest ticks.
+  on its disk and its console. After the next boot, both replicas must have that count, unless the switch was dark. RTO
+  lasts from that boot until a guest ticks.
 - `cluster-acceptance`: `plasma lab accept` runs with power cuts, is interrupted, is killed, and meets a drive that
   ignores flushes. It runs only when it is named, and `--only` selects its checks. The command passes the sound cluster,
   names the lying drive, and leaves no fault or project behind. A support bundle is collected while a machine is off.

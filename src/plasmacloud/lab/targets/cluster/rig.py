@@ -284,14 +284,18 @@ class ClusterRig(OperatorRig):
 
     async def current_replicas(self, vm: str) -> list[Path]:
         """Return those `replicas` that the store calls in sync. A former replica's file may still exist."""
-        key = f"/plasmacloud/vmc/v1/copies/{vm}-"
-        copies = msgspec.json.decode(await self.plasma("h1", "kv", "get", "--prefix", key, "--print-value-only"))
-        servers = [copies["server"], *([copies["replica"]] if copies["in_sync"] else [])]
-        hosts = {server.partition("-")[0] for server in servers}
+        hosts = await self.replica_hosts(vm)
         found = [file for file in self.replicas(vm) if file.parents[2].name in hosts]
         if len(found) != 2:
             raise WaitTimeout(f"{vm} has {len(found)} replicas in sync instead of two")
         return found
+
+    async def replica_hosts(self, vm: str) -> list[str]:
+        """Return the machines whose replicas the store calls in sync, the primary first."""
+        key = f"/plasmacloud/vmc/v1/copies/{vm}-"
+        copies = msgspec.json.decode(await self.plasma("h1", "kv", "get", "--prefix", key, "--print-value-only"))
+        servers = [copies["server"], *([copies["replica"]] if copies["in_sync"] else [])]
+        return [server.partition("-")[0] for server in servers]
 
     def consoles(self, vm: str) -> list[bytes]:
         """Return what a VM has printed on each host."""

@@ -13,6 +13,7 @@ _PROGRAM: Final = bytes.fromhex(
     "b9b600 f4 e2fd"  # sleep for 182 clock ticks
     "fe06007e"  # count this shutdown
     "b80103 bb007e b90200 89ea b600 cd13"  # write sector 1
+    "baf803 b06fee b066ee ee b00aee"  # print "off"
     "ba0406 b80020 ef f4"  # power off
 )
 IMAGE: Final = (_PROGRAM.ljust(510, b"\0") + b"\x55\xaa").ljust(1 << 20, b"\0")

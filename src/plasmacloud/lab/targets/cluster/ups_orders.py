@@ -7,7 +7,11 @@ DARK_S: Final = 15.0
 
 
 class UpsOrder(NamedTuple):
-    """When each machine runs `poweroff`, in seconds from the first."""
+    """When each machine runs `poweroff`, in seconds from the first.
+
+    Without the switch, only a guest beside its primary replica can shut down. No other machine receives its last
+    writes, so the cluster promises only what was acknowledged before the guest was paused.
+    """
 
     delays_s: tuple[float, float, float]
     is_switch_dark: bool = False

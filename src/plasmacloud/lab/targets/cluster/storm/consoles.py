@@ -42,6 +42,8 @@ class Consoles:
         self.writes = 0
         self.contested = ""
         """The UUID of the VM that has a `RIVAL`."""
+        self.is_isolated = False
+        """Whether the guests are shutting down without a network. Their writes then have an unknown outcome."""
         self._directory = directory
         self._guests: defaultdict[str, Guest] = defaultdict(Guest)
         self._deleted_boots: set[int] = set()
@@ -81,7 +83,7 @@ class Consoles:
             is_rival = (uuid, file.parents[2].name) == (self.contested[:_UUID_DIGITS], SECOND_SITE)
             guest = self.guest(RIVAL if is_rival else uuid)
             guest.shutdowns += content.count(SHUTDOWN_LINE)
-            for report in read_reports(content):
+            for report in () if self.is_isolated else read_reports(content):
                 if guest.boots and report.boot not in guest.boots and report.boot not in self._deleted_boots:
                     self.read_ceph(uuid)  # The previous guest's last writes come first.
                 if self._take(guest, report):

@@ -28,8 +28,8 @@ from plasmacloud.verify.events import FaultInjected, FaultProof
 
 _CERTIFICATE_LEFT: Final = timedelta(days=100)
 """This is within the last third of a certificate's lifetime, in which its machine must renew it."""
-_SWITCH_REBOOTS: Final = ((5, 2), (30, 0), (120, 1))
-"""How long the switch is off, and the variant that makes a port 35 s late, 10 s late or punctual."""
+_SWITCH_REBOOTS: Final = ((5, 0), (30, 2), (120, 1))
+"""How long the switch is off, and the variant that makes a port 10 s late, 35 s late or punctual."""
 
 
 async def patch_day(year: Year) -> None:
@@ -100,6 +100,7 @@ async def replug_cables(year: Year) -> None:
 
 async def reboot_switch(year: Year) -> None:
     """Reboot the switch three times, each time with another machine on the last port."""
+    year.storm.causes.moved |= year.storm.uuids  # The pool may replace the replicas behind a late port.
     for machine, (seconds, variant) in zip(year.deployment.names, _SWITCH_REBOOTS, strict=True):
         await _interrupt(year, Step(year.month, SWITCH_REBOOT, variant=variant, for_s=seconds), machine)
 

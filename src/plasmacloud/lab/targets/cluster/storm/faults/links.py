@@ -10,6 +10,7 @@ from plasmacloud.lab.targets.cluster.storm.deployment import (
     JUMBO_MTU,
 )
 from plasmacloud.lab.targets.cluster.storm.faults.repetition import repeating
+from plasmacloud.lab.targets.cluster.storm.model.causes import LEASE_S
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
 from plasmacloud.sandbox.network.base import DirectedLink, both, isolate
@@ -107,7 +108,8 @@ def replug_cable(storm: Storm, step: Step, machine: str) -> AbstractAsyncContext
 @asynccontextmanager
 async def reboot_switch(storm: Storm, step: Step, machine: str) -> AsyncIterator[str]:
     """Take all ports down. When they return, that of ``machine`` may have a carrier long before it forwards."""
-    late_s = step.pick(*_LATE_PORTS_S)
+    # Hosts know of a shared outage by their own lost leases. After a shorter one, a late port gets only the delay.
+    late_s = step.pick(*(_LATE_PORTS_S if step.for_s > 2 * LEASE_S else _LATE_PORTS_S[:2]))
     storm.is_switch_rebooting = True
     try:
         async with cut(storm, isolate(machine, storm.deployment.names)):

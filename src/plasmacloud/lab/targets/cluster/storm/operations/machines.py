@@ -197,8 +197,12 @@ async def stop_on_ups_signal(storm: Storm, order: UpsOrder) -> None:
     running = (vm for vm in storm.disks if storm.facts[f"vm/{vm}"] == RUNNING)
     guests = {vm: storm.consoles.guest(storm.disks[vm].uuid) for vm in running}
     before = {vm: (len(guest.boots), guest.shutdowns) for vm, guest in guests.items()}
-    async with unplugged(storm, hosts) if order.is_switch_dark else contextlib.nullcontext():
-        await asyncio.sleep(DARK_S if order.is_switch_dark else 0)
+    stranded = []
+    if order.is_switch_dark:
+        replicas = await storm.read(lambda: read_replicas(storm.api))
+        primaries = {uuid: it.machines[0] for uuid, it in replicas.items() if not storm.deployment.ceph}
+        stranded = [vm for vm, guest in guests.items() if primaries.get(storm.disks[vm].uuid) != guest.host]
+    async with _dark_switch(storm) if order.is_switch_dark else contextlib.nullcontext():
         await switch_off(storm, *hosts, delays_s=order.delays_s)
     for machine in hosts:
         await storm.deployment.power_on(machine)
@@ -206,7 +210,20 @@ async def stop_on_ups_signal(storm: Storm, order: UpsOrder) -> None:
     for vm, guest in guests.items():
         boots, was_shut_down = len(guest.boots) - before[vm][0], guest.shutdowns > before[vm][1]
         storm.journal.check("restraint/restart", "" if boots == 1 else f"{vm} booted {boots} times after a UPS signal")
-        storm.journal.check("restraint/restart-unclean", "" if was_shut_down else f"{vm} was not shut down in time")
+        if vm not in stranded:
+            storm.journal.check("restraint/restart-unclean", "" if was_shut_down else f"{vm} was not shut down in time")
+
+
+@contextlib.asynccontextmanager
+async def _dark_switch(storm: Storm) -> AsyncIterator[None]:
+    async with unplugged(storm, storm.deployment.hosts) as proof:
+        storm.journal.write(f"    {proof}")
+        await asyncio.sleep(DARK_S)
+        storm.consoles.read()
+        storm.consoles.is_isolated = True
+        yield
+        storm.consoles.read()
+        storm.consoles.is_isolated = False
 
 
 class Outage(NamedTuple):
