@@ -26,6 +26,7 @@ from plasmacloud.backup.services.vm_restore import VmRestore
 from plasmacloud.backup.services.vms import VmSource
 from plasmacloud.backup.services.volume_upload import VolumeUpload
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.waiting import wait_for_event
 from plasmacloud.client import Client, ClientError
 from plasmacloud.sim.cloud.cloud import Action
 from plasmacloud.sim.cloud.disks import DiskCloud
@@ -179,16 +180,16 @@ class BackupCloud(DiskCloud):
 
         self._in_turn(lambda: run(random.Random(seed)))
 
+    async def _overwrite(self, chosen: _Restorable, interruption: random.Random | None) -> None:
+        async def command(client: Client) -> None:
+            async with open_chunks(self._place, chosen.backup, self._key, self._source.below) as reader:
+                await restore_in_place(VolumeUpload(client, reader, None), _VM, lambda _: None, start=False)
+            self.note("restored-in-place")
+
+        await self.vms[0].overwrite(chosen.areas, lambda: self._run(command, interruption))
+
     async def _restore_in_place(self, rng: random.Random) -> None:
-        async def restore(chosen: _Restorable, interruption: random.Random | None) -> None:
-            async def command(client: Client) -> None:
-                async with open_chunks(self._place, chosen.backup, self._key, self._source.below) as reader:
-                    await restore_in_place(VolumeUpload(client, reader, None), _VM, lambda _: None, start=False)
-                self.note("restored-in-place")
-
-            await self.vms[0].overwrite(chosen.areas, lambda: self._run(command, interruption))
-
-        self._with_backup(restore, rng.getrandbits(24))
+        self._with_backup(self._overwrite, rng.getrandbits(24))
 
     async def _restore_as_new(self, rng: random.Random) -> None:
         async def restore(chosen: _Restorable, interruption: random.Random | None) -> None:
@@ -247,8 +248,20 @@ class BackupCloud(DiskCloud):
         return f"by {latency_s:g} s"
 
     async def _recover(self) -> None:
+        async def follow_advice() -> None:
+            """Repeat a restore whose differences are void, because the disk has since lost their checkpoint."""
+            while not has_recovered.is_set():
+                await wait_for_event(has_recovered, 10.0)
+                if self.vms[0].rollback_fails and self._restorable:
+                    self.note("restore-repeated")
+                    await self._overwrite(self._restorable[0], None)
+
         async with self._turn:
+            has_recovered = asyncio.Event()
+            operator = asyncio.create_task(follow_advice())
             await super()._recover()
+            has_recovered.set()
+            await operator
 
     async def finish(self) -> None:
         await super().finish()

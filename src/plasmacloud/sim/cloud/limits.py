@@ -20,7 +20,7 @@ _CHOICES: dict[str, tuple[float | None, ...]] = {
     f"{_STORAGE}.replication.staged_resync._LEG_BYTES": (64 * _KIB, _UNCHANGED),
     f"{_STORAGE}.engine.recent_writes._JOURNAL_RANGES": (4, _UNCHANGED),
     f"{_STORAGE}.engine.recent_writes._SAVED_RANGES": (16, _UNCHANGED, _UNCHANGED),
-    f"{_STORAGE}.engine.change_log._KEPT": (1, 2, _UNCHANGED),
+    f"{_STORAGE}.engine.change_log._KEPT": (2, 2, _UNCHANGED),  # A restore in place needs two.
     f"{_STORAGE}.engine.change_log._BUSY_REGIONS": (2, _UNCHANGED, _UNCHANGED),
     f"{_STORAGE}.engine.change_log._SCATTERED_REGIONS": (2, _UNCHANGED, _UNCHANGED),
     f"{_STORAGE}.engine.volume_file._PERIOD_S": (22.0, _UNCHANGED),

@@ -68,6 +68,11 @@ class ScriptedVm:
     def spec(self) -> VmSpec:
         return self._cloud.records(VMS, VmSpec)[self.name]
 
+    @property
+    def rollback_fails(self) -> bool:
+        """Whether the pool waits for the operator to repeat a restore."""
+        return self._export is not None and self._export.rollback_fails
+
     async def run(self) -> None:
         """Start the VM, and connect its guests to their exports until cancelled."""
         await self.restart()
@@ -152,13 +157,13 @@ class ScriptedVm:
 
     async def overwrite(self, areas: Mapping[int, bytes], request: Callable[[], Awaitable[object]]) -> None:
         """Stop the VM, make a request that rolls it back to ``areas`` or has no effect, and start it again."""
-        if self._maintaining.locked() or self._restoring:
+        if self._maintaining.locked() or (self._restoring and not self.rollback_fails):
             return
         async with self._maintaining:
             await self.change(running=False)
             await self.restart(stopped=True)
             async for _ in Polling(_FENCE_S, _POLL_S):
-                if self.oracle.generation >= self.guest.generation:
+                if self.oracle.generation >= self.guest.generation or self.rollback_fails:
                     writes, earlier = self.oracle.begin_overwrite(areas), self.spec.last_rollback
                     with contextlib.suppress(PlasmaError, ClientError, TimeoutError):
                         await asyncio.wait_for(request(), _REQUEST_S)
