@@ -155,3 +155,17 @@ async def test_a_truncated_copy_another_machine_and_an_invalid_address_are_refus
             ListedMachine(name=name, address=address, state="", roles=())
         )
     assert list((tmp_path / "server").iterdir()) == []
+
+
+@pytest.mark.parametrize(("user_id", "error"), [(0, "No such file"), (1000, "sudo: a password is required")])
+@asynchronous
+async def test_only_a_login_other_than_root_uses_sudo_and_its_refusal_is_explained(tmp_path, user_id, error):
+    programs = {"id": f"echo {user_id}", "sudo": '[ "$1" = -n ] && echo "sudo: a password is required"; exit 1'}
+    for name, script in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    login = ["sh", "-c", 'PATH="$0:$PATH" sh -c "$2"', f"{tmp_path}:{sys.prefix}/bin"]
+    logins = Logins(tmp_path, MachineConfig(name="h1"), tmp_path / "root's server.toml", login)
+    with pytest.raises(PlasmaError, match=error) as raised:
+        await logins.stage(ListedMachine(name="h2", address="127.0.0.1", state="", roles=()))
+    assert ("sudo" in (raised.value.hint or "")) == bool(user_id)

@@ -49,7 +49,8 @@ def upgrade(
 
     RELEASE is a Debian package or a wheel, which is copied to each machine and verified there, or a virtual environment
     that has the same path on all machines. Run the command as root on any machine. It logs in to the others with SSH,
-    because a machine's certificate does not permit installing software.
+    because a machine's certificate does not permit installing software. A login other than root must be allowed to use
+    sudo without a password.
 
     One machine tries the release first. The others follow in groups that the cluster can do without. The command stops
     at the first failure, and continues where it stopped when you repeat it.

@@ -61,13 +61,14 @@ class Logins:
         for line in () if status else lines:
             with contextlib.suppress(msgspec.MsgspecError):  # A login may print other lines too.
                 return msgspec.json.decode(line, type=Staged)
-        hint = f"`ssh {machine.address}` must log in as root without any question; see --ssh"
-        raise PlasmaError(" ".join(lines) or f"exit status {status}", hint=hint if status == _SSH_FAILED else None)
+        hint = f"the login to {machine.address} must reach root, directly or with sudo, without any question; see --ssh"
+        is_refused = status == _SSH_FAILED or any("sudo:" in line for line in lines)
+        raise PlasmaError(" ".join(lines) or f"exit status {status}", hint=hint if is_refused else None)
 
     async def switch(
         self, machine: ListedMachine, staged: Staged, flags: Sequence[str], say: Callable[[str], None]
     ) -> int:
-        """Run `plasma upgrade`, whose own waits are limited, and return its exit status. Raises `PlasmaError`."""
+        """Run `upgrade-machine`, whose own waits are limited, and return its exit status. Raises `PlasmaError`."""
         return await self._run(machine, ("switch", staged.environment, *flags), say, None)
 
     def command(self, machine: ListedMachine, words: Sequence[str]) -> list[str]:
@@ -78,7 +79,8 @@ class Logins:
         if not _ADDRESS.fullmatch(machine.address):
             raise ConfigError(f"{machine.address!r} is not a valid address")
         python = f'"$(command -v python3.{sys.version_info.minor} || echo python3)"'
-        return [*self._ssh, machine.address, f"exec {python} {shlex.join(arguments)}"]
+        sudo = f'$([ "$(id -u)" = 0 ] || [ -w {shlex.quote(str(self._config))} ] || echo sudo -n)'
+        return [*self._ssh, machine.address, f"exec {sudo} {python} {shlex.join(arguments)}"]
 
     async def _run(
         self, machine: ListedMachine, words: Sequence[str], say: Callable[[str], None], package: Path | None
