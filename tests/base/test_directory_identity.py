@@ -25,7 +25,7 @@ def test_an_unmounted_disk_is_refused_and_nothing_is_written(tmp_path, mount_poi
         disk.mkdir()
     with pytest.raises(WrongDirectoryError, match="now empty or missing") as refused:
         claim_locally(disk, memory, what="pool directory")
-    assert f"plasma disk replaced {disk}" in refused.value.hint
+    assert f"plasma drive replaced {disk}" in refused.value.hint
     assert not is_present(disk, identity)
     assert disk.exists() == mount_point_exists
     assert not list(tmp_path.glob("disk/*"))

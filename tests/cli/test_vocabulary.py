@@ -1,5 +1,6 @@
 """All commands use the same verbs, consent flag and time format. Former spellings remain as hidden aliases."""
 
+import functools
 import re
 import time
 
@@ -16,7 +17,7 @@ SYNONYMS = {
     *("ls", "get", "describe", "info", "new", "make", "launch", "put", "update", "edit", "change", "modify"),
     *("del", "rm", "destroy", "drop", "forget", "revoke", "unset"),
 }
-MEMBERSHIPS = {"vm nic", "vm key", "vm password", "pool", "host", "cluster zone", "cluster store", "s3", "site"}
+MEMBERSHIPS = {"vm nic", "vm key", "vm password", "pool", "host", "cluster zone", "cluster store", "s3"}
 """The groups in which something joins or leaves, and no data is deleted."""
 WITHOUT_ROUTE = {
     "it reads the hardware of this machine": "host devices",
@@ -25,8 +26,9 @@ WITHOUT_ROUTE = {
     "readers": r"(kv|chainfire|cluster store).* (get|watch|list|show|status|members)|"
     r"s3 webhook list|flaredb (query|sql|export)",
     "holders of a lease": r"lock|kv lease keep-alive",
-    "writers of files": r"backup (key|fetch)|flaredb salvage|chainfire (snapshot \w+|recover)|pki .*|disk replaced",
-    "steps during which the store may be down": r"cluster (init|join|set-address|shutdown|start|upgrade)|upgrade",
+    "writers of files": r"backup (key|fetch)|flaredb salvage|chainfire (snapshot \w+|recover)|pki .*|"
+    r"(disk|drive) replaced",
+    "steps during which the store may be down": r"cluster (init|join|set-address|shutdown|start|upgrade.*)|upgrade",
     "tools": r"(lab|sim) .*|election schema|completion|version|vm destroy",
 }
 """The commands that have neither ``--api`` nor an entry in the tables of `auditing`."""
@@ -46,6 +48,10 @@ COMMANDS = dict(walk(cli))
 VISIBLE = {key: it for key, it in COMMANDS.items() if not it.hidden and not key[0].startswith(LIKE_ETCDCTL)}
 
 
+def find(*path):
+    return functools.reduce(lambda group, name: group.get_command(click.Context(group), name), path, cli)
+
+
 def flags(command):
     return {flag for it in command.params if isinstance(it, click.Option) and not it.hidden for flag in it.opts}
 
@@ -58,14 +64,16 @@ def test_visible_commands_use_the_common_verbs_and_consent_flag():
 
 @pytest.mark.parametrize("group", ALIASES)
 def test_a_former_name_runs_the_same_command_and_is_not_in_the_help(plasma, group):
-    listed = re.findall(r"(?m)^  (\S+)", plasma.ok(*group.split(), "--help").partition("Commands:")[2])
+    shown = plasma.ok(*group.split(), "--help" if group else "--all").partition("Commands:")[2]
+    listed = re.findall(r"(?m)^ {2,4}(\S+)", shown)
     for old, new in ALIASES[group].items():
-        assert COMMANDS[group, old].callback is VISIBLE[group, new].callback
+        assert find(*group.split(), old).callback is find(*group.split(), new).callback
         assert (new in listed, old in listed) == (True, False)
 
 
 def test_the_manual_and_the_messages_use_no_former_name(pytestconfig):
-    former = re.compile("|".join(rf"plasma {group} {old}\b" for group in ALIASES for old in ALIASES[group]))
+    names = (f"{group} {old}".strip() for group in ALIASES for old in ALIASES[group])
+    former = re.compile(rf"plasma ({'|'.join(names)})(?![\w-])")
     files = (file for glob in ("README.md", "docs/**/*.md", "src/**/*.py") for file in pytestconfig.rootpath.glob(glob))
     assert [(file.name, match[0]) for file in files if (match := former.search(file.read_text()))] == []
 
@@ -74,6 +82,22 @@ def test_help_begins_with_daily_commands_and_omits_supervised_servers(plasma):
     listed = re.findall(r"(?m)^  (\S+)", plasma.ok("vm", "--help").partition("Commands:")[2])
     assert listed[:5] == ["list", "show", "create", "start", "stop"]
     assert "serve" not in listed
+
+
+def test_the_first_help_fits_on_a_screen_and_all_lists_every_command(plasma):
+    assert len(plasma.ok("--help").splitlines()) <= 50
+    assert plasma.ok("--all") == plasma.ok("--help", "--all") == plasma.ok("--all", "-h")
+    listed = re.findall(r"(?m)^    (\w+)  ", plasma.ok("--all").partition("Commands:")[2])
+    assert {*listed} == {name for name in cli.list_commands(click.Context(cli)) if not find(name).hidden}
+    assert "Exit codes" in plasma.ok("--all")
+
+
+def test_every_command_that_waits_takes_its_limit_as_within_and_hides_the_former_flag(plasma):
+    waiting = {key: it for key, it in VISIBLE.items() if flags(it) & {"--wait", "--no-wait"}}
+    assert [key for key, it in waiting.items() if "--within" not in flags(it)] == []
+    assert "--wait" not in plasma.ok("pool", "scrub", "--help")
+    for flag in ("--wait", "--within"):
+        assert find("pool", "scrub").make_context("scrub", [flag, "1m"]).params["wait_s"] == 60
 
 
 def test_every_command_has_a_route_or_is_audited_or_has_a_reason_for_neither():

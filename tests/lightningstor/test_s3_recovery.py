@@ -276,7 +276,7 @@ def test_an_empty_mount_point_is_not_formatted(alone):
     path.rename(disk := path.with_name("unmounted"))
     path.mkdir()
     assert alone.launch("n1").wait(DEADLINE_S) == 6
-    assert f"plasma disk replaced {path}" in alone.log("n1")
+    assert f"plasma drive replaced {path}" in alone.log("n1")
     assert not list(path.iterdir())
     disk.rename(path)
     alone.start("n1")

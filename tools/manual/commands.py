@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import click
 
-from plasmacloud.cli.main import cli
+from plasmacloud.cli.main import SHOWS_ALL, cli
 
 HELP_OPTION = re.compile(r"^  -h, --help .*\n?", re.MULTILINE)
 GLOBAL_OPTION = re.compile(
@@ -45,6 +45,7 @@ def sections(context: click.Context, level: int) -> Iterator[str]:
 def pages() -> dict[str, str]:
     """Return the text of each page by file name."""
     root = click.Context(cli, info_name="plasma", terminal_width=100, **cli.context_settings)
+    root.meta[SHOWS_ALL] = True
     found = {"index.md": f"# Command line\n\n{help_block(root)}\n"}
     for each in subcommands(root):
         found[f"{each.info_name}.md"] = "\n".join(sections(each, 1))

@@ -3,15 +3,20 @@
 from typing import Final
 
 ALIASES: Final = {
+    "": {"disk": "drive"},
+    "backup": {"restore": "restore-store"},
     "backup job": {"put": "set"},
     "cluster zone": {"unset": "remove"},
+    "flaredb tenant": {"forward": "replicate", "failback": "switchover"},
     "iam group": {"put": "set"},
     "iam policy": {"put": "set"},
     "iam project": {"put": "create"},
     "iam provider": {"put": "set"},
     "iam user": {"add": "create"},
+    "s3 bucket": {"failback": "switchover"},
     "s3 user": {"add": "create", "remove": "delete"},
     "s3 webhook": {"add": "set", "remove": "delete"},
+    "site": {"add": "replicate"},
     "token": {"revoke": "delete"},
     "vm": {"launch": "create", "shutdown": "stop", "suspend": "pause"},
     "vm disk": {"add": "create"},

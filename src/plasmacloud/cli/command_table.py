@@ -10,7 +10,7 @@ COMMANDS_BY_TOPIC: Final = {
         "image": Lazy("plasmacloud.cli.storage.image:image", "Import and manage VM images."),
         "network": Lazy(
             "plasmacloud.cli.network.commands:network",
-            "Manage VM networks, routers, security groups and load balancers.",
+            "Manage VM networks, security groups and load balancers.",
         ),
         "pool": Lazy("plasmacloud.cli.storage.pool:pool", "Manage storage pools for VM disks."),
         "host": Lazy("plasmacloud.cli.host.commands:host", "List, drain and balance hosts."),
@@ -33,12 +33,12 @@ COMMANDS_BY_TOPIC: Final = {
     "Machines": {
         "up": Lazy("plasmacloud.cli.up.commands:up", "Start a three-node cluster on this machine."),
         "cluster": Lazy(
-            "plasmacloud.cli.cluster.commands:cluster", "Manage a cluster of several machines: init, join, leave."
+            "plasmacloud.cli.cluster.commands:cluster", "Manage a cluster of several machines: init, join, upgrade."
         ),
         "server": Lazy("plasmacloud.cli.cluster.server:server", "Run all roles of this machine."),
-        "upgrade": Lazy("plasmacloud.cli.cluster.maintenance:upgrade", "Upgrade this machine, with rollback."),
+        "upgrade": Lazy("plasmacloud.cli.cluster.maintenance:upgrade", "See `cluster upgrade-machine`.", hidden=True),
         "pki": Lazy("plasmacloud.cli.cluster.pki:pki", "Manage certificates for members and clients."),
-        "disk": Lazy("plasmacloud.cli.storage.disk:disk", "Accept a replaced drive. For a VM's disks, see `vm disk`."),
+        "drive": Lazy("plasmacloud.cli.storage.replacement:drive", "Accept a replaced drive."),
     },
     "Access": {
         "login": Lazy("plasmacloud.cli.iam.login:login", "Log in."),
@@ -49,7 +49,7 @@ COMMANDS_BY_TOPIC: Final = {
         "audit": Lazy("plasmacloud.cli.iam.audit:audit", "Show, verify and export the audit log."),
     },
     "Services for applications": {
-        "s3": Lazy("plasmacloud.cli.s3.commands:s3", "Run S3-compatible object storage: keys, buckets, disks."),
+        "s3": Lazy("plasmacloud.cli.s3.commands:s3", "Run S3-compatible object storage: keys, buckets, drives."),
         "flaredb": Lazy("plasmacloud.cli.flaredb.commands:flaredb", "Run a Prometheus-compatible metrics store."),
         "kv": Lazy("plasmacloud.cli.kv.commands:kv", "Read and write keys."),
         "lock": Lazy("plasmacloud.cli.kv.lock:lock", "Run a command on one machine at a time."),
@@ -66,3 +66,7 @@ COMMANDS_BY_TOPIC: Final = {
         "version": Lazy("plasmacloud.cli.about:version", "Print the version."),
     },
 }
+RARE: Final = frozenset(
+    {"console", "notify", "pki", "kv", "lock", "chainfire", "election", "ha", "sim", "completion", "version"}
+)
+"""The commands that only `plasma --help --all` lists."""

@@ -12,12 +12,14 @@ import click
 from click.core import ParameterSource
 
 from plasmacloud import __version__
-from plasmacloud.cli.command_table import COMMANDS_BY_TOPIC
+from plasmacloud.cli.command_table import COMMANDS_BY_TOPIC, RARE
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.local_endpoints import default_endpoint_hint, own_cluster
 from plasmacloud.cli.common.settings import make_settings, root_options
 
+SHOWS_ALL = "plasma.shows_all"
+"""The key of a context's ``meta`` that selects the complete help."""
 _YOUNG_OBJECTS = 50_000
 """The garbage collector's first threshold, set high enough to skip the imports, which create no garbage."""
 
@@ -26,7 +28,7 @@ class PlasmaGroup(LazyGroup):
     """The root command group, which maps every outcome to an exit code."""
 
     def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the examples and commands first, and the details that apply to all commands last."""
+        """Write the examples and the usual commands. ``--all`` adds the rest, and what applies to all commands."""
         summary, _, details = inspect.cleandoc(self.help or "").partition("\n\n")
         self.format_usage(ctx, formatter)
         formatter.write_paragraph()
@@ -34,17 +36,30 @@ class PlasmaGroup(LazyGroup):
             formatter.write_text(summary)
         self.format_epilog(ctx, formatter)
         self.format_commands(ctx, formatter)
-        click.Command.format_options(self, ctx, formatter)
+        if ctx.meta.get(SHOWS_ALL):
+            click.Command.format_options(self, ctx, formatter)
+        else:
+            details = "For the other commands, the global options and the exit codes: plasma --all"
         formatter.write_paragraph()
         formatter.write_text(details)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands by topic."""
         width = max(map(len, self.lazy))
+        omitted = () if ctx.meta.get(SHOWS_ALL) else RARE
         with formatter.section("Commands"):
             for topic, commands in COMMANDS_BY_TOPIC.items():
-                with formatter.section(topic):
-                    formatter.write_dl([(name.ljust(width), command.summary) for name, command in commands.items()])
+                listed = {name: it for name, it in commands.items() if not it.hidden and name not in omitted}
+                if listed:
+                    formatter.write_heading(topic)
+                    with formatter.indentation():
+                        formatter.write_dl([(name.ljust(width), it.summary) for name, it in listed.items()])
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Accept ``--all`` after ``--help`` too, although click handles these two in their order."""
+        if "--all" in args and {*args} <= {"--all", *ctx.help_option_names}:
+            args = ["--all"]
+        return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the command and detect a closed standard output."""
@@ -63,8 +78,16 @@ class PlasmaGroup(LazyGroup):
         sys.exit(errors.run(partial(super().main, args, prog_name or "plasma", *more, **extra)))
 
 
+def _show_all(ctx: click.Context, _parameter: click.Parameter, is_wanted: bool) -> None:
+    if is_wanted and not ctx.resilient_parsing:
+        ctx.meta[SHOWS_ALL] = True
+        click.echo(ctx.get_help(), color=ctx.color)
+        ctx.exit()
+
+
 @click.group(
     cls=PlasmaGroup,
+    aliases="",
     lazy={name: command for commands in COMMANDS_BY_TOPIC.values() for name, command in commands.items()},
     context_settings={"auto_envvar_prefix": "PLASMA", "help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog=examples(
@@ -76,6 +99,15 @@ class PlasmaGroup(LazyGroup):
 @root_options
 @click.version_option(
     __version__, message="plasma %(version)s", allow_from_autoenv=False, help="Print the version and exit."
+)
+@click.option(
+    "--all",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    allow_from_autoenv=False,
+    callback=_show_all,
+    help="Show this complete help and exit.",
 )
 @click.pass_context
 def cli(ctx: click.Context, /, **flags: Any) -> None:

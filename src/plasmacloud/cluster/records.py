@@ -6,7 +6,7 @@
     alive/NAME     `MachineStatus`    written by the machine under its lease; absent if it is silent
     tokens/HASH    `TokenRecord`      written by `plasma cluster token`, under a lease for the token's lifetime
     drills/TIME    `DrillRecord`      written by `plasma lab drill`
-    rejected/NAME  `RejectedRelease`  written by `plasma upgrade`; kept until the release passes its trial
+    rejected/NAME  `RejectedRelease`  written by `upgrade-machine`; kept until the release passes its trial
 
 Values are JSON, and readers ignore unknown fields. Times are wall-clock nanoseconds, for display.
 """

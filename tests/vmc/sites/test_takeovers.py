@@ -182,7 +182,7 @@ async def test_the_outdated_vm_stays_off_through_an_unpairing_and_a_new_pairing(
         link.is_up = True
         await settle()
         assert (a.spec.site.role, b.may_run()) == (Role.FENCED, True)
-        assert "plasma site add web` here" in (await b.item()).problem
+        assert "plasma site replicate web` here" in (await b.item()).problem
         await operations.add(b, WEB)
         await a.ask(operations.demote)
         assert (await b.site_status()).is_healthy

@@ -98,7 +98,7 @@ def accept_replacement(directory: Path) -> None:
 
 def accept_command(directory: Path) -> str:
     """Return the command that calls `accept_replacement`."""
-    return f"plasma disk replaced {shlex.quote(os.path.abspath(directory))}"
+    return f"plasma drive replaced {shlex.quote(os.path.abspath(directory))}"
 
 
 def _read(directory: Path) -> _Marker | None:

@@ -171,6 +171,7 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
 
 @click.group(
     cls=LazyGroup,
+    aliases="backup",
     supervised="serve",
     lazy={
         "status": Lazy("plasmacloud.cli.backup.coverage:status", "Show what has a recent backup."),
@@ -181,7 +182,7 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
         "destination": Lazy("plasmacloud.cli.backup.catalog:destination", "Manage the cluster's destinations."),
         "verify": Lazy("plasmacloud.cli.backup.verify:verify", "Read back stored backups, and record any damage."),
         "prune": Lazy("plasmacloud.cli.backup.prune:prune", "Delete expired backups without taking one."),
-        "restore": Lazy("plasmacloud.cli.backup.restore:restore", "Restore a backup into a new store."),
+        "restore-store": Lazy("plasmacloud.cli.backup.restore:restore", "Restore the store into a new directory."),
         "restore-vm": Lazy("plasmacloud.cli.backup.restore_vm:restore_vm", "Restore a VM, as a new one or in place."),
         "attach-disk": Lazy("plasmacloud.cli.backup.restore_vm:attach_disk", "Add one disk of a backup to a VM."),
         "restore-bucket": Lazy("plasmacloud.cli.backup.restore:restore_bucket", "Restore the objects of a bucket."),
@@ -193,7 +194,7 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
         "plasma backup run /mnt/nas/plasma               # back up now, with a test restore",
         "plasma backup serve --to s3://offsite/plasma    # every six hours",
         "plasma backup list /mnt/nas/plasma",
-        "plasma backup restore /mnt/nas/plasma --name n1 --data-dir /var/lib/chainfire",
+        "plasma backup restore-store /mnt/nas/plasma --name n1 --data-dir /var/lib/chainfire",
     ),
 )
 def backup() -> None:

@@ -1,4 +1,4 @@
-"""The commands that read backups: `plasma backup restore` and its variants, and `fetch`."""
+"""The commands that read backups: `plasma backup restore-store` and its variants, and `fetch`."""
 
 import asyncio
 import shutil
@@ -46,8 +46,8 @@ def _find_backup(
 
 @click.command(
     epilog=examples(
-        "plasma backup restore /mnt/nas/plasma --name n1 --data-dir /var/lib/chainfire --listen-peer 10.0.0.1:2380",
-        "plasma backup restore /mnt/nas/plasma store-20261223T060000Z --name n1 --data-dir /var/lib/chainfire",
+        "plasma backup restore-store /mnt/nas/plasma --name n1 --data-dir /srv/store --listen-peer 10.0.0.1:2380",
+        "plasma backup restore-store /mnt/nas/plasma store-20261223T060000Z --name n1 --data-dir /var/lib/chainfire",
     ),
 )
 @click.argument("place")

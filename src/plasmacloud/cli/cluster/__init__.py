@@ -1,1 +1,1 @@
-"""`plasma cluster`, `plasma server`, `plasma upgrade` and `plasma pki`."""
+"""`plasma cluster`, `plasma server`, `plasma cluster upgrade-machine` and `plasma pki`."""

@@ -16,6 +16,9 @@ from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
         "members": Lazy("plasmacloud.cli.cluster.members:members", "List the machines and their roles."),
         "store": Lazy("plasmacloud.cli.cluster.store:store", "Choose the machines that run the store."),
         "upgrade": Lazy("plasmacloud.cli.cluster.upgrade:upgrade", "Upgrade all machines to a new release."),
+        "upgrade-machine": Lazy(
+            "plasmacloud.cli.cluster.maintenance:upgrade", "Upgrade only this machine, or go back."
+        ),
         "level": Lazy("plasmacloud.cli.cluster.level:level", "Show the release level, or hold it back."),
         "defaults": Lazy("plasmacloud.cli.cluster.defaults:defaults", "Show the defaults, or adopt newer ones."),
         "links": Lazy("plasmacloud.cli.cluster.links:links", "List the machines' networks and their faults."),

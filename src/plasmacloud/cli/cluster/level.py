@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 def level(settings: CloudSettings, hold: bool | None, without: tuple[str, ...]) -> None:
     """Show the release level, which decides the settings and formats that the cluster may use.
 
-    The level rises by itself once every machine has accepted a new release. Until then, `plasma upgrade --back` returns
-    a machine to the previous release. The level never falls.
+    The level rises by itself once every machine has accepted a new release. Until then,
+    `plasma cluster upgrade-machine --back` returns a machine to the previous release. The level never falls.
     """
     from plasmacloud.control import cluster_level
 

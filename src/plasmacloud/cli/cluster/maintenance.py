@@ -1,4 +1,4 @@
-"""`plasma upgrade` and `plasma lab drill`: commands that deliberately take this machine down."""
+"""`plasma cluster upgrade-machine` and `plasma lab drill`: commands that deliberately take this machine down."""
 
 import asyncio
 import contextlib
@@ -35,10 +35,10 @@ TRIAL_OPTIONS = options(
 
 @click.command(
     epilog=examples(
-        "plasma upgrade --dry-run                    # after installing the new Debian package with apt",
-        "plasma upgrade",
-        "plasma upgrade --to plasmacloud-0.6.0-cp311-cp311-linux_x86_64.whl",
-        "plasma upgrade --back                       # until the release level has risen",
+        "plasma cluster upgrade-machine --dry-run    # after installing the new Debian package with apt",
+        "plasma cluster upgrade-machine",
+        "plasma cluster upgrade-machine --to plasmacloud-0.7.0-cp311-cp311-linux_x86_64.whl",
+        "plasma cluster upgrade-machine --back       # until the release level has risen",
     )
 )
 @option(
@@ -125,7 +125,7 @@ def upgrade(
     try:
         on_site(machine, work)
     except KeyboardInterrupt:
-        resume = f"plasma upgrade --again --to {release.environment}"
+        resume = f"plasma cluster upgrade-machine --again --to {release.environment}"
         errors.say(f"interrupted: a release on trial is rolled back; {machine.name} may stay drained. Resume: {resume}")
         raise
 

@@ -170,7 +170,7 @@ def make_supervisor(machine: "MachineConfig", file: Path, flags: Sequence[str] =
 def _become_release_in_force(file: Path, flags: Sequence[str]) -> None:
     """Re-execute this command with the machine's release, if that is another installation.
 
-    After `plasma upgrade`, the systemd unit still points to the original installation. Raises `ConfigError`.
+    After `upgrade-machine`, the systemd unit still points to the original installation. Raises `ConfigError`.
     """
     from plasmacloud.cluster.machine_config import read_machine
     from plasmacloud.cluster.supervisor.machine_state import running_supervisor
@@ -194,7 +194,7 @@ def _become_release_in_force(file: Path, flags: Sequence[str]) -> None:
 def _check_upgrade_path(machine: "MachineConfig") -> None:
     """If the machine is running another release, raise `PlasmaError` unless it may switch to this one.
 
-    The `plasma upgrade` of every release runs the new release's ``--check`` before it drains the machine.
+    The `upgrade-machine` of every release runs the new release's ``--check`` before it drains the machine.
     """
     import asyncio
 

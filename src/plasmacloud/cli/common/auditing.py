@@ -20,14 +20,14 @@ AUDITED: Final = {
     "cluster": "close leave monitoring token",
     "cluster store": "add remove set",
     "flaredb": "delete import",
-    "flaredb tenant": "forward",
+    "flaredb tenant": "forward replicate",
     "pool": "add",
     "s3 bucket": "replicate",
     "s3 user": "add create set",
     "s3 webhook": "add delete remove set",
 }
 AUDITED_ON_MACHINES: Final = {
-    "backup": "restore",
+    "backup": "restore restore-store",
     "chainfire": "import move-leader",
     "chainfire auth": "disable enable",
     "chainfire member": "add promote rebuild remove update",

@@ -104,7 +104,7 @@ def _defaults(
     command: click.Command, values: dict[str, Any], ctx: click.Context, file: str, section: tuple[str, ...]
 ) -> dict[str, Any]:
     """Map configuration keys to parameter names, rejecting unknown ones. Imports only the commands in the file."""
-    flags = flags_of(command)
+    flags = {name: it for name, it in flags_of(command).items() if name not in _NO_SETTINGS and it.expose_value}
     place = f"{file}, [{'.'.join(section)}]" if section else file
     defaults: dict[str, Any] = {}
     for key, value in values.items():
@@ -113,8 +113,8 @@ def _defaults(
             if child is None:
                 raise ConfigError(f"{place}: unknown command {key!r}")
             defaults[key] = _defaults(child, value, ctx, file, (*section, key))
-        elif key not in flags or key in _NO_SETTINGS:
-            known = ", ".join(sorted(set(flags) - _NO_SETTINGS))
+        elif key not in flags:
+            known = ", ".join(sorted(flags))
             raise ConfigError(f"{place}: unknown flag --{key}", hint=f"known flags: {known}" if known else None)
         else:
             flag = flags[key]

@@ -24,6 +24,8 @@ class Lazy(NamedTuple):
 
     path: str
     summary: str
+    hidden: bool = False
+    """Whether the command is listed elsewhere, and remains here for earlier scripts."""
 
     @property
     def module(self) -> str:
@@ -33,6 +35,9 @@ class Lazy(NamedTuple):
         """Import and return the command."""
         command = getattr(importlib.import_module(self.module), self.path.partition(":")[2])
         assert isinstance(command, click.Command), self.path
+        if self.hidden:
+            command = copy.copy(command)
+            command.hidden = True
         command.short_help = self.summary
         expand_paths_of(command)
         return command
@@ -45,11 +50,16 @@ class LazyGroup(click.Group):
     """
 
     def __init__(
-        self, *args: Any, lazy: Mapping[str, Lazy] | None = None, aliases: str = "", supervised: str = "", **kwargs: Any
+        self,
+        *args: Any,
+        lazy: Mapping[str, Lazy] | None = None,
+        aliases: str | None = None,
+        supervised: str = "",
+        **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)
         self.lazy = dict(lazy or {})
-        self._aliases = ALIASES[aliases] if aliases else {}
+        self._aliases = {} if aliases is None else ALIASES[aliases]
         self._supervised = supervised
         expand_paths_of(self)
 

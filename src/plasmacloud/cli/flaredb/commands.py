@@ -99,7 +99,7 @@ def serve(
     request. The first start of a release on a machine compiles its kernels, which takes about 15 seconds.
 
     A store refuses to start if its data directory has become empty, because the disk is probably not mounted. If the
-    disk was replaced, run `plasma disk replaced DIR`; the store's replicas are then rebuilt at once.
+    disk was replaced, run `plasma drive replaced DIR`; the store's replicas are then rebuilt at once.
     """
     from plasmacloud.base.logging import configure_logging
     from plasmacloud.common.http_api.access import make_access

@@ -1,4 +1,4 @@
-"""`plasma flaredb tenant replication | compare | promote | failback`: operate a second site."""
+"""`plasma flaredb tenant replication | compare | promote | switchover`: operate a second site."""
 
 import sys
 from datetime import UTC, datetime
@@ -10,7 +10,7 @@ import click
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.options import FILE, option
+from plasmacloud.cli.common.options import FILE, RenamedOption, option
 from plasmacloud.cli.common.output import emit, format_time, print_result, printable, table
 from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.common.authorization.api_paths import at
@@ -107,11 +107,18 @@ def promote(settings: CloudSettings, name: str) -> None:
 
 
 @click.command(
-    epilog=examples("plasma flaredb tenant failback shop", "plasma flaredb tenant failback shop --keep-extra")
+    epilog=examples("plasma flaredb tenant switchover shop", "plasma flaredb tenant switchover shop --keep-extra")
 )
 @click.argument("name")
 @option("--keep-extra", is_flag=True, help="Accept samples that only the other site has, and copy them here.")
-@duration_option("--wait", "wait_s", default="10m", help="How long to wait for the other site to catch up.")
+@duration_option(
+    "--within",
+    "--wait",
+    "wait_s",
+    cls=RenamedOption,
+    default="10m",
+    help="How long to wait for the other site to catch up.",
+)
 @_match
 @_token_file
 @store_first_command

@@ -23,13 +23,14 @@ if TYPE_CHECKING:
 
 @click.group(
     cls=LazyGroup,
+    aliases="flaredb tenant",
     lazy={
         "replication": Lazy(
             "plasmacloud.cli.flaredb.sites:replication", "Show a tenant's role, forwarding lag and refused samples."
         ),
         "compare": Lazy("plasmacloud.cli.flaredb.sites:compare", "Compare a tenant with its destination."),
         "promote": Lazy("plasmacloud.cli.flaredb.sites:promote", "Make this site the primary of a tenant."),
-        "failback": Lazy("plasmacloud.cli.flaredb.sites:failback", "Hand a tenant back to the other site."),
+        "switchover": Lazy("plasmacloud.cli.flaredb.sites:failback", "Hand a tenant back to the other site."),
     },
     epilog=examples("plasma flaredb tenant set default --retention 90d", "plasma flaredb tenant list"),
 )
@@ -183,8 +184,8 @@ def rules(settings: CloudSettings, name: str, file: Path) -> None:
 
 @tenant.command(
     epilog=examples(
-        "plasma flaredb tenant forward default https://site2:7400/api/v1/write --token-file token --ca site2.crt",
-        "plasma flaredb tenant forward default --stop",
+        "plasma flaredb tenant replicate default https://site2:7400/api/v1/write --token-file token --ca site2.crt",
+        "plasma flaredb tenant replicate default --stop",
     )
 )
 @click.argument("name")
@@ -194,7 +195,7 @@ def rules(settings: CloudSettings, name: str, file: Path) -> None:
 @option("--ca", type=EXISTING_FILE, help="CA certificate for verifying the destination.")
 @option("--stop", is_flag=True, help="Stop forwarding.")
 @cluster_command
-def forward(
+def replicate(
     settings: Settings,
     name: str,
     url: str | None,

@@ -11,7 +11,7 @@ from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.errors import Incomplete
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.options import is_default, option
+from plasmacloud.cli.common.options import RenamedOption, is_default, option
 from plasmacloud.cli.common.output import emit, print_result, safe, table
 from plasmacloud.cli.common.settings import Duration
 from plasmacloud.cli.vm.progress import WaitTimeout
@@ -35,7 +35,7 @@ class _Wait(Duration):
     epilog=examples(
         "plasma host drain h1 --dry-run",
         "plasma host drain h1 --reason 'new memory'",
-        "plasma host drain h1 --wait 0      # start the drain and return",
+        "plasma host drain h1 --within 0    # start the drain and return",
     )
 )
 @click.argument("name", shell_complete=completion.hosts)
@@ -43,8 +43,10 @@ class _Wait(Duration):
 @option("--keep-disks", is_flag=True, help="Do not move disks off the host; for short outages.")
 @option("--dry-run", is_flag=True, help="Only show where each VM would go, and how long that takes.")
 @option(
+    "--within",
     "--wait",
     "wait_s",
+    cls=RenamedOption,
     type=_Wait(),
     default="1h",
     metavar="SECONDS",

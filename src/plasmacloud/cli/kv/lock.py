@@ -15,7 +15,7 @@ import click
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.options import option
+from plasmacloud.cli.common.options import RenamedOption, option
 from plasmacloud.cli.common.output import printable
 from plasmacloud.cli.common.settings import Settings, cluster_command, duration_option
 from plasmacloud.cli.kv.formatting import KEY
@@ -64,13 +64,15 @@ class WrapperCommand(click.Command):
     epilog=examples(
         "plasma lock nightly-backup -- ./backup.sh --all",
         "plasma lock nightly-backup --no-wait -- ./backup.sh        # exit code 1 if it runs elsewhere",
-        "plasma lock deploy --timeout 5m --ttl 30s -- sh -c 'echo $PLASMA_LOCK_TOKEN && make deploy'",
+        "plasma lock deploy --within 5m --ttl 30s -- sh -c 'echo $PLASMA_LOCK_TOKEN && make deploy'",
     ),
 )
 @click.argument("name", type=KEY)
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @duration_option("--ttl", default="10s", help="If this machine fails, the lock is released after this long.")
-@duration_option("--timeout", "wait_s", help="Maximum time to wait for the lock. [default: no limit].")
+@duration_option(
+    "--within", "--timeout", "wait_s", cls=RenamedOption, help="Maximum time to wait for the lock. [default: no limit]."
+)
 @option("--no-wait", is_flag=True, help="Do not wait for the lock at all.")
 @partial(cluster_command, own_timeout=True)
 def lock(
@@ -90,7 +92,7 @@ def lock(
     the key PLASMA_LOCK_KEY for as long as the lock is held.
     """
     if no_wait and wait_s is not None:
-        raise click.UsageError("--no-wait and --timeout are mutually exclusive")
+        raise click.UsageError("--no-wait and --within are mutually exclusive")
     if not name:
         raise click.UsageError("NAME must not be empty")
     if shutil.which(command[0]) is None:

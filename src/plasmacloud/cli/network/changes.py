@@ -47,20 +47,38 @@ def changes_networks(make_edit: Callable[..., Edit]) -> Callable[..., Any]:
     @option("--yes", is_flag=True, help="Apply a change that blocks SSH without automatic rollback.")
     @option("--confirm", is_flag=True, hidden=True)
     @option("--no-wait", is_flag=True, help="Do not wait for the hosts to apply the change.")
+    @duration_option("--within", default=f"{_WAIT_S:g}s", help="How long to wait for the hosts.")
     @project_command()
     def command(
-        settings: CloudSettings, *, dry_run: bool, trial_s: float, yes: bool, confirm: bool, no_wait: bool, **own: Any
+        settings: CloudSettings,
+        *,
+        dry_run: bool,
+        trial_s: float,
+        yes: bool,
+        confirm: bool,
+        no_wait: bool,
+        within: float,
+        **own: Any,
     ) -> None:
 
         edit, seconds = make_edit(settings, **own), 0 if yes or confirm else math.ceil(trial_s)
         carry_out(
-            settings, lambda cloud: cloud.change_networks(edit, trial_s=seconds, dry_run=dry_run), wait=not no_wait
+            settings,
+            lambda cloud: cloud.change_networks(edit, trial_s=seconds, dry_run=dry_run),
+            wait=not no_wait,
+            within_s=within,
         )
 
     return functools.update_wrapper(command, make_edit, updated=())
 
 
-def carry_out(settings: CloudSettings, make: "Callable[[Cloud], Awaitable[Change]]", *, wait: bool = True) -> None:
+def carry_out(
+    settings: CloudSettings,
+    make: "Callable[[Cloud], Awaitable[Change]]",
+    *,
+    wait: bool = True,
+    within_s: float = _WAIT_S,
+) -> None:
     """Make a change and print it. Exit with `ExitCode.INCOMPLETE` if it is stored but a host has not applied it."""
     import msgspec
 
@@ -77,7 +95,7 @@ def carry_out(settings: CloudSettings, make: "Callable[[Cloud], Awaitable[Change
             say(f"this may lock you out: {line}", color="yellow")
         if made.trial_s:
             say(f"rolling back in {made.trial_s} s unless you run `plasma network confirm`", color="yellow")
-        return made, await cloud.hosts_behind(made.revision, _WAIT_S) if wait and made.revision else []
+        return made, await cloud.hosts_behind(made.revision, within_s) if wait and made.revision else []
 
     made, behind = settings.run(work)
     if settings.output != "table":

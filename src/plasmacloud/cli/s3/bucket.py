@@ -26,12 +26,13 @@ _OBJECTS = "Limit on the number of object versions; 0 means none."
 
 @click.group(
     cls=LazyGroup,
+    aliases="s3 bucket",
     lazy={
         "replication": Lazy(f"{_SITES}:replication", "Show the role, lag and refused objects of replicated buckets."),
         "compare": Lazy(f"{_SITES}:compare", "Compare a bucket with its replication destination."),
         "promote": Lazy(f"{_SITES}:promote", "Let this site take over buckets from the site that replicates to it."),
         "demote": Lazy(f"{_SITES}:demote", "Make buckets standbys, which only replication can change."),
-        "failback": Lazy(f"{_SITES}:failback", "Hand promoted buckets back to the first site."),
+        "switchover": Lazy(f"{_SITES}:failback", "Hand promoted buckets back to the first site."),
     },
     epilog=examples("plasma s3 bucket create photos --owner ann", "plasma s3 bucket list"),
 )
@@ -150,7 +151,7 @@ def replicate(
     peer = on_metadata(settings, lambda client: start_replication(Catalog(client, OPERATOR), name, remote))
     click.echo(f"s3://{name} is replicated to {target}")
     if peer is not None and peer.site.role is SiteRole.PROMOTED:
-        say("the destination is promoted; run `plasma s3 bucket failback` there before clients write to this site")
+        say("the destination is promoted; run `plasma s3 bucket switchover` there before clients write to this site")
 
 
 def _check(given: dict[str, Any]) -> None:

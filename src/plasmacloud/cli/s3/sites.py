@@ -101,7 +101,7 @@ def demote(settings: CloudSettings, names: tuple[str, ...], *, yes: bool) -> Non
     _change_roles(settings, names, "demote", "is read-only for clients at this site")
 
 
-@click.command(epilog=examples("plasma s3 bucket failback photos"))
+@click.command(epilog=examples("plasma s3 bucket switchover photos"))
 @_NAMES
 @option("--force", is_flag=True, help="Proceed although SSE-C objects cannot be replicated.")
 @duration_option("--within", "within_s", default="24h", help="How long the other site may take to catch up.")

@@ -57,7 +57,9 @@ _CA = option(
 )
 
 
-@click.group(cls=LazyGroup, epilog=examples("plasma site add --tag production", "plasma site status"))
+@click.group(
+    cls=LazyGroup, aliases="site", epilog=examples("plasma site replicate --tag production", "plasma site status")
+)
 def site() -> None:
     """Replicate VMs to a second cluster, and fail over to it."""
 
@@ -89,7 +91,7 @@ def pair(settings: CloudSettings, token: str, **fields: Any) -> None:
     do not map keep their names. The other site gets the inverse of each unambiguous entry.
     """
     request(settings, "POST", "/pair", object, fields | {"token": sys.stdin.read() if token == "-" else token})
-    show(settings, {"paired": True}, "the sites are paired; select VMs at either site with `plasma site add`")
+    show(settings, {"paired": True}, "the sites are paired; select VMs at either site with `plasma site replicate`")
 
 
 @site.command(epilog=examples("plasma site unpair --yes"))
@@ -129,19 +131,32 @@ def change(settings: CloudSettings, **fields: Any) -> None:
     )
 
 
-@site.command(epilog=examples("plasma site add db1 web1", "plasma site add --in-project shop"))
+@site.command(
+    epilog=examples(
+        "plasma site replicate db1 web1", "plasma site replicate --in-project shop", "plasma site replicate web1 --stop"
+    )
+)
+@option("--stop", is_flag=True, help="Stop replicating these VMs. Their standbys stay until you delete them.")
+@YES
 @selecting_command
-def add(settings: CloudSettings, selection: object) -> None:
+def replicate(settings: CloudSettings, selection: object, *, stop: bool, yes: bool) -> None:
     """Replicate VMs to the other site. A tag or a project also selects later VMs."""
+    if stop:
+        _stop_replicating(settings, selection, yes=yes)
+        return
     names = request(settings, "POST", "/add", list[str], selection)
     show(settings, names, f"replicating {', '.join(names) or 'no VM yet'}; `plasma site status` shows the first copy")
 
 
-@site.command(epilog=examples("plasma site remove web1 --yes"))
+@site.command(hidden=True)
 @YES
 @selecting_command
 def remove(settings: CloudSettings, selection: object, *, yes: bool) -> None:
-    """Stop replicating VMs. Their standbys stay until you delete them."""
+    """Stop replicating VMs, like `plasma site replicate --stop`."""
+    _stop_replicating(settings, selection, yes=yes)
+
+
+def _stop_replicating(settings: CloudSettings, selection: object, *, yes: bool) -> None:
     if not yes:
         confirm("Stop replicating the selected VMs?")
     names = request(settings, "POST", "/remove", list[str], selection)

@@ -7,6 +7,7 @@ import click
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import RenamedOption
 from plasmacloud.cli.common.output import emit, print_result, safe, table
 from plasmacloud.cli.common.settings import duration_option
 
@@ -15,12 +16,14 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.model.records import DiskServer
 
 
-@click.group(cls=LazyGroup, epilog=examples("plasma pool drive list", "plasma pool drive drain n1 /mnt/hdd1 --wait 8h"))
+@click.group(
+    cls=LazyGroup, epilog=examples("plasma pool drive list", "plasma pool drive drain n1 /mnt/hdd1 --within 8h")
+)
 def drive() -> None:
     """List and drain the drives of storage servers.
 
     To add a drive, list it under [pool] in the machine's configuration, as in drive = ["hdd:/mnt/hdd1"], and run
-    `plasma server --reload`. After replacing a drive, run `plasma disk replaced`.
+    `plasma server --reload`. After replacing a drive, run `plasma drive replaced`.
     """
 
 
@@ -66,10 +69,10 @@ def _row(server: "DiskServer", status: "DriveStatus") -> list[str]:
     return [server.host, server.name, path, status.drive_class, *space, files, status.state]
 
 
-@drive.command(epilog=examples("plasma pool drive drain n1 /mnt/hdd1 --wait 8h"))
+@drive.command(epilog=examples("plasma pool drive drain n1 /mnt/hdd1 --within 8h"))
 @click.argument("server")
 @click.argument("path")
-@duration_option("--wait", "wait_s", help="Wait up to this long for an empty drive.")
+@duration_option("--within", "--wait", "wait_s", cls=RenamedOption, help="Wait up to this long for an empty drive.")
 @cloud_command
 def drain(settings: CloudSettings, server: str, path: str, wait_s: float | None) -> None:
     """Move all volumes off the drive PATH of SERVER, which is a storage server or its host.

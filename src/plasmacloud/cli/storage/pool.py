@@ -9,7 +9,7 @@ import click
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.options import FOLDER, PORT, address_option, option
+from plasmacloud.cli.common.options import FOLDER, PORT, RenamedOption, address_option, option
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.param_type import Parsed
 from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command, duration_option
@@ -17,7 +17,7 @@ from plasmacloud.cli.storage.adopt import adopt
 from plasmacloud.cli.storage.bad_blocks import bad_blocks
 from plasmacloud.cli.storage.ceph import add, remove
 from plasmacloud.cli.storage.drive import drive
-from plasmacloud.cli.storage.promote import promote
+from plasmacloud.cli.storage.promote import cancel_rollback, end_roll_call, promote
 from plasmacloud.cli.storage.resync_rate import resync_rate_command
 from plasmacloud.cli.storage.scrub import scrub
 from plasmacloud.common.authorization.api_paths import at
@@ -63,7 +63,18 @@ class _Drives(Parsed["DriveSetting"]):
 @click.group(
     cls=LazyGroup,
     supervised="serve",
-    commands=[add, adopt, bad_blocks, drive, promote, remove, resync_rate_command, scrub],
+    commands=[
+        add,
+        adopt,
+        bad_blocks,
+        cancel_rollback,
+        drive,
+        end_roll_call,
+        promote,
+        remove,
+        resync_rate_command,
+        scrub,
+    ],
     epilog=examples("plasma pool list", "plasma pool scrub default"),
 )
 def pool() -> None:
@@ -172,7 +183,7 @@ def serve(
     Each disk is exported to one generation of its VM at a time. When a VM moves to another host, the server first
     fences the old host from the disk, and records that as proof that the old host can no longer write.
 
-    A directory that was used before and is now empty counts as an unmounted disk; see `plasma disk replaced`.
+    A directory that was used before and is now empty counts as an unmounted disk; see `plasma drive replaced`.
     """
     from plasmacloud.base import compiled
 
@@ -220,10 +231,10 @@ def list_pools(settings: CloudSettings) -> None:
         emit({"pools": pools_plain(placement)}, settings.output)
 
 
-@pool.command(epilog=examples("plasma pool rebalance --dry-run", "plasma pool rebalance fast --wait 8h"))
+@pool.command(epilog=examples("plasma pool rebalance --dry-run", "plasma pool rebalance fast --within 8h"))
 @click.argument("name", default="default")
 @option("--dry-run", is_flag=True, help="Only show which replicas would move.")
-@duration_option("--wait", "wait_s", help="Follow the task for up to this long.")
+@duration_option("--within", "--wait", "wait_s", cls=RenamedOption, help="Follow the task for up to this long.")
 @cloud_command
 def rebalance(settings: CloudSettings, name: str, dry_run: bool, wait_s: float | None) -> None:
     """Move replicas so that each server of the pool NAME holds a share that matches its capacity.

@@ -5,14 +5,17 @@ import click
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import RenamedOption
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.common.authorization.api_paths import at
 
 
-@click.command(epilog=examples("plasma pool scrub", "plasma pool scrub fast --wait 12h", "plasma pool scrub --status"))
+@click.command(
+    epilog=examples("plasma pool scrub", "plasma pool scrub fast --within 12h", "plasma pool scrub --status")
+)
 @click.argument("name", default="default")
-@duration_option("--wait", "wait_s", help="Follow the scrub for up to this long.")
+@duration_option("--within", "--wait", "wait_s", cls=RenamedOption, help="Follow the scrub for up to this long.")
 @click.option("--status", is_flag=True, help="Show the progress or the last result, and start nothing.")
 @click.option("--cancel", is_flag=True, help="Stop the running scrub.")
 @cloud_command
@@ -23,13 +26,13 @@ def scrub(settings: CloudSettings, name: str, wait_s: float | None, status: bool
     cannot tell which copy is right, it reports the damage and overwrites nothing. Storage servers also scrub on a
     schedule: see --scrub-interval and --scrub-rate of `plasma pool serve`.
 
-    With --wait or --status, the exit code is 7 if damage remains. With --wait, it is 9 if some data was not checked.
+    With --within or --status, the exit code is 7 if damage remains. With --within, it is 9 if data was left out.
     """
     from plasmacloud.cli.storage.scrub_report import read_report, wait_for_scrub
     from plasmacloud.vmc.model.scrubs import ScrubRequest
 
     if cancel and (status or wait_s is not None):
-        raise click.UsageError("--cancel cannot be combined with --status or --wait")
+        raise click.UsageError("--cancel cannot be combined with --status or --within")
     request = ""
     if not status:
         path = at("pools", name, "scrub")

@@ -10,7 +10,7 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.options import option
+from plasmacloud.cli.common.options import RenamedOption, option
 from plasmacloud.cli.common.output import Columns, emit, print_listing, print_result, safe, table
 from plasmacloud.cli.common.settings import Size, duration_option
 from plasmacloud.cli.vm import losses
@@ -110,11 +110,11 @@ def grow_disk(settings: CloudSettings, vm: str, name: str, size: str, **waiting:
     _run(settings, vm, order, result, **waiting)
 
 
-@disk.command("move", epilog=examples("plasma vm disk move db1 data --class ssd --wait 2h"))
+@disk.command("move", epilog=examples("plasma vm disk move db1 data --class ssd --within 2h"))
 @vm_argument
 @click.argument("name")
 @option("--class", "drive_class", required=True, metavar="CLASS", help="A drive class, such as ssd; or any.")
-@duration_option("--wait", "wait_s", help="Follow the move for up to this long.")
+@duration_option("--within", "--wait", "wait_s", cls=RenamedOption, help="Follow the move for up to this long.")
 @project_command("vm")
 def move_disk(settings: CloudSettings, vm: str, name: str, drive_class: str, wait_s: float | None) -> None:
     """Move all replicas of the disk NAME to drives of another class, while the VM keeps running.

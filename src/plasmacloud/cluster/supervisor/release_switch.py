@@ -78,7 +78,7 @@ def _may_try(release: Release) -> bool:
     try:
         if level_of(version := read_version(release)) >= LEVEL:
             return True
-        reason = f"going back to {version} needs `plasma upgrade --back` of release {__version__}"
+        reason = f"going back to {version} needs `plasma cluster upgrade-machine --back` of release {__version__}"
     except (ConfigError, ValueError) as error:
         reason = str(error)
     log.error("refusing to start a release on trial", python=release.python, reason=reason)

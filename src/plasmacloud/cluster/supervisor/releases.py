@@ -83,7 +83,7 @@ def previous_release(directory: Path) -> Release | None:
 
 
 def set_previous(directory: Path, release: Release) -> None:
-    """Record the release to which `plasma upgrade --back` returns. Raises `OSError`."""
+    """Record the release to which `plasma cluster upgrade-machine --back` returns. Raises `OSError`."""
     _link(directory / _PREVIOUS_LINK, release)
 
 

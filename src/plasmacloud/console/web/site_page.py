@@ -49,7 +49,7 @@ def site_page(scene: PageContext) -> Page:
                 sorted(items, key=lambda item: (not item.is_urgent, not item.problem)),
                 words=lambda item: (item.name, item.kind, item.role),
                 row=row,
-                nothing="No VM is replicated. Begin with plasma site pair and plasma site add.",
+                nothing="No VM is replicated. Begin with plasma site pair and plasma site replicate.",
             ),
         },
     )

@@ -67,7 +67,7 @@ class Failback:
         if not await self._destination_becomes(Role.STANDBY):
             raise MetricsError(
                 f"the destination is not a standby; {_UNCHANGED}",
-                hint="run `plasma flaredb tenant forward` there, with the URL of this site",
+                hint="run `plasma flaredb tenant replicate` there, with the URL of this site",
             )
         await self._flush(self._wait_s)
         now_ms, comparer = time.time_ns() // 1_000_000, Comparer(local, self._destination, self._progress)
@@ -105,7 +105,7 @@ class Failback:
         if lacking := result.missing.samples + result.different.samples:
             raise MetricsError(
                 f"{lacking} samples are missing or different at the other site; {_UNCHANGED}",
-                hint=f"{compare}; repeat `plasma flaredb tenant forward` to send everything again",
+                hint=f"{compare}; repeat `plasma flaredb tenant replicate` to send everything again",
             )
         if result.extra.samples and not keep_extra:
             raise MetricsError(

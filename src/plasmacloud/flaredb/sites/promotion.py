@@ -23,7 +23,7 @@ def account_of(link: Link) -> RemoteAccount:
     """Return the account at a tenant's destination. Raises `ConfigError` if it has none."""
     if link.account is None:
         name = link.tenant.name
-        raise ConfigError(f"tenant {name} is not forwarded", hint=f"run: plasma flaredb tenant forward {name} URL")
+        raise ConfigError(f"tenant {name} is not forwarded", hint=f"run: plasma flaredb tenant replicate {name} URL")
     return link.account
 
 

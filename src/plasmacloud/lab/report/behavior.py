@@ -117,7 +117,7 @@ COMPONENTS: Final = (
         ("lightningstor",),
         "**Not survived**: no requests are served while two of three hosts or the cluster store are down. Objects may "
         "be lost if two disks fail permanently before healing has finished.\n\n"
-        "**What to do**: restart the host. After replacing a failed disk, run `plasma disk replaced DIR`. "
+        "**What to do**: restart the host. After replacing a failed disk, run `plasma drive replaced DIR`. "
         "[More](../data/objects.md)",
     ),
     Component(
@@ -125,7 +125,7 @@ COMPONENTS: Final = (
         ("flaredb",),
         "**Not survived**: a region with two of its three stores down accepts no samples and answers no queries. If "
         "both stores are permanently lost, run `plasma flaredb salvage` on the third, or restore a backup.\n\n"
-        "**What to do**: restart the host. After replacing a failed disk, run `plasma disk replaced DIR`. "
+        "**What to do**: restart the host. After replacing a failed disk, run `plasma drive replaced DIR`. "
         "[More](../data/metrics.md)",
     ),
     Component(

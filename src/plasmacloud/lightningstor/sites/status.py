@@ -18,7 +18,7 @@ _SAMPLED_ENTRIES: Final = 32
 _SHOWN_PROBLEMS: Final = 10
 _ROLE_PROBLEMS: Final = {
     SiteRole.RETURNING: "it is read-only, because the other site was promoted; it is sending its remaining changes",
-    SiteRole.FOLLOWING: "it is read-only, because the other site was promoted; run `plasma s3 bucket failback` there",
+    SiteRole.FOLLOWING: "it is read-only, because the other site was promoted; run `plasma s3 bucket switchover` there",
     SiteRole.DRAINING: "it is read-only during a failback; if that was interrupted, repeat it or promote the bucket",
     SiteRole.DRAINED: "it is read-only, and waits for the other site to take over",
 }

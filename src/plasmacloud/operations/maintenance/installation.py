@@ -1,7 +1,7 @@
 """Install a release on this machine, without touching the running release.
 
 A machine never runs its roles from the Debian package's own files, because dpkg replaces those under running
-processes. It runs a copy in its data directory, which only `plasma upgrade` exchanges, or the first start after an
+processes. It runs a copy in its data directory, which only an upgrade exchanges, or the first start after an
 upgrade of Debian.
 """
 
@@ -59,7 +59,7 @@ def install(source: Path, directory: Path) -> Release:
         with _locked(directory):
             return Release(str(installer(source.absolute(), directory.resolve())))
     except BlockingIOError:
-        raise ConfigError("another `plasma upgrade` is installing a release here") from None
+        raise ConfigError("another upgrade is installing a release here") from None
     except OSError as error:
         raise ConfigError(f"cannot install {source} into {directory}: {error.strerror}") from error
 
@@ -74,7 +74,7 @@ def follow_debian_upgrade(run_dir: Path, directory: Path) -> None:
     """Accept the installed package if it is the accepted version, built for a newer Python. Raises `ConfigError`.
 
     Nothing depends on the old Python any more, so apt may remove it at any time. The same version needs no trial,
-    because it has the same formats and protocols. Another version must go through `plasma upgrade`.
+    because it has the same formats and protocols. Another version must go through `upgrade-machine`.
     """
     release = accepted_release(run_dir)
     if not release.environment or not (PACKAGED / _COMPLETE).exists():

@@ -109,7 +109,7 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
         if copies.awaited:
             return (
                 f"the store was restored; waiting for {', '.join(copies.awaited)}, which may have newer data; "
-                f"to continue without: {promote} --accept-data-loss"
+                f"to continue without: plasma pool end-roll-call {' '.join(copies.awaited)}"
             )
         status = self._describe(copies, progress=progress)
         if copies.diverged:

@@ -24,11 +24,11 @@ class Advice(Enum):
         "it is fenced, and no other site reports being its primary; pair the sites if they are not paired, "
         "and run `plasma site promote {name}` at the site whose data you keep"
     )
-    ADD_THERE = "it is fenced, and the other site has it without replicating it; run `plasma site add` there"
+    ADD_THERE = "it is fenced, and the other site has it without replicating it; run `plasma site replicate` there"
     TWO_PRIMARIES = "both sites are its primary; run `plasma site demote {name}` at the site whose data you give up"
     TWO_VMS = (
-        "both sites may be running it, and either may have the newer data; run `plasma site add` at the site whose "
-        "data you keep, and then `plasma site demote` with its name at the other"
+        "both sites may be running it, and either may have the newer data; run `plasma site replicate` at the site "
+        "whose data you keep, and then `plasma site demote` with its name at the other"
     )
     UNACKNOWLEDGED = "it was promoted, and the other site has not acknowledged that; it may still be running there"
     PROMOTED_AND_WAITING = (

@@ -112,7 +112,9 @@ def _unmatched_vms(inventory: Inventory, state: SiteState, unreplicated: list[Vm
         if advice and (other.role in ACTIVE or (theirs.is_running and twin.running)):
             yield replace(item, problem=advice.value, is_urgent=twin.running)
         elif other.role is Role.FENCED:
-            yield replace(item, problem=f"the other site's copy is fenced; run `plasma site add {twin.name}` here")
+            yield replace(
+                item, problem=f"the other site's copy is fenced; run `plasma site replicate {twin.name}` here"
+            )
 
 
 def vm_status(inventory: Inventory, state: SiteState, spec: VmSpec, link: SiteLink, now_ns: int) -> Replicated:
@@ -182,7 +184,7 @@ def _copy_problem(
         is_back = not roles.isdisjoint(SOURCES)
         return "its standby is retired; to overwrite that, name it in `plasma site demote` at its site" * is_back
     if own.role is Role.STANDBY and other is not None and other.role is Role.DETACHED:
-        return "the other site no longer replicates it; run `plasma site add` there, or delete the standby"
+        return "the other site no longer replicates it; run `plasma site replicate` there, or delete the standby"
     if own.role is Role.STANDBY and (other is None or other.role in FORMER):
         return "the other site no longer replicates it; promote or delete the standby"
     if other is not None and other.role is Role.FENCED:

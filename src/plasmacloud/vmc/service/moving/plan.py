@@ -98,7 +98,7 @@ def check_movable(view: View, placement: Placement, vm: Vm, pool: str) -> None:
         raise vms.VmError(f"{name} has a diverged replica, which a move would delete", hint=f"plasma vm show {name}")
     unsupported = inventory.pools[pool].unsupported if pool in inventory.pools else ()
     if vm.spec.site is not None and any(it.pool == pool and it.backend for it in placement.places.servers.values()):
-        hint = f"first run `plasma site remove {name}`, and mirror that pool with rbd-mirror"
+        hint = f"first run `plasma site replicate {name} --stop`, and mirror that pool with rbd-mirror"
         raise vms.VmError(f"{name} cannot be replicated in the Ceph pool {pool!r}", hint=hint)
     for feature, is_used, remedy in (
         ("replicas", vm.spec.replicas, f"plasma vm set {name} --replicas 0"),

@@ -196,7 +196,7 @@ def _with_lost_writes(now: Situation) -> list[str]:
 def _report_progress(now: Situation) -> Step | None:
     status = now.replica.task or now.replica.task_problem or "replicating the volumes"
     if rollback_fails := bool(now.copies.restoring and now.replica.task_problem):
-        status += f"; to cancel the rollback, which may be partly done: {_promote(now)}"
+        status += f"; to cancel the rollback, which may be partly done: plasma pool cancel-rollback {now.vm.name}"
     return steps.report_problem(now.vm, status, rollback_fails=rollback_fails)
 
 

@@ -1,4 +1,4 @@
-"""`plasma disk`: tell the services that a physical disk was replaced."""
+"""`plasma drive`: tell the services that a drive was replaced."""
 
 import os
 from pathlib import Path
@@ -9,18 +9,18 @@ from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FOLDER
 
 
-@click.group(cls=LazyGroup, epilog=examples("plasma disk replaced /srv/pool"))
-def disk() -> None:
-    """Manage the physical disks that hold data directories."""
+@click.group(cls=LazyGroup, epilog=examples("plasma drive replaced /srv/pool"))
+def drive() -> None:
+    """Manage the drives that hold data directories."""
 
 
-@disk.command(epilog=examples("plasma disk replaced /srv/pool", "plasma disk replaced /mnt/nas/backups"))
+@drive.command(epilog=examples("plasma drive replaced /srv/pool", "plasma drive replaced /mnt/nas/backups"))
 @click.argument("directory", type=FOLDER)
 def replaced(directory: Path) -> None:
-    """Allow a service to use a data directory whose disk was replaced.
+    """Allow a service to use a data directory whose drive was replaced.
 
     A service refuses a directory that it has used before and that is now empty or holds other data, because that
-    usually means that a disk is not mounted. Mount the new disk first, and then run this command on the same machine.
+    usually means that a drive is not mounted. Mount the new drive first, and then run this command on the same machine.
     It deletes nothing. The service rebuilds the missing data from the other machines, where they have it.
     """
     from plasmacloud.base.files.identity import accept_replacement
