@@ -90,6 +90,7 @@ def test_each_member_has_the_result_of_the_check_of_its_own_port():
     assert balancer_health(state) == {"shop": {"a": "failing", "b": "healthy", "idle": "stopped", "gone": "absent"}}
     assert samples(state, "balancer_member_up") == {"shop a": 0, "shop b": 1, "shop idle": 0, "shop gone": 0}
     assert balancer_health(state_of(failed_checks=None))["shop"]["a"] == "unknown"
+    assert balancer_health(state_of(hosts=[HOST]))["shop"]["b"] == "unknown"
 
 
 @pytest.mark.parametrize(("failing", "passes"), [("a", True), ("ab", False)])

@@ -40,7 +40,7 @@ class MemberHealth(StrEnum):
     FAILING = "failing"  # its health check, so it gets no new connections
     STOPPED = "stopped"
     ABSENT = "absent"  # It does not exist, or is not behind the load balancer's router.
-    UNKNOWN = "unknown"  # No host reports the health checks.
+    UNKNOWN = "unknown"  # Its host, which runs the check, or the southbound leader is not reporting.
 
     @property
     def may_serve(self) -> bool:
@@ -80,7 +80,7 @@ def member_health(state: NetworkState, balancer: LoadBalancer) -> dict[str, Memb
     def judge(name: str) -> MemberHealth:
         if name not in reached or not reached[name].hosts:
             return MemberHealth.STOPPED if name in reached else MemberHealth.ABSENT
-        if failed is None:
+        if failed is None or state.statuses.keys().isdisjoint(reached[name].hosts):
             return MemberHealth.UNKNOWN
         return MemberHealth.FAILING if balancer.service in failed.get(name, ()) else MemberHealth.HEALTHY
 
