@@ -63,6 +63,10 @@ def test_a_needed_machine_asks_for_a_shutdown_unless_it_reboots_and_does_not_wai
     assert course(situation, Intent.REBOOT) == (None, REBOOT_PATIENCE_S)
 
 
+def test_the_only_member_of_the_store_reboots_at_once():
+    assert course(replace(ALONE, voters={"a": True}), Intent.REBOOT) == (None, 0)
+
+
 def test_a_slow_shutdown_is_awaited_and_its_vm_stays_down():
     assert course(with_guest(LAST_VOTE, is_stopping=True)) == (0, None)
     assert course(with_guest(LAST_VOTE, is_live=False)) == (0, 0)

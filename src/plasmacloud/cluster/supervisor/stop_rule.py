@@ -28,6 +28,7 @@ PATIENCE_S: Final = 30.0
 """How long a guest needs a machine before it is shut down, and how long a wait may last without progress."""
 REBOOT_PATIENCE_S: Final = 300.0
 """How long a reboot waits for the machine that rebooted before it."""
+_FEWEST_REDUNDANT_VOTERS: Final = 3
 _LONGEST_RESYNC_S: Final = 1200.0
 """This leaves five minutes of the longest stop for the guest's shutdown."""
 
@@ -95,6 +96,8 @@ class StopRule:
         gone = (now.stopping - now.successors) | {self._name}
         votes = sum(works for name, works in now.voters.items() if name not in gone)
         ends_quorum = self._name in now.voters and 2 * votes <= len(now.voters)
+        if self._intent is Intent.REBOOT and len(now.voters) < _FEWEST_REDUNDANT_VOTERS:
+            ends_quorum = False  # No other machine's return would replace this vote.
         stranded = [it for it in now.guests if self._name in it.replicas and it.replicas <= gone]
         may_resync = now_s < self._began_s + _LONGEST_RESYNC_S
         resyncing = {it for it in stranded if may_resync and it.resync_target and it.resync_target not in gone}

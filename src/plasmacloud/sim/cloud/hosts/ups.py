@@ -182,6 +182,18 @@ class UpsCloud(HostCloud):
         primaries = {oracle.name: servers[0].machine for _, oracle, servers in storage_steps.replicas(self)}
         return [qemu.guest for qemu in self.qemus.processes if qemu.process.machine is not primaries[qemu.vm]]
 
+    async def _stop_unplugged_machine(self, rng: random.Random) -> str:
+        """Stop a host whose VMs restart elsewhere. Its cable may return in the middle of the isolated shutdowns."""
+        await self._recover()
+        name, unplugged_s = self.choose_host(rng).name, rng.uniform(20, 45)
+        for other in (self.store_machine, *self._machines.values()):
+            self.kernel.network.cut(self._machines[name], other)
+        self._loop.call_later(unplugged_s, self.kernel.network.heal_all)
+        await self._stop_machine(name, Intent.POWER_OFF, rng.choice((0, 4, 15)), rng)
+        await self._boot_machine(name, _BOOT_S)
+        await self._recover()
+        return f"{name}, unplugged for {unplugged_s:.1f} s"
+
     async def _reboot_machines(self, rng: random.Random) -> str:
         """Reboot one or two machines without looking at the status. No guest that can migrate may restart."""
         await self._recover()
@@ -203,6 +215,7 @@ class UpsCloud(HostCloud):
     steps: ClassVar[Mapping[str, tuple[float, Action]]] = {
         "ups": (3, lambda cloud, rng: cloud._power_off_all(rng, is_dark=False)),
         "ups-without-switch": (2, lambda cloud, rng: cloud._power_off_all(rng, is_dark=True)),
+        "stop-unplugged-machine": (2, _stop_unplugged_machine),
         "reboot-machines": (1, _reboot_machines),
         "migrate": (1, operators.STEPS["migrate"][1]),
     }
