@@ -11,7 +11,7 @@ from plasmacloud.sim.cloud.search.workers import workers
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1800)]
 
-SEEDS = {"disks": 14, "drives": 3, "backups": 5, "hosts": 8, "sites": 3}
+SEEDS = {"disks": 14, "drives": 3, "backups": 5, "hosts": 8, "sites": 3, "ups": 0}  # see test_ups_orders.py
 CASES = Path(__file__).parent
 SCHEDULES = 30
 """Any change of the product shifts the schedule, so a known failure may need its steps under another seed."""

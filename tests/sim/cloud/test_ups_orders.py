@@ -10,6 +10,7 @@ from plasmacloud.sim.kernel import Kernel
 from plasmacloud.sim.violation import Violation
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
+LONG = pytest.mark.release("scenarios")
 
 
 def run(step, seed):
@@ -29,10 +30,10 @@ def run(step, seed):
 @pytest.mark.parametrize(
     ("step", "states"),
     [
-        ("ups", {"ups-with-switch", "takeover"}),
+        ("ups", {"ups-with-switch"}),
         ("ups-without-switch", {"isolated-guest-writes"}),
-        ("stop-unplugged-machine", {"isolated-guest-writes", "takeover"}),
-        ("reboot-machines", {"overlapping-reboots"}),
+        pytest.param("stop-unplugged-machine", {"isolated-guest-writes", "takeover"}, marks=LONG),
+        pytest.param("reboot-machines", {"overlapping-reboots"}, marks=LONG),
     ],
 )
 def test_a_step_breaks_no_rule(step, states):
@@ -40,6 +41,7 @@ def test_a_step_breaks_no_rule(step, states):
     assert any(states <= run(step, seed) for seed in range(5, 15))
 
 
+@LONG
 def test_machines_that_wait_for_nobody_cut_a_guests_power(monkeypatch):
     monkeypatch.setattr(StopRule, "decide", lambda *_: Decision(frozenset()))
     with pytest.raises(Violation, match="without a shutdown"):

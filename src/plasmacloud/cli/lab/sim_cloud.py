@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 )
 @option(
     "--profile",
-    type=click.Choice(["disks", "drives", "backups", "hosts", "sites"]),
+    type=click.Choice(["disks", "drives", "backups", "hosts", "sites", "ups"]),
     help="Simulate only this profile. [default: all]",
 )
 @option("--seed", type=click.IntRange(0), help="Run this single seed, and print its steps and trace hash.")

@@ -208,10 +208,13 @@ class UpsCloud(HostCloud):
         if self._policy is HostStop.MIGRATE:
             self.note("overlapping-reboots" if len(names) > 1 else "single-reboot")
             if self.guests() != before:
-                raise Violation("no-restart", f"a guest has restarted during the reboot of {' and '.join(names)}")
+                raise Violation(
+                    "no-needless-restart", f"a guest has restarted during the reboot of {' and '.join(names)}"
+                )
         return ", ".join(names)
 
     step_counts = (2, 3)
+    essential = ("ups",)
     steps: ClassVar[Mapping[str, tuple[float, Action]]] = {
         "ups": (3, lambda cloud, rng: cloud._power_off_all(rng, is_dark=False)),
         "ups-without-switch": (2, lambda cloud, rng: cloud._power_off_all(rng, is_dark=True)),

@@ -18,6 +18,7 @@ from plasmacloud.sim.cloud.disks import DiskCloud
 from plasmacloud.sim.cloud.drives import DriveCloud
 from plasmacloud.sim.cloud.hosts.cluster import HostCloud
 from plasmacloud.sim.cloud.hosts.sites import SiteCloud
+from plasmacloud.sim.cloud.hosts.ups import UpsCloud
 
 PROFILES: Mapping[str, type[Cloud]] = {
     "disks": DiskCloud,
@@ -25,6 +26,7 @@ PROFILES: Mapping[str, type[Cloud]] = {
     "backups": BackupCloud,
     "hosts": HostCloud,
     "sites": SiteCloud,
+    "ups": UpsCloud,
 }
 
 
