@@ -67,6 +67,7 @@ def all_steps() -> Steps:
         "third-party/opentofu": (*client, "opentofu", _OUT),
         "third-party/opentofu-example": (*client, "opentofu-example", _OUT),
         "third-party/ansible": (*client, "ansible", _OUT),
+        "third-party/ansible-modules": (*client, "ansible-modules", _OUT),
         "third-party/packer": (*client, "packer", _OUT),
         "nested-kvm": (*tests, "nested-kvm"),
         "package": ("./dev", "package", "test"),

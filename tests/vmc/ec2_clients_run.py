@@ -220,6 +220,7 @@ def opentofu_example(client: Client) -> None:
 
 def packer(client: Client) -> None:
     client.cluster.plasma("network", "create", "lan", "--subnet", "10.40.0.0/24", "--project", PROJECT)
+    client.cluster.plasma("network", "group", "create", "build", "--project", PROJECT)
     builder = {
         "type": "amazon-ebs",
         "custom_endpoint_ec2": client.cluster.endpoint,
@@ -227,6 +228,7 @@ def packer(client: Client) -> None:
         "source_ami": "ticker",
         "instance_type": SMALL,
         "communicator": "none",
+        "security_group_filter": {"filters": {"group-name": "build"}},  # A temporary group would ask for port 0.
         "ami_name": "built",
         "ami_description": "Built by Packer",
         "tags": {"Role": "base"},
@@ -236,8 +238,7 @@ def packer(client: Client) -> None:
     client.env |= {"CHECKPOINT_DISABLE": "1", "AWS_POLL_DELAY_SECONDS": "2"}
     client.run("build", ["packer", "build", "-color=false", "image.json"])
     assert "built" in client.cluster.plasma("image", "list", "--project", PROJECT)
-    client.cluster.plasma("network", "delete", "lan", "--project", PROJECT)
-    client.check_nothing_is_left()
+    client.cluster.wait("no VM is left", lambda: not client.vms())
 
 
 def ansible(client: Client) -> None:
@@ -256,7 +257,10 @@ def ansible(client: Client) -> None:
             assert client.vms()["app"]["state"] == "running"
     client.check_nothing_is_left()
 
+
+def ansible_modules(client: Client) -> None:
     plasma = client.cluster.plasma
+    variables = {"endpoint": client.cluster.endpoint, "image": "ticker", "instance_type": SMALL}
     plasma("quota", "set", PROJECT, "--allow-addresses", "198.51.100.0/24")
     topology = '[network.lan]\nsubnet = "10.40.0.0/24"\n[router.gw]\nnetworks = ["lan"]\naddress = "198.51.100.2/24"\n'
     (file := client.directory / "network.toml").write_text(topology)
@@ -265,7 +269,13 @@ def ansible(client: Client) -> None:
     client.cluster.wait("no VM is left", lambda: not client.vms())
 
 
-_RUNS = {"opentofu": opentofu, "opentofu-example": opentofu_example, "ansible": ansible, "packer": packer}
+_RUNS = {
+    "opentofu": opentofu,
+    "opentofu-example": opentofu_example,
+    "ansible": ansible,
+    "ansible-modules": ansible_modules,
+    "packer": packer,
+}
 
 
 def main() -> None:

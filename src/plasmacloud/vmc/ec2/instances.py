@@ -201,6 +201,7 @@ def _interface(call: Call, instance: Instance) -> Document | None:
         "ownerId": call.project,
         "description": "",
         "interfaceType": "interface",
+        "tagSet": [],
         "status": "in-use",
         "macAddress": nic.mac_address(spec.uuid),
         "privateIpAddress": ip_address(spec) or next(iter(instance.vm.guest.addresses), None),
