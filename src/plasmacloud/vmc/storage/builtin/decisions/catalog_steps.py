@@ -1,7 +1,7 @@
 """Decides how a server's copy of an image follows the pool's catalog. This is a pure function.
 
 A file is replaced or deleted only if the catalog names its version as an earlier one. So neither a file that an
-operator has copied into the directory nor one that a restored store does not know is ever lost.
+operator has copied into the directory nor a file that a restored store does not know is ever lost.
 """
 
 import os
@@ -21,7 +21,7 @@ class LocalImage(msgspec.Struct, frozen=True, kw_only=True):
     mtime_ns: int = 0
 
     def is_truncated(self, status: os.stat_result) -> bool:
-        """Return whether the file has lost its end. Replacing it would also have changed its modification time."""
+        """Return whether the file is shorter than recorded, with an unchanged modification time."""
         return status.st_mtime_ns == self.mtime_ns and status.st_size < self.size_bytes
 
 

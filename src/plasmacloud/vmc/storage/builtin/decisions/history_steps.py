@@ -30,7 +30,7 @@ from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Open, Vm, Writ
 
 
 def with_history(step: Step | None, vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
-    """Return ``step`` with the history that it needs, or the step that has to precede it."""
+    """Return ``step`` with the replica history that it must record, or a step that has to precede it."""
     copies = vm.copies
     if isinstance(step, Commit) and copies is None and vm.spec is not None:
         return replace(step, copies=replace(step.copies, store_id=server.store_id, since_ns=vm.spec.created_ns))
@@ -69,7 +69,7 @@ def with_history(step: Step | None, vm: Vm, disk: DiskState, replica: ReplicaSta
 
 
 def _allows_writes(step: Step | None, disk: DiskState, replica: ReplicaState) -> bool:
-    """Return whether the step lets the disk be written with other replicas or other volumes than before."""
+    """Return whether the step allows writes with a different set of replicas or volumes than before."""
     if isinstance(step, Detach):
         return bool(disk.open or replica.task)
     return isinstance(step, Open | VolumeStep) or (isinstance(step, Write) and bool(step.export.name))

@@ -1,6 +1,6 @@
 """The states of a replica as one table: (role, health) -> phase. `steps` has one function for each phase.
 
-None of the three is stored. They are derived from the record and the replica's metadata before each step.
+Role, health and phase are not stored. They are derived from the record and the replica's metadata before each step.
 """
 
 from enum import Enum
@@ -16,7 +16,7 @@ from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Vm
 
 
 class Role(Enum):
-    """What the record asks of a replica, given what the replica was last used as."""
+    """The role that the disk's record gives a replica, combined with the replica's previous role."""
 
     PRIMARY = "the primary"
     SUCCESSOR = "a secondary that the record has made the primary"
@@ -85,7 +85,7 @@ class Situation(msgspec.Struct, frozen=True):
     owner: Owner
     copies: Copies
     disk: DiskState
-    """An unusable replica does not exist here, unless it is to be promoted or deleted."""
+    """The state of the disk. An unusable replica counts as absent, unless it is to be promoted or deleted."""
     replica: ReplicaState
     server: PoolView
     role: Role
@@ -93,7 +93,7 @@ class Situation(msgspec.Struct, frozen=True):
 
     @property
     def has_flushed_writes(self) -> bool:
-        """Whether no reboot can have taken flushed writes from a secondary. Release 0.2.0 forwarded no flush."""
+        """Whether a secondary still has all flushed writes. Under release 0.2.0, a reboot could lose them."""
         return self.replica.intact or self.copies.durable
 
 
@@ -133,7 +133,7 @@ def _other_role(copies: Copies, disk: DiskState, replica: ReplicaState, name: st
 
 
 def _is_behind(role: Role, vm: Vm, copies: Copies, disk: DiskState, replica: ReplicaState, name: str) -> bool:
-    """Return whether the metadata lacks something that the replica recorded before the store learnt of it."""
+    """Return whether the replica's metadata is older than the store's records prove it should be."""
     if role is Role.SECONDARY:
         return not replica.was_secondary or replica.epoch < copies.joined_in(name)
     return role is Role.PRIMARY and not copies.before and vm.published_generation > disk.generation

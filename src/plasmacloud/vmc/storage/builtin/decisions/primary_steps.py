@@ -33,7 +33,7 @@ from plasmacloud.vmc.storage.shared.disks.steps import Close, Note, Remove, Vm
 
 
 def serve(now: Situation) -> Step | None:
-    """Continue with the export only once each in-sync secondary has a working mirror, or is about to get one."""
+    """Return a primary's next step. It exports only once each in-sync secondary has or will get a mirror."""
     copies, replica, server = now.copies, now.replica, now.server
     if replica.ahead:
         return _keep_isolated_writes(copies, replica)
@@ -60,7 +60,10 @@ def yield_or_serve(now: Situation) -> Step | None:
 
 
 def yield_or_report(now: Situation) -> Step | None:
-    """Without a secondary, a running guest keeps its remaining volumes, unless they have gone back in time."""
+    """Hand an unusable primary replica's role to a secondary, or report the loss if there is none.
+
+    Without a secondary, a running guest keeps its remaining volumes, unless they have gone back in time.
+    """
     if handover := _hand_over(now):
         return handover
     if now.disk.open:
@@ -69,7 +72,11 @@ def yield_or_report(now: Situation) -> Step | None:
 
 
 def take_over(now: Situation) -> Step | None:
-    """After a reboot, restart the guest. One that is still being fenced has written nothing, or has flushed."""
+    """Return the step that makes a secondary the primary.
+
+    If the secondary's machine has rebooted, the guest must restart. The exception is a generation that is still being
+    fenced, because it has written nothing or has flushed.
+    """
     if not now.has_flushed_writes:
         return decline(now)
     export, replica = now.vm.export, now.replica
@@ -79,7 +86,10 @@ def take_over(now: Situation) -> Step | None:
 
 
 def decline(now: Situation) -> Step | None:
-    """The disk has not been opened here yet, so the other secondaries and the old primary still have everything."""
+    """Pass on the primary role that this damaged secondary was given, or report the loss.
+
+    The disk has not been opened here yet, so the other secondaries and the old primary still have all data.
+    """
     if handover := _hand_over(now):
         return handover
     if now.copies.before:
@@ -91,7 +101,7 @@ def decline(now: Situation) -> Step | None:
 
 
 def accept_promotion(now: Situation) -> Step | None:
-    """The guest has seen newer data than this replica has, so it must restart."""
+    """Carry out an operator's promotion. The guest restarts, because it has seen newer data."""
     copies, replica = now.copies, now.replica
     if replica.partial or not now.disk.exists:
         return _report_total_loss(now, f"the replica on {now.server.name} is incomplete;")
@@ -114,7 +124,7 @@ def await_real_primary(now: Situation) -> Step | None:
 
 
 def _export(now: Situation, move: Commit | None) -> Step | None:
-    """Fence, create or delete the disk, none of which waits for a secondary. Only `_admit_guest` opens it."""
+    """Fence, create or delete the disk without waiting for a secondary. Only `_admit_guest` opens it."""
     copies, has_root = now.copies, ROOT in now.replica.sizes
     match step := _export_step(now, hands_over=move is not None and move.takes_over):
         case Remove() | steps.Write(Export(disk_removed=True)) if not copies.deleted:
@@ -178,7 +188,8 @@ def _guest_has_run(now: Situation) -> bool:
 def _awaits_secondaries(now: Situation) -> bool:
     """Return whether an unexported disk waits for in-sync secondaries that may be starting together with this server.
 
-    Once dropped, they could neither take over nor repair damage on this server: a resync would overwrite them.
+    Once dropped, those secondaries could neither take over nor repair damage on this server: a resync would overwrite
+    them.
     """
     if now.disk.open or now.server.linked.issuperset(now.copies.synced):
         return False
@@ -227,7 +238,10 @@ def _promote(now: Situation) -> str:
 
 
 def _hand_over(now: Situation) -> Commit | None:
-    """Hand an ailing replica's role to a healthy in-sync secondary, and that of a worse one to any."""
+    """Return the commit that hands a faulty replica's primary role to an in-sync secondary, if any.
+
+    An ailing replica yields only to a healthy secondary. A replica in a worse state yields to any.
+    """
     if now.health is Health.HEALTHY:
         return None
     copies, server = now.copies, now.server
@@ -240,7 +254,7 @@ def _hand_over(now: Situation) -> Commit | None:
 
 
 def hand_over_unloaded(copies: Copies, server: PoolView) -> Commit | None:
-    """Give up a primary replica that cannot be loaded, as its secondary would enforce if this server were down.
+    """Hand over a primary replica that cannot be loaded. A secondary would take over from a dead server too.
 
     Nothing is known about the local files, so the record of a restored store is left to the other replicas.
     """
@@ -274,7 +288,10 @@ def _yield_to_better_connected(copies: Copies, replica: ReplicaState, server: Po
 
 
 def _keep_isolated_writes(copies: Copies, replica: ReplicaState) -> Step | None:
-    """Drop all secondaries. A resync in place would leave them with only some of the writes that they lack."""
+    """Drop all secondaries after this primary alone has acknowledged an isolated guest's writes.
+
+    An interrupted resync in place would leave a secondary with only some of those writes.
+    """
     if secondaries := membership.secondaries(copies):
         return Commit(membership.without(copies, secondaries))
     return next(map(Detach, replica.mirrors), None if replica.pausing else Share(shared=replica.shared))
@@ -291,7 +308,7 @@ def _begin_term(now: Situation) -> Commit | None:
 
 
 def _settle_mirrors(now: Situation) -> Step | None:
-    """Drop the secondaries that have no working mirror and will get none, and then remove the mirrors of those."""
+    """Drop the secondaries that have no working mirror and will get none, and then remove their mirrors."""
     copies, replica, server = now.copies, now.replica, now.server
     epochs = {name: copies.link_epoch(name) for name in membership.secondaries(copies)}
 

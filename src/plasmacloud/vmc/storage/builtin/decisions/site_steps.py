@@ -20,7 +20,7 @@ def with_journal(spec: VmSpec | None, copies: Copies, replica: ReplicaState, sto
 
 
 def may_start(spec: VmSpec | None, owner: Owner, store_id: int) -> bool:
-    """Return whether the role allows a new guest. A guest that arrives by live migration is not a new one."""
+    """Return whether the VM's site role lets a guest start. The target of a live migration always may."""
     if spec is None or spec.site is None or owner.generation == owner.next_generation:
         return True
     return spec.site.is_writable and spec.site.is_confirmed_in(store_id)

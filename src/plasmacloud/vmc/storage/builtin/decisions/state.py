@@ -32,13 +32,13 @@ class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
     sizes: Mapping[str, int] = {}
     """The sizes of the local volumes."""
     has_unavailable_volumes: bool = False
-    """Whether it has further volumes on a drive that has failed or is not mounted."""
+    """Whether the replica has volumes on a drive that has failed or is not mounted."""
     made: frozenset[str] = frozenset()
     """The volumes that this server has created since it became the primary."""
     task: str = ""
     """The progress of the creation, growth or rollback of a volume that is running."""
     task_problem: str = ""
-    """Why the last such task failed."""
+    """The error of the last failed creation, growth or rollback of a volume."""
     task_may_retry: bool = True
     restored: str = ""
     """The rollback that this server has carried out since it became the primary."""
@@ -47,9 +47,9 @@ class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
     epoch: int = 0
     """The last epoch in which this replica was opened as a secondary or took over, from the metadata."""
     was_secondary: bool = False
-    """Whether it was opened as a secondary in that epoch, so that it may hold unsynced writes."""
+    """Whether the replica was opened as a secondary in ``epoch``, so that it may hold unsynced writes."""
     intact: bool = True
-    """Whether this machine has stayed up since then. A reboot would have lost unflushed writes."""
+    """Whether the machine has stayed up since ``epoch`` began. A reboot would have lost unflushed writes."""
     failed: bool = False
     """A read or a sync has failed since the last resync, so data may be missing here."""
     partial: bool = False
@@ -62,19 +62,19 @@ class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
     """The `Copies.term` that this process has committed as the primary."""
     mirrors: Mapping[str, MirrorView] = {}
     fresh: Mapping[str, int] = {}
-    """By secondary: a link epoch that this process has committed, and for which it has not made a mirror."""
+    """The link epoch of each secondary that this process has committed, but has not attached yet."""
     avoided: frozenset[str] = frozenset()
     """The servers whose last resync failed so recently that it is too early to retry."""
     pausing: bool = False
     """Whether a step has just failed, and it is too early to retry."""
     history: History = ()
-    """The history of the local data. It is empty until the replica has been in sync under this release."""
+    """The history of the local data. It is empty until the replica has been in sync under 0.4.0 or later."""
     record: Copies | None = None
-    """The record from which that history was saved, which describes the local volumes."""
+    """The record from which ``history`` was saved, which describes the local volumes."""
     suspect: bool = False
     """Acknowledged writes may be missing, whatever the history says. See `DiskMetadata.suspect`."""
     ahead: bool = False
-    """See `DiskMetadata.ahead`. `Share` and a resync clear it."""
+    """Whether only this replica has an isolated guest's acknowledged writes. `Share` and a resync clear it."""
 
     def mirrors_in(self, state: MirrorState) -> set[str]:
         """Return the secondaries whose mirror has this state."""
@@ -82,7 +82,7 @@ class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PoolView(msgspec.Struct, frozen=True, kw_only=True):
-    """The server that decides, and its view of the other servers."""
+    """The deciding server's own state, and its view of the pool's other servers."""
 
     name: str
     pool: str
@@ -111,7 +111,7 @@ class PoolView(msgspec.Struct, frozen=True, kw_only=True):
     may_discard: bool = False
     """Whether a replica that the disk no longer needs may be deleted now."""
     guest_is_idle: bool = True
-    """Whether the guest is paused, or the wait for that has timed out. Safety does not depend on it."""
+    """Whether the guest has paused for a handover, or the wait has timed out. Safety does not depend on it."""
     incarnation: str = ""
     """The `DiskHandle.incarnation`, from which the marks in the history are derived."""
     store_id: int = 0
@@ -182,7 +182,7 @@ class Adopt(msgspec.Struct, frozen=True):
     generation: int = 0
     lost_generation: int = 0
     forced: bool = False
-    """Whether an operator accepts the replica although it is outdated or has failed."""
+    """Whether an operator has promoted the replica although it is outdated or has failed."""
     record: Copies | None = None
     """The record whose history is saved in the same write, as by `SaveHistory`."""
 

@@ -61,7 +61,7 @@ def next_step(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) 
 
 
 def judged(step: Step | None, vm: Vm, replica: ReplicaState, server: PoolView) -> Step | None:
-    """Return the step or, for a commit that the invariants forbid, its `Violation`."""
+    """Return the step unchanged, or a `Violation` if it is a commit that the invariants forbid."""
     if not isinstance(step, Commit):
         return step
     grounds = Grounds(
@@ -146,7 +146,7 @@ def _follow(now: Situation) -> Step | None:
 
 
 def _leave(now: Situation) -> Step | None:
-    """An ailing secondary has lost nothing, so it leaves only a healthy primary."""
+    """Leave the in-sync set. An ailing secondary has lost nothing, so it stays unless the primary is healthy."""
     if now.health is Health.AILING and now.copies.server not in now.server.linked - now.server.failing:
         return _follow(now)
     return Commit(membership.without(now.copies, [now.server.name]))

@@ -31,7 +31,7 @@ def recorded_sizes(copies: Copies) -> dict[str, int]:
 
 
 def is_usable(copies: Copies | None, disk: DiskState, replica: ReplicaState) -> bool:
-    """Return whether the replica is a whole disk with the record's volumes. No other may be the source of a resync."""
+    """Return whether the replica has all of the record's volumes, as the source of a resync must."""
     if not disk.exists or replica.partial or replica.suspect:
         return False
     if copies is None:

@@ -41,7 +41,7 @@ _LOST_BOOT = "lost"
 
 
 class FileStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The attributes of a disk's `DiskFiles`."""
+    """A copy of the state of a disk's `DiskFiles`, which a worker can send to the main process."""
 
     metadata: DiskMetadata
     linked: Mapping[str, Path] = {}
@@ -163,7 +163,7 @@ class DiskFiles:
                 self.definition = definition
 
     def resize_for_resync(self, name: str, volume: Volume, size_bytes: int) -> None:
-        """Give a volume its primary's size. One that is known not to be truncated keeps its change log if it grows."""
+        """Give a secondary's volume its primary's size. Growth keeps the change log, unless it was truncated."""
         if self.record is not None and recorded_sizes(self.record).get(name) == volume.size_bytes:
             volume.grow(size_bytes)
         volume.resize_for_resync(size_bytes)
@@ -188,7 +188,7 @@ class DiskFiles:
 
     @contextlib.asynccontextmanager
     async def making(self, volume: str) -> AsyncIterator[Path]:
-        """Yield the path at which the block must make a new volume and its checksums durably, and then use them."""
+        """Yield a path at which the caller durably creates a volume and its checksums. Then add the volume."""
         draft = await in_thread(self._begin_draft, volume) if self._drives.all else None
         if draft is None:
             await in_thread(_forget, self.directory.path(self.name, volume))
@@ -235,7 +235,7 @@ class DiskFiles:
         self.group.add(volume, path, path.stat().st_size)
 
     def notice_missing(self) -> None:
-        """Forget the volumes whose files were deleted behind this server's back."""
+        """Forget the volumes whose files another program has deleted."""
         for name, volume in self.group.volumes.items():
             if not volume.path.exists():
                 with self.group.lock:
@@ -294,7 +294,7 @@ class DiskFiles:
             self.linked = {name: it for name, it in {**self.linked, volume: data_path(path)}.items() if it != path}
 
     def leave_failed_drives(self) -> None:
-        """Stop using the volumes on failed drives. The replica must not be in sync."""
+        """Stop using the volumes on failed drives. Call this only while the replica is not in sync."""
         for name, target in self.linked.items():
             if self._drives.has_failed(target) and (volume := self.group.volumes.get(name)):
                 if not self.group.lock.acquire(timeout=_LOCK_S):
@@ -307,7 +307,7 @@ class DiskFiles:
                     self.group.lock.release()
 
     def prepare_rebuild(self) -> None:
-        """Leave the failed drives before a resync. Raise unless other drives can take their volumes."""
+        """Stop using failed drives before a resync. Raise ``OSError`` unless others can take their volumes."""
         self.leave_failed_drives()
         for name in self.unavailable:
             if self._drives.has_failed(self.linked[name]) or not self.reattach(name):
@@ -341,7 +341,7 @@ class DiskFiles:
         return True
 
     def _serial_of(self, volume: str) -> int:
-        """Return the replica's serial number, or the lower one beside a volume on a further drive."""
+        """Return the lower of the replica's serial number and the one stored on this volume's drive."""
         try:
             serial = int(self.linked[volume].with_name(_SERIAL).read_bytes())
         except (OSError, ValueError):
@@ -362,7 +362,10 @@ def _stamp(file: Path, serial: int) -> None:
 
 
 def _forget(path: Path) -> None:
-    """Delete what describes an earlier volume. On a further drive, that goes with the volume's folder."""
+    """Delete the change log and checksums that an earlier volume at ``path`` has left in the data directory.
+
+    On a further drive, these files are deleted together with the volume's folder.
+    """
     for suffix in (".changes", ".crc", ".sums"):
         path.with_suffix(suffix).unlink(missing_ok=True)
 

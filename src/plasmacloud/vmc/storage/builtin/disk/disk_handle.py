@@ -29,11 +29,11 @@ class DiskHandle(Protocol):
 
     name: str
     lock: asyncio.Lock
-    """It is held from the choice of a step until that step is done."""
+    """This lock is held from the choice of a step until that step is done."""
 
     @property
     def incarnation(self) -> str:
-        """A random ID that changes whenever the disk is loaded from its files. It is empty before the first time."""
+        """A random ID that changes whenever the disk is loaded from its files. It is empty before the first load."""
 
     @property
     def is_ready(self) -> bool:
@@ -56,18 +56,21 @@ class DiskHandle(Protocol):
         """Execute a step, unless the disk no longer has the state that this handle showed when the call began."""
 
     async def run(self, function: Callable[[Disk, *Args], Awaitable[T]], *arguments: *Args) -> T:
-        """Return the result of a function. The handle then shows the state that the function has left."""
+        """Run ``function`` in the disk's process and return its result. The handle then shows the new state."""
 
     def post(self, function: Callable[[Disk, *Args], None], *arguments: *Args) -> None:
-        """Call a function that does not block, without waiting for it. This does not raise."""
+        """Call a non-blocking function in the disk's process, without waiting. This does not raise."""
 
     def stream(
         self, function: Callable[[Disk, *Args], AsyncGenerator[T, None]], *arguments: *Args
     ) -> AsyncGenerator[T, None]:
-        """Yield the items of a generator. The caller must close the result."""
+        """Run a generator in the disk's process, and yield its items. The caller must close the result."""
 
 
 def read_states(disk: DiskHandle) -> tuple[DiskState, ReplicaState]:
-    """Return two states that agree on the root volume, which another thread may add or remove between the reads."""
+    """Return the disk's and the replica's state, made to agree on whether the root volume exists.
+
+    Another thread may add or remove that volume between the two reads.
+    """
     replica = disk.replica_state()
     return msgspec.structs.replace(disk.state(), exists=ROOT in replica.sizes), replica

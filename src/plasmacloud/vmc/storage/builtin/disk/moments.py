@@ -58,7 +58,7 @@ class _Reader:
 
 
 class MomentSource:
-    """A `LiveSource` for one task, which must close it. ``call`` executes a method of `_Reader` by its name."""
+    """Reads a point-in-time view for one task, which must close it. ``call`` runs a `_Reader` method by name."""
 
     def __init__(self, call: Callable[..., Awaitable[Any]], checkpoint: str, sizes: Mapping[str, int]) -> None:
         self.call, self.checkpoint, self.sizes = call, checkpoint, sizes

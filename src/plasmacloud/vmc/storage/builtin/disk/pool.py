@@ -45,7 +45,7 @@ class Pool:
     limit: RateLimit = field(default_factory=lambda: RateLimit(0))
     checksum_limit: RateLimit = field(default_factory=lambda: RateLimit(0))
     captured: Callable[[str, str, MomentSource], object] = lambda _disk, _label, it: asyncio.create_task(it.aclose())
-    """Called on a secondary with a disk, the label of its primary's capture, and the moment, which it must close."""
+    """Called with a disk, a snapshot's label and the view that a secondary has captured. It must close the view."""
     snapshot_source: Callable[[str, str], Awaitable[tuple[Mapping[str, Path], str]]] = _no_snapshots
     """Returns the volumes and the checkpoint of the snapshot that a disk's rollback names. Raises `PlasmaError`."""
 

@@ -49,7 +49,7 @@ _FORGIVE_S: Final = 600.0
 _ABSENCE_S: Final = 3600.0
 """For how long an absent replica's sync points are kept while another secondary is in sync."""
 _REFUSAL_S = 2.0
-"""The host of a paused guest repeats its write within this time."""
+"""A disk counts as out of space for this long after a refused write. The guest's host retries sooner."""
 
 log = get_logger("pool")
 
@@ -82,7 +82,7 @@ class Replica:
         self._problem = ""  # the last logged error
 
     def state(self) -> ReplicaState:
-        """Return the state on which `steps.next_step` decides, without that of the volumes' tasks."""
+        """Return the state on which `steps.next_step` decides, without the fields that `VolumeTasks` adds."""
         metadata, now = self.files.metadata, time.monotonic()
         return ReplicaState(
             sizes=self.files.sizes,
@@ -133,7 +133,7 @@ class Replica:
     # -- faults -----------------------------------------------------------------------------------------------------
 
     def watch_for_hangs(self, silent: Collection[str] = ()) -> None:
-        """Compare the progress of the replicas, except those on ``silent`` servers. Call this every `hangs.TICK_S`."""
+        """Detect hung replicas, except those on ``silent`` servers. Call this every `hangs.TICK_S`."""
         working = {name: each for name, each in self.mirrors.items() if each.state is not MirrorState.BROKEN}
         waiting_s = {LOCAL: self.files.group.activity.oldest_s()} | {n: it.oldest_s() for n, it in working.items()}
         if max(waiting_s.values()) >= SLOW_S:  # Give the others the same work, in case all disks are slow.
@@ -201,7 +201,7 @@ class Replica:
         self.files.group.sync_point(volume, point, sync or volume.sync_checksums, keeps_oldest=keeps_oldest)
 
     async def stop_deferring(self) -> None:
-        """Let no replica be in sync before its deferred comparison, which a task on the volumes cannot wait for."""
+        """Abort the resyncs with a deferred comparison, and allow no new ones, because the volumes will change."""
         await in_thread(self._disown, Knowledge.ACKNOWLEDGED)
         for mirror in self.mirrors.values():
             if mirror.defers:
@@ -247,7 +247,7 @@ class Replica:
             log.error("the failure of a replica cannot be recorded beside it", disk=self.files.name, error=str(error))
 
     async def distrust(self, serial: int) -> None:
-        """Note that the files are older than their reported ``serial``. Only a resync or a promotion ends this."""
+        """Mark the replica as suspect, because it is older than ``serial``. A resync or promotion clears this."""
         self._failed = True
         try:
             await self.files.update_metadata(suspect=True, failed=True, shared=True, serial=serial)
@@ -259,7 +259,7 @@ class Replica:
         self._cannot_write = True
 
     def forget_faults(self) -> None:
-        """Start afresh, because the files were deleted or are about to be resynced."""
+        """Clear the recorded faults, because the files were deleted or are about to be resynced."""
         self._failed = self.lost_writes = self._cannot_write = False
 
     async def use_again(self) -> None:
@@ -304,14 +304,14 @@ class Replica:
                 return self._detach(replica)
 
     def break_off(self, server: str, created_at: float) -> None:
-        """Stop waiting for an unreachable server, unless its mirror has been replaced. It may return at once."""
+        """Break the mirror to an unreachable server, if it is the one from ``created_at``. No backoff follows."""
         if (mirror := self.mirrors.get(server)) is not None and mirror.created_at == created_at:
             self.forgive(server)
             mirror.break_off("its server does not respond")
             mirror.is_peers_fault = False
 
     async def abandon_secondaries(self, *, acknowledges: bool) -> None:
-        """Answer an isolated guest without the secondaries: with errors, or as if they had its writes."""
+        """Complete an isolated guest's requests without the secondaries. They fail unless ``acknowledges``."""
         for mirror in self.mirrors.values():
             mirror.break_off("the guest shuts down in isolation")
         if acknowledges and self.mirrors:
@@ -320,7 +320,7 @@ class Replica:
             mirror.release(0 if self.files.metadata.ahead else errno.EIO)
 
     def forgive(self, server: str) -> None:
-        """Allow a resync at once to a server that has returned."""
+        """Reset the resync backoff of a server that has returned."""
         self._failures.pop(server, None)
 
     async def remove_mirrors(self) -> None:

@@ -32,13 +32,13 @@ log = get_logger("pool")
 
 
 class _Run:
-    """One task's permission to write."""
+    """The `Writer` of one volume task. Closing it stops the task's writes."""
 
     closed = False
 
 
 class VolumeTasks:
-    """Runs one task at a time in the background."""
+    """Runs a disk's volume tasks in the background, one at a time."""
 
     def __init__(self, pool: Pool, replica: Replica, changed: Callable[[], None]) -> None:
         self._pool, self._replica, self._files, self._changed = pool, replica, replica.files, changed
@@ -51,7 +51,7 @@ class VolumeTasks:
         self._failed_at = 0.0
 
     def add_to(self, state: ReplicaState) -> ReplicaState:
-        """Return the replica's state with that of the tasks. A problem ends when its task is no longer retried."""
+        """Return ``state`` with the tasks' progress and results. An error expires once its task is not retried."""
         since_s = time.monotonic() - self._failed_at
         return msgspec.structs.replace(
             state,

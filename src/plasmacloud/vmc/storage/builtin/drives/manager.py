@@ -34,7 +34,7 @@ from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _LOOK_S: Final = 1.0
 _RETRY_S: Final = 5.0
-"""A deletion usually frees space on all replicas, so a paused guest gets this long to continue on its primary."""
+"""How long a full primary keeps its role after all replicas were full. A deletion usually frees space on all."""
 _METADATA_BYTES: Final = 8 << 20
 """With less free space in its data directory, a server accepts no replica on any drive."""
 
@@ -42,7 +42,7 @@ log = get_logger("pool")
 
 
 class DriveManager:
-    """The drives of a server, whose data directory has this ``health``. With no other drive, it does nothing."""
+    """Manages the drives of a server whose data directory has this ``health``. It idles without further drives."""
 
     def __init__(
         self,
@@ -90,7 +90,7 @@ class DriveManager:
                     tasks.create_task(drive.health.run())
 
     def follow(self, keys: Container[str], placement: Placement, pool: str) -> None:
-        """Take note of the latest records."""
+        """Update the placement, the offered drive classes and the draining flags from the store's records."""
         self._placement = placement
         self._offered = offered_classes(placement.places.active(pool).values())
         for drive in self._drives.all:
@@ -100,7 +100,7 @@ class DriveManager:
     def failing_servers(self, disk: DiskHandle) -> set[str]:
         """Return the servers, including this one, whose in-sync replica of a disk has a volume on a failed drive.
 
-        A primary that refuses its guest for lack of space counts too, but only if a secondary has clearly more.
+        A primary that refuses its guest for lack of space counts too, but only if a secondary has clearly more space.
         """
         failing = {self._server} if any(map(self._drives.has_failed, disk.file_status().linked.values())) else set()
         if self._placement is not None and (copies := self._placement.places.copies.get(disk.name)):

@@ -50,7 +50,7 @@ class _Failure(NamedTuple):
 
 
 class Mover:
-    """``moving`` and ``stranded`` are the fields of `DiskServer`."""
+    """Moves misplaced files between drives. ``moving`` and ``stranded`` are published in `DiskServer`."""
 
     def __init__(
         self, drives: DriveSet, disks: Mapping[str, DiskHandle], limit: RateLimit, verifier: Verifier | None
@@ -85,7 +85,7 @@ class Mover:
                 self._bookmarks[path] = bookmark
 
     def _target(self, file: _Misplaced, data_bytes: int) -> Drive | None:
-        """Prefer the drive of an unfinished copy, which needs space only for the rest."""
+        """Return the drive to move a file to. One with an unfinished copy is preferred, as it needs less space."""
         drives = self._drives
         if (bookmark := self._bookmarks.get(file.path)) is not None:
             begun = next(drive for drive in drives.all if drive.folder == bookmark.target)
@@ -94,7 +94,7 @@ class Mover:
         return drives.move_target(file.source, file.drive_class, data_bytes, file.beside)
 
     def _misplaced(self) -> Iterator[_Misplaced]:
-        """Yield the volumes, largest first, and the snapshots.
+        """Yield the files that should move: the volumes, largest first, and the snapshots.
 
         A volume that has left a nearly full drive frees little until its snapshots follow, so those come first.
         A draining drive may be about to fail, so its snapshots come last.
@@ -120,7 +120,7 @@ class Mover:
         yield from (file for file in snapshots if file.source.draining)
 
     def _stored_files(self, source: Drive, drives: Mapping[tuple[str, str], Drive]) -> Iterator[_Misplaced]:
-        """Yield the snapshots that follow their volumes, newest first, so that each shares the blocks of the last."""
+        """Yield the snapshot files that should leave ``source``, newest first, so that their copies share blocks."""
         known = {it.id: (age, it.disk) for age, it in enumerate(reversed(self._drives.snapshots))}
         # The others wait, because those of a replica that leaves this server need not move.
         is_emptied = source.draining and source not in drives.values()

@@ -21,7 +21,7 @@ from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _LOOK_S: Final = 1.0
 _SURVEY_S: Final = 300.0
-"""Each survey may change the server's record, so it runs sooner only after a deletion or a change in free space."""
+"""The longest time between measurements. Each may rewrite the server's record, so they are kept rare."""
 _HUNG_S: Final = 30.0
 _HOUR_S, _DAY_S, _WEEK_S = 3600, 86_400, 7 * 86_400
 
@@ -30,7 +30,7 @@ Samples = list[tuple[float, int]]
 
 
 def with_sample(samples: Samples, now_s: float, used_bytes: int) -> Samples:
-    """Return the hourly samples of the last week."""
+    """Return the hourly samples of the last week, with a new sample if an hour has passed."""
     if samples and 0 <= now_s - samples[-1][0] < _HOUR_S:
         return samples
     return [*(each for each in samples if _HOUR_S <= now_s - each[0] <= _WEEK_S), (now_s, used_bytes)]

@@ -1,4 +1,4 @@
-"""The outcomes of a storage server's own requests to a secondary. Their base classes cannot be compiled."""
+"""The reply and error types of a primary's own requests to a secondary. Their bases cannot be compiled."""
 
 import concurrent.futures
 from typing import Final, TypeVar
@@ -16,7 +16,7 @@ class NoSuchExport(ConnectionError):
 
 
 class Answer(concurrent.futures.Future[bytes]):
-    """The reply to a request of the server itself. It fails as soon as the link breaks."""
+    """The future reply to a request that the primary makes itself, not for a guest. It fails if the link breaks."""
 
     read_bytes = 0
     """The length of the data that follows the reply to a read."""

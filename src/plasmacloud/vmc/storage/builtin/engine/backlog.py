@@ -1,4 +1,4 @@
-"""Estimates the work that a volume's next sync has, so that no flush takes long enough to make a drive look hung."""
+"""Estimates the cost of a volume's next sync, so that no flush takes long enough to make a drive look hung."""
 
 from typing import Final
 

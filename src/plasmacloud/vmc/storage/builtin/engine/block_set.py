@@ -13,7 +13,7 @@ _BATCH_RANGES: Final = 64
 
 
 class BlockSet:
-    """A bitmap for each region that has any of the blocks. It never takes more than 36 MiB for each TiB."""
+    """A set of blocks, stored as one bitmap for each region in use. It takes at most 36 MiB for each TiB."""
 
     def __init__(self, bits: Mapping[int, int] | None = None) -> None:
         self.bits = dict(bits or {})
@@ -63,7 +63,7 @@ class BlockSet:
         return BlockSet({region: self.bits[region] for region in regions if region in self.bits})
 
     def ranges(self, start: int, end: int) -> Iterator[Range]:
-        """Yield the ascending ranges that the set has between a block's offset and ``end``."""
+        """Yield the set's byte ranges in ascending order, from the block-aligned ``start`` up to ``end``."""
         regions = range(start // REGION_BYTES, -(-end // REGION_BYTES))
         for region in regions if len(regions) < len(self.bits) else sorted(self.bits):
             at = max(start, region * REGION_BYTES)

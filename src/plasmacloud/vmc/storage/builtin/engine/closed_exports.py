@@ -47,7 +47,7 @@ class ClosedExports:
         }
 
     def wait_for(self, name: str, find: Callable[[], T | None]) -> T | None:
-        """Return what ``find`` finds, after waiting for as long as the volume is expected to reopen."""
+        """Return the result of ``find``. While it is None, retry for as long as the volume is expected to reopen."""
         while (found := find()) is None and (closed := self._current(name)) and closed.reopens:
             time.sleep(_POLL_S)
         return found
@@ -63,7 +63,7 @@ class ClosedExports:
 
 
 def fail_requests(channel: Channel, is_moved: Callable[[], bool]) -> None:
-    """Answer each request with an I/O error. Return once the client would get another answer by reconnecting."""
+    """Answer each request with an I/O error, until the client leaves or ``is_moved`` returns False."""
     while True:
         magic, _, command, handle, _, length = wire.REQUEST.unpack(channel.read(wire.REQUEST.size))
         payload_bytes = length if command == wire.WRITE else 0

@@ -45,7 +45,7 @@ def digests(volume: Volume, ranges: Sequence[Range]) -> list[bytes | None]:
 
 
 def prefetch(file: SharedFile, ranges: Iterable[Range]) -> None:
-    """Let the drive read scattered ranges at once, and wait for the last. The kernel reads ahead of a single one."""
+    """Start reading scattered ranges in parallel, and wait for the last. One range is left to readahead."""
     if len(scattered := joined(ranges)) > 1:
         with contextlib.suppress(OSError):
             for offset, length in scattered:

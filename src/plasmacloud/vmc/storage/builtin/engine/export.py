@@ -85,7 +85,7 @@ class DiskExport:
         return False
 
     def failed(self, connection: Client) -> None:
-        """React to a failed write. A guest has been told, and will repeat it."""
+        """React to a failed write. A guest's export does nothing, because the guest gets the error and retries."""
 
     def cut(self) -> None:
         """Disconnect all clients, so that no reply reaches them and no write begins. This does not block.

@@ -1,4 +1,4 @@
-"""Keeps the writes of guests out of the floor of a file system; see `base.files.free_space`.
+"""Keeps guests' writes out of a file system's minimum free space, its *floor*; see `base.files.free_space`.
 
 A write is refused before any replica has it, so the replicas stay in sync. QEMU pauses the guest, and its host repeats
 the write every second. A write that needs no space is always allowed.

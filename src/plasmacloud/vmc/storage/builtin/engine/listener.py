@@ -93,7 +93,10 @@ class NbdListener:
         spawn(listen)
 
     def accept_from(self, pipe: ConnectionPipe, *, is_routed: bool) -> None:
-        """Continue the handshakes of another process. With ``is_routed``, their pending options are not passed on."""
+        """Accept the connections that another process passes through ``pipe``, and continue their handshakes.
+
+        With ``is_routed``, this process answers the pending option itself instead of passing the connection on.
+        """
 
         def accept() -> None:
             with contextlib.suppress(OSError):
@@ -154,7 +157,7 @@ class NbdListener:
             (channel or connection).close()
 
     def _negotiate(self, channel: Channel, handshake: Handshake, *, is_routed: bool) -> _Transmission | None:
-        """Return how to serve the client, or None if another process has its connection now. Raises ``OSError``."""
+        """Return the function that serves the client, or None if another process took over. Raises ``OSError``."""
         while handshake.options_left > 0:
             header = channel.read(wire.OPTION.size)
             magic, option, length = wire.OPTION.unpack(header)
@@ -250,7 +253,7 @@ class NbdListener:
         return names
 
     def _find(self, name: str, guest: str | None) -> _Found | None:
-        """Look up a volume. To the QEMU of the VM ``guest``, the exports of other VMs and of replicas do not exist."""
+        """Look up a volume by its NBD name. A client with a ``guest`` certificate finds only its own VM's."""
         root, _, volume_name = (name, "", "") if name in self.exports else name.rpartition(".")
         export = self.exports.get(root)
         if export is None or export.closed or guest not in (None, export.guest):

@@ -16,7 +16,7 @@ _BURST_S: Final = 0.1
 
 
 class GuestLoad:
-    """Any thread may use this without a lock, because a count that is lost now and then does no harm."""
+    """Tracks whether guests are busy. It needs no lock, because an occasionally lost count does no harm."""
 
     def __init__(self) -> None:
         self._requests = 0
@@ -24,7 +24,7 @@ class GuestLoad:
         self.share(memoryview(bytearray(64)))
 
     def share(self, memory: memoryview) -> None:
-        """Keep the verdicts in these 64 bytes, which all processes of the server share."""
+        """Keep the state in these 64 bytes, which all processes of the server share."""
         self._busy_until = memory[:8].cast("d")
         self.contention = memory[8:24].cast("d")
         """The state of `fairness.WritePattern`."""
@@ -74,7 +74,8 @@ class RateLimit:
     def share(self, memory: memoryview) -> None:
         """Use the rate and the count in these 16 bytes, which other processes share.
 
-        They take no common lock, which a frozen one would keep. A race lets only a few requests go uncounted.
+        The processes take no common lock, because a frozen process would keep it. A race lets only a few requests go
+        uncounted.
         """
         self._free_at, self._rate = memory[:8].cast("d"), memory[8:].cast("q")
 

@@ -115,7 +115,7 @@ def receive(answer: Answer, kind: type[T], within_s: float = ANSWER_S) -> T:
 
 
 def respond(volume: Volume, payload: bytes, *, is_current: bool, has_flushed: bool, is_partial: bool) -> object:
-    """Return a secondary's reply to a query."""
+    """Return a secondary's reply to a query, or None if it cannot answer."""
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         match _decoder.decode(payload):
             case ReadChunk(chunk, cached, with_bad):

@@ -98,7 +98,7 @@ def transfer(channel: Channel, handshake: Handshake, pipe: ConnectionPipe) -> Ch
 
 
 def relay(client: Channel, server: Channel) -> None:
-    """Copy data in both directions until either side closes. To the server, this is just a part of the network."""
+    """Copy data in both directions until either side closes. The server sees an ordinary connection."""
 
     def copy_replies() -> None:
         _copy(server, client)

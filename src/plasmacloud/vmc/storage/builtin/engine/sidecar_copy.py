@@ -21,7 +21,10 @@ _CATCH_UPS: Final = 3
 
 
 class SidecarCopy:
-    """Copies for the data at ``draft``, which will be at ``final``. `close` must follow. Methods raise ``OSError``."""
+    """Copies a volume's checksums and change log beside ``draft``, the file that will become ``final``.
+
+    The caller must call `close`. Methods raise ``OSError``.
+    """
 
     def __init__(self, volume: VolumeFile, draft: Path, final: Path) -> None:
         self._volume, self._draft, self._final = volume, draft, final
@@ -29,7 +32,7 @@ class SidecarCopy:
         self._copies: dict[str, tuple[SharedFile, collections.deque[Range]]] = {}
 
     def copy(self) -> None:
-        """Bring the copies nearly up to date. Do not hold the lock."""
+        """Bring the copies nearly up to date. The caller must not hold the write lock."""
         if not self.is_current:
             self.close()
             self._sources = self._volume.sidecars()
@@ -54,7 +57,7 @@ class SidecarCopy:
         return has_journals and self._sources == self._volume.sidecars()
 
     def publish(self, switch: Callable[[], object]) -> None:
-        """Put the copies into use as `VolumeFile.replace_file` publishes. ``switch`` does the same for the data."""
+        """Rename the copies into place, and call ``switch`` to do so for the data. See `VolumeFile.replace_file`."""
         self._catch_up()
         for suffix in self._copies:
             self._unfinished(suffix).rename(self._final.with_suffix(suffix))

@@ -15,7 +15,7 @@ class SyncQueue:
         self._is_served = False
 
     def add(self, sync: Callable[[], None], done: Callable[[OSError | None], None]) -> None:
-        """Call ``sync``, which is the same for all callers, and then ``done`` with its error. This does not block."""
+        """Queue a call of ``sync``, which waiting callers share. ``done`` gets its error. This does not block."""
         with self._lock:
             self._waiters.append(done)
             if not self._is_served:

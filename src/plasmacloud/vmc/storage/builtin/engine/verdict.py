@@ -29,7 +29,7 @@ class ChunkCopy(msgspec.Struct, frozen=True):
     is_current: bool = True
     """Whether the copy has received every acknowledged write."""
     has_flushed: bool = False
-    """Whether it has at least every flushed write."""
+    """Whether the copy has at least every flushed write."""
     crcs: list[bytes | None] = []
     trust: list[Trust] = []
     """The stored CRC of each block of a volume, and its comparison with the block."""

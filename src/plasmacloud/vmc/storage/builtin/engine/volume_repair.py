@@ -70,14 +70,14 @@ def recover_chunk(
 
 
 def listed_chunks(volume: Volume, server: str) -> list[int]:
-    """Return the chunks with bad blocks, and those with doubts that this server can resolve."""
+    """Return the chunks with bad blocks, and those with doubtful blocks that ``server`` can verify."""
     volume.file()
     awaited = (block for block, doubt in volume.damage.doubts.copy().items() if server in doubt.witnesses)
     return sorted({block // CHUNK_BLOCKS for block in (*volume.damage.blocks, *awaited)})
 
 
 def ask_replica(volume: Volume, link: Link) -> None:
-    """Let a newly linked replica repair the listed blocks, before a resync overwrites it. Do not hold the lock."""
+    """Repair bad and doubtful blocks from a newly linked replica before its resync. Do not hold the lock."""
     for chunk in listed_chunks(volume, link.server):
         if not link.is_released:
             volume.read_blocks(*chunk_range(chunk, volume.size_bytes))
@@ -132,7 +132,7 @@ def reconcile_chunk(volume: Volume, links: Sequence[Link], chunk: int) -> None:
 
 
 def _unproven_repairs(volume: Volume, chunk: int, local: ChunkCopy, others: list[ChunkCopy]) -> dict[int, bytes]:
-    """Return the repairs that may be older versions with the same CRC. They are left to the operator."""
+    """Return the candidate repairs that may be older versions with the same CRC. An operator must choose."""
     certain = correct_blocks(local, [copy for copy in others if copy.is_current], {})
     return {
         index: block
@@ -181,7 +181,7 @@ def _doubts(volume: Volume, chunk: int, local: ChunkCopy, in_sync: frozenset[str
 def _open_doubts(
     doubts: dict[int, Doubt], local: ChunkCopy, blocks: list[bytes | None], others: list[ChunkCopy], asked: set[str]
 ) -> dict[int, Doubt]:
-    """Return the doubts about blocks that no replica has replaced or confirmed, and that have a witness left."""
+    """Return the doubts that stay open: no replica has replaced or confirmed the block, and a witness is left."""
     return {
         index: doubt._replace(witnesses=left)
         for index, doubt in doubts.items()
