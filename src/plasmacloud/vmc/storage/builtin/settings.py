@@ -43,7 +43,7 @@ def parse_drive(text: str) -> DriveSetting:
 
 
 class PoolSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """``replicas`` and ``overcommit`` apply to the whole pool while this server holds the pool's record."""
+    """A storage server's settings. ``replicas`` and ``overcommit`` count only if it holds the pool's record."""
 
     replicas: int = DEFAULT_REPLICAS
     overcommit: float = DEFAULT_OVERCOMMIT

@@ -20,7 +20,7 @@ _pack: Final = struct.Struct("<I").pack
 
 
 def block_crcs(data: Buffer) -> bytes:
-    """Return the packed CRCs, XORed with that of zeros so that a hole describes a hole. A short block is padded."""
+    """Return the packed CRC of each block, XORed so that a block of zeros has the CRC 0. A short one is padded."""
     if len(data) == BLOCK_BYTES:
         return _pack(crc32c(data) ^ _OF_ZEROS)
     view = memoryview(bytes(data) + bytes(-len(data) % BLOCK_BYTES) if len(data) % BLOCK_BYTES else data)

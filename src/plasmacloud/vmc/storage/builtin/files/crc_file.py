@@ -52,7 +52,7 @@ def write_record(file: SharedFile, offset: int, slot_bytes: int, record: msgspec
 
 
 class Header(msgspec.Struct, frozen=True, array_like=True):
-    """What is known about the CRCs. `engine.volume_checksums` explains the fields that only a volume uses."""
+    """The header of a checksum file. `engine.volume_checksums` explains the fields that only a volume uses."""
 
     sequence: int = 0
     identity: bytes = b""
@@ -63,11 +63,11 @@ class Header(msgspec.Struct, frozen=True, array_like=True):
     unconverted: set[int] = set()
     damage: dict[int, tuple[Problem, bytes]] = {}
     last_stamp: int = 0
-    """The log's newest stamp. If a crash keeps the log from reaching ``period``, release 0.4.0 may write before it."""
+    """The change log's newest stamp. It reveals writes that release 0.4.0 made in a period before ``period``."""
     closed_ns: int = 0
     """The data's modification time if it was closed cleanly."""
     inode: int = 0
-    """That of this file. It changes when the pool is copied, and then the modification time proves no edit."""
+    """The checksum file's inode. It changes when the pool is copied, so a new modification time then proves no edit."""
     doubts: dict[int, Doubt] = {}
     settled: set[int] = set()
     """The regions that release 0.6.0 listed in ``uncertain`` although they are settled. This is no longer written."""
@@ -79,7 +79,7 @@ class Header(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Progress(msgspec.Struct, frozen=True):
-    """Takes the place of the header until the file is sealed."""
+    """The progress of an unfinished checksum file, which is stored in place of the header until `seal`."""
 
     done_bytes: int
     token: int
@@ -182,14 +182,14 @@ class CrcFile(SharedFile):
                         self.write(offset + index * BLOCK_BYTES, BLOCK_BYTES, None)
 
     def regions(self, size_bytes: int) -> set[int]:
-        """Return the regions that should hold data."""
+        """Return the regions that hold data according to their CRCs."""
         unit = REGION_BYTES // BLOCK_BYTES * CRC_BYTES
         return {
             it - _CRCS_AT // unit for it in allocated_units(self.fileno(), _CRCS_AT, crc_position(size_bytes), unit)
         }
 
     def data_chunks(self, chunks: range) -> set[int]:
-        """Return the chunks that should hold data. Damage may have turned them into holes."""
+        """Return the chunks that hold data according to their CRCs, even if damage has turned them into holes."""
         nonzero, width = set[int](), CHUNK_BLOCKS * CRC_BYTES
         start, end = crc_position(chunks.start * CHUNK_BYTES), crc_position(chunks.stop * CHUNK_BYTES)
         for page in allocated_units(self.fileno(), start, end, BLOCK_BYTES):

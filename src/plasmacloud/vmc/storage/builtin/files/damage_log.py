@@ -32,14 +32,14 @@ class DamageLog:
         self.repaired_chunks = 0
         self.unrepaired: dict[int, Problem] = {}
         self.blocks: dict[int, tuple[Problem, bytes]] = {}
-        """A volume's blocks behind `unrepaired`, with the CRCs of their bad contents. Changes need its lock."""
+        """The bad blocks of the `unrepaired` chunks, with the CRCs of their contents. Changes need the write lock."""
         self.doubts: dict[int, Doubt] = {}
         self.rewritten: dict[int, tuple[int, bytes]] = {}
         """For bad blocks: a bit for each sector that the guest has rewritten, and the CRC of the resulting content."""
         self.unverified_blocks = 0
         """The number of doubtful blocks that a guest has used before their witnesses could be asked."""
         self.version = 0
-        """Counts the changes of the three lists of blocks."""
+        """The number of changes to ``blocks``, ``doubts`` and ``rewritten``."""
         self._path = path
 
     def record_blocks(self, blocks: dict[int, tuple[Problem, bytes]]) -> None:

@@ -18,7 +18,7 @@
 
 Beside each volume are its change log (``.changes``), its checksums (``.crc``) and, during a resync, its ``.stage``.
 A volume that is still being created has the suffix ``.new``, and is renamed when it is complete.
-A volume on a further drive is a symbolic link; see `drives.links`.
+A volume on a further drive is a symbolic link; see `files.links`.
 """
 
 import contextlib
@@ -59,13 +59,13 @@ log = get_logger("pool")
 
 
 class DiskMetadata(msgspec.Struct, frozen=True, kw_only=True):
-    """The metadata of a disk that must survive a restart. ``vm`` and ``uuid`` are those that its VM began with."""
+    """The metadata of a disk that survives a restart. ``vm`` and ``uuid`` are from before any rename."""
 
     vm: str
     uuid: str
     generation: int = 0
     unopened: bool = False
-    """Whether that generation has had no export here yet, so that a rollback or a new volume may be unfinished."""
+    """Whether ``generation`` has had no export here yet, so that a rollback or a new volume may be unfinished."""
     epoch: int = 0
     """The last epoch in which this replica was a secondary, or was promoted to primary."""
     boot_id: str = ""
@@ -89,11 +89,11 @@ class DiskMetadata(msgspec.Struct, frozen=True, kw_only=True):
     suspect: bool = False
     """Whether the replica has gone back in time, lost its metadata or failed, and no resync has ended since."""
     ahead: bool = False
-    """Whether it has acknowledged an isolated guest's writes that secondaries lack which may still count as in sync."""
+    """Whether only this replica has an isolated guest's acknowledged writes, while others still count as in sync."""
 
     @classmethod
     def replacement(cls, vm: str, uuid: str, history: History = ()) -> "DiskMetadata":
-        """Return the metadata of a replica whose own is unreadable."""
+        """Return the metadata that replaces an unreadable metadata file. It marks the replica as suspect."""
         return cls(vm=vm, uuid=uuid, shared=True, suspect=True, marks=history[-1:])
 
 
@@ -163,7 +163,6 @@ class PoolDirectory:
                     raise
 
     def close(self) -> None:
-        """Release the lock."""
         os.close(self.lock)
 
     def server_name(self) -> str:
@@ -207,7 +206,7 @@ class PoolDirectory:
         return sizes
 
     def _disk_and_volume(self, stem: str) -> tuple[str, str]:
-        """Return the arguments of `path` that give a file name with this stem.
+        """Return the disk and the volume to which a file name with this stem belongs.
 
         A stem with one ``@`` is either ``VM-UUID@VOLUME`` or ``VM@PROJECT-UUID``. Names of VMs and volumes may
         themselves end like a UUID. The files then decide, because only a disk has metadata.
@@ -223,7 +222,6 @@ class PoolDirectory:
         return (stem, "") if _DISK.fullmatch(volume) and not has_disk else (disk, volume)
 
     def exists(self, disk: str) -> bool:
-        """Return whether the disk exists and is complete."""
         return self.path(disk).exists()
 
     def read_metadata(self, *, skip_unreadable: bool = False) -> dict[str, DiskMetadata]:

@@ -15,9 +15,9 @@ class Drive:
     drive_class: str
     health: DriveHealth
     folder: Path | None
-    """The folder that links lead to. The data directory has none, because it holds its files itself."""
+    """The folder on the drive that symbolic links lead to, or None for the data directory."""
     is_configured: bool = True
-    """A drive that was taken out of the configuration too early is drained."""
+    """Whether the drive is in the configuration. One that was removed while it still has files is drained."""
     draining: bool = False
     promised_bytes: int = 0
     files: dict[Path, int] = field(default_factory=dict)
@@ -25,7 +25,7 @@ class Drive:
 
     @property
     def is_usable(self) -> bool:
-        """Whether it should get more data."""
+        """Whether the drive may receive new data."""
         return not (self.health.problem or self.health.is_full or self.draining)
 
     def may_keep(self, drive_class: str) -> bool:

@@ -20,12 +20,12 @@ class VolumeRequest(NamedTuple):
 
 
 class DriveSet:
-    """The drives of the server with this data directory. It is empty unless the server has more than that."""
+    """The drives of the server with this data directory. It is empty unless the server has further drives."""
 
     def __init__(self, directory: Path) -> None:
         self.links = Links(directory)
         self.all: tuple[Drive, ...] = ()
-        """The data directory comes first."""
+        """All drives, beginning with the data directory."""
         self.snapshots: Sequence[Snapshot] = ()
         """The records of the pool's snapshots, oldest first."""
         self.request_of: Callable[[str, str], VolumeRequest] = lambda _disk, _volume: VolumeRequest()

@@ -17,7 +17,7 @@ from plasmacloud.vmc.storage.shared.workers import in_thread
 _EVERY_S: Final = 1.0
 _WRITE_EVERY_S: Final = 5.0
 _HUNG_S: Final = 15.0
-"""This is far longer than a replica may hang, because no other disk serves as a comparison here."""
+"""How long a test write may take. This is generous, because no other replica serves as a comparison here."""
 FLOOR_MARKER: Final = "space-floor"
 """A drive gets this file once it has had space to spare. Until then guests may use its floor, as they could before
 release 0.5.0, so that an upgrade pauses none of them."""
@@ -27,7 +27,7 @@ log = get_logger("pool")
 
 
 class DriveHealth:
-    """The latest observations, which `run` keeps up to date. An idle disk fails unnoticed without its test writes.
+    """The space and health of a drive, which `run` updates. Its test writes reveal the failure of an idle drive.
 
     ``check_mount`` blocks, and returns why ``directory`` must not be used, or an empty string.
     """

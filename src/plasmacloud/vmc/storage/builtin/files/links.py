@@ -40,12 +40,12 @@ def data_path(path: Path) -> Path:
 
 
 def sidecar(path: Path, suffix: str) -> Path:
-    """Return a file that describes a volume. It lies beside the data, unless an unconverted one is beside the link."""
+    """Return the path of a volume's checksums or change log: beside the link if it is there, or beside the data."""
     return (path if path.with_suffix(suffix).exists() else data_path(path)).with_suffix(suffix)
 
 
 def remove_sidecars(path: Path, *suffixes: str) -> None:
-    """Delete such files durably. The one in use goes last, so that no stale one can take its place."""
+    """Delete a volume's sidecar files durably. The one in use goes last, so that no stale one takes its place."""
     for file in (each.with_suffix(suffix) for each in (data_path(path), path) for suffix in suffixes):
         with contextlib.suppress(FileNotFoundError):
             file.unlink()
@@ -100,7 +100,7 @@ class Links:
         self._held.add(entry)
 
     def drop_hold(self, entry: Path) -> None:
-        """End that protection. This does not block."""
+        """Let `empty_trash` delete an entry again. This does not block."""
         self._held.discard(entry)
 
     def is_held(self, token: str) -> bool:

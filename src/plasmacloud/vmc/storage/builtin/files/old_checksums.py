@@ -51,7 +51,7 @@ def matches(chunk: bytes, checksum: bytes) -> bool:
 
 
 class OldChecksums:
-    """The pages in ``path`` with this ``identity``. ``stamps`` returns when a region's chunks were last written."""
+    """Reads the ``.sums`` pages with this ``identity``. ``stamps`` returns when a region's chunks were written."""
 
     def __init__(self, path: Path, identity: bytes, stamps: Callable[[int], Sequence[int]] | None = None) -> None:
         self.path, self._identity, self._stamps = path, identity, stamps
@@ -62,11 +62,11 @@ class OldChecksums:
         return set()
 
     def data_chunks(self, chunks: range) -> set[int]:
-        """Return the chunks that should hold data."""
+        """Return the chunks that hold data according to the old checksums."""
         return {chunk for chunk, (_, checksum) in self._digests(chunks).items() if checksum}
 
     def crcs(self, descriptor: int, offset: int, length: int, *, strict: bool = False) -> bytes:
-        """Return the CRCs of a range. An unreadable block is bad or, if the result is to be stored, an ``OSError``."""
+        """Return the CRCs of a range. An unreadable block gets `LOST_CRC`, or raises ``OSError`` with ``strict``."""
         digests, crcs = self._digests(chunks_of(offset, length)), []
         for chunk in chunks_of(offset, length):
             try:

@@ -34,7 +34,7 @@ class SharedFile:
         os.ftruncate(self._descriptor, size_bytes)
 
     def data_ranges(self, size_bytes: int) -> Iterator[Range]:
-        """Yield short ranges that cover all data."""
+        """Yield short ranges that cover all allocated data of the file."""
         yield from runs(allocated_units(self._descriptor, 0, size_bytes, CHUNK_BYTES), size_bytes)
 
     def __del__(self) -> None:

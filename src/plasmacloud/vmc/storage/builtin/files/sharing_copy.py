@@ -83,7 +83,7 @@ class SharingCopy:
         return False
 
     def guess(self, offset: int, length: int) -> bytes:
-        """Begin a range, and return the data that it probably should have."""
+        """Reflink a range from the similar file if possible, and return that file's data. `complete` must follow."""
         for cache in self._caches:
             cache.visit(offset, length)
         if self._base is not None:

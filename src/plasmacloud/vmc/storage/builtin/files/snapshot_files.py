@@ -9,7 +9,7 @@
     DIR/snapshots/ID.new/upload         the `UploadState` of a draft that a client or a fetch may continue
 
 A snapshot is written to the directory ``ID.new``, which is renamed when all of it is on stable storage.
-A volume on a further drive is a symbolic link; see `drives.links`.
+A volume on a further drive is a symbolic link; see `files.links`.
 """
 
 import asyncio
@@ -61,7 +61,7 @@ def volume_path(directory: Path, disk: str, volume: str) -> Path:
 
 
 def similar_files(path: Path, snapshots: Sequence[Snapshot]) -> list[Path]:
-    """Return the paths that a snapshot's volume resembles most: those in later ``snapshots``, and the live volume."""
+    """Return the files that probably share blocks with a snapshot's volume: later snapshots, and the live one."""
     for index, snapshot in enumerate(snapshots):
         if snapshot.id == path.parent.name:
             later = (path.parents[1] / it.id / path.name for it in snapshots[index + 1 :] if it.disk == snapshot.disk)
@@ -180,7 +180,7 @@ class SnapshotFiles:
         return uploads
 
     def drafts(self, recorded: Collection[str] | None = None) -> list[str]:
-        """Return the IDs of the snapshots that have a draft, except the `uploads`. A fetch must be ``recorded``."""
+        """Return the IDs of the drafts that can be deleted. Resumable uploads and ``recorded`` fetches are kept."""
         names = {draft.stem for draft in self.directory.glob("*.new") if SNAPSHOT_ID.fullmatch(draft.stem)}
         uploads = self.uploads() if names else {}
         return sorted(

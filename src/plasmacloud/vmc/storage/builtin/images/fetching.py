@@ -13,7 +13,7 @@ from plasmacloud.vmc.storage.shared.images.volume_io import check_space, split_e
 async def fetch_volume(
     source: RemoteVolumes, volume: str, path: Path, similar: Sequence[Path], rest_s: Callable[[int], float]
 ) -> None:
-    """Continue the durable copy at ``path``. ``rest_s`` gets the bytes that no similar file has supplied."""
+    """Copy a volume to ``path``, or resume that. ``rest_s`` turns the bytes received into a pause."""
     size_bytes = source.sizes[volume]
     copy = await asyncio.to_thread(SharingCopy, path, size_bytes, similar, resumes=True)
     await asyncio.to_thread(copy.rewind)

@@ -17,7 +17,7 @@ _FileVersion = tuple[str, Path, int, int, int]
 
 
 class ImageScanner:
-    """Inspects each version of a file once."""
+    """Lists the images of a directory, and inspects each version of a file only once."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory

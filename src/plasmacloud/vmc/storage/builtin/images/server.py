@@ -44,7 +44,7 @@ from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress
 
 _CONFLICT: Final = "the servers have different files of this name; import the right one with --replace"
 _COPIES_AT_ONCE: Final = 2
-"""Further servers are refused, and turn to those that have finished. So the sources triple with each round."""
+"""The limit on copies to other servers. Refused servers ask those that have finished, so the sources multiply."""
 
 
 IntegrityHandler = Callable[[IntegrityRequest, Session], Awaitable[Answer]]

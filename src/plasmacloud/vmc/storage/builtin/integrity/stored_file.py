@@ -90,7 +90,7 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def correct_block(block: bytes | None, crc: bytes, others: list[bytes], verified: list[bytes]) -> bytes | None:
-    """Return what a block with this CRC should contain, given all other copies and the verified ones, or else None."""
+    """Return the correct content of a block with this CRC, or None. ``verified`` copies match their own CRCs."""
     if block and block_crcs(block) == crc:
         verified = [block, *verified]
     elif matching := [each for each in others if block_crcs(each) == crc]:
@@ -162,7 +162,7 @@ class StoredFile:
         return self._descriptor
 
     def regions(self, *, of_all_copies: bool = False) -> list[int]:
-        """Return the regions that hold data, or that should. Without checksums, only another copy can tell."""
+        """Return the regions that hold data, or should according to the checksums of this file or another copy."""
         borrowed = self._borrowed_regions if of_all_copies or not self._crcs else ()
         return sorted(self._own_regions().union(borrowed))
 
@@ -175,7 +175,7 @@ class StoredFile:
         return {region for it in self._ask_originals((0, 0)) for region in it.regions}
 
     def data_chunks(self, region: int) -> list[int]:
-        """Return the chunks of a region that hold data, or that should."""
+        """Return the chunks of a region that are allocated, or that hold data according to the checksums."""
         chunks = region_chunks(region, self.size_bytes)
         if len(allocated := self._scan.chunks(self._descriptor, chunks)) == len(chunks):
             return allocated
@@ -197,7 +197,7 @@ class StoredFile:
         return next((it.extent_crcs for it in replies if it.extent_crcs), b"")
 
     def _ask_originals(self, extent: Range) -> list[Reply]:
-        """Ask the copies that have their original checksums, unless this one has."""
+        """Return the replies of the copies with original checksums. A file that has its own asks no other server."""
         replies = self._ask_peers(extent=extent) if self._is_derived or self._is_lost else ()
         if not (originals := [it for it in replies if not it.is_derived]):
             self._check_not_lost()
@@ -213,11 +213,11 @@ class StoredFile:
         return self._crcs.read(offset, length) if self._crcs else self._old.crcs(self._descriptor, offset, length)
 
     def read_blocks(self, offset: int, length: int) -> tuple[bytes, bytes]:
-        """Return whole blocks, with zeros past the end, and their CRCs. Those that nothing repairs stay bad."""
+        """Return whole blocks, with zeros past the end, and their CRCs. Blocks that cannot be repaired stay bad."""
         return self._read_intact(offset, length) or self._read_repaired(offset, length)
 
     def read(self, offset: int, length: int) -> bytes:
-        """Return any range. A bad block in it is an error."""
+        """Read a range, which need not be aligned. Raise `BadBlock` if it cannot be repaired."""
         start, count = offset - offset % BLOCK_BYTES, offset % BLOCK_BYTES + length + -(offset + length) % BLOCK_BYTES
         if (result := self._read_intact(start, count)) is None:
             for bad in bad_blocks(start, *(result := self._read_repaired(start, count))):
@@ -266,7 +266,7 @@ class StoredFile:
         return len(with_data) * CHUNK_BYTES
 
     def clone(self, target: Path, size_bytes: int, *, strict: bool) -> Iterator[tuple[int, int]]:
-        """Make a durable copy, and yield the bytes of each step and of all. With ``strict``, refuse bad blocks."""
+        """Copy the file durably, and yield each step's bytes with the total. ``strict`` refuses bad blocks."""
         copy, total_bytes = SharingCopy(target, self.size_bytes), sum(length for _, length in self.extents())
         left_bytes, is_trusted = total_bytes, self._crcs is not None and total_bytes > _READ_BEFORE_CLONE_BYTES
         cache = DropBehind(self)
@@ -297,7 +297,7 @@ class StoredFile:
         cache.close()
 
     def convert(self) -> Iterator[int]:
-        """Replace old or missing checksums, and yield the bytes of each step. An interruption loses one."""
+        """Replace old or missing checksums, and yield the bytes of each step. An interrupted step is repeated."""
         if self._crcs is None and self._identity.version:
             if self._identity.subject.kind == "image":
                 create_directory_durably(self._crc_path.parent)

@@ -61,7 +61,7 @@ class StoredFiles:
         return [path for path in self._snapshots.directory.glob("*/*.raw") if not path.parent.suffix]
 
     def require_checksums(self) -> None:
-        """Accept the files that have no checksums now, once. Any other file without them has then lost them.
+        """Accept the files that lack checksums at the first call. Any later file without them has lost them.
 
         Releases before 0.6.0 computed checksums late or never.
         """
@@ -73,7 +73,7 @@ class StoredFiles:
             write_durably(self._requirement, b"")
 
     def _has_crc_file(self, path: Path) -> bool:
-        """An image's does not count once an earlier release, which ignores that file, has replaced the image."""
+        """Return whether a file has checksums. An image's are outdated if an earlier release has replaced it."""
         if path.parent != self._images:
             return os.path.exists(crc_path(path))
         with contextlib.suppress(OSError):
@@ -92,7 +92,7 @@ class StoredFiles:
         return self.damage.setdefault(subject, DamageLog(self.path(subject)))
 
     async def clone(self, path: Path, target: Path, size_bytes: int, progress: CopyProgress) -> None:
-        """Copy a file durably with its checksums. Only the clone of a snapshot may get bad blocks that are known."""
+        """Copy a file durably with its checksums. Known bad blocks are refused if the source or target is an image."""
 
         def copy() -> Iterator[tuple[int, int]]:
             with self.open(path) as file:
@@ -141,7 +141,7 @@ class StoredFiles:
             yield from file.convert()
 
     def extents(self, path: Path) -> Iterator[Range]:
-        """Yield the ranges of a file that hold data, or that should."""
+        """Yield the ranges of a file that are allocated, or that hold data according to its checksums."""
         with self.open(path) as file:
             yield from file.extents()
 

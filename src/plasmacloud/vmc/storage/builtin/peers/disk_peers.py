@@ -21,7 +21,7 @@ _HOST_RETRY_S: Final = 4.0
 
 
 class DiskPeers:
-    """Follows the record of one disk. After a restart, every holder of a file is assumed to have a whole replica."""
+    """Tracks one disk's replicas on other servers. After a restart, it assumes that each was once in sync."""
 
     def __init__(self, copies: Copies) -> None:
         self.partners: frozenset[str] = frozenset()
@@ -97,7 +97,7 @@ class DiskPeers:
         return frozenset(expected)
 
     def host_reaches(self, host: str, copies: Copies, view: PoolView, peers: Peers, now: float) -> dict[str, bool]:
-        """Return which replicas the VM's host reaches. Its complaint about this server counts once it has lasted."""
+        """Return which replicas the VM's host reaches. This server counts as unreachable only after a delay."""
         record = peers.hosts[host].record if host in peers.hosts and peers.hosts[host].ready else None
         by_address = record.reaches if record is not None else {}
         addresses = {name: peers.alive[name].address for name in copies.synced if name in peers.alive}

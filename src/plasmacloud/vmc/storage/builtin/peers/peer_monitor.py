@@ -47,7 +47,7 @@ class PeerMonitor:
     def survey(self, view: PoolView, *, has_store: bool) -> PoolView:
         """Update the probes, break the mirrors that have waited long enough, and add the peers to the view.
 
-        Without the store, no mirror is broken, because it could be neither dropped nor replaced.
+        Without the store, no mirror is broken, because its secondary could be neither dropped nor replaced.
         """
         peers, now = self.peers, time.monotonic()
         mirrors = [(name, disk, it) for disk in self._disks.values() for name, it in disk.mirrors().items()]
@@ -77,7 +77,7 @@ class PeerMonitor:
     def for_disk(
         self, vm: Vm, disk: DiskHandle, replica: ReplicaState, view: PoolView, placement: Placement
     ) -> PoolView:
-        """Add what concerns one disk to the view, and request the probes that the disk needs."""
+        """Return the view with the fields that depend on one disk, and request the probes that the disk needs."""
         copies, peers, now = vm.copies, self.peers, time.monotonic()
         if copies is None or copies.deleted:
             return view

@@ -24,7 +24,7 @@ _MAX_TOLERANCE_S: Final = 20.0
 _DIAGNOSIS_S: Final = 5.0
 """The time that servers and hosts need to confirm and publish which links are down."""
 _SELF_SUSPICION_S: Final = 60.0
-"""How long a server that has lost all its peers waits for their reports. Its own watch of the store may be stuck."""
+"""How long a server that has lost all its peers waits for their reports, in case its own watch is stuck."""
 _BACKOFF_S: Final = 10.0
 """A mirror that breaks this soon after an interruption is attributed to it, because TCP resumes late."""
 _MAINTENANCE_S: Final = 30 * 60.0
@@ -63,7 +63,7 @@ class Peers:
         self._absent_since = {name: self._absent_since.get(name, now) for name in self._known if name not in servers}
 
     def restart_absences(self, now: float) -> None:
-        """Note that the store is unreachable. Nothing is learned about the peers, so their time must not run out."""
+        """Restart the absent peers' timers, because nothing is known about them while the store is unreachable."""
         self._absent_since = dict.fromkeys(self._absent_since, now)
 
     @property
@@ -76,7 +76,7 @@ class Peers:
         return frozenset(name for name in self.alive if self._response(name) in responses)
 
     def kept_power(self, disk: str, names: Collection[str]) -> frozenset[str]:
-        """Return those of the servers whose secondary replica of a disk still has its unflushed writes."""
+        """Return the named servers whose secondary replica of a disk still has its unflushed writes."""
         reports = {name: self.alive[name].lost_power for name in names if name in self.alive}
         return frozenset(name for name, disks in reports.items() if disks is not None and disk not in disks)
 
@@ -90,7 +90,7 @@ class Peers:
     # -- probes and reports -----------------------------------------------------------------------------------------
 
     def to_probe(self, partners: Collection[str]) -> dict[str, str]:
-        """Return the addresses of the ``partners``, which share a disk, and of those that help to locate a fault."""
+        """Return the addresses to probe: the ``partners``, which share a disk, and servers that help locate a fault."""
         suspects = {name for name, seen in self.observations.items() if name in self.alive and _is_suspect(seen)}
         names = {*partners, *suspects, *(name for name, peer in self.alive.items() if self._name in peer.links)}
         if suspects or self._is_accused():
@@ -162,7 +162,7 @@ class Peers:
         return _SELF_SUSPICION_S if awaits_report else failure_timeout_s(self.tolerance_s + _DIAGNOSIS_S)
 
     def remedy(self, name: str, created_at: float, broken_at: float, now: float) -> Remedy:
-        """Judge a broken mirror. It is reconnected once after each interruption, so a failing disk causes no loop."""
+        """Decide what to do about a broken mirror. One reconnection for each interruption prevents a loop."""
         seen = self.observations.get(name) or Observation()
         if self.is_overdue(name, now):
             return Remedy.DROP

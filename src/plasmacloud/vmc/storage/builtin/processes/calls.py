@@ -100,7 +100,7 @@ class Endpoint(asyncio.Protocol, Generic[Remote]):
         self._send(_Call(0, method, arguments))
 
     def wait(self, call: Coroutine[Any, Any, T], timeout_s: float | None = None) -> T:
-        """Return the result of a `call` to a thread other than that of the event loop."""
+        """Run a `call` from a thread other than the event loop's, and block until it has a result."""
         return asyncio.run_coroutine_threadsafe(asyncio.wait_for(call, timeout_s), self._loop).result()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

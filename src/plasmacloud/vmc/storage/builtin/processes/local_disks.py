@@ -23,18 +23,18 @@ class LocalDisks:
         self._pool, self._silent = pool, silent
 
     def add(self, name: str, metadata: DiskMetadata, sizes: Mapping[str, int]) -> None:
-        """Add a disk. Raises `ConfigError` for an invalid name."""
+        """Add a disk to this process. Raises `ConfigError` for an invalid name."""
         self.disks[name] = Disk(self._pool, metadata, sizes)
 
     def remove(self, name: str) -> None:
-        """Forget a blank disk."""
+        """Forget a disk of which this server has no files or state."""
         self.disks.pop(name, None)
 
     async def reopen(self) -> None:
         await asyncio.gather(*(disk.reopen() for disk in self.disks.values()))
 
     async def run(self) -> None:
-        """Do the upkeep until cancelled."""
+        """Detect hangs, sync, record checkpoints and verify checksums, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._watch())
             tasks.create_task(self._record_checkpoints())

@@ -89,7 +89,7 @@ class DiskReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MomentReference(NamedTuple):
-    """A moment that a worker holds under ``key``."""
+    """A reference to a point-in-time view that a worker holds under ``key``."""
 
     key: str
     checkpoint: str

@@ -34,7 +34,7 @@ class RemoteDisk:
         self.name = name
         self.lock = asyncio.Lock()
         self.loaded = asyncio.Event()
-        """It is set at the first report."""
+        """This event is set when a worker first reports the disk."""
         self.report = DiskReport(files=FileStatus(metadata=DiskMetadata(vm=vm, uuid=uuid)))
         self.is_stalled = False
         """Whether the disk has been without a responsive worker for so long that it counts as hung."""

@@ -42,7 +42,7 @@ class WorkerProcess:
             signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
 
     async def wait(self) -> None:
-        """Wait until all its threads have ended, which takes for as long as one of them hangs in a drive."""
+        """Wait until all threads of the process have ended. This lasts for as long as one hangs on a drive."""
         loop, ended = asyncio.get_running_loop(), asyncio.Event()
         loop.add_reader(self._pidfd, ended.set)
         try:

@@ -78,7 +78,7 @@ class Supervisor:
         self._view = view
 
     def find_stalled_disks(self) -> None:
-        """Update `RemoteDisk.is_stalled`. Call this every `HEARTBEAT_S`, so that a frozen server counts no time."""
+        """Update `RemoteDisk.is_stalled`. Each call counts as `HEARTBEAT_S`, so a frozen server counts no time."""
         self._unloaded_s = {name: waited_s + HEARTBEAT_S for name, waited_s in self._unloaded_s.items()}
         for name, disk in self.disks.items():
             is_stalled = self._unloaded_s.get(name, self._silence.hung_s) >= _STALLED_S
@@ -149,7 +149,7 @@ class Supervisor:
         return process
 
     async def _wait_for_hang(self, worker: Endpoint[Worker], pid: int) -> None:
-        """Return if the worker's event loop hangs. A hung drive blocks only threads, and a starved worker is spared."""
+        """Return once the worker's event loop hangs. A hung drive or a lack of CPU time does not count."""
         cpu_s: float | None = None
         while True:
             await asyncio.sleep(HEARTBEAT_S)

@@ -145,7 +145,7 @@ class Worker:
         self._reports.pop(name, None)
 
     async def run(self, name: str, function: Callable[..., Awaitable[T]], arguments: _Arguments) -> T:
-        """Return the result of a function of a disk. The disk's new state is reported before the reply."""
+        """Call ``function`` with a disk, and return its result. The disk's new state is reported before the reply."""
         try:
             return await function(self._disk(name), *arguments)
         finally:

@@ -17,7 +17,7 @@ _ANSWER_S: Final = 60.0
 
 
 class WorkerDrives(DriveSet):
-    """Unlike those of its base class, ``request_of`` and `allocate` block."""
+    """A worker's `DriveSet`. ``request_of`` and `allocate` ask the main process, and therefore block."""
 
     def __init__(self, directory: Path, server: Endpoint[ServerCalls]) -> None:
         super().__init__(directory)

@@ -55,12 +55,12 @@ class WorkerPool:
         self._by_disk[name].add(self.disks[name])
 
     def remove(self, name: str) -> None:
-        """Forget a blank disk."""
+        """Forget a disk of which this server has no files or state."""
         del self.disks[name]
         self._by_disk.pop(name).remove(name)
 
     async def reopen(self) -> None:
-        """Wait until the workers have loaded and reopened all disks, or no further one for `_LOAD_S`."""
+        """Wait until the workers have reopened all disks, or until none has loaded for `_LOAD_S`."""
         pending = {asyncio.create_task(disk.loaded.wait()) for disk in self.disks.values()}
         idle_s = 0.0  # It is counted in heartbeats, so that a frozen server counts no time.
         try:

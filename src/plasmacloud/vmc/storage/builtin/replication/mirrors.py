@@ -44,7 +44,7 @@ log = get_logger("pool")
 
 
 class MirrorStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The attributes of a `Mirror`. Its times are monotonic, and so mean the same in all processes of a machine."""
+    """A copy of a `Mirror`'s state. Its times are monotonic, and so mean the same in all processes of a machine."""
 
     state: MirrorState
     is_strict: bool
@@ -54,11 +54,11 @@ class MirrorStatus(msgspec.Struct, frozen=True, kw_only=True):
     is_joining: bool
     """Whether the secondary was not in sync when the mirror was made, and its resync has not ended."""
     progress: ResyncProgress | None
-    """The progress of that resync, once it has run for long enough to be worth a record."""
+    """The progress of a joining secondary's resync, once it has run for long enough to be published."""
 
 
 class Mirror:
-    """Keeps a secondary equal to ``group``, from its creation until `close`. ``changed`` follows each new state.
+    """Keeps a secondary equal to ``group`` until `close`. ``changed`` is called whenever its state changes.
 
     ``synced`` returns the number of the disk's in-sync secondaries. ``sync_point`` records one, in a thread.
     ``has_unflushed`` says that a guest may rely on acknowledged writes that it has not flushed yet.
@@ -83,7 +83,7 @@ class Mirror:
         self.created_at = time.monotonic()
         self.broken_at = 0.0
         self.is_peers_fault = False
-        """Whether it broke although the peer's server was reachable, for example because its disk is full."""
+        """Whether the mirror broke although the peer was reachable, for example because its drive is full."""
         self._disk, self._group, self._tls, self._limit, self._changed = disk, group, tls, limit, changed
         self._synced, self._sync_point = synced, sync_point
         self.defers = False
@@ -243,7 +243,7 @@ class Mirror:
         )
 
     async def _await_other_secondaries(self) -> None:
-        """Overwrite nothing before all in-sync secondaries are linked, because any may have the intact block."""
+        """Wait until all in-sync secondaries are linked, so that no resync overwrites the only intact block."""
         async for _ in Polling(3 * _OPEN_S, _RETRY_S):
             if all(len(self._group.links(volume)) >= self._synced() for volume in self._links):
                 return

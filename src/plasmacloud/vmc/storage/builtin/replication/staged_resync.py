@@ -9,7 +9,8 @@ hold instead of sending it again, and trusts none of it.
 After the seal, writes to staged blocks go to both files, so repeating the copy undoes none of them. Now and
 then, the blocks that are durable in the volumes are removed from the index and, if space is short, from the stages.
 
-A stage respects the reserve (`engine.reserve`). If it does not fit, the next resync writes to the volumes directly.
+A stage respects the reserve (`storage.shared.reserve`). If it does not fit, the next resync writes to the volumes
+directly.
 """
 
 import contextlib
@@ -38,7 +39,7 @@ from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.workers import spawn
 
 LISTED_BLOCKS = 1 << 14
-"""The blocks of a larger stage are written to a map."""
+"""The most blocks that the index lists itself. A larger stage gets a ``.stage-map`` file."""
 _LEG_BYTES: Final = 1 << 30
 _FREED_BYTES: Final = 1 << 20
 _SUFFIXES: Final = (".stage", ".stage-crc", ".stage-map")
@@ -89,8 +90,8 @@ class StagedResync:
     def choose_in_place(self) -> bool:
         """Return whether the next resync must do without stages. Call `recover` first.
 
-        That is so if the last stages did not fit, but the new replica will. Otherwise the old one would be given up for
-        nothing. A volume whose size the primary has not announced yet counts as fully allocated.
+        That is so if the last stages did not fit, but the new replica will. Otherwise the old replica would be given up
+        for nothing. A volume whose size the primary has not announced yet counts as fully allocated.
         """
         has_overflowed, self._has_overflowed = self._has_overflowed, False
         if not has_overflowed:
@@ -147,7 +148,10 @@ class StagedResync:
             self._copy(index, is_recovery=False)
 
     def recover(self, unless: Callable[[], bool] = bool, *, keeps: bool = False) -> None:
-        """Complete an interrupted resync, ``unless`` another has begun. Only ``keeps`` spares unsealed stages."""
+        """Apply sealed stages after an interruption, and delete unsealed ones unless ``keeps`` is set.
+
+        Nothing happens if ``unless`` returns True, which means that another resync has begun.
+        """
         with self._lock:
             if unless():
                 return
@@ -239,7 +243,7 @@ def _list_blocks(volume: Volume, blocks: BlockSet) -> _Entry:
 
 
 def _free(file: SharedFile, end: int) -> None:
-    """Free a file up to an offset, in steps, because a write to the file and the end of the process wait for each."""
+    """Punch holes up to ``end``, in steps, because writes and the exit of the process wait for each call."""
     for unit in allocated_units(file.fileno(), 0, end, _FREED_BYTES):
         write_at(file.fileno(), unit * _FREED_BYTES, min(_FREED_BYTES, end - unit * _FREED_BYTES), None)
 
@@ -262,7 +266,7 @@ def _delete(path: Path) -> None:
 
 
 def _copy_batch(volume: Volume, stage: Stage, batch: list[Range], *, is_recovery: bool) -> None:
-    """Copy ranges of a stage with their CRCs. A crash may have left those stale, so a mismatch is then doubtful."""
+    """Copy staged ranges to the volume with their CRCs. After a crash, a mismatch is only doubtful."""
     writes: list[wire.Operation] = []
     for offset, length in pieces(batch, BLOCK_BYTES) if stage.bad else batch:
         data, crcs = volume.call(read_at, stage.file.fileno(), offset, length), stage.crcs.read(offset, length)

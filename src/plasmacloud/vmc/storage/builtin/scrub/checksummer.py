@@ -1,4 +1,4 @@
-"""Settles the checksums of volumes after a crash, and converts what earlier releases have stored.
+"""Verifies the checksums of volumes after a crash, and converts those that earlier releases have stored.
 
 The conversion gives CRCs to the data that has none, deletes the ``.sums`` files, and moves each volume's ``.crc`` and
 ``.changes`` to its drive. The files record its progress, region by region.
@@ -26,7 +26,7 @@ _RETRY_S: Final = 600.0
 
 
 async def convert_pool(pool: Pool) -> None:
-    """Convert the snapshots and images, until cancelled."""
+    """Convert the old checksums of snapshots and images, until cancelled."""
     stored, limit = pool.stored or StoredFiles(pool.files.directory), pool.checksum_limit
     errors = ErrorThrottle("convert checksums")
     while True:  # A drive may be away or full.
@@ -40,7 +40,7 @@ async def convert_pool(pool: Pool) -> None:
 
 
 async def checksum_disks(disks: Mapping[str, Disk], limit: RateLimit) -> None:
-    """Settle and convert the open volumes until cancelled. They take turns, so a large one delays no other."""
+    """Verify and convert the open volumes' checksums until cancelled. Volumes take turns, region by region."""
     jobs, errors = dict[Volume, Iterator[int]](), ErrorThrottle("verify checksums")
     while True:
         for disk in disks.values():
@@ -70,7 +70,7 @@ async def _advance(job: Iterator[int], limit: RateLimit, errors: ErrorThrottle) 
 
 
 def checksum_volume(volume: Volume, disk: Disk | None = None) -> Iterator[int]:
-    """Settle the flagged regions of an open volume, and yield the bytes read for each. Raises ``OSError``."""
+    """Check the uncertain and unconverted regions, and yield the bytes read for each. Raises ``OSError``."""
     for region in sorted(volume.checksums.pending):
         if not volume.is_open or not (disk is None or disk.may_settle):
             return

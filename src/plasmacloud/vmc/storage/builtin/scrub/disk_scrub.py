@@ -14,7 +14,7 @@ from plasmacloud.vmc.storage.shared.workers import in_thread
 async def follow_walk(
     subject: ScrubSubject, walk: Walk, damage: DamageLog, region: int
 ) -> AsyncGenerator[WalkProgress, None]:
-    """Take the steps of a walk that begins at ``region``. Yield the progress after each, and once more at the end."""
+    """Run a scrub of one file from ``region`` on. Yield the progress after each step, and once more at the end."""
     earlier_repairs, is_done = damage.repaired_chunks, False
     while not is_done:
         step = await in_thread(lambda: next(walk, None))

@@ -36,7 +36,7 @@ class Offers:
         self._offered: dict[str, int] = {}  # by disk: the epoch
 
     def has_offered(self, disk: DiskHandle, copies: Copies) -> bool:
-        """Return whether the primary has had its chance to use a replica, and otherwise schedule that."""
+        """Return whether a surplus replica was offered to its primary for repairs. If not, schedule the offer."""
         if not (is_done := self._offered.get(disk.name) == copies.epoch or not disk.volumes()):
             self._due[disk.name] = disk, copies
         return is_done

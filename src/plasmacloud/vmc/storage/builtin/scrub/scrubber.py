@@ -1,7 +1,7 @@
 """Runs a storage server's scrubs, on request and on a schedule, and reports their progress and results.
 
 A server scrubs its own snapshots and images, and all in-sync replicas of the disks whose primary it is. If a
-disk gets another primary meanwhile, this server continues there.
+disk gets another primary meanwhile, this server continues its scrub through the new primary.
 
 A drive is therefore also read by the scrubs of other servers. A request does not restart a scrub that is in progress.
 """
@@ -125,7 +125,7 @@ class Scrubber:
         )
 
     async def run(self) -> None:
-        """Scrub until cancelled."""
+        """Run requested and scheduled scrubs until cancelled."""
         try:
             await self._save()
             await self._follow_requests()
@@ -263,7 +263,7 @@ class Scrubber:
             await asyncio.sleep(_LOOK_S)
 
     async def _volume_steps(self, subject: ScrubSubject, region: int) -> AsyncGenerator[WalkProgress, None]:
-        """Yield the steps of a walk on the disk's primary, once its secondaries are connected."""
+        """Yield the progress of a volume's scrub on its primary, which begins once the secondaries are connected."""
         deadline = time.monotonic() + _SETTLE_S
         while (copies := await self._find_disk(subject)).server == self._server.name:
             if self._volume_path(subject) is None:
@@ -310,7 +310,7 @@ class Scrubber:
     async def _walk(
         self, subject: ScrubSubject, steps: AsyncGenerator[WalkProgress, None], run: ScrubRun
     ) -> WalkProgress:
-        """Pace and record the steps of a walk, and return the last one."""
+        """Pace and record the steps of one file's scrub, and return the last step."""
         earlier_repairs, began = run.repaired_chunks, time.monotonic()
         async with contextlib.aclosing(steps):
             async for step in steps:

@@ -33,7 +33,7 @@ def _without_figures(server: DiskServer) -> object:
 
 
 def _sizes(server: DiskServer) -> Iterator[tuple[int, int]]:
-    """Yield each size together with the free space by which it is judged."""
+    """Yield each size in the record, with the free space from which its tolerance is computed."""
     for free_bytes in (server.free_bytes, *(drive.free_bytes for drive in server.drives)):
         yield free_bytes, free_bytes
     for usage in server.file_systems:

@@ -15,7 +15,7 @@ class Known(NamedTuple):
 
 
 class GrantLedger:
-    """The promises of the server ``name``, and its writes that may still take effect.
+    """The grants that the server ``name`` has promised, and its writes to the store that may still take effect.
 
     ``promised_until_s`` is when the promises of the server's previous process end.
     """
@@ -28,7 +28,7 @@ class GrantLedger:
         self._proposals: dict[str, dict[str, int]] = {}
 
     def grant(self, instance: Instance, known: Known, started_at: int, now_s: float) -> tuple[str, ...]:
-        """Grant an instance and return the servers whose grants it needs, or refuse it and return none.
+        """Grant an instance its disk, and return all servers whose grants it needs. A refusal returns none.
 
         ``started_at`` is the first revision of the store that this process has read.
         """
@@ -55,7 +55,7 @@ class GrantLedger:
         return max([self._inherited_until_s, *self._promises.get(copies.vm, {}).values()])
 
     def may_fence_at(self, vm: str, export: Export) -> float:
-        """Return when an export may be recorded."""
+        """Return when an export record may be written, which is when the grants to other instances have expired."""
         exported = Instance(vm, export.uuid, export.generation)
         others = (until_s for instance, until_s in self._promises.get(vm, {}).items() if instance != exported)
         return max([self._inherited_until_s, *others])

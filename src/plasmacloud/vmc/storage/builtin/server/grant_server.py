@@ -57,7 +57,7 @@ class GrantServer:
         self._failed_s = -math.inf  # when the store last failed to answer
 
     def follow(self, mirror: Mirror) -> None:
-        """Use the mirror on which the server bases its writes. It must include the owners and the replicas."""
+        """Use the server's watch of the store, which must include the owner and replica records."""
         self._view = lambda: mirror.current
         self._started_at = self._started_at or mirror.revision
 
@@ -67,7 +67,7 @@ class GrantServer:
         return lambda request: asyncio.run_coroutine_threadsafe(self.answer(request), loop).result(_REPLY_S)
 
     async def answer(self, request: bytes) -> bytes:
-        """Return the reply to the data of a `GRANT_OPTION`. It takes at most 1.2 s, unless it has endings."""
+        """Answer a `GRANT_OPTION` within 1.2 s. A request to shut down isolated guests may take longer."""
         try:
             asked = msgspec.json.decode(request, type=GrantRequest)
         except msgspec.MsgspecError:
@@ -102,7 +102,7 @@ class GrantServer:
             await asyncio.sleep(at_s - boottime_s())  # The loop's clock never runs ahead of this one.
 
     async def _store_is_down(self) -> bool:
-        """Return whether the store fails to answer, or did so recently. It is only asked when a keeper asks."""
+        """Return whether the store fails to answer, or did so recently. Only a keeper's request probes it."""
         if self._probe is None or self._probe.done():
             self._probe = asyncio.create_task(self._ask_store())
         if boottime_s() >= self._failed_s + _RECOVERY_S:
@@ -118,7 +118,10 @@ class GrantServer:
             self._failed_s = boottime_s()
 
     async def _mark(self, marker: Path) -> bool:
-        """Make the marker cover a promise that is made now. It needs no sync, because a reboot is handled anyway."""
+        """Extend the marker file to cover a grant made now, and return whether it does.
+
+        The file needs no sync, because a server assumes unexpired grants after every reboot.
+        """
         if self._marked_until_s < boottime_s() + _MARK_AHEAD_S / 2 and (not self._marking or self._marking.done()):
             self._marking = asyncio.create_task(self._write_marker(marker, boottime_s() + _MARK_AHEAD_S))
         if self._marking and self._marked_until_s <= boottime_s() + PROMISE_S + 1.0:
@@ -135,7 +138,7 @@ class GrantServer:
 
 
 def _marked_until_s(marker: Path | None) -> float:
-    """Return when all earlier promises have ended. Those from before a reboot end soon after the machine's start."""
+    """Return when the previous process's grants expire. After a reboot, that is `PROMISE_S` after the boot."""
     if marker is None:
         return 0.0
     try:

@@ -17,7 +17,7 @@ _REPLY_WITHIN_S: Final = 0.4
 
 
 class IsolatedGuests:
-    """Carries out the endings that keepers request for the guests of these ``disks``."""
+    """Serves the guests of these ``disks`` that their keepers shut down while the network is gone."""
 
     def __init__(self, client: Client, disks: Mapping[str, DiskHandle]) -> None:
         self._client, self._disks = client, disks
@@ -25,7 +25,10 @@ class IsolatedGuests:
         self._tasks: dict[tuple[Instance, Ending], asyncio.Task[bool]] = {}
 
     async def await_level(self) -> None:
-        """Learn in advance that no rollback can erase `DiskMetadata.ahead`. The store is down when that matters."""
+        """Wait for the release level from which no downgrade can erase `DiskMetadata.ahead`.
+
+        The level is read in advance, because the store is unreachable during an isolated shutdown.
+        """
         while True:
             with contextlib.suppress(ClientError):
                 if await read_level(self._client) >= FEATURE_LEVELS["isolated-shutdown"]:
@@ -34,7 +37,7 @@ class IsolatedGuests:
             await asyncio.sleep(_LEVEL_EVERY_S)
 
     async def serve(self, request: GrantRequest) -> dict[str, Ending]:
-        """Return the endings that are in effect. Slow ones continue, and are confirmed when the keeper asks again."""
+        """Apply each requested `Ending`, and return those in effect. Slow ones are confirmed at the next request."""
         disks = {disk.file_status().metadata.uuid: disk for disk in self._disks.values() if disk.state().open}
         served = (it for it in request.instances if self._is_allowed and it.vm in request.endings and it.uuid in disks)
         asked = [(instance, request.endings[instance.vm]) for instance in served]

@@ -138,7 +138,7 @@ async def run(config: PoolConfig, client: Client, spawner: Spawner | None = None
 
 
 async def _verify_and_serve(config: PoolConfig, client: Client, spawner: Spawner | None) -> None:
-    """Serve once the store has confirmed the directory. One that is in use is served during a store outage too."""
+    """Serve once the store has confirmed the directory. A directory that was used before waits only briefly."""
     qemu = find_qemu()
     machine = config.host or config.advertise.host
     is_in_use = await asyncio.to_thread((config.data_dir / "server").exists)

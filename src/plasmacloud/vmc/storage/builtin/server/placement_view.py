@@ -15,7 +15,7 @@ VM_PREFIXES: Final = (COPIES, EXPORTS, OWNERS, REPORTS, VMS)
 
 
 class PlacementView:
-    """``cluster_records`` has the records that belong to no VM, whose number grows only with the machines."""
+    """Builds the `Placement` from watched records. ``cluster_records`` has those that belong to no VM."""
 
     def __init__(self) -> None:
         self.cluster_records: dict[str, KeyValue] = {}

@@ -33,7 +33,7 @@ class Quarantine:
         self._terms: _Terms = {}
 
     def exempt(self, disk: str) -> None:
-        """Note that a replica is current. If it becomes surplus now, this server has seen why."""
+        """Exempt a current replica from quarantine. If it becomes surplus later, this server has seen why."""
         self._exempt.add(disk)
         self._terms.pop(disk, None)
 
@@ -62,5 +62,5 @@ class Quarantine:
 
 
 def _rebased(terms: _Terms, now_s: float) -> _Terms:
-    """Convert starts into times served, or the reverse."""
+    """Convert start times into elapsed times, or the reverse."""
     return {disk: (store_id, epoch, now_s - seconds) for disk, (store_id, epoch, seconds) in terms.items()}

@@ -19,7 +19,7 @@ from plasmacloud.vmc.storage.shared.disks.placement_rebalance import plan_relief
 _CHECK_S: Final = 5.0
 _REPLAN_S: Final = 60.0
 _SETTLE_S: Final = 1800.0
-"""How long the pool must keep its servers before they get their shares."""
+"""How long the set of servers must be stable before the disks are spread evenly over it."""
 _REST_S: Final = 3600.0
 """How long a disk is left alone after an automatic move, even if that was cancelled."""
 
@@ -27,7 +27,7 @@ log = get_logger("pool")
 
 
 class Rebalancer:
-    """Nearly full drives are always relieved. Shares are evened out only with `AutoRepair.FULL`."""
+    """Moves disks off nearly full drives and, with `AutoRepair.FULL`, spreads them evenly over the servers."""
 
     def __init__(self, client: Client, pool: str) -> None:
         self._client, self._pool = client, pool

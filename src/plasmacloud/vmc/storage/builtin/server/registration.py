@@ -56,7 +56,7 @@ class Registration:
         self.store_id = 0
         """The cluster ID of the store in which the server is registered."""
         self.mirror: Mirror | None = None
-        """The server's mirror, which saves polling the pool's record."""
+        """The server's watched copy of the store, which saves polling the pool's record."""
         self._lease: Lease | None = None
         self._held_since = 0.0
         self._first_held_at: float | None = None
@@ -76,7 +76,7 @@ class Registration:
 
     @property
     def is_current(self) -> bool:
-        """Whether the server is registered and its mirror shows that, so that both are of the same store."""
+        """Whether the server is registered, and its watch shows that registration, so that both use the same store."""
         if not self.held.is_set() or self.mirror is None or self._lease is None:
             return False
         own = self.mirror.current.get(f"{SERVERS}{self._name}/{self._server}")

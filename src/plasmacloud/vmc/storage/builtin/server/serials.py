@@ -36,7 +36,7 @@ _INTERVAL_S: Final = 10.0
 _RECEIPT_BYTES: Final = 512
 _KEPT_STORES: Final = 8
 _STAMP_S: Final = 2.0
-"""How long a replica, whose drive may hang, can delay the numbers of the others."""
+"""How long to wait for one replica to store its serial number, because its drive may hang."""
 
 log = get_logger("pool")
 
@@ -61,10 +61,10 @@ class Serials:
         self._modified_ns: dict[str, int] = {}
         self._stamping: dict[str, asyncio.Task[None]] = {}
         self.unchecked: dict[str, int] = {}
-        """The reported numbers of the replicas that were not loaded in time for `check`. No step may use these."""
+        """The reported serial numbers of the replicas that `check` found unloaded. These replicas take no step yet."""
 
     async def check(self) -> None:
-        """Distrust the replicas that have gone back. This acts only once. Raises `ClientError` and ``OSError``."""
+        """Once, mark replicas that are older than reported as suspect. Raises `ClientError` and ``OSError``."""
         if self._reported is not None:
             return
         stored, reported = (await self._client.get(self._key)).first, dict[str, int]()
@@ -156,9 +156,9 @@ def _overwrite(path: Path, content: bytes) -> None:
 
 
 async def _stamp(disk: Disk, serial: int, stamped_ns: int) -> int:
-    """Record a serial number unless the volumes' modification times add up to ``stamped_ns``. Return its next value.
+    """Store a serial number if the volumes were written, and return the new sum of their modification times.
 
-    The latest time alone would hide the writes to other volumes after the clock was set back.
+    ``stamped_ns`` is the previous sum. The latest time alone would hide writes after the clock was set back.
     """
     paths, files = disk.volumes().values(), disk.replica.files
     modified_ns = await in_thread(lambda: sum(path.stat().st_mtime_ns for path in paths))

@@ -303,7 +303,7 @@ class PoolServer:
                 await asyncio.sleep(RETRY_S)
 
     def _dispatch(self) -> None:
-        """Start a task for each VM that needs a step. Changed VMs are checked at once, and its own periodically."""
+        """Start a task for each VM that needs a step. Changed VMs are checked at once, and local ones periodically."""
         if not self._registration.is_current:
             self._recheck_at = 0.0
             self._monitor.peers.restart_absences(time.monotonic())
@@ -395,7 +395,7 @@ class PoolServer:
         self._moving = {disk: self._moving.get(disk, math.inf) for disk in turns}
 
     def _may_hand_over(self, vm: Vm, disk: str) -> bool:
-        """Return whether the guest has paused or missed its deadline, which begins with the request to pause."""
+        """Return whether a moving disk may change its primary: its guest has paused, or has missed the deadline."""
         if disk in self._moving:
             is_asked, now = vm.export is not None and vm.export.moving, time.monotonic()
             self._moving[disk] = min(self._moving[disk], now + _PAUSE_WITHIN_S) if is_asked else math.inf
@@ -576,7 +576,7 @@ class PoolServer:
             log.info("opened the NBD export of a disk", export=export.name, closed=",".join(export.closed), ms=took_ms)
 
     def _conditions(self, vm: Vm, step: Write | Commit | AmendSpec) -> list[Compare]:
-        """Return the conditions of a write to the store. They must be taken together with the decision."""
+        """Return the compare-and-swap conditions of a step's write. Call this before any await after the decision."""
         if isinstance(step, AmendSpec):
             return [self._records.as_seen(VMS + vm.name)]
         # The export record of a replaced primary would prove no fence. A first record must not follow a rename.

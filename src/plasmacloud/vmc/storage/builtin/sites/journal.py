@@ -74,7 +74,7 @@ class Journal:
             self.discard()
 
     def keep(self, accept: Callable[[int, Part], bool]) -> None:
-        """Keep the uncommitted parts up to the first that is damaged, or that ``accept`` refuses."""
+        """Keep the uncommitted parts, up to the first one that is damaged or that ``accept`` refuses."""
         position = _PARTS_AT
         with contextlib.suppress(OSError):
             while position < self._end:

@@ -94,7 +94,7 @@ class _RoundView(VolumeView):
                 yield offset + length, CHUNK_BYTES - length, None
 
     def _sparse_writes(self, start: int, end: int) -> Iterator[Write]:
-        """Yield a range within one region without reading its holes, which a trim makes as large as the volume."""
+        """Yield the writes that copy a range of one region. Holes are not read, because a trim can be huge."""
         chunks = chunks_of(start, end - start)
         with_data = {*self._volume.data_chunks(chunks), *self._overwritten(chunks)}
         self._check()
@@ -215,7 +215,7 @@ class Sender:
         return next((each for each in reversed(self._volumes[name].checkpoints()) if each in known), 0)
 
     def _choose_checkpoint(self, catch_up: Mapping[str, int], *, has_writes: bool) -> int:
-        """Return a new checkpoint, or 0. Connections that keep failing must not evict the last common one."""
+        """Return a new checkpoint if one is due, or 0. Reconnections make none, to keep the last common checkpoint."""
         self._is_written |= has_writes or bool(catch_up)
         is_due = bool(catch_up) or (self._is_written and time.monotonic() >= self._checkpoint_due)
         if not is_due or (not self._trackers and all(catch_up.values())):

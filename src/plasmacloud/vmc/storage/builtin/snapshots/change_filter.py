@@ -1,4 +1,4 @@
-"""Tells the changes that can call for a step of one server's snapshots from those that concern only other servers."""
+"""Separates the record changes that affect one server's snapshots from those that concern only other servers."""
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
@@ -11,7 +11,7 @@ from plasmacloud.vmc.storage.shared.disks.record_view import decoded
 
 
 class ChangeFilter:
-    """Subscribes to the mirror with the records ``view``. Its reader resets ``has_changed`` and ``is_urgent``."""
+    """Notes which changes of ``view`` concern ``server``. The caller resets ``has_changed`` and ``is_urgent``."""
 
     def __init__(self, server: str, view: Mapping[str, KeyValue], has_replica: Callable[[str], bool]) -> None:
         self.has_changed = self.is_urgent = True

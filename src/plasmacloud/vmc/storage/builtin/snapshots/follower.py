@@ -128,7 +128,7 @@ class SnapshotFollower:
                 await asyncio.to_thread(self._files.abandon, snapshot_id)
 
     async def run(self) -> None:
-        """Follow until cancelled. The records of VMs are watched only while there is a snapshot."""
+        """Execute snapshot steps until cancelled. The VMs' records are watched only while a snapshot exists."""
         try:
             while True:
                 try:
@@ -177,7 +177,7 @@ class SnapshotFollower:
                 await run_until_first_ends(changes.wait(_LOOK_S), self._wake.wait())
 
     def _sweep(self, drafts: list[str]) -> None:
-        """Start to delete the drafts that nobody is writing. They remain if a drive fails during their deletion."""
+        """Start to delete the drafts that have no writer. Such drafts remain when a drive fails during a deletion."""
 
         async def discard(snapshot_id: str) -> None:
             try:
@@ -269,7 +269,7 @@ class SnapshotFollower:
                 self._errors.pop(snapshot_id).succeeded()
 
     async def _is_recorded(self, snapshot_id: str) -> bool:
-        """Ask the store itself, because the mirror may lag behind the record that ends an import."""
+        """Return whether a snapshot has a record. This reads the store, because the watch may lag behind an import."""
         stored = await self._client.get(SNAPSHOTS, prefix=True, keys_only=True)
         return any(each.key.endswith(f"/{snapshot_id}".encode()) for each in stored)
 

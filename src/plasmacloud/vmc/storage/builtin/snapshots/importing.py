@@ -63,7 +63,7 @@ async def receive_snapshot(
 async def _make_space(
     follower: SnapshotFollower, files: SnapshotFiles, size_bytes: int, uploads: Mapping[str, UploadState]
 ) -> None:
-    """Raise `ImageRefused` unless the data fits. Interrupted ``uploads`` give way if that is enough."""
+    """Raise `ImageRefused` unless the data fits. Interrupted ``uploads`` are deleted if that frees enough."""
     try:
         check_space(files.directory.parent, size_bytes)
     except ImageRefused:

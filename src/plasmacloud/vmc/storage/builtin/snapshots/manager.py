@@ -69,7 +69,7 @@ class SnapshotManager:
         self._naming = asyncio.Lock()
 
     def keep(self, disk: str, label: str, source: MomentSource) -> None:
-        """Save, in the background, a moment that this secondary has captured for the snapshot with the ID ``label``."""
+        """Save, in the background, the view that this secondary has captured for the snapshot with the ID ``label``."""
         self.follower.start_job(label, self._keep(disk, label, source))
 
     async def source(self, disk: str, value: str) -> tuple[dict[str, Path], str]:
