@@ -48,6 +48,7 @@ class Instance(msgspec.Struct, frozen=True, array_like=True):
 class Ending(Enum):
     """What a primary does for a guest that ends without a lease or grants. See `vmc.host.keeper.isolated_shutdown`."""
 
+    OFFER = "offer"  # nothing yet; it only confirms that it could
     FAIL_WRITES = "fail-writes"
     WRITE_ALONE = "write-alone"
 

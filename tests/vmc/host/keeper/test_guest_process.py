@@ -16,11 +16,13 @@ from plasmacloud.base.process import ManagedProcess
 from plasmacloud.vmc.host.agent.reconcile import how_it_ended
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.keeper.guest_process import FACTS, PRESS_EVERY_S, RESUME_WITHIN_S, Guest, Isolation
+from plasmacloud.vmc.host.keeper.isolated_shutdown import IsolatedShutdowns
 from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
 from plasmacloud.vmc.host.keeper.log_relay import LogRelay
 from plasmacloud.vmc.host.protocol import GuestState, Start
 from plasmacloud.vmc.host.qemu.nic_options import netdev_id
 from plasmacloud.vmc.model.devices import NIC_SLOTS, Nic
+from plasmacloud.vmc.model.grants import Ending
 from support.wait import DEADLINE_S
 
 # Listens to the power button from the start, and notices it when it is pressed for the third time.
@@ -220,6 +222,22 @@ def test_a_guest_is_isolated_only_once_qemu_has_confirmed_every_link(error, expe
     assert (guest.isolation, guest.waits_for_grants, guest.view().isolated) == (Isolation.BEGUN, False, True)
     receive(guest, {"id": "set_link", "error": {"class": error}})
     assert guest.isolation is expected
+
+
+@pytest.mark.parametrize("primary_answers", [False, True])
+def test_an_outage_ends_a_slow_shutdown_only_if_the_primary_offers_to_complete_it(primary_answers) -> None:
+    guest, grants, thaw = running_guest(), Mock(endings={}), Mock()
+    guest.grant_servers = ("10.0.0.2:10809",)
+    guest.stop_with_host(0.0, 300.0)
+    receive(guest, {"event": "STOP"})
+    shutdowns = IsolatedShutdowns(Mock(may_run=False), grants, thaw)
+    for now_s in range(120):
+        shutdowns.advance([guest], now_s, lambda _: 300.0)
+        guest.tick(now_s)
+        if primary_answers and Ending.OFFER in grants.wanted_endings.values():
+            grants.endings = grants.wanted_endings
+    assert (guest.view().isolated, "quit" in commands(guest)) == (primary_answers, primary_answers)
+    thaw.assert_not_called()  # The primary has not failed its writes.
 
 
 @pytest.mark.parametrize("device", ["pcie-root-port,id=hostport0", "qemu-xhci,id=hostusb"])

@@ -15,7 +15,8 @@ primary when the store returns. It then drops its secondaries before it does any
 with a takeover for the same record, only one of them happens. After a takeover, the replica is overwritten like that of
 any former primary, and the VM has lost its power at the moment of the pause, as it would have without all this.
 
-A guest whose primary is on another machine, in Ceph or in a shared directory cannot write at all, and is powered off.
+A guest whose primary is on another machine, in Ceph or in a shared directory cannot write at all. It is never given up,
+because it can still shut down if the network returns in time.
 """
 
 from collections.abc import Callable, Iterable
@@ -25,7 +26,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.host.keeper.grant_holder import GrantHolder
 from plasmacloud.vmc.host.keeper.guest_process import Guest, Isolation
 from plasmacloud.vmc.host.keeper.lease_guard import LeaseGuard
-from plasmacloud.vmc.model.grants import LOCAL_SERVER, Ending
+from plasmacloud.vmc.model.grants import Ending
 
 _STALL_S: Final = 3.0
 """How long the guest may still get grants, which would let it shut down with its network and all its replicas."""
@@ -46,11 +47,13 @@ class IsolatedShutdowns:
         for guest in guests:
             answer = self._grants.endings.get(guest.instance)
             if guest.isolation is Isolation.NONE and self._has_stalled(guest, now_s):
-                log.warning("guest has no lease; disconnecting it for its shutdown", vm=guest.vm)
-                guest.isolate(now_s, timeout_s(guest))
+                endings[guest.instance] = Ending.OFFER
+                if answer is Ending.OFFER:
+                    log.warning("guest has no lease; disconnecting it for its shutdown", vm=guest.vm)
+                    guest.isolate(now_s, timeout_s(guest))
             if guest.isolation is Isolation.BEGUN:
                 endings[guest.instance] = Ending.FAIL_WRITES
-                if answer is not None:  # Until then, QEMU could not confirm the pause.
+                if answer is Ending.FAIL_WRITES:  # Until then, QEMU could not confirm the pause.
                     self._thaw(guest)
             elif guest.isolation is Isolation.DISCONNECTED:
                 endings[guest.instance] = Ending.WRITE_ALONE
@@ -60,8 +63,7 @@ class IsolatedShutdowns:
         self._grants.wanted_endings = endings
 
     def _has_stalled(self, guest: Guest, now_s: float) -> bool:
-        has_primary = any(not address.startswith(LOCAL_SERVER) for address in guest.grant_servers)
-        if self._guard.may_run or not (has_primary and guest.may_be_isolated):
+        if self._guard.may_run or not guest.may_be_isolated:
             self._stalled_s.pop(guest, None)
             return False
         return now_s >= self._stalled_s.setdefault(guest, now_s) + _STALL_S

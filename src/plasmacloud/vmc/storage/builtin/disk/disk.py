@@ -237,7 +237,8 @@ class Disk:
 
     async def end_guest(self, generation: int, ending: Ending) -> bool:
         """Serve a guest that ends in isolation. Return False if it has no export here. Raises ``OSError``."""
-        if is_served := generation in self._exports and not self._exports[generation].closed:
+        is_served = generation in self._exports and not self._exports[generation].closed
+        if is_served and ending is not Ending.OFFER:
             await self.replica.abandon_secondaries(acknowledges=ending is Ending.WRITE_ALONE)
         return is_served
 
