@@ -69,6 +69,16 @@ def test_a_connection_to_another_site_or_to_ceph_counts_but_not_that_of_a_user(p
     assert (service_port(40000, port), service_port(port, 40000)) == (port, None)
 
 
+@pytest.mark.parametrize("port", [2379, 7000, 9000])
+def test_a_users_connection_is_left_alone_whichever_port_nat_has_given_it(port):
+    assert service_port(9000, port) is None
+
+
+def test_of_qemus_connections_those_to_disks_count_but_not_a_guests_own():
+    ports = (10809, 3300, 2379, 9000, 9001)
+    assert [service_port(40000, port, is_qemu=True) for port in ports] == [10809, 3300, None, None, None]
+
+
 @pytest.mark.parametrize("port", [22, 10810, 45000], ids=["ssh", "images", "migration"])
 def test_transfers_that_cannot_continue_on_a_new_connection_are_left_alone(port):
     assert service_port(40000, port) is service_port(port, 40000) is None

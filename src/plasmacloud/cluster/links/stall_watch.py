@@ -8,6 +8,7 @@ timer expires, it only reads a counter. During an outage, it sends one probe per
 import collections
 import contextlib
 import errno
+import os
 import socket
 import struct
 import threading
@@ -27,7 +28,7 @@ _ESTABLISHED, _LISTEN = 1, 10
 _LEAST_UNANSWERED: Final = {1: 2, 4: 1}
 """By `idiag_timer`: how many retransmissions or window probes must be unanswered. An answer clears both counts."""
 _REQUEST: Final = struct.Struct("=BBxxI48s")  # struct inet_diag_req_v2
-_MESSAGE: Final = struct.Struct("=2xBB48sI12xI")  # struct inet_diag_msg: timer, retrans, id, expires, inode
+_MESSAGE: Final = struct.Struct("=2xBB48sI8xI4x")  # struct inet_diag_msg: timer, retrans, id, expires, uid
 _SOCKET_ID: Final = struct.Struct("!HH16s16s")  # struct inet_diag_sockid: ports and addresses
 _RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)
 
@@ -112,10 +113,10 @@ def _own_cgroup() -> bytes | None:
 def _stalls(cgroup: bytes | None) -> Iterator[Stall]:
     for family, size in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
         for message in _dump(family, _ESTABLISHED):
-            timer, unanswered, identity, wait_ms, _ = _MESSAGE.unpack_from(message)
+            timer, unanswered, identity, wait_ms, uid = _MESSAGE.unpack_from(message)
             if timer in _LEAST_UNANSWERED and unanswered >= _LEAST_UNANSWERED[timer] and _cgroup(message) == cgroup:
                 local_port, remote_port, *addresses = _SOCKET_ID.unpack_from(identity)
-                if port := service_port(local_port, remote_port):
+                if port := service_port(local_port, remote_port, is_qemu=uid != os.geteuid()):
                     path = Path(*(socket.inet_ntop(family, each[:size]).removeprefix("::ffff:") for each in addresses))
                     yield Stall(path, port, wait_ms / 1000, _REQUEST.pack(family, socket.IPPROTO_TCP, 0, identity))
 

@@ -42,11 +42,17 @@ class Stall(NamedTuple):
     handle: bytes
 
 
-def service_port(local_port: int, remote_port: int) -> int | None:
-    """Return the server's port of a connection that may be reset, or None for any other connection."""
-    if remote_port in _PEER_PORTS or remote_port in _PUBLIC_PORTS or remote_port in _CEPH_PORTS:
-        return remote_port
-    return local_port if local_port in _PEER_PORTS else None
+def service_port(local_port: int, remote_port: int, *, is_qemu: bool = False) -> int | None:
+    """Return the server's port of a connection that may be reset, or None for any other connection.
+
+    QEMU also owns the connections that its guest makes through the ``user`` network, so only those to disks count.
+    """
+    if is_qemu:
+        return remote_port if remote_port == DISK_PORT or remote_port in _CEPH_PORTS else None
+    if local_port in _PEER_PORTS or local_port in _PUBLIC_PORTS:  # Behind NAT, a client may have any port.
+        return local_port if local_port in _PEER_PORTS else None
+    is_ours = remote_port in _PEER_PORTS or remote_port in _PUBLIC_PORTS or remote_port in _CEPH_PORTS
+    return remote_port if is_ours else None
 
 
 class Outages:
