@@ -77,6 +77,25 @@ def test_a_need_that_passes_shuts_nothing_down():
     assert not any(rule.decide(LAST_VOTE if now_s % 20 else ALONE, now_s).shut_down for now_s in range(200))
 
 
+def test_a_voters_brief_absence_shuts_no_guest_down_although_another_guest_is_overdue():
+    guests = (replace(DB, replicas=frozenset("a")), Guest(name="web", uuid="w", replicas=frozenset("bc")))
+    rule, asked = StopRule("a", Intent.POWER_OFF, 0), set()
+    for now_s in range(200):
+        situation = LAST_VOTE if now_s % 25 < 10 else ALONE
+        asked.update(rule.decide(replace(situation, guests=guests), now_s).shut_down)
+    assert asked == {"u"}
+
+
+def test_a_guest_whose_host_has_lost_its_lease_is_not_taken_for_one_that_is_down():
+    owners = {"paused": (Phase.RUNNING, "b"), "down": (Phase.WAITING, "")}
+    view = stored(
+        (records.OWNERS + name, msgspec.json.encode(Owner(uuid=name, generation=1, phase=phase, host=host)))
+        for name, (phase, host) in owners.items()
+    )
+    situation = replace(LAST_VOTE, guests=stop_records.guests_in(view, {"c"}))
+    assert StopRule("a", Intent.POWER_OFF, 0).decide(situation, 0).shut_down == ("down",)
+
+
 @pytest.mark.parametrize(
     ("intent", "stopping", "expected"),
     [

@@ -47,6 +47,7 @@ class Guest(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     uuid: str
     is_live: bool = True  # A live host runs it, or is about to.
+    may_resume: bool = False  # Its host is absent, and still has its memory if it returns.
     is_stopping: bool = False
     is_migrating: bool = False
     replicas: frozenset[str] = frozenset()  # the machines that can serve its disk
@@ -81,9 +82,9 @@ class StopRule:
     def __init__(self, name: str, intent: Intent, began_s: float) -> None:
         self._name, self._intent, self._began_s = name, intent, began_s
         self._quorum_s = began_s  # when the store last answered
-        self._unneeded_s = began_s  # when no live guest last needed this machine
+        self._needs_s: dict[str, float] = {}  # by UUID: since when each guest has needed this machine
         self._progress_s = began_s
-        self._is_overdue = False
+        self._overdue: set[str] = set()  # the UUIDs of those whose need has outlasted the patience
         self._last = Decision(EVERYTHING)
 
     def decide(self, now: Situation, now_s: float) -> Decision:
@@ -109,13 +110,15 @@ class StopRule:
         if self._intent is Intent.REBOOT and not ends_quorum:
             exposed = [it for it in exposed if it.is_replicated]
         waiting = self._waiting_guests(exposed, now_s)
-        if returns and self._is_overdue:
-            waiting = []
+        if returns:
+            waiting = [it for it in waiting if it.uuid not in self._overdue]
         waiting += [it for it in resyncing if it.is_live or "host" not in now.roles.get(self._name, ())]
 
         # Stopping hosts shut their guests down anyway. A guest that is down already must not boot just to be stopped.
         has_running_host = any("host" in roles and name not in now.stopping for name, roles in now.roles.items())
-        ending = [it for it in exposed if self._is_overdue or not it.is_live or it.is_stopping]
+        ending = [
+            it for it in exposed if it.uuid in self._overdue or it.is_stopping or not (it.is_live or it.may_resume)
+        ]
         shut_down = tuple(sorted(it.uuid for it in ending)) if has_running_host and not returns else ()
 
         is_whole = is_cluster_stop(now.roles, now.stopping)
@@ -124,17 +127,20 @@ class StopRule:
             needed = frozenset()  # Their storage may be waiting for this machine to return.
         awaited: Collection[str] = ()
         if not any(it.is_live for it in now.guests):  # The hold prevents takeovers, which a running guest may need.
-            awaited = now.roles if ends_quorum and self._is_overdue and shut_down else now.stopping if is_whole else ()
+            awaited = now.roles if ends_quorum and self._overdue and shut_down else now.stopping if is_whole else ()
         return Decision(needed, tuple(sorted({it.name for it in waiting})), shut_down, frozenset(awaited))
 
     def _waiting_guests(self, exposed: Collection[Guest], now_s: float) -> list[Guest]:
-        """Return the live guests to wait for: during the patience, and then while their shutdowns make progress."""
+        """Return the live guests to wait for: during the patience, and then while their shutdowns make progress.
+
+        Each guest has its own patience, so that a voter's brief absence does not end all guests when one is overdue.
+        """
         live = [it for it in exposed if it.is_live]
-        if not exposed or not (live or self._is_overdue):
-            self._unneeded_s = now_s
+        needy = (it.uuid for it in exposed if it.is_live or it.uuid in self._overdue)
+        self._needs_s = {uuid: self._needs_s.get(uuid, now_s) for uuid in needy}
         patience_s = REBOOT_PATIENCE_S if self._intent is Intent.REBOOT else PATIENCE_S
-        self._is_overdue = now_s >= self._unneeded_s + patience_s
-        if not (self._is_overdue and live) or any(it.is_stopping or it.is_migrating for it in live):
+        self._overdue = {uuid for uuid, since_s in self._needs_s.items() if now_s >= since_s + patience_s}
+        if not live or any(it.uuid not in self._overdue or it.is_stopping or it.is_migrating for it in live):
             self._progress_s = now_s
         return live if now_s < self._progress_s + PATIENCE_S else []
 
