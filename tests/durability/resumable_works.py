@@ -127,7 +127,6 @@ class FirstBackup(Work):
     async def save_chunks(self, client, writer):
         async with self.open_disk(writer.previous.checkpoint) as disk:
             head = Manifest(source=self.below, checkpoint=disk.checkpoint)
-            writer.is_paged = True
             return await writer.finish(head, await save_volumes(disk, writer, head))
 
     async def try_use(self, client, reader):

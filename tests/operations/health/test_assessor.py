@@ -14,6 +14,7 @@ from plasmacloud.client import RangeResult, get
 from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.common.authorization.decisions import Decision
 from plasmacloud.console.server.live import LivePages
+from plasmacloud.control.cluster_defaults import DEFAULTS_KEY, RECOMMENDED
 from plasmacloud.operations.health import assessor, snapshot_watcher
 from plasmacloud.operations.health.published import read_published
 from plasmacloud.operations.health.snapshot import Member, StoreHealth
@@ -34,7 +35,7 @@ class Cluster(VirtualClient):
     """A store with recorded hosts, which counts the keys that are read, the decoded records and the simulations."""
 
     def __init__(self, monkeypatch, hosts=3):
-        super().__init__(recorded_cluster([""] * hosts))
+        super().__init__(recorded_cluster([""] * hosts) | {DEFAULTS_KEY: RECOMMENDED})  # Hosts write that first.
         self.write(records.POOLS + "default", records.PoolRecord(name="default", address="", images=("ticker",)))
         self.counts = Counter()
         for module, name in (machine_loss, "predict_failover"), (inventory, "_decode"):
