@@ -85,7 +85,7 @@ class Disk:
         self.site_key = ""
         self.site_end: Sender | Standby | None = None
         self.applying = threading.Lock()
-        """It is held while a round from another site changes the volumes."""
+        """This lock is held while a round of replication from another site changes the volumes."""
 
     def replace_site_end(self, key: str = "", end: Sender | Standby | None = None) -> None:
         """Cut the connection that replicates this disk between sites, so that it begins no further write."""
@@ -124,7 +124,7 @@ class Disk:
 
     @property
     def may_settle(self) -> bool:
-        """Whether reads may resolve doubtful blocks. An export opens only when all in-sync secondaries are linked."""
+        """Whether all in-sync secondaries are linked, so that reads may resolve blocks left doubtful by a crash."""
         return any(not export.closed for export in self._exports.values()) or not self.replica.awaits_comparison
 
     def volumes(self) -> dict[str, Path]:
@@ -175,7 +175,7 @@ class Disk:
         return await in_thread(method, self._files, *arguments)
 
     async def committed(self, incarnation: str, before: Copies | None, copies: Copies) -> None:
-        """Note a commit of this primary, unless it was chosen for an earlier incarnation, whose term has ended."""
+        """Tell the replica of a commit as the primary. Ignore it if the disk was reloaded since it was chosen."""
         if incarnation == self.incarnation:
             self.replica.committed(before, copies)
 
@@ -236,7 +236,10 @@ class Disk:
                     log.warning("cannot reopen the NBD export of a disk", disk=self.name, problem=str(error))
 
     async def end_guest(self, generation: int, ending: Ending) -> bool:
-        """Serve a guest that ends in isolation. Return False if it has no export here. Raises ``OSError``."""
+        """Apply the `Ending` of a guest that shuts down without a network. Raises ``OSError``.
+
+        Return False if the guest's generation has no open export here.
+        """
         is_served = generation in self._exports and not self._exports[generation].closed
         if is_served and ending is not Ending.OFFER:
             await self.replica.abandon_secondaries(acknowledges=ending is Ending.WRITE_ALONE)
@@ -283,7 +286,7 @@ class Disk:
         return moment
 
     async def checkpoint(self) -> None:
-        """Record a checkpoint if a secondary would know it, so that its next resync is small."""
+        """Record a checkpoint if a secondary is in sync, so that its next resync is small."""
         if any(mirror.state is MirrorState.READY for mirror in self.replica.mirrors.values()):
             with contextlib.suppress(OSError):  # The replica has been told of the fault.
                 await in_thread(self._files.group.checkpoint, only_if_written=True)
