@@ -71,6 +71,24 @@ LAYOUTS: dict[str, dict[str, str]] = {
 }
 """For each benchmark, the headings of its tables, and the pattern that splits a line into the cells of that table."""
 
+OMITTED_ROWS = {
+    "disk": r"local |.*(flush, depth 32|8 disks|read, 32 disks|empty disk of 4 GiB)",
+    "growth": r"drive-move|next backup: (read|peak)|restore in place: peak",
+    "restore": r"stopped",
+    "vm": r"CPU time of|of that: (keeper|storage)",
+    "leader-kill": r"outage|elected|serving",
+    "kv": r"serializable|compare and put",
+    "modules": r"compare and put|\w+ \|(1|16|64) ",
+    "large": r"on disk|not of mapped|serializable|its memory then",
+    "watch": r"(1|1000) ",
+    "s3": r".*(256 KiB|unsigned, wall|healing all of that, CPU)",
+    "metrics": r"rate over the step",
+    "metrics-churn": r"rate over the step|memory when empty|CPU at rest",
+    "iam": r"20 at once|10, all apply",
+    "linearizability": r"(?!counter)[^|]+\|0%",
+}
+"""For each benchmark, how the rows begin that the manual leaves out: intermediate sizes, variants and breakdowns."""
+
 _DECORATION = re.compile(
     r"""
     [╭╰─].* | Side\ by\ side:.*
@@ -89,12 +107,17 @@ def to_markdown(name: str, output: str) -> str:
     lines = (line.strip("│ ") for line in _WRAPPED.sub(r"\1 ", output).splitlines())
     converted = (_convert(line, LAYOUTS.get(name, {})) for line in lines if not _DECORATION.fullmatch(line))
     blocks = []
-    for kind, group in itertools.groupby(converted, key=lambda each: each[0]):
+    published = ((kind, text) for kind, text in converted if not is_omitted(name, text))
+    for kind, group in itertools.groupby(published, key=lambda each: each[0]):
         heads = kind.split("|")
         header = [_row(heads), "|---" * len(heads) + "|"] if len(heads) > 1 else []
         if kind != _BLANK:
             blocks.append("\n".join([*header, *(text for _, text in group)]))
     return "\n\n".join(blocks)
+
+
+def is_omitted(name: str, row: str) -> bool:
+    return name in OMITTED_ROWS and bool(re.match(rf"\| ?(?:{OMITTED_ROWS[name]})", row))
 
 
 def _convert(line: str, layouts: dict[str, str]) -> tuple[str, str]:
