@@ -87,5 +87,5 @@ class DriveSet:
 
 
 def _load(drive: Drive, more_bytes: int) -> float:
-    """Return the sum of the shares of a drive that are in use and that would be promised."""
+    """Return a drive's used plus provisioned space, including ``more_bytes``, as a fraction of its size."""
     return 1 + (drive.promised_bytes + more_bytes - drive.health.free_bytes) / max(1, drive.health.total_bytes)

@@ -13,7 +13,7 @@ from plasmacloud.vmc.storage.shared.images.volume_io import check_space, split_e
 async def fetch_volume(
     source: RemoteVolumes, volume: str, path: Path, similar: Sequence[Path], rest_s: Callable[[int], float]
 ) -> None:
-    """Copy a volume to ``path``, or resume that. ``rest_s`` turns the bytes received into a pause."""
+    """Copy a remote volume to ``path``, resuming an earlier copy. ``rest_s`` returns the rate limit's delay."""
     size_bytes = source.sizes[volume]
     copy = await asyncio.to_thread(SharingCopy, path, size_bytes, similar, resumes=True)
     await asyncio.to_thread(copy.rewind)

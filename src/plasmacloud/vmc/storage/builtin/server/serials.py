@@ -64,7 +64,10 @@ class Serials:
         """The reported serial numbers of the replicas that `check` found unloaded. These replicas take no step yet."""
 
     async def check(self) -> None:
-        """Once, mark replicas that are older than reported as suspect. Raises `ClientError` and ``OSError``."""
+        """Mark each replica as suspect whose serial number is lower than the one in the store.
+
+        Only the first successful call acts. Raises `ClientError` and ``OSError``.
+        """
         if self._reported is not None:
             return
         stored, reported = (await self._client.get(self._key)).first, dict[str, int]()
