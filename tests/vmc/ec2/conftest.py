@@ -15,6 +15,7 @@ from running_plane import RunningPlane
 from plasmacloud.base.address import Address
 from plasmacloud.base.logging import kept_events
 from plasmacloud.base.process import free_ports
+from plasmacloud.base.release_levels import LEVEL
 from plasmacloud.common.audit.writer import open_audit
 from plasmacloud.common.authorization import records as iam
 from plasmacloud.common.authorization.project_limits import LIMITS, ProjectLimits
@@ -22,6 +23,7 @@ from plasmacloud.common.authorization.verifier import open_verifier
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.common.network_model import records as network
 from plasmacloud.common.s3_protocol.access_keys import ACCESS_KEYS, AccessKey
+from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.vmc.ec2.app import Ec2Api
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import BASE_FEATURE
@@ -58,6 +60,7 @@ class Cloud:
         await client.put(
             network.HOSTS + "h1", msgspec.json.encode(network.Host("127.0.0.1", "127.0.0.1", projects=True))
         )
+        await client.put(LEVEL_KEY, str(LEVEL))  # The OVN host has no process that could accept the release.
         await self._stack.enter_async_context(share_mirror(client))
         self._verifier = await self._stack.enter_async_context(open_verifier(client))
         audit = await self._stack.enter_async_context(open_audit(client, "vm"))

@@ -159,6 +159,15 @@ async def _replace_record(call: Call, name: str, record: Record | None) -> None:
         raise vms.Busy(f"{name} was changed by another request", hint="try again")
 
 
+async def _wait_for_termination(call: Call, name: str) -> None:
+    """Wait a while for the shutdown of a terminated instance that has the volume, which is in use until then."""
+    async for _ in Polling(_RELEASE_S, _POLL_S):
+        instance = call.view.volumes.get(name, Volume()).instance
+        if call.dry_run or instance is None or not instance.is_terminating:
+            return
+        await call.refresh()
+
+
 async def describe_volumes(call: Call, asked: DescribeVolumes) -> Document:
     documents = {name: _volume(call, name) for name in call.view.volumes}
     page, token = select(asked, "volume", documents, asked.volume_id, _FILTERS)
@@ -193,6 +202,7 @@ async def create_volume(call: Call, asked: CreateVolume) -> Document:
 
 
 async def attach_volume(call: Call, asked: AttachVolume) -> Document:
+    await _wait_for_termination(call, asked.volume_id)
     view, name = call.view, asked.volume_id
     instance, (owner, disk), record = (
         view.live_instance(asked.instance_id),
@@ -257,6 +267,7 @@ async def _wait_until_detached(call: Call, name: str) -> None:
 
 
 async def delete_volume(call: Call, asked: DeleteVolume) -> Document:
+    await _wait_for_termination(call, asked.volume_id)
     instance, disk = _authorized(call, asked.volume_id)
     if instance is None or disk is None:
         await _replace_record(call, asked.volume_id, None)
@@ -267,7 +278,10 @@ async def delete_volume(call: Call, asked: DeleteVolume) -> Document:
         try:
             await vm_devices.delete_disk(call.client, instance.name, disk.name, ignore_protection=is_exempt)
         except vms.NoSuchVm:  # Terraform terminates the instance at the same time, which renames its VM.
-            raise vms.Busy(f"{instance.id} was changed by another request", hint="try again") from None
+            holder = (await call.refresh()).holders.get(instance.id)
+            if holder is None or holder.name == instance.name:
+                raise
+            await vm_devices.delete_disk(call.client, holder.name, disk.name, ignore_protection=is_exempt)
         await call.client.txn(call.storing({asked.volume_id: None}))
         await delete_empty_holders(call)
     return {"return": True}
