@@ -61,6 +61,7 @@ def test_a_machine_that_no_guest_needs_goes_at_once(intent):
 def test_a_needed_machine_asks_for_a_shutdown_unless_it_reboots_and_does_not_wait_for_ever(situation):
     assert course(situation) == course(situation, Intent.POWER_OFF) == (PATIENCE_S, 2 * PATIENCE_S - 1)
     assert course(situation, Intent.REBOOT) == (None, REBOOT_PATIENCE_S)
+    assert course(situation, Intent.SERVICE_STOP) == (None, PATIENCE_S)
 
 
 def test_the_only_member_of_the_store_reboots_at_once():
@@ -204,7 +205,8 @@ def test_the_supervisor_and_the_vm_plane_read_each_others_records():
         ("412 plasma.service stop  running\n377 poweroff.target start waiting\n", Intent.POWER_OFF),
         ("377 reboot.target  start waiting\n412 plasma.service stop  running\n", Intent.REBOOT),
         ("412 plasma.service restart running\n", Intent.REBOOT),
-        ("412 plasma.service stop running\n9 cron.service restart running\n", Intent.UNKNOWN),
+        ("412 plasma.service stop running\n9 cron.service restart running\n", Intent.SERVICE_STOP),
+        ("412 plasma.service stop running\n380 shutdown.target start waiting\n", Intent.UNKNOWN),
         ("", Intent.UNKNOWN),
     ],
 )

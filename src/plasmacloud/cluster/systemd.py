@@ -36,6 +36,8 @@ _INTENTS: Final = {
     **dict.fromkeys(("poweroff.target start", "halt.target start"), Intent.POWER_OFF),
     **dict.fromkeys(("reboot.target start", "kexec.target start", "soft-reboot.target start"), Intent.REBOOT),
     f"{UNIT} restart": Intent.REBOOT,
+    "shutdown.target start": Intent.UNKNOWN,
+    f"{UNIT} stop": Intent.SERVICE_STOP,
 }
 
 

@@ -37,6 +37,7 @@ class Intent(Enum):
     """What follows a machine's stop."""
 
     REBOOT = "reboot"  # A guest that still needs the machine is only paused, which costs less than its restart.
+    SERVICE_STOP = "service-stop"  # Only the service stops, so nothing suggests that other hosts will lose their power.
     POWER_OFF = "power-off"
     UNKNOWN = "unknown"
 
@@ -106,7 +107,9 @@ class StopRule:
 
         # A machine that stops alone is presumed to return. The guests whose only replica it has ever had wait for that.
         is_routine = len(now.stopping) == 1 and not ends_quorum and not any(it.is_replicated for it in exposed)
-        returns = self._intent is Intent.REBOOT or (self._intent is Intent.UNKNOWN and is_routine)
+        returns = self._intent in (Intent.REBOOT, Intent.SERVICE_STOP) or (
+            self._intent is Intent.UNKNOWN and is_routine
+        )
         if self._intent is Intent.REBOOT and not ends_quorum:
             exposed = [it for it in exposed if it.is_replicated]
         waiting = self._waiting_guests(exposed, now_s)
