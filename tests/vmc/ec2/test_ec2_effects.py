@@ -104,6 +104,16 @@ def test_a_guest_shuts_down_within_its_groups_and_its_replacement_gets_its_name(
     assert tags_of(ec2, db) == {"Name": "db", "backup": "daily"}
 
 
+def test_a_replacement_does_not_leave_the_subnet_of_a_predecessor_whose_vm_had_another_name(cloud, project, ec2):
+    lan = subnet(ec2)
+    db = run(ec2, "db-511edd25", SubnetId=lan)
+    set_tags(ec2, db, {"Name": "db"})
+    ec2.terminate_instances(InstanceIds=[db])
+    reach(ec2, "terminated", db)
+    with refused("MissingParameter", lan):
+        run(ec2, "db")
+
+
 def test_a_launch_waits_for_the_name_of_an_instance_that_is_being_terminated(cloud, project, ec2):
     begin_termination(cloud, project, ec2, run(ec2, "db"))
     with concurrent.futures.ThreadPoolExecutor(1) as pool:

@@ -236,13 +236,18 @@ class _Launch:
     def _default_subnet(self) -> str:
         """Return the default subnet, unless that would move the replacement of an instance to another network."""
         view = self._call.view
-        earlier = [it for it in view.terminated.values() if it.name and it.name == self.wanted_name]
+        earlier = [it for it in view.terminated.values() if it.name and self._replaces(it)]
         earlier = [it for it in earlier if time.time() - it.ended_s <= TERMINATED_S]
         subnet_id = max(earlier, key=lambda it: it.ended_s).subnet if earlier else view.default_subnet
         if subnet_id != view.default_subnet and self.wanted_name not in (it.name for it in view.instances.values()):
             problem = f"the previous instance named {short_name(self.wanted_name)} was on {subnet_id or 'no subnet'}"
             raise Ec2Error("MissingParameter", f"{problem}, but the default is {view.default_subnet}; give SubnetId")
         return view.default_subnet
+
+    def _replaces(self, ended: Record) -> bool:
+        """Return whether a terminated instance had this name, or this tag ``Name`` and a VM with another name."""
+        tag = self._tags.get("Name")
+        return ended.name == self.wanted_name or (bool(self.wanted_name) and ended.tags.get("Name") == tag)
 
     def _check_address(self) -> None:
         network = self._call.view.network.topology.network.get(self._network)
