@@ -25,13 +25,17 @@ from plasmacloud.vmc.ec2.records import slug
 from plasmacloud.vmc.ec2.termination_protection import is_protected
 from plasmacloud.vmc.ec2.view import Instance, ProjectView, find
 from plasmacloud.vmc.model.records import Owner, VmSpec
+from plasmacloud.vmc.model.store_identity import read_store_id
 from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.vms.checks import MAX_FULL_NAME
 from plasmacloud.vmc.service.vms.errors import check_writable, refuse_if_protected
 from plasmacloud.vmc.tasks.goals import record_vm_request
 
 _NAME_S: Final = 30.0
 """How long one request waits for a name. Clients time out after a minute, and repeat a request that was too early."""
 _POLL_S: Final = 0.5
+_HOLDER_PREFIX: Final = 23
+"""How much of a VM's name fits before the ending of a holder's."""
 
 
 class TerminateInstances(Parameters, frozen=True, kw_only=True):
@@ -83,10 +87,16 @@ def _refuse_data_loss(call: Call, instance: Instance) -> None:
 
 
 def _wish(call: Call, instance: Instance) -> Termination:
-    """Describe an instance's termination. Raises `Problem` if its volumes would escape a policy with its name."""
+    """Describe an instance's termination. Raises `Problem` if its volumes would escape a policy with its name.
+
+    If the caller's permissions depend on the name, a holder otherwise keeps it. A new name could hide the volumes from
+    the caller, or free a disk or a snapshot that is added during the shutdown from a policy.
+    """
     view, spec, key = call.view, instance.spec, call.key(instance.id)
     record = view.record(instance.id)
-    if instance.id in view.instances:  # Otherwise it is a holder, whose record is complete.
+    is_holder = instance.id in view.holders
+    discard = [disk.name for name, disk in view.disks_of(instance).items() if not view.record(name).keep]
+    if not is_holder:
         record = replace(
             record,
             name=spec.name,
@@ -101,17 +111,30 @@ def _wish(call: Call, instance: Instance) -> Termination:
         uuid=spec.uuid,
         created_ns=spec.created_ns,
         starts=spec.starts,
-        discard=tuple(disk.name for name, disk in view.disks_of(instance).items() if not view.record(name).keep),
-        holder=call.qualify(f"{slug(short_name(spec.name), 15)}-volumes-{secrets.token_hex(4)}"),
+        discard=() if is_holder else tuple(discard),  # A holder is only renamed, by a caller who may not delete.
+        holder=_holder_name(call, spec.name),
         ec2_key=key,
         ec2_record=msgspec.json.decode(rewrite(view.stored.get(key), record)),
     )
-    for action in gained_actions(call.actor, spec.name, wish.holder) if wish.kept_disks(spec) else ():
+    gained, lost = (
+        gained_actions(call.actor, spec.name, wish.holder),
+        gained_actions(call.actor, wish.holder, spec.name),
+    )
+    for action in gained if is_holder or wish.kept_disks(spec) else ():
         call.actor.require(action, spec.name)
-    return wish
+    for action in lost if is_holder else ():
+        call.actor.require(action, wish.holder)
+    return replace(wish, holder=spec.name) if gained or lost else wish
+
+
+def _holder_name(call: Call, name: str) -> str:
+    ending = call.qualify(f"volumes-{secrets.token_hex(4)}")
+    return f"{slug(short_name(name), min(_HOLDER_PREFIX, MAX_FULL_NAME - len(ending) - 1))}-{ending}"
 
 
 async def _terminate(call: Call, instance: Instance, wish: Termination, *, power_off: bool) -> None:
+    wish = replace(wish, store_id=await read_store_id(call.client))
+
     def stopped(spec: VmSpec, _owner: Owner | None) -> VmSpec:
         if (spec.uuid, spec.created_ns) != (wish.uuid, wish.created_ns):
             raise not_found("instance", instance.id)
@@ -149,7 +172,7 @@ def is_leaving(call: Call, name: str) -> bool:
 async def wait_for_name(call: Call, name: str) -> None:
     """Wait until a replacement can have its predecessor's name. Raises `Busy`, after which clients try again."""
     for holder in call.view.holders.values():
-        if holder.name == name and not holder.spec.deleted:  # Up to release 0.6.0, a holder kept its name.
+        if holder.name == name and not holder.spec.deleted:  # Up to release 0.6.0, every holder kept its name.
             await _terminate(call, holder, _wish(call, holder), power_off=False)
     async for _ in Polling(_NAME_S, _POLL_S):
         await complete(call.client, name)

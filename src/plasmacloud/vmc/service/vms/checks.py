@@ -45,7 +45,7 @@ from plasmacloud.vmc.service.vms.reads import decode_or_none, read_inventory, re
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-_MAX_FULL_NAME: Final = 60
+MAX_FULL_NAME: Final = 60
 """The sockets of a guest contain its full name, and their paths are limited to 107 bytes."""
 UNCHANGED: Final = Configuration()
 _NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
@@ -56,11 +56,11 @@ Warn = Callable[[str], None] | None
 
 def check_name(name: str) -> str:
     """Return ``name`` if it is a valid full name of a VM, which is also usable as a file and process name."""
-    if is_full_name(name, _NAME) and len(name) <= _MAX_FULL_NAME:
+    if is_full_name(name, _NAME) and len(name) <= MAX_FULL_NAME:
         return name
     hint = "use up to 40 lower-case letters, digits and hyphens, with a letter or digit at both ends"
     if _NAME.fullmatch(short_name(name)):
-        hint = f"write NAME@PROJECT in up to {_MAX_FULL_NAME} characters, or only NAME in the project default"
+        hint = f"write NAME@PROJECT in up to {MAX_FULL_NAME} characters, or only NAME in the project default"
     elif _NAME.fullmatch(label := name.lower().partition(".")[0].replace("_", "-")):
         hint += f", such as {label}"
     raise BadName(f"{name!r} is not a valid VM name", hint=hint)
