@@ -119,6 +119,12 @@ def test_a_network_inherits_name_servers_from_its_router_or_else_from_the_hosts(
     assert state_of(BASE.with_one("router", "gw", Router(("lan",)))).name_servers("lan") == ()
 
 
+def test_a_name_server_of_the_hosts_is_not_offered_to_a_network_that_overlaps_it():
+    """A guest would look for it on its own link, and so could not resolve VM names either."""
+    host = replace(HOST, name_servers=("10.0.0.53", "192.0.2.53"))
+    assert state_of(hosts=[host] * 3).name_servers("lan") == ("192.0.2.53",)
+
+
 def test_jumbo_frames_need_the_tunnel_link_of_every_host():
     wanted, large = BASE.with_one("network", "lan", replace(LAN, mtu=8942)), replace(HOST, mtu=9000)
     assert checked(state_of(hosts=[large] * 3), wanted) == wanted

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
-from ipaddress import IPv4Network, IPv6Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Network
 from statistics import mode
 from typing import Final, NamedTuple, TypeVar
 
@@ -117,14 +117,17 @@ class NetworkState:
         """Return the servers that resolve a network's other names than those of VMs.
 
         A network without its own uses those of another network on its router. Failing that, it uses those of most
-        hosts, if its router has a way out.
+        hosts, if its router has a way out and their addresses do not belong to its own networks.
         """
         topology = self.topology
         for each in (network, *topology.reachable_from(network)):
             if servers := topology.network[each].dns:
                 return servers
         router = topology.router.get(topology.router_of(network))
-        return self._usual_name_servers if router and router.via else ()
+        if router is None or not router.via:
+            return ()
+        subnets = [topology.network[each].addresses for each in router.networks]
+        return tuple(it for it in self._usual_name_servers if not any(IPv4Address(it) in each for each in subnets))
 
     @cached_property
     def _usual_name_servers(self) -> tuple[str, ...]:
