@@ -116,6 +116,25 @@ async def test_each_connection_is_sent_once_including_one_opened_at_the_last_mom
         assert (target.connections, target.installs) == (source.connections, 2501)
 
 
+@in_virtual_time
+async def test_many_direct_connections_neither_delay_the_balanced_ones_nor_prolong_the_drops(monkeypatch):
+    class SlowZone(Zone):
+        async def install(self, port, connections):
+            await asyncio.sleep(2)
+            return await super().install(port, connections)
+
+    def direct(port):
+        return Tracked("tcp", Flow("10.0.1.2", "10.0.1.3", port, 80), Flow("10.0.1.3", "10.0.1.2", 80, port))
+
+    monkeypatch.setattr(handover, "_BATCH", 10)
+    translated = set(map(balanced, range(50)))
+    source, target = Zone([*map(direct, range(1000)), *translated]), SlowZone()
+    async with migration(source, target, monkeypatch) as step:
+        assert await step(MIGRATING, 0.1)
+        assert await step(ARRIVED, 15) == []
+        assert translated <= target.connections
+
+
 @pytest.mark.parametrize(("outcome", "seconds"), [(RUNNING, 1), (ARRIVED, 6)])
 @in_virtual_time
 async def test_an_aborted_migration_or_a_silent_target_leaves_no_record_that_drops_packets(

@@ -39,6 +39,12 @@ class Tracked(NamedTuple):
     mark: int = 0
 
     @property
+    def is_translated(self) -> bool:
+        """Whether a load balancer or NAT changes its addresses, which only this entry can undo."""
+        source, destination, source_port, destination_port = self.original
+        return self.reply != (destination, source, destination_port, source_port)
+
+    @property
     def keys(self) -> tuple[tuple[str, Flow], ...]:
         """What identifies the entry. No other entry of its zone can have either key."""
         return (self.protocol, self.original), (self.protocol, self.reply)
@@ -51,8 +57,8 @@ def parse_dump(text: str) -> dict[Tracked, str]:
         return Flow(fields[0], fields[1], int(fields[2]), int(fields[3]))
 
     return {
-        Tracked(protocol, flow(fields[:4]), flow(fields[4:]), int(mark or 0)): state
-        for protocol, *fields, mark, state in _ENTRY.findall(text)
+        Tracked("tcp" if protocol == "tcp" else "udp", flow(fields[:4]), flow(fields[4:]), int(mark or 0)): state
+        for protocol, *fields, mark, state in (match.groups("") for match in _ENTRY.finditer(text))
     }
 
 

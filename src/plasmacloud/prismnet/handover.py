@@ -7,6 +7,7 @@ target deletes each batch once it has installed it. The last batch follows the s
 The migration never waits for this. Instead, `acls` drops the packets of connections that the target does not know yet,
 until the source withdraws its `MOVING` record. They are retransmitted, whereas an untranslated one would cause a reset.
 If the handover fails, the record expires, and the rules for moved VMs let the direct TCP connections continue.
+Translated connections have no such fallback. They go first, and only they may prolong the handover.
 """
 
 import asyncio
@@ -14,7 +15,6 @@ import contextlib
 import random
 import time
 from collections.abc import Callable, Mapping
-from itertools import islice
 from typing import Final, NamedTuple
 
 import msgspec
@@ -34,7 +34,7 @@ _BATCH: Final = 1000
 _TURN_S: Final = 0.2
 _POLL_S: Final = 0.02
 _FINISH_S: Final = 5.0
-"""How long after the switchover the source waits for the target to take a batch."""
+"""How long the handover may continue after the switchover, or after the last batch with translated connections."""
 
 log = get_logger("network")
 
@@ -58,6 +58,10 @@ def _owner(key: str, view: Mapping[str, KeyValue]) -> VmSummary | None:
     with contextlib.suppress(KeyError, msgspec.MsgspecError, UnicodeError):
         return msgspec.json.decode(view[key].value, type=VmSummary)
     return None
+
+
+def _by_urgency(connections: set[Tracked]) -> list[Tracked]:
+    return sorted(connections, key=lambda each: not each.is_translated)
 
 
 class Handover:
@@ -98,15 +102,15 @@ class Handover:
 
     async def _send(self, migration: _Migration, owners: Mirror, is_under_way: Callable[[], bool], lease: int) -> None:
         mailbox = f"{CONNECTIONS}{migration.target}/{migration.interface}"
-        sent, seen, unsent = set[Tracked](), set[Tracked](), set[Tracked]()
+        sent, seen, unsent = set[Tracked](), set[Tracked](), list[Tracked]()
 
         async def post() -> bool:
             """Send the next batch if the target has taken the last one. Return whether it has taken everything."""
             if (await self._client.get(mailbox, count_only=True)).count:
                 return False
-            if batch := [*islice(unsent, _BATCH)]:
+            if batch := unsent[:_BATCH]:
                 await self._client.put(mailbox, msgspec.json.encode(batch), lease=lease)
-                unsent.difference_update(batch)
+                del unsent[:_BATCH]
                 sent.update(batch)
             return not batch
 
@@ -117,19 +121,20 @@ class Handover:
             if began_s >= due_s:
                 now = open_connections(await self._zones.read(migration.interface))
                 sent &= now
-                unsent, seen = (now & seen) - sent, now  # Most short connections end before they would be copied.
+                # Most short connections end before they would be copied.
+                unsent, seen = _by_urgency((now & seen) - sent), now
                 due_s = time.monotonic() + max(_TURN_S, 4 * (time.monotonic() - began_s))
             is_idle = not unsent or await post()
             await owners.changed(revision, max(0.0, due_s - time.monotonic()) if is_idle else _POLL_S)
         if (owner := _owner(migration.key, owners.view)) is None or owner.host != migration.target:
             return
         # OVN empties the zone when it releases the port, which may already have happened.
-        unsent = (open_connections(await self._zones.read(migration.interface)) or seen) - sent
+        unsent = _by_urgency((open_connections(await self._zones.read(migration.interface)) or seen) - sent)
         async with asyncio.timeout(_FINISH_S) as deadline:
-            left = len(unsent)
+            first = unsent[:1]
             while not await post():
-                if left > len(unsent):
-                    left = len(unsent)
+                if first != unsent[:1] and first[0].is_translated:
+                    first = unsent[:1]
                     deadline.reschedule(asyncio.get_running_loop().time() + _FINISH_S)
                 await asyncio.sleep(_POLL_S)
         log.info("handed over tracked connections", vm=migration.key.removeprefix(OWNERS), connections=len(sent))

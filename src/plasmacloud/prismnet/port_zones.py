@@ -1,5 +1,6 @@
 """The connection tracking zones that OVN has given to this host's ports."""
 
+import asyncio
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -38,7 +39,7 @@ class PortZones:
 
     async def fill(self, zone: int, connections: Sequence[Tracked]) -> None:
         """Create connections in a zone, replacing the entries that contradict them."""
-        obsolete, missing = plan_copy(connections, await self._dump(zone))
+        obsolete, missing = await asyncio.to_thread(plan_copy, connections, await self._dump(zone))
         for each in obsolete:
             try:
                 await self._switch.call("dpctl/flush-conntrack", f"zone={zone}", flush_argument(each))
@@ -58,4 +59,6 @@ class PortZones:
         return sum(int(as_map(bridge["external_ids"]).get(f"ct-zone-{port}", 0)) for bridge in bridges)
 
     async def _dump(self, zone: int) -> dict[Tracked, str]:
-        return parse_dump(await self._switch.call("dpctl/dump-conntrack", f"zone={zone}", timeout=_TIMEOUT_S))
+        """A large zone takes seconds to parse, during which the event loop must keep renewing this host's leases."""
+        text = await self._switch.call("dpctl/dump-conntrack", f"zone={zone}", timeout=_TIMEOUT_S)
+        return await asyncio.to_thread(parse_dump, text)
