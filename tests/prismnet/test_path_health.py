@@ -49,8 +49,33 @@ def test_a_failed_uplink_returns_at_once_if_no_other_works():
 
 
 def test_a_replugged_tunnel_cable_moves_no_vm_and_a_repair_ends_the_fault():
-    assert "F" not in verdicts(PathHealth.of_tunnels, "." * 20 + "x", "x" * 21)[0]
-    assert verdicts(PathHealth.of_tunnels, "." * 30 + "x", "x" * 31)[0].endswith("FF-")
+    assert "F" not in verdicts(PathHealth.of_tunnels, "x" + "." * 20 + "x", "x" * 22)[0]
+    assert verdicts(PathHealth.of_tunnels, "x" + "." * 30 + "x", "x" * 32)[0].endswith("FF-")
+
+
+@pytest.mark.parametrize(
+    ("has_answered", "sessions", "fails"),
+    [(False, (), False), (False, (False, False), True), (True, (), True), (True, (False, True), False)],
+)
+def test_a_firewall_that_drops_the_pings_of_one_host_is_told_from_a_dead_link(has_answered, sessions, fails):
+    path = PathHealth.of_tunnels()
+    for responder in ("peer" * has_answered, *[""] * 30):
+        path.record(responder, works_elsewhere=True, sessions=sessions)
+    assert (path.failed, path.is_silent) == (fails, True)
+    path.record("", works_elsewhere=True, sessions=(True,))
+    assert not path.failed
+
+
+def test_the_verdict_of_an_earlier_run_expires_unless_another_host_gets_answers():
+    def after(*elsewhere):
+        path = PathHealth.of_uplink(failed=True)
+        for works in elsewhere:
+            path.record("", works_elsewhere=works)
+        return path.failed
+
+    assert after(*[False] * 19)
+    assert not after(*[False] * 20)
+    assert after(True, *[False] * 40)
 
 
 def test_a_host_with_a_failed_uplink_is_the_last_resort_and_the_others_keep_their_order():

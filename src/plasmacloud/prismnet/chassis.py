@@ -57,6 +57,8 @@ class Chassis:
         """The last result of `tunnel_mtu`, which the supervisor refreshes."""
         self.revision = 0
         self.unreachable: tuple[str, ...] = ()
+        self.sessions: tuple[bool, ...] = ()
+        """Whether each tunnel that runs BFD is up."""
 
     @property
     def guard_problem(self) -> str:
@@ -113,6 +115,7 @@ class Chassis:
         self.revision = sum(int(as_map(bridge["external_ids"]).get("ovn-nb-cfg", 0)) for bridge in bridges)
         down = [tunnel for tunnel in tunnels if as_map(tunnel["bfd_status"]).get("state", "up") != "up"]
         self.unreachable = tuple(sorted(as_map(tunnel["options"])["remote_ip"] for tunnel in down))
+        self.sessions = tuple(state == "up" for it in tunnels if (state := as_map(it["bfd_status"]).get("state")))
 
     async def connect(self, remote: str) -> None:
         """Point ovn-controller at this southbound server, and start it if necessary."""

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 import msgspec
@@ -30,9 +30,13 @@ log = get_logger("network")
 
 
 class PathMonitor:
-    """The health of this host's paths. Those that have nothing to probe count as working."""
+    """The health of this host's paths. Those that have nothing to probe count as working.
 
-    def __init__(self, client: Client, config: HostConfig) -> None:
+    ``sessions`` returns whether each BFD session of the tunnels is up.
+    """
+
+    def __init__(self, client: Client, config: HostConfig, sessions: Callable[[], Collection[bool]]) -> None:
+        self._sessions = sessions
         self._client = client
         self._config = config
         self._paths: dict[str, PathHealth] = {}
@@ -94,8 +98,8 @@ class PathMonitor:
         if any(not (responders[name] or self.has_failed(name)) for name in working & targets.keys()):
             working = await self._confirm()
         for name, path in self._paths.items():
-            had_failed = path.failed
-            path.record(responders[name], works_elsewhere=name in working)
+            had_failed, sessions = path.failed, self._sessions() if name == TUNNELS else ()
+            path.record(responders[name], works_elsewhere=name in working, sessions=sessions)
             if path.failed and not had_failed:
                 log.warning("a path carries no packets, although it works for other hosts", path=name)
             elif had_failed and not path.failed:

@@ -94,7 +94,7 @@ class _Supervisor:
         self._membership = Membership(config, client, self._databases)
         self._schemas = SchemaUpgrade(config, client, self._databases)
         self._steering = SouthboundSelector(config, self._chassis, self._membership.central)
-        self._paths = PathMonitor(client, config)
+        self._paths = PathMonitor(client, config, lambda: self._chassis.sessions)
         self._local = self._chassis.conf, self._chassis.vswitchd, self._chassis.controller
         self._central = self._databases.northd, *self._databases.servers.values()
         self._registered: Host | None = None

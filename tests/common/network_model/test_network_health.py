@@ -125,6 +125,14 @@ def test_a_name_server_of_the_hosts_is_not_offered_to_a_network_that_overlaps_it
     assert state_of(hosts=[host] * 3).name_servers("lan") == ("192.0.2.53",)
 
 
+def test_a_host_whose_pings_are_dropped_gets_a_remark_and_blocks_nothing():
+    view = dict(state_of(paths=PathReport({records.TUNNELS: "10.9.0.1"})).view)
+    view[records.PATHS + "h3"] = state_of(paths=PathReport(silent=(records.TUNNELS,))).view[records.PATHS + "h3"]
+    health = judge_networks(NetworkState(view))
+    assert health.safe
+    assert health.remarks[0].startswith("h3 gets no answers to its pings")
+
+
 def test_jumbo_frames_need_the_tunnel_link_of_every_host():
     wanted, large = BASE.with_one("network", "lan", replace(LAN, mtu=8942)), replace(HOST, mtu=9000)
     assert checked(state_of(hosts=[large] * 3), wanted) == wanted

@@ -171,6 +171,9 @@ def _remarks_on_hosts(state: NetworkState) -> Iterator[str]:
             yield f"no next hop on the uplink {path} answers any host, so the outside may be unreachable"
         elif len(state.statuses) > 1:
             yield f"no host answers pings on the {TUNNELS}, so VMs may be unable to reach other hosts"
+    for name, report in sorted(state.paths.items()):
+        if TUNNELS in working and TUNNELS in report.silent and not report.isolated:
+            yield f"{name} gets no answers to its pings on the {TUNNELS}: check its link and the firewalls"
     for name, status in sorted(state.statuses.items()):
         if status.guard_problem and state.topology.subnets6:
             yield f"{name} cannot filter forged IPv6 router advertisements: {status.guard_problem}"
