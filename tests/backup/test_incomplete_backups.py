@@ -1,9 +1,17 @@
-"""A backup that lacks SSE-C objects says so in its state."""
+"""A backup that lacks SSE-C objects says so in its state, until an operator accepts that."""
 
+import time
+
+import msgspec
 import pytest
 
-from plasmacloud.backup.records import Defects
-from plasmacloud.operations.api.backup_coverage_routes import _state_with
+from plasmacloud.backup.inventory import read_coverage
+from plasmacloud.backup.records import REPORTS, Defects, Report
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.lightningstor import records
+from plasmacloud.operations.api.backup_coverage_routes import Exclusion, _change_exclusions, _read_coverage, _state_with
+from support.memory_store import VirtualClient
+from support.virtual_time import in_virtual_time
 
 
 @pytest.mark.parametrize(
@@ -18,3 +26,35 @@ from plasmacloud.operations.api.backup_coverage_routes import _state_with
 )
 def test_the_worst_state_of_a_source_is_shown(defects, state, shown):
     assert _state_with(defects, state) == shown
+
+
+async def add_bucket(client, name, created_ms):
+    bucket = records.Bucket(name=name, owner="ann", created_ms=created_ms)
+    await client.put(records.BUCKETS + name.encode(), msgspec.json.encode(bucket))
+
+
+@in_virtual_time
+async def test_an_operator_accepts_the_missing_objects_of_one_bucket_but_not_of_its_successor():
+    async def states():
+        return {each.source: (each.state, each.skipped) for each in await _read_coverage(client, None)}
+
+    names = ("buckets/photos", "buckets/scans")
+    defects = dict.fromkeys(names, Defects(skipped=2))
+    report = Report(machine="n1", folder="/", others=dict.fromkeys(names, time.time_ns()), defects=defects)
+    client, accept = VirtualClient({REPORTS + "n1": report}), Exclusion(names[:1], excluded=True, only_sse_c=True)
+    for name in ("photos", "scans"):
+        await add_bucket(client, name, 1)
+    incomplete = dict.fromkeys(names, ("incomplete", 2))
+    with pytest.raises(ConfigError, match="'buckets/typo' is not a bucket"):
+        await _change_exclusions(client, None, Exclusion((*names, "buckets/typo"), excluded=True, only_sse_c=True))
+    assert await states() == incomplete
+
+    await _change_exclusions(client, None, accept)
+    assert await states() == incomplete | {"buckets/photos": ("ok", 2)}
+    assert not (await read_coverage(client)).excluded
+    await _change_exclusions(client, None, Exclusion(names[:1], excluded=False))
+    assert await states() == incomplete
+
+    await _change_exclusions(client, None, accept)
+    await add_bucket(client, "photos", 2)
+    assert await states() == incomplete

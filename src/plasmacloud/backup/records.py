@@ -17,6 +17,11 @@ EXCLUDED: Final = "/plasmacloud/backup/v1/excluded/"
 
 The value is the source's identity, or is empty if the exclusion applies to any source of that name.
 """
+EXCLUDED_SSE_C: Final = "/plasmacloud/backup/v1/excluded-sse-c/"
+"""The key prefix of the buckets whose backups count as complete without SSE-C objects; ``buckets/NAME`` follows.
+
+The value is the bucket's creation time in nanoseconds, so a later bucket of that name does not inherit this.
+"""
 LOST: Final = "/plasmacloud/backup/v1/lost/"
 """The key prefix of the sources that a disaster recovery has yet to restore. See `lost_disks.LostSource`."""
 UNSEARCHED: Final = "/plasmacloud/backup/v1/unsearched/"

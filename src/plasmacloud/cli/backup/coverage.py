@@ -39,19 +39,30 @@ def status(settings: CloudSettings) -> int:
                 click.echo(f"{row.source}: {row.warning}")
             if row.skipped:
                 click.echo(f"{row.source}: object versions left out because they need a client's key: {row.skipped}")
+            if row.state == "incomplete":
+                click.echo(f"{row.source}: to accept that, run: plasma backup exclude --only-sse-c {row.source}")
     return ExitCode.OK if all(row.state in ("ok", "excluded") for row in found) else ExitCode.FAILED
 
 
-@click.command(epilog=examples("plasma backup exclude vms/scratch buckets/cache"))
+@click.command(
+    epilog=examples(
+        "plasma backup exclude vms/scratch buckets/cache", "plasma backup exclude --only-sse-c buckets/photos"
+    )
+)
 @click.argument("sources", nargs=-1, required=True, metavar="WHAT...")
+@click.option(
+    "--only-sse-c",
+    is_flag=True,
+    help="Keep backing up these buckets, and accept that their backups lack objects that need a client's key.",
+)
 @store_first_command
-def exclude(settings: CloudSettings, sources: tuple[str, ...]) -> None:
+def exclude(settings: CloudSettings, sources: tuple[str, ...], only_sse_c: bool) -> None:
     """Leave vms/NAME, buckets/NAME, metrics/TENANT or images/POOL out of backups, and stop warning about it.
 
     Existing backups are kept. During a disaster recovery, this also gives up restoring it. A later VM or bucket of
     the same name is backed up again.
     """
-    _set_excluded(settings, sources, excluded=True)
+    _set_excluded(settings, sources, excluded=True, only_sse_c=only_sse_c)
 
 
 @click.command(epilog=examples("plasma backup include vms/scratch"))
@@ -62,7 +73,12 @@ def include(settings: CloudSettings, sources: tuple[str, ...]) -> None:
     _set_excluded(settings, sources, excluded=False)
 
 
-def _set_excluded(settings: CloudSettings, sources: tuple[str, ...], *, excluded: bool) -> None:
-    settings.call("PATCH", "/v1/backup-coverage", object, {"sources": sources, "excluded": excluded}, repeatable=True)
+def _set_excluded(
+    settings: CloudSettings, sources: tuple[str, ...], *, excluded: bool, only_sse_c: bool = False
+) -> None:
+    # Earlier releases refuse the field even if it is false.
+    body = {"sources": sources, "excluded": excluded} | ({"only_sse_c": True} if only_sse_c else {})
+    settings.call("PATCH", "/v1/backup-coverage", object, body, repeatable=True)
     for source in sources:
-        click.echo(f"{source} is {'excluded from' if excluded else 'included in'} backups")
+        subject = f"the SSE-C objects of {source} are" if only_sse_c else f"{source} is"
+        click.echo(f"{subject} {'excluded from' if excluded else 'included in'} backups")

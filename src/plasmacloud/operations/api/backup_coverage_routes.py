@@ -1,6 +1,7 @@
 """The routes that say what has a recent backup, and that leave sources out of backups."""
 
 import time
+from collections.abc import Mapping
 
 import msgspec
 from litestar import Controller, get, patch
@@ -8,7 +9,7 @@ from litestar import Controller, get, patch
 from plasmacloud.backup.coverage import defects_of, find_uncovered, last_verified_ns, unstarted_copies
 from plasmacloud.backup.inventory import read_incarnations, read_names, read_sources
 from plasmacloud.backup.lost_disks import unmark_lost
-from plasmacloud.backup.records import EXCLUDED, LOST, Defects
+from plasmacloud.backup.records import EXCLUDED, EXCLUDED_SSE_C, LOST, Defects
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
@@ -43,10 +44,15 @@ class BackupCoverage(msgspec.Struct, frozen=True):
 
 
 class Exclusion(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Sources such as ``vms/web1``, and whether backups should leave them out."""
+    """Sources such as ``vms/web1``, and whether backups should leave them out.
+
+    With ``only_sse_c``, buckets are still backed up, and count as complete without their SSE-C objects. Including a
+    bucket ends that too.
+    """
 
     sources: tuple[str, ...]
     excluded: bool
+    only_sse_c: bool = False
 
 
 class BackupCoverageRoutes(Controller):
@@ -71,19 +77,36 @@ class BackupCoverageRoutes(Controller):
     )
     async def change_exclusions(self, data: Exclusion, client: Client, pools: PoolAccess) -> None:
         """Leave sources out of backups, or undo that. During a recovery, an exclusion gives up their restore."""
-        current_notes().details = f"{'exclude' if data.excluded else 'include'} {list(data.sources)}"
-        current = await read_incarnations(client, pools.tls) if _checked(data.sources) and data.excluded else {}
-        for source in data.sources:
-            if data.excluded:
-                await client.put(EXCLUDED + source, current[source].identity if source in current else "")
-                await unmark_lost(client, source)
-            else:
+        what = f"{'the SSE-C objects of ' * data.only_sse_c}{list(data.sources)}"
+        current_notes().details = f"{'exclude' if data.excluded else 'include'} {what}"
+        await _change_exclusions(client, pools.tls, data)
+
+
+async def _change_exclusions(client: Client, tls: TlsFiles | None, change: Exclusion) -> None:
+    current = await read_incarnations(client, tls) if _checked(change.sources) and change.excluded else {}
+    for source in change.sources if change.excluded and change.only_sse_c else ():
+        if not source.startswith("buckets/") or source not in current:
+            raise ConfigError(f"{source!r} is not a bucket", hint="use a name from `plasma backup status`")
+    for source in change.sources:
+        if not change.excluded:
+            await client.delete(EXCLUDED_SSE_C + source)
+            if not change.only_sse_c:
                 await client.delete(EXCLUDED + source)
+        elif change.only_sse_c:
+            await client.put(EXCLUDED_SSE_C + source, str(current[source].created_ns))
+        else:
+            await client.put(EXCLUDED + source, current[source].identity if source in current else "")
+            await unmark_lost(client, source)
+
+
+async def _read_sse_c_exclusions(client: Client, sources: Mapping[str, int]) -> set[str]:
+    stored = {kv.key.decode(): kv.value.decode() for kv in await client.get(EXCLUDED_SSE_C, prefix=True)}
+    return {name for name, created_ns in sources.items() if stored.get(EXCLUDED_SSE_C + name) == str(created_ns)}
 
 
 async def _read_coverage(client: Client, tls: TlsFiles | None) -> list[SourceCoverage]:
     sources, snapshot = await read_sources(client, tls), await read_snapshot(client)
-    reports = snapshot.backups
+    reports, without_sse_c = snapshot.backups, await _read_sse_c_exclusions(client, sources)
     states = dict.fromkeys(sources, "ok")
     states |= dict.fromkeys(find_uncovered(sources, reports, (), time.time_ns()), "no recent backup")
     verified = {name: last_verified_ns(name, created_ns, reports) for name, created_ns in sources.items()}
@@ -92,7 +115,8 @@ async def _read_coverage(client: Client, tls: TlsFiles | None) -> list[SourceCov
         if name in sources or not name.startswith(("vms/", "buckets/", "metrics/")):
             defects = defects_of(name, reports)
             is_damaged = defects.damaged_ns > verified.setdefault(name, last_verified_ns(name, 0, reports))
-            states[name] = _state_with(defects, "damaged" if is_damaged else states.get(name, "ok"))
+            state = "damaged" if is_damaged else states.get(name, "ok")
+            states[name] = _state_with(defects, state, excludes_sse_c=name in without_sse_c)
     states |= dict.fromkeys(unstarted_copies(snapshot.inventory), "not backed up until started")
     states |= dict.fromkeys(await read_names(client, EXCLUDED), "excluded")
     states |= dict.fromkeys(await read_names(client, LOST), "not restored yet")
@@ -111,11 +135,11 @@ async def _read_coverage(client: Client, tls: TlsFiles | None) -> list[SourceCov
     ]
 
 
-def _state_with(defects: Defects, state: str) -> str:
-    """Return the worst state that applies. A backup without its SSE-C objects is incomplete."""
+def _state_with(defects: Defects, state: str, *, excludes_sse_c: bool = False) -> str:
+    """Return the worst state that applies. Missing SSE-C objects make a backup incomplete, unless they are excluded."""
     if defects.error and state != "damaged":
         return "failing"
-    return "incomplete" if defects.skipped and state == "ok" else state
+    return "incomplete" if defects.skipped and not excludes_sse_c and state == "ok" else state
 
 
 def _checked(sources: tuple[str, ...]) -> tuple[str, ...]:
