@@ -143,6 +143,12 @@ def test_the_flags_of_a_command_come_from_file_and_environment_too(plasma: Cli, 
     )
 
 
+def test_the_file_may_name_a_flag_that_passes_no_value_to_its_command(plasma: Cli, tmp_path: Path) -> None:
+    config = tmp_path / "plasma.toml"
+    config.write_text("[chainfire.serve]\nconfig-file = 'etcd.yaml'\n[site.promote]\nall = true\n")
+    plasma.ok("--config", str(config), "version")
+
+
 @pytest.mark.parametrize(
     ("text", "message"),
     [
@@ -152,6 +158,7 @@ def test_the_flags_of_a_command_come_from_file_and_environment_too(plasma: Cli, 
         ("[kv.get.deeper]\nx = 1", "unknown command 'deeper'"),
         ("endpoints = ", "Invalid value"),
         ("config = 'b.toml'", "unknown flag --config"),
+        ("all = true", "unknown flag --all"),
     ],
 )
 def test_a_mistake_in_the_file_is_named_and_exits_6(plasma: Cli, tmp_path: Path, text: str, message: str) -> None:

@@ -104,7 +104,8 @@ def _defaults(
     command: click.Command, values: dict[str, Any], ctx: click.Context, file: str, section: tuple[str, ...]
 ) -> dict[str, Any]:
     """Map configuration keys to parameter names, rejecting unknown ones. Imports only the commands in the file."""
-    flags = {name: it for name, it in flags_of(command).items() if name not in _NO_SETTINGS and it.expose_value}
+    no_settings = _NO_SETTINGS if section else _NO_SETTINGS | {"all"}  # `plasma --all` shows the help.
+    flags = {name: it for name, it in flags_of(command).items() if name not in no_settings}
     place = f"{file}, [{'.'.join(section)}]" if section else file
     defaults: dict[str, Any] = {}
     for key, value in values.items():
