@@ -10,7 +10,8 @@ import click.testing
 import pytest
 
 from plasmacloud.client import Client, SyncClient
-from plasmacloud.vmc.model.records import VMS, VmSpec, encode_record
+from plasmacloud.vmc.model.devices import Devices, Disk
+from plasmacloud.vmc.model.records import VMS, VmSpec, Volume, encode_record
 from support.wait import DEADLINE_S
 
 
@@ -44,6 +45,30 @@ def test_a_deletion_asks_only_a_person_in_a_cluster_with_prompts(kv, wanted, mon
     result = kv("vm", "delete", "test", "--no-wait", *flags, input="n\n")
     assert ("permanently deletes the VM test with the disks root (1" in result.stderr) == asks
     assert wanted()["test"] == ("stopped" if asks else "deleted")
+
+
+@pytest.mark.usefixtures("wanted")
+@pytest.mark.parametrize(
+    ("seed", "change", "renamed"),
+    [
+        ("seed", ["--hardware", "5"], "/dev/vdc to /dev/vdb"),
+        ("", ["--guest-user", "ann"], "/dev/vdb to /dev/vdc"),
+        ("", ["--disk-bus", "sata"], "/dev/vdb to /dev/vda"),
+    ],
+)
+def test_a_person_can_decline_a_change_that_renames_disks(kv, store, monkeypatch, seed, change, renamed):
+    disk = {"devices": Devices(disks=(Disk(volume="data", slot=0),)), "volumes": (Volume(name="data", size_bytes=512),)}
+    spec = VmSpec(name="old", uuid="ab" * 16, image="ticker", running=False, hardware=4, cloud_init=seed, **disk)
+    kv.ok("cluster", "prompts", "--ask")
+    monkeypatch.setattr("plasmacloud.cli.common.confirmation.seems_typed", lambda: True)
+    with SyncClient([store.address]) as client:
+        client.put(VMS + "old", record := encode_record(spec))
+        declined = kv("vm", "set", "old", *change, input="n\n")
+        assert (declined.exit_code != 0, renamed in declined.stderr) == (True, True)
+        assert client.get(VMS + "old").first.value == record
+        accepted = kv("vm", "set", "old", *change, "--yes")
+        assert (accepted.exit_code, accepted.stderr.count(renamed)) == (0, 1), accepted.stderr
+        assert client.get(VMS + "old").first.value != record
 
 
 @pytest.mark.usefixtures("wanted")

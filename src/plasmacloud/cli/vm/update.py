@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 import msgspec
 
-from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common import completion, confirmation, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, safe
@@ -25,6 +25,7 @@ from plasmacloud.vmc.model.spec import WantedVm
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.model.records import VmSpec
+    from plasmacloud.vmc.service.requests.vm_requests import VmPatch
 
 _REPORTED_AS: Final = {"cpus": "size", "memory_mib": "size"} | dict.fromkeys(CLOUD_INIT_OPTIONS, "cloud-init")
 
@@ -56,6 +57,7 @@ class _SetCommand(SettingsCommand, RepeatedCommand):
 )
 @click.option("--untag", multiple=True, metavar="TAG", help="Remove a tag. Repeatable.")
 @click.option("--no-after", is_flag=True, help="Remove all start dependencies.")
+@confirmation.yes_option
 @wait_options
 @project_command("name")
 def set_vm(
@@ -64,6 +66,7 @@ def set_vm(
     network: GivenNic | None,
     untag: tuple[str, ...],
     no_after: bool,
+    yes: bool,
     wait: bool,
     within: float,
     **values: Any,
@@ -94,8 +97,10 @@ def set_vm(
         if setting.name in given and setting.about.restart and setting.name not in Devices.__struct_fields__
     ]
 
+    warned = _warn_of_renamed_disks(settings, name, patch, yes=yes)
+
     async def change(cloud: "Cloud") -> "VmSpec":
-        changed = await cloud.patch(name, patch, errors.say)
+        changed = await cloud.patch(name, patch, lambda warning: None if warning in warned else errors.say(warning))
         if changed.running and "size" in later:
             await warn_of_risk(cloud)
         return changed
@@ -117,6 +122,32 @@ def set_vm(
     now = msgspec.json.decode(msgspec.json.encode(WantedVm.of(spec)))
     del now["cloud_init"]
     emit({"name": name, **now, "needs_restart": later, **({"growth": growth} if growth else {})}, settings.output)
+
+
+def _warn_of_renamed_disks(settings: CloudSettings, name: str, patch: "VmPatch", *, yes: bool) -> list[str]:
+    """Warn before a change that renames a guest's disks, let a person decline it, and return the warnings."""
+    from plasmacloud.vmc.model.hardware_changes import renaming_warnings
+
+    adds_seed = patch.seed_edit() is not None or any((patch.ip, patch.gateway, patch.dns, patch.dns_search))
+
+    async def predict(cloud: "Cloud") -> tuple[list[str], bool]:
+        if (vm := (await cloud.inventory()).vms.get(name)) is None or (before := vm.spec) is None:
+            return [], False
+        after = msgspec.structs.replace(
+            before,
+            hardware=patch.hardware or before.hardware,
+            cloud_init=before.cloud_init or ("new" if adds_seed else ""),
+            devices=msgspec.structs.replace(before.devices, disk_bus=patch.disk_bus or before.devices.disk_bus),
+        )
+        warnings = list(renaming_warnings(before, after))
+        return warnings, bool(warnings) and not yes and confirmation.seems_typed() and await cloud.has_prompts()
+
+    warnings, asks = settings.run(predict) if adds_seed or patch.hardware or patch.disk_bus else ([], False)
+    for warning in warnings:
+        errors.say(safe(warning))
+    if asks:
+        confirmation.confirm("Continue?")
+    return warnings
 
 
 async def _follow_growth(cloud: "Cloud", spec: "VmSpec", within_s: float | None) -> tuple[str, bool]:

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     class _OptionalSettings(Configuration, frozen=True, kw_only=True):
         cloud_init: CloudInit | None = None
         guest_password: str | None = None
+        hardware: int | None = None
 
 else:
     _OptionalSettings = msgspec.defstruct(
