@@ -6,11 +6,13 @@ from unittest import mock
 import pytest
 from virtual_cloud import Guarded, VirtualCloud, edit, erase, write
 
+from plasmacloud.control.cluster_defaults import DEFAULTS_KEY, ClusterDefaults, read_defaults
 from plasmacloud.vmc.host.agent.registration import Registration
 from plasmacloud.vmc.host.ceph import pool_process
 from plasmacloud.vmc.host.config import AgentConfig, HostConfig, StoreConfig
 from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS, CephPool
 from plasmacloud.vmc.model.records import ALIVE, HOSTS, HostLease
+from support.memory_store import VirtualClient
 from support.virtual_time import in_virtual_time, running
 
 
@@ -20,16 +22,20 @@ def host(tmp_path):
     return HostConfig(name="h1", data_dir=str(tmp_path), store=store, console="h1:1", cpus=1, memory_mib=1024, tls=True)
 
 
-@in_virtual_time
-async def test_a_host_is_registered_only_while_its_keeper_holds_the_lease(host, monkeypatch):
+@pytest.fixture
+def registration_in(host, monkeypatch):
     monkeypatch.setattr(f"{Registration.__module__}.tunnel_address", lambda *_: "")
     monkeypatch.setattr(f"{Registration.__module__}.host_features", tuple)
     config = AgentConfig(host=host, incarnation="own", accelerator="tcg", console_fd=-1, log_fd=-1)
     qemu = mock.Mock(current=(mock.Mock(version=()), (), mock.Mock(models=(), flags=(), implied_flags=())))
     reach = mock.Mock(changed=asyncio.Event(), answers=dict)
+    return lambda cloud: Registration(config, qemu, cloud, "", reach, bool)
 
+
+@in_virtual_time
+async def test_a_host_is_registered_only_while_its_keeper_holds_the_lease(registration_in):
     async def register(cloud):
-        async with running(Registration(config, qemu, cloud, "", reach, bool).run()):
+        async with running(registration_in(cloud).run()):
             await asyncio.sleep(0.1)
 
     await Guarded(
@@ -38,6 +44,20 @@ async def test_a_host_is_registered_only_while_its_keeper_holds_the_lease(host, 
         (write(ALIVE + "h1", HostLease(incarnation="own")),),
         until_commit={"an expiry": erase(ALIVE + "h1"), "a namesake": edit(ALIVE + "h1", incarnation="other")},
     ).check()
+
+
+@in_virtual_time
+async def test_a_running_host_keeps_the_defaults_of_a_restored_store_before_it_replaces_its_record(registration_in):
+    registration = registration_in(cloud := VirtualClient({ALIVE + "h1": HostLease(incarnation="own")}))
+    async with running(registration.run()):
+        await asyncio.sleep(0.1)
+    cloud.erase(DEFAULTS_KEY)
+    cloud.write(HOSTS + "h1", {"name": "h1", "hardware": 4})  # as release 0.4.0 wrote it
+    cloud.timeline.report(0, 1)
+    async with running(registration.run()):
+        await asyncio.sleep(0.1)
+    assert cloud.read(HOSTS + "h1")["incarnation"] == "own"
+    assert await read_defaults(cloud) == ClusterDefaults(hardware=4, image_cloud_init=False)
 
 
 @in_virtual_time
