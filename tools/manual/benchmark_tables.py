@@ -72,20 +72,20 @@ LAYOUTS: dict[str, dict[str, str]] = {
 """For each benchmark, the headings of its tables, and the pattern that splits a line into the cells of that table."""
 
 OMITTED_ROWS = {
-    "disk": r"local |.*(flush, depth 32|8 disks|read, 32 disks|empty disk of 4 GiB)",
+    "disk": r"local |.*(flush, depth 32|8 disks|read, 32 disks|uncached|empty disk of 4 GiB)",
     "growth": r"drive-move|next backup: (read|peak)|restore in place: peak",
     "restore": r"stopped",
-    "vm": r"CPU time of|of that: (keeper|storage)",
+    "vm": r"CPU time of|of that: (keeper|storage)|agent is killed",
     "leader-kill": r"outage|elected|serving",
-    "kv": r"serializable|compare and put",
-    "modules": r"compare and put|\w+ \|(1|16|64) ",
+    "kv": r"serializable|compare and put|txn \|256",
+    "modules": r"compare and put|range|\w+ \|(1|16|64) ",
     "large": r"on disk|not of mapped|serializable|its memory then",
     "watch": r"(1|1000) ",
-    "s3": r".*(256 KiB|unsigned, wall|healing all of that, CPU)",
+    "s3": r".*(256 KiB|unsigned, wall|p99|healing all of that, CPU)",
     "metrics": r"rate over the step",
     "metrics-churn": r"rate over the step|memory when empty|CPU at rest",
     "iam": r"20 at once|10, all apply",
-    "linearizability": r"(?!counter)[^|]+\|0%",
+    "linearizability": r"list|(?!counter)[^|]+\|0%",
 }
 """For each benchmark, how the rows begin that the manual leaves out: intermediate sizes, variants and breakdowns."""
 
