@@ -21,6 +21,7 @@ from plasmacloud.vmc.ec2.records import Record, derived_id, unique_name
 from plasmacloud.vmc.ec2.tags import Tagged, tag_set
 from plasmacloud.vmc.ec2.view import find
 from plasmacloud.vmc.model.network_names import ip_address
+from plasmacloud.vmc.service.vms import Busy
 
 _FILTERS: Final = filter_paths(
     "allocation-id association-id instance-id public-ip domain network-interface-id private-ip-address"
@@ -150,6 +151,13 @@ async def allocate_address(call: Call, asked: AllocateAddress) -> Document:
     }
 
 
+def _unmoved(call: Call, topology: Topology, name: str) -> Topology:
+    """Return the topology, unless an address has been moved since the request was checked. Raises `Busy`."""
+    if topology.find("floating", name).to != call.view.network.topology.floating[name].to:
+        raise Busy(f"the address {name} was changed by another request", hint="try again")
+    return topology
+
+
 async def release_address(call: Call, asked: ReleaseAddress) -> Document:
     name = find("elastic-ip", call.view.addresses, asked.allocation_id)
     call.authorize(name)
@@ -157,7 +165,9 @@ async def release_address(call: Call, asked: ReleaseAddress) -> Document:
         raise Ec2Error("InvalidAddress.NotFound", f"the only NetworkBorderGroup is {call.region}")
     if _address(call, asked.allocation_id)["associationId"]:
         raise Ec2Error("InvalidIPAddress.InUse", f"{asked.allocation_id} is associated; disassociate it first")
-    await call.edit_network(lambda it: it.without("floating", name), call.storing({asked.allocation_id: None}))
+    await call.edit_network(
+        lambda it: _unmoved(call, it, name).without("floating", name), call.storing({asked.allocation_id: None})
+    )
     return {"return": True}
 
 
@@ -186,5 +196,5 @@ async def disassociate_address(call: Call, asked: DisassociateAddress) -> Docume
     else:
         raise Ec2Error("InvalidAssociationID.NotFound", f"the association {asked.association_id!r} does not exist")
     call.authorize(name)
-    await call.associate(lambda topology: without_address(topology, floating[name].to))
+    await call.associate(lambda topology: without_address(_unmoved(call, topology, name), floating[name].to))
     return {"return": True}

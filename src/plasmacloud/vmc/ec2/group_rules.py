@@ -119,6 +119,8 @@ class ShortForm(GroupReference, frozen=True, kw_only=True):
             problem = "give only one of IpPermissions, CidrIp and SourceSecurityGroupName"
             raise Ec2Error("InvalidParameterCombination", problem)
         if peer and not self.ip_protocol:  # This grants the group all ICMP, TCP and UDP.
+            if (self.from_port, self.to_port) != (None, None):
+                raise Ec2Error("MissingParameter", "FromPort and ToPort need the parameter IpProtocol")
             ranges = {"icmp": (-1, -1), "tcp": (0, _MAX_PORT), "udp": (0, _MAX_PORT)}.items()
             return tuple(replace(short, ip_protocol=it, from_port=low, to_port=high) for it, (low, high) in ranges)
         return (short,)

@@ -11,6 +11,7 @@ from plasmacloud.vmc.ec2.instance_types import size_of
 from plasmacloud.vmc.ec2.instances import instance_state, transition
 from plasmacloud.vmc.ec2.launch import check_fits, decode_user_data
 from plasmacloud.vmc.ec2.query import Document, Off, Parameters, parse_parameters
+from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.ec2.security_groups import groups_named, with_member
 from plasmacloud.vmc.ec2.termination import TerminateInstances
 from plasmacloud.vmc.ec2.termination_protection import set_protection
@@ -119,7 +120,11 @@ async def stop_instances(call: Call, asked: StopInstances) -> Document:
 
 
 async def reboot_instances(call: Call, asked: Instances) -> Document:
-    for instance in _authorized(call, asked.instance_id):
+    instances = _authorized(call, [name for name in asked.instance_id if name not in call.view.terminated])
+    for instance in instances:
+        if (state := instance_state(instance)) in ("stopping", "stopped"):
+            raise Ec2Error("IncorrectInstanceState", f"{instance.id} is {state}, so it cannot be rebooted")
+    for instance in instances:
         await vms.restart(call.client, instance.name)
     return {"return": True}
 
@@ -152,8 +157,8 @@ async def modify_instance_attribute(call: Call, asked: ModifyInstanceAttribute) 
         await set_protection(call, instance, protected=protection.value)
     elif asked.group_id is not None:
         await call.associate(lambda topology: with_member(topology, name, groups))
-    for change in asked.block_device_mapping or ():
-        await _set_retention(call, instance, change)
+    elif asked.block_device_mapping is not None:
+        await _set_retention(call, instance, asked.block_device_mapping)
     return {"return": True}
 
 
@@ -167,11 +172,17 @@ async def _set_user_data(call: Call, instance: Instance, text: str) -> None:
     await vms.change(call.client, instance.name, user_data=text, keep_instance_id=True)
 
 
-async def _set_retention(call: Call, instance: Instance, change: DeviceChange) -> None:
+async def _set_retention(call: Call, instance: Instance, changes: Sequence[DeviceChange]) -> None:
+    """Change all volumes or none, so that a refused request cannot mark one for deletion."""
     attached = filter(None, (attachment_of(call, name) for name in call.view.disks_of(instance)))
-    name = next((it["volumeId"] for it in attached if it["device"] == change.device_name), None)
-    if name is None or change.ebs.volume_id not in ("", name):
-        raise invalid(f"{instance.id} has no such volume at {change.device_name}")
-    if change.device_name == ROOT_DEVICE and not change.ebs.delete_on_termination:
-        raise invalid("DeleteOnTermination must be true for the root volume")
-    await call.update(name, lambda record: replace(record, keep=not change.ebs.delete_on_termination))
+    volumes = {it["device"]: it["volumeId"] for it in attached}
+    records: dict[str, Record | None] = {}
+    for change in changes:
+        name = volumes.get(change.device_name)
+        if name is None or change.ebs.volume_id not in ("", name):
+            raise invalid(f"{instance.id} has no such volume at {change.device_name}")
+        if change.device_name == ROOT_DEVICE and not change.ebs.delete_on_termination:
+            raise invalid("DeleteOnTermination must be true for the root volume")
+        records[name] = replace(call.view.record(name), keep=not change.ebs.delete_on_termination)
+    if not (await call.client.txn(call.replacing(records))).succeeded:
+        raise vms.Busy(f"a volume of {instance.id} was changed by another request", hint="try again")

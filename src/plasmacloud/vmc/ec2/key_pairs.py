@@ -136,7 +136,10 @@ async def delete_key_pair(call: Call, asked: DeleteKeyPair) -> Document:
     if not asked.key_name and not asked.key_pair_id:
         raise Ec2Error("MissingParameter", "the parameter KeyName or KeyPairId is required")
     name = key_id(asked.key_name) if asked.key_name else call.view.key_pair_ids.get(asked.key_pair_id, "")
-    call.authorize(*([call.qualify(name)] if name in call.view.key_pairs else []))
-    if name in call.view.key_pairs:  # As in EC2, deleting a key pair that does not exist succeeds.
+    exists = name in call.view.key_pairs
+    call.authorize(*([call.qualify(name)] if exists else []))
+    if asked.key_pair_id and call.view.key_pair_ids.get(asked.key_pair_id, "") != (name if exists else ""):
+        raise Ec2Error("InvalidParameterCombination", "KeyName and KeyPairId do not name the same key pair")
+    if exists:  # As in EC2, deleting a key pair that does not exist succeeds.
         await call.client.txn(call.storing({name: None}))
     return {"return": True}

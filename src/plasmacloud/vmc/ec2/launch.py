@@ -199,6 +199,8 @@ class _Launch:
         self._network, vlan = view.network_of_subnet(subnet_id) if subnet_id else (own, 0)
         self._settings = {"vlan": vlan, "spread": asked.placement.group_name, "pool": image.pool.name, **self._settings}
         self._address = asked.private_ip_address or nic.private_ip_address
+        if nic.private_ip_address not in ("", self._address):
+            raise Ec2Error("InvalidParameterCombination", "give PrivateIpAddress in NetworkInterface.1 only")
         if self._address:
             self._check_address()
         self.groups = groups_named(

@@ -100,6 +100,8 @@ async def create_security_group(call: Call, asked: CreateSecurityGroup) -> Docum
 async def delete_security_group(call: Call, asked: GroupReference) -> Document:
     view, name = call.view, find_group(call, asked)
     call.authorize(name)
+    if asked.group_name not in ("", view.group_name(name)):
+        raise Ec2Error("InvalidParameterCombination", "GroupId and GroupName do not name the same security group")
 
     def deleted(topology: Topology) -> Topology:
         members = topology.find("group", name).members

@@ -1,5 +1,6 @@
 """Maps networks to subnets. Each project is one VPC, which cannot be created or deleted."""
 
+from ipaddress import IPv4Network
 from typing import Final, Literal
 
 from msgspec.structs import replace
@@ -142,12 +143,16 @@ async def create_subnet(call: Call, asked: CreateSubnet) -> Document:
     name = call.qualify(wanted)
     if wanted in ("", "none", "user") or name in before.network or name in before.group:
         name = call.qualify(unique_name(wanted, "subnet"))
+    try:
+        cidr = str(IPv4Network(asked.cidr_block, strict=False))
+    except ValueError:
+        raise invalid(f"CidrBlock {asked.cidr_block!r} is not an IPv4 subnet") from None
     call.authorize(name)
 
     def created(topology: Topology) -> Topology:
         if name in topology.network:
             raise Busy(f"another request has just created the network {name}", hint="try again")
-        topology = topology.with_one("network", name, Network(asked.cidr_block))
+        topology = topology.with_one("network", name, Network(cidr))
         routers = [(key, it) for key, it in topology.router.items() if project_of(key) == call.project]
         if len(routers) != 1:
             return topology
