@@ -38,6 +38,7 @@ class Verdict(Enum):
     STEP_FAILED = "a step has just failed"
     RESYNC_FAILED = "a resync has just failed"
     TASK_FAILED = "a task has just failed"
+    AHEAD = "it alone has the writes of an isolated guest"
 
 
 def _inputs(copies: Copies, replica: ReplicaState, view: PoolView) -> dict[Verdict, dict[str, Any]]:
@@ -66,6 +67,7 @@ def _inputs(copies: Copies, replica: ReplicaState, view: PoolView) -> dict[Verdi
         Verdict.STEP_FAILED: {"pausing": True},
         Verdict.RESYNC_FAILED: {"avoided": peer},
         Verdict.TASK_FAILED: {"task_problem": "no space", "task_may_retry": False},
+        Verdict.AHEAD: {"ahead": True},
     }
 
 
