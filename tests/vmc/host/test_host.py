@@ -241,7 +241,8 @@ def test_another_host_of_the_same_name_is_refused_and_changes_nothing(world: Wor
     other.process.start()
     assert other.process.wait(DEADLINE_S) == 6
     assert "another live host has this name" in other.log.read_text()
-    assert world.read(HOSTS + "h1", HostRecord) == record
+    # The first host adds its links to the record shortly after its start.
+    assert msgspec.structs.replace(world.read(HOSTS + "h1", HostRecord), links=record.links) == record
 
 
 def test_a_second_keeper_is_refused(world: World) -> None:

@@ -91,7 +91,8 @@ def test_unprotected_vms_are_reported_immediately(plane: RunningPlane, plasma: P
         assert plasma("vm", "delete", "c", "--force").exit_code == ExitCode.OK
     file = tmp_path / "vms.toml"
     file.write_text('[vm.c]\nimage = "ticker"\nmemory = "300MiB"\n')
-    assert plasma("vm", "apply", str(file)).stderr == ""
+    (note,) = plasma("vm", "apply", str(file)).stderr.splitlines()
+    assert note.startswith("c gets hardware version 1")  # The scripted hosts support no other.
     wait_until(lambda: vm(plasma, "c")["state"] == "running", "c has a host")
     assert plasma("vm", "set", "c", "--memory", "600MiB").stderr == f"{output}\n"
 

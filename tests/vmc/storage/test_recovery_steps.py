@@ -313,7 +313,7 @@ def test_an_upgraded_primary_does_not_count_its_own_epochs_as_untracked():
 def test_the_command_in_the_status_cancels_a_rollback_that_cannot_finish():
     spec, stuck = replace(SPEC, rollback="7:x"), replace(LATER, restoring="7:x")
     vm, _ = settle(stuck, stuck, spec, STARTING, task_problem="the snapshot is damaged", task_may_retry=False)
-    assert "pool promote web --server s1" in vm.export.problem
+    assert "plasma pool cancel-rollback web" in vm.export.problem
     with pytest.raises(VmError, match="up-to-date"):  # A rollback that makes progress is not cancelled.
         plan_promotion(vm.copies, ["s1"], "s1", is_unusable=False)
     _, cancelled = plan_promotion(vm.copies, ["s1"], "s1", is_unusable=False, rollback_fails=vm.export.rollback_fails)
