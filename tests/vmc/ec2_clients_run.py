@@ -130,8 +130,9 @@ class Client:
 
     def check_nothing_is_left(self) -> None:
         self.cluster.wait("no VM is left", lambda: not self.vms())
-        topology = self.cluster.plasma("kv", "get", "/plasmacloud/vnet/v1/topology")
-        assert f"@{PROJECT}" not in topology, topology
+        topology = self.cluster.plasma("kv", "get", "/plasmacloud/vnet/v1/topology", check=False)
+        has_only_bridges = topology.startswith("no key")
+        assert has_only_bridges or ("{" in topology and f"@{PROJECT}" not in topology), topology
 
 
 def lose_and_restore(client: Client, name: str) -> None:
