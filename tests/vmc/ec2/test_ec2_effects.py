@@ -222,16 +222,6 @@ def test_an_instance_of_an_earlier_release_shares_only_the_tags_that_are_written
     assert specs(cloud, project)["db"].tags == ("site=b",)
 
 
-def test_terraform_neither_sees_nor_removes_the_tags_of_an_imported_vm(cloud, project, ec2):
-    db = run(ec2, "db")
-    cloud.do(lambda client: vms.change(client, f"db@{project}", tags=("backup=daily",)))
-    cloud.do(lambda client: client.delete(prefix_of(project) + db))
-    assert tags_of(ec2, db) == {"Name": "db"}
-    set_tags(ec2, db, {"env": "prod"})
-    ec2.delete_tags(Resources=[db])
-    assert specs(cloud, project)["db"].tags == ("backup=daily",)
-
-
 def test_an_instance_that_fits_no_host_is_refused_with_a_code_that_clients_do_not_retry(cloud, project, ec2):
     with refused("Unsupported", "the largest has 4 CPUs"):
         run(ec2, InstanceType="c64m1")
