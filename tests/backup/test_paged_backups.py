@@ -17,7 +17,7 @@ from plasmacloud.backup.pruning import prune_source
 from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.retention import Retention
 from plasmacloud.base.errors import StorageError
-from plasmacloud.vmc.storage.shared.chunk_mask import ChunkMask
+from plasmacloud.vmc.storage.shared.block_set import BlockSet
 
 BLOCK, CHUNK, REGION, DAY_NS = 64, 512, 1024, 86400 * 10**9
 
@@ -177,7 +177,7 @@ def test_a_damaged_chunk_or_page_costs_only_its_region(scaled, tmp_path, number)
 def test_a_few_blocks_are_read_without_the_rest_of_their_chunk_and_are_verified(tmp_path, chunk_reads, key):
     async def read():
         async with open_chunks(disk.place, backup, key, disk.below) as reader:
-            return [each async for each in reader.read_allocated("", only=ChunkMask(wanted).within)]
+            return [each async for each in reader.read_allocated("", only=BlockSet.of(wanted, 64 << 10).within)]
 
     disk, wanted = Disk(tmp_path, 4 << 20), [(5 << 16, 1 << 16), (63 << 16, 1 << 16)]
     backup, chunk_reads[:] = disk.back_up(key=key), []

@@ -275,7 +275,7 @@ class Rebuild(Work):
     """A resync to an empty replica. Each area of the guest lies in another region of the change log."""
 
     scaled: ClassVar = {
-        f"{_BUILTIN}.engine.block_set._BATCH_RANGES": 2,
+        "vmc.storage.shared.block_set._BATCH_RANGES": 2,
         f"{_BUILTIN}.replication.resync.LEG_BLOCKS": 1,
         f"{_BUILTIN}.replication.staged_resync._LEG_BYTES": 1,
         f"{_BUILTIN}.replication.staged_resync.LISTED_BLOCKS": 4,

@@ -16,7 +16,6 @@ from replica_rig import BLOCK, DATA, OPEN, Replicas, flip, write
 
 from plasmacloud.vmc.model.records import copy_name
 from plasmacloud.vmc.storage.builtin.decisions.state import Attach, MirrorState
-from plasmacloud.vmc.storage.builtin.engine.block_set import BlockSet
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.link import ANSWER_S, Link, dial
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
@@ -25,6 +24,7 @@ from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.replication import resync, staged_resync
 from plasmacloud.vmc.storage.builtin.replication.mirrors import Mirror
 from plasmacloud.vmc.storage.builtin.replication.resync import Progress, VolumeResync, finish
+from plasmacloud.vmc.storage.shared.block_set import BlockSet
 from plasmacloud.vmc.storage.shared.chunks import REGION_BYTES, joined
 from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.tls import PoolTls
@@ -337,9 +337,15 @@ def test_the_points_of_an_absent_replica_cover_all_later_writes():
     assert {point[0]: len(recent.since(point)) for point in recent.knowledge} == {2: 8, 3: 7, 8: 2, 9: 1}
 
 
-@given(st.lists(st.tuples(st.integers(-20, 20), st.integers(1, 9))), st.integers(-20, 20), st.integers(-20, 20))
-def test_a_block_set_lists_what_was_added(runs, start, stop):
-    blocks = BlockSet.of((REGION_BYTES + first * BLOCK + 1, count * BLOCK - 2) for first, count in runs)
-    expected = {block for first, count in runs for block in range(first, first + count) if start <= block < stop}
-    listed = BlockSet.unpack(blocks.pack()).ranges(REGION_BYTES + start * BLOCK, REGION_BYTES + stop * BLOCK)
-    assert joined(listed) == joined((REGION_BYTES + block * BLOCK, BLOCK) for block in sorted(expected))
+_RUNS = st.lists(st.tuples(st.integers(-20, 20), st.integers(1, 9)))
+
+
+@given(_RUNS, _RUNS, st.integers(-40, 40), st.integers(-1, 80), st.sampled_from([BLOCK, 16 * BLOCK]))
+def test_a_block_set_lists_what_was_added_and_not_removed(added, removed, start, count, unit):
+    blocks, half = BlockSet.of(((REGION_BYTES + at * unit + 1, n * unit - 2) for at, n in added), unit), unit // 2
+    for at, n in removed:
+        blocks.remove(REGION_BYTES + at * unit, n * unit)
+    ins, outs = ({block for at, n in runs for block in range(at, at + n)} for runs in (added, removed))
+    expected = joined((REGION_BYTES + it * half, half) for it in range(start, start + count) if it // 2 in ins - outs)
+    for each in (BlockSet.decode(blocks.encode(), unit), BlockSet.unpack(blocks.pack()) if unit == BLOCK else blocks):
+        assert joined(each.within(REGION_BYTES + start * half, count * half)) == expected

@@ -13,7 +13,7 @@ from plasmacloud.client import Client
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.images import image_servers
-from plasmacloud.vmc.storage.shared.chunk_mask import ChunkMask
+from plasmacloud.vmc.storage.shared.block_set import BlockSet
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images.connection import RemoteVolumes
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
@@ -27,7 +27,7 @@ class Differences(NamedTuple):
     """The chunks of each volume outside which it equalled the backup at ``checkpoint``."""
 
     checkpoint: str
-    masks: dict[str, ChunkMask]
+    masks: dict[str, BlockSet]
 
 
 async def find_differences(
@@ -47,16 +47,17 @@ async def find_differences(
         return None
 
 
-async def _of_volume(disk: RemoteVolumes, reader: ChunkReader, volume: str) -> ChunkMask:
+async def _of_volume(disk: RemoteVolumes, reader: ChunkReader, volume: str) -> BlockSet:
     """Return the changes since the backup if the disk knows them, and otherwise compare the digests of its data."""
-    listed = ChunkMask()
+    listed = BlockSet(unit_bytes=CHUNK_BYTES)
     for window in split([(0, disk.sizes.get(volume, 0))], _LISTED_BYTES):
-        listed.update(await disk.extents(volume, changed=volume in disk.incremental, within=window))
+        for extent in await disk.extents(volume, changed=volume in disk.incremental, within=window):
+            listed.add(*extent)
     if volume in disk.incremental:
         return listed
-    differing = ChunkMask(listed.within(0, disk.sizes.get(volume, 0)))
+    differing = BlockSet(listed.bits, CHUNK_BYTES)
     async for page in reader.pages(volume):
-        differing.update(extent[:2] for extent in page.extents)
+        differing.update(BlockSet.of((extent[:2] for extent in page.extents), CHUNK_BYTES))
     async with contextlib.aclosing(reader.read_allocated(volume, only=listed.within)) as pieces:
         async for ranges, data in pieces:
             position = 0

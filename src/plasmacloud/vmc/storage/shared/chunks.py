@@ -9,6 +9,7 @@ from typing import Final
 
 from plasmacloud.base.files.sparse_files import punch_hole
 
+BLOCK_BYTES: Final = 4096
 CHUNK_BYTES: Final = 64 << 10
 REGION_CHUNKS: Final = 1024
 REGION_BYTES: Final = CHUNK_BYTES * REGION_CHUNKS

@@ -14,7 +14,7 @@ from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.files.block_crcs import bad_blocks
 from plasmacloud.vmc.storage.builtin.integrity.stored_file import StoredFile
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
-from plasmacloud.vmc.storage.shared.chunk_mask import ChunkMask
+from plasmacloud.vmc.storage.shared.block_set import BlockSet
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_CHUNKS, RUN_CHUNKS, Range, runs, sparse_parts
 from plasmacloud.vmc.storage.shared.images.protocol import DISK_CHANGED
 from plasmacloud.vmc.storage.shared.images.volume_io import split_extents
@@ -27,7 +27,7 @@ def restore_volume(
     writer: Writer,
     volume: Volume,
     source: Path,
-    changes: int | ChunkMask,
+    changes: int | BlockSet,
     progress: Callable[[int], None],
     stored: StoredFiles | None = None,
 ) -> None:
@@ -63,22 +63,22 @@ def restore_volume(
     group.flush_and_wait(volume)
 
 
-def read_mask(volume: Volume, source: Path, checkpoint: int, stored: StoredFiles | None) -> ChunkMask:
+def read_mask(volume: Volume, source: Path, checkpoint: int, stored: StoredFiles | None) -> BlockSet:
     """Return the mask of a patch. Raises `PlasmaError` unless this replica had the data to which it applies."""
     if checkpoint and checkpoint not in volume.checkpoints():
         raise PlasmaError(f"{DISK_CHANGED}; repeat the restore")
     with _open(source, stored) as file:
-        return ChunkMask.decode(file.read(0, file.size_bytes))
+        return BlockSet.decode(file.read(0, file.size_bytes), CHUNK_BYTES)
 
 
 def _open(source: Path, stored: StoredFiles | None) -> AbstractContextManager[StoredFile]:
     return (stored or StoredFiles(source.parent)).open(source)
 
 
-def _ranges(volume: Volume, file: StoredFile, changes: int | ChunkMask) -> Iterator[tuple[int, Range]]:
+def _ranges(volume: Volume, file: StoredFile, changes: int | BlockSet) -> Iterator[tuple[int, Range]]:
     """Yield the ranges in which the volume may differ from the snapshot, each with the percentage done before it."""
-    if isinstance(changes, ChunkMask):
-        done_bytes, total_bytes = 0, changes.size_bytes
+    if isinstance(changes, BlockSet):
+        done_bytes, total_bytes = 0, len(changes) * CHUNK_BYTES
         for run in split_extents(changes.within(0, volume.size_bytes), RUN_CHUNKS * CHUNK_BYTES):
             yield 100 * done_bytes // total_bytes, run
             done_bytes += run[1]

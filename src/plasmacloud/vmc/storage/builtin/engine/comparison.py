@@ -7,9 +7,9 @@ import contextlib
 import os
 from collections.abc import Iterable, Sequence
 
-from plasmacloud.vmc.storage.builtin.engine.block_set import BlockSet
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
+from plasmacloud.vmc.storage.shared.block_set import BlockSet
 from plasmacloud.vmc.storage.shared.chunks import REGION_BYTES, REGION_CHUNKS, Range, digest, joined, runs
 
 

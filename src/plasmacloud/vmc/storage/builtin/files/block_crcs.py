@@ -5,9 +5,9 @@ from typing import Final
 
 from awscrt.checksums import crc32c
 
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES as BLOCK_BYTES
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, Buffer
 
-BLOCK_BYTES: Final = 4096
 CHUNK_BLOCKS: Final = CHUNK_BYTES // BLOCK_BYTES
 CRC_BYTES: Final = 4
 ZERO_CRC: Final = bytes(CRC_BYTES)

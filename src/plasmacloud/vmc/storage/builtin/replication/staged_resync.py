@@ -25,7 +25,6 @@ import msgspec
 
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
 from plasmacloud.base.logging import get_logger
-from plasmacloud.vmc.storage.builtin.engine.block_set import BlockSet, batches, pieces
 from plasmacloud.vmc.storage.builtin.engine.comparison import Evictor, prefetch
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup, Writer
 from plasmacloud.vmc.storage.builtin.engine.staging import Stage
@@ -34,6 +33,7 @@ from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CRC_BY
 from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared import reserve
+from plasmacloud.vmc.storage.shared.block_set import BlockSet, batches, pieces
 from plasmacloud.vmc.storage.shared.chunks import Range, allocated_units, read_at, sparse_parts, write_at
 from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.workers import spawn
@@ -140,7 +140,7 @@ class StagedResync:
                     has_gone_bad = len(bad.without(listed[name])) < len(bad)
                     if not entry.has_map and (has_gone_bad or volumes[name].size_bytes != sizes[name]):
                         entry.ranges, listed[name] = [], BlockSet()
-                    entry.ranges += stage.blocks.without(listed[name]).without(bad).ranges(0, volumes[name].size_bytes)
+                    entry.ranges += stage.blocks.without(listed[name]).without(bad).within(0, volumes[name].size_bytes)
                     entry.bad = dict(stage.bad)
                 self._write_index(index)
                 for stage in stages.values():
@@ -193,7 +193,7 @@ class StagedResync:
         total_bytes, evictor = sum(len(stage.blocks) for _, _, stage in stages) * BLOCK_BYTES, Evictor()
         copied_bytes = 0
         for entry, volume, stage in stages:
-            for batch in batches(stage.blocks.ranges(entry.start, volume.size_bytes)):
+            for batch in batches(stage.blocks.within(entry.start, volume.size_bytes - entry.start)):
                 prefetch(stage.file, batch)
                 with self._group.lock:
                     if volume.stage is None:
@@ -237,7 +237,7 @@ class StagedResync:
 
 def _list_blocks(volume: Volume, blocks: BlockSet) -> _Entry:
     if len(blocks) <= LISTED_BLOCKS:
-        return _Entry(list(blocks.ranges(0, volume.size_bytes)))
+        return _Entry(list(blocks.within(0, volume.size_bytes)))
     write_durably(_path(volume, ".stage-map"), msgspec.msgpack.encode(blocks.pack()))
     return _Entry([], has_map=True)
 

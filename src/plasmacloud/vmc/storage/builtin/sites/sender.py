@@ -30,7 +30,7 @@ from plasmacloud.vmc.storage.builtin.sites.parts import (
     written_since,
 )
 from plasmacloud.vmc.storage.shared import reserve
-from plasmacloud.vmc.storage.shared.chunk_mask import ChunkMask
+from plasmacloud.vmc.storage.shared.block_set import BlockSet
 from plasmacloud.vmc.storage.shared.chunks import (
     CHUNK_BYTES,
     REGION_BYTES,
@@ -196,7 +196,7 @@ class Sender:
             finish = self._group.begin_checkpoint(checkpoint, self._volumes.values()) if checkpoint else []
         ranges = {name: tracker.merged() for name, tracker in written.items()}
         for name in () if call.compare else ranges:
-            self._views[name].changed = ChunkMask(ranges[name])
+            self._views[name].changed = BlockSet.of(ranges[name], CHUNK_BYTES)
             self._views[name].narrow(0, changed=True)
         for record in finish:
             record()
