@@ -59,7 +59,7 @@ async def take_backup(
     reserve_bytes: int = 0,
     progress: Callable[[int], None] = lambda _: None,
 ) -> Backup:
-    """Take a backup, then prune old ones. Raises `PlasmaError`.
+    """Take a backup, and prune old ones before and after it. Raises `PlasmaError`.
 
     ``key`` encrypts the backup. The outcome of the test restore (``trial``) is recorded in the result. ``progress`` is
     called with the number of bytes read from an incremental source. A backup that leaves less than ``reserve_bytes``
@@ -68,6 +68,8 @@ async def take_backup(
     taken_ns = time.time_ns()
     project_ns = await project_created_ns(client, project_of(subject.below)) if subject.kind == "vm" else None
     async with place.taking(client, subject.kind, taken_ns) as (name, draft):
+        with contextlib.suppress(PlasmaError):  # This frees a full destination. The second prune reports any problem.
+            await prune(place, series, keep, client)
         if isinstance(subject, ChunkedSource):
             facts, spare = await _save_chunks(client, place, subject, name, draft, key, progress, reserve_bytes, series)
         else:
@@ -97,7 +99,7 @@ async def take_backup(
         if backup.layout:
             backup = await _protect(place, backup)
         with contextlib.suppress(DeleteRefused):  # An append-only destination is pruned with other credentials.
-            await prune(place, series, keep)
+            await prune(place, series, keep, client)
     return backup
 
 

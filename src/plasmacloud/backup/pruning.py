@@ -11,6 +11,7 @@ from plasmacloud.backup.chunks import references
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
 from plasmacloud.backup.chunks.damage import record_damage
 from plasmacloud.backup.destinations import BackupDestination, stored_sources
+from plasmacloud.backup.holds import unheld
 from plasmacloud.backup.jobs.store import list_jobs
 from plasmacloud.backup.ownership import claim_home
 from plasmacloud.backup.records import BY_COMMAND, BY_SCHEDULE, NAME, name_at
@@ -70,23 +71,25 @@ async def prune_source(client: Client, place: BackupDestination, rules: Mapping[
         outdated = max([name_at("vm", int(time.time()) - _RESUMABLE_S), *committed])
         attempts = sorted(filter(NAME.fullmatch, await blobs.names(references.PROGRESS)))
         await references.remove_unfinished(blobs, committed, [name for name in attempts[-1:] if name > outdated])
-        return sum([await prune(place, series, keep) for series, keep in rules.items()])
+        return sum([await prune(place, series, keep, client) for series, keep in rules.items()])
 
 
-async def prune(place: BackupDestination, series: str, keep: int | Retention) -> int:
-    """Prune as a run of ``series`` does, and return the number of deleted backups. The caller holds the lock."""
+async def prune(place: BackupDestination, series: str, keep: int | Retention, client: Client | None = None) -> int:
+    """Prune as a run of ``series`` does, and return the number of deleted backups.
+
+    The caller has locked the place. The backups that ``client``'s cluster holds are kept.
+    """
     backups = await place.backups()
-    expired = find_prunable(backups, series, keep, time.time_ns())
-    chunked = [each.name for each in expired if each.layout]
     async with place.blobs() as blobs:
-        chunked += await references.unreleased(blobs)
-        others = [each.name for each in backups if each.layout]
-        unused = await references.find_unused(blobs, chunked, others) if chunked else ChunkSet()
-        for old in expired:
-            await place.remove(old)
-            if old.layout:
-                await references.mark_pruned(blobs, old.name)
-            log.info("removed old backup", backup=old.name)
+        async with unheld(client, find_prunable(backups, series, keep, time.time_ns())) as expired:
+            chunked = [each.name for each in expired if each.layout] + await references.unreleased(blobs)
+            others = [each.name for each in backups if each.layout]
+            unused = await references.find_unused(blobs, chunked, others) if chunked else ChunkSet()
+            for old in expired:
+                await place.remove(old)
+                if old.layout:
+                    await references.mark_pruned(blobs, old.name)
+                log.info("removed old backup", backup=old.name)
         await references.release(blobs, chunked, unused)
         await record_damage(blobs, cleared=unused)
     return len(expired)

@@ -8,6 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.backup.destinations import BackupDestination, stored_sources
+from plasmacloud.backup.holds import holding
 from plasmacloud.backup.integrity import OTHER_KEY, check_source, verify_backup
 from plasmacloud.backup.inventory import read_incarnations
 from plasmacloud.backup.ownership import find_home, read_identity
@@ -76,7 +77,8 @@ class Readback(NamedTuple):
         if boot and not (source.kind == "vm" and backup.layout):
             raise ConfigError("only an incremental VM backup can be booted", hint="select one with --of vms/NAME")
         await confirm_key(place, backup, self.key)
-        backup = await verify_backup(place, source, replace(backup, read_all_ns=0), self.key, self.client)
+        async with holding(self.client, place, backup, "boot check" if boot else "verification"):
+            backup = await verify_backup(place, source, replace(backup, read_all_ns=0), self.key, self.client)
         if backup.trial is None or backup.failed:
             raise StorageError(f"{backup.name} cannot be restored: {backup.problem}")
         self.show(f"{backup.name}: {'booted' if boot else 'verified'} in {backup.trial.took_s} s")

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from plasmacloud.backup.chunks.reader import ChunkDamaged
 from plasmacloud.backup.destinations import BackupDestination, stored_sources
+from plasmacloud.backup.holds import holding
 from plasmacloud.backup.inventory import object_metadata, read_incarnations, read_names
 from plasmacloud.backup.lost_disks import KINDS, LostSource, mark_lost, read_lost, unmark_lost
 from plasmacloud.backup.reading import BackupDamaged, fetched, open_chunks
@@ -159,7 +160,8 @@ class Recovery:
                 raise PlasmaError("its service is not available yet; join all machines first")
             self._say(f"restoring {source} from {backup.name}")
             try:
-                await self._restore_from(source, lost, folders[backup], backup)
+                async with holding(self._client, self._place.below(folders[backup]), backup, "disaster recovery"):
+                    await self._restore_from(source, lost, folders[backup], backup)
             except (BackupDamaged, ChunkDamaged) as error:
                 self._say(f"{source}: {(problem := str(error))}")
             else:

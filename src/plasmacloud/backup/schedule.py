@@ -27,7 +27,7 @@ from plasmacloud.backup.inventory import (
 from plasmacloud.backup.jobs.model import REPORTER
 from plasmacloud.backup.jobs.sharing import DEFAULT_PARALLEL, Invitation, SharedRun
 from plasmacloud.backup.ownership import claim_home
-from plasmacloud.backup.pruning import RETENTION, read_retention
+from plasmacloud.backup.pruning import RETENTION, prune_source, read_retention
 from plasmacloud.backup.reading import confirm_key
 from plasmacloud.backup.records import BY_COMMAND, BY_SCHEDULE, REPORTS, Backup, Report, read_report
 from plasmacloud.backup.reports import (
@@ -38,7 +38,7 @@ from plasmacloud.backup.reports import (
     refresh_reports,
     with_listings,
 )
-from plasmacloud.backup.retention import Retention, space_to_reserve
+from plasmacloud.backup.retention import Retention, find_prunable, space_to_reserve
 from plasmacloud.backup.sources import Source, StoreSource
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
@@ -99,6 +99,7 @@ class _Run:
         self.cluster = ""
         self.indexed_place = ""
         self.store_only = False
+        self.unpruned: list[str] = []
         self.incarnations: dict[str, Incarnation] = {}
         self.taken: set[str] = set()
         self.errors: dict[str, str] = {}
@@ -186,7 +187,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         folder = str(self.place())
         try:
             subjects = await self._select(client, run)
-            run.sources = len(subjects)
+            run.sources, run.unpruned = len(subjects), [] if self._is_invited else [each.below for each in subjects]
             if self.shared is None:
                 await self._work_through(client, subjects, run, tell)
             else:
@@ -275,7 +276,12 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
                 await stack.enter_async_context(run.shared.turn(subject.below))
                 top = await self._open(client, run)
                 current = await current_backup()
-            newest = current or await self._take(client, top, subject, run)
+            try:
+                newest = current or await self._take(client, top, subject, run)
+            except StorageError:  # The destination may be full of the expired backups of other sources.
+                if not await self._prune_all(client, top, run):
+                    raise
+                newest = await self._take(client, top, subject, run)
         if current is None:
             tell(top.below(subject.below), subject, newest)
             run.taken.add(subject.below)
@@ -312,9 +318,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             run.show_progress()
             self.progress(subject, read_bytes)
 
-        rules = Retention(**self.keep) if self.job else await self._retention(top)
-        if self.series == BY_COMMAND and not all(each.series for each in run.listings[subject.below]):
-            rules = rules.at_least(await read_retention(top))  # An earlier release's backups may be scheduled ones.
+        rules = await self._rules(top, run.listings[subject.below])
         return await take_recorded_backup(
             client,
             top.below(subject.below),
@@ -330,6 +334,22 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             progress=progress,
         )
 
+    async def _prune_all(self, client: Client, top: BackupDestination, run: _Run) -> int:
+        """Prune the run's sources, at most once. Return the number of deleted backups."""
+        deleted = 0
+        while run.unpruned:
+            with contextlib.suppress(PlasmaError):  # The source's own backup reports the problem.
+                backups = await self._list(top, source := run.unpruned.pop(), run)
+                if find_prunable(backups, self.series, rules := await self._rules(top, backups), time.time_ns()):
+                    deleted += await prune_source(client, top.below(source), {self.series: rules})
+        return deleted
+
+    async def _rules(self, top: BackupDestination, backups: Sequence[Backup]) -> Retention:
+        rules = Retention(**self.keep) if self.job else await self._retention(top)
+        if self.series == BY_COMMAND and not all(each.series for each in backups):
+            rules = rules.at_least(await read_retention(top))  # An earlier release's backups may be scheduled ones.
+        return rules
+
     async def _retention(self, top: BackupDestination) -> Retention:
         """Return the rules in force, so that a manual run without any does not prune what the schedule keeps."""
         if not self.keep:
@@ -338,7 +358,10 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         async with top.blobs() as blobs:
             stored = await blobs.read(RETENTION)
             if stored != msgspec.json.encode(rules) and (stored is None or self.every_s):
-                await blobs.write(RETENTION, msgspec.json.encode(rules))
+                with contextlib.suppress(
+                    StorageError
+                ):  # A full destination needs the rules most. The next run retries.
+                    await blobs.write(RETENTION, msgspec.json.encode(rules))
         return rules
 
     async def _report(self, client: Client, folder: str, run: _Run) -> None:

@@ -21,6 +21,7 @@ _FIRST_LEVELS: Final = (0,)
 
 FEATURE_LEVELS: Final[Mapping[str, int]] = {
     # An entry and its checks are deleted once its level is `PREVIOUS_LEVEL`.
+    "backup-holds": 7,
     "cluster-defaults": 7,
     "connection-handover": 7,
     "jumbo-frames": 7,

@@ -14,6 +14,7 @@ from plasmacloud.backup.chunks.extents import split
 from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, StoredFile
 from plasmacloud.backup.chunks.reader import ChunkDamaged, ChunkReader
 from plasmacloud.backup.destinations import BackupDestination
+from plasmacloud.backup.holds import holding
 from plasmacloud.backup.inventory import object_metadata, read_buckets
 from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.restore import choose_for_restore
@@ -63,6 +64,7 @@ class BucketRestore(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         progress = throttled(lambda done_bytes: say(f"{self.target}: {format_size(done_bytes)} so far"))
         async with (
             recording(client, "restore", self.target, "bucket") as task,
+            holding(client, place, chosen, f"restore of {self.target}", resumable=True),
             open_chunks(place, chosen, key, source) as reader,
         ):
             outcome = await restore_objects(client, reader, self.target, tls, say, task.tee_bytes(progress))

@@ -6,6 +6,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.backup.catalog.vm_backups import VmBackups
+from plasmacloud.backup.holds import holding
 from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.services.disk_restore import attach_disk, restore_in_place
 from plasmacloud.backup.services.old_formats import restore_images_of
@@ -66,7 +67,10 @@ class Restore:
             spec = await job.run(*self._source, self.chosen.taken_as, target, start=request.start)
             with after_commit():
                 return [] if await finish_restore(client, spec, tls, _FIRST_START_S) else restore_images_of(spec)
-        async with open_chunks(*self._source, self.chosen.folder) as reader:
+        async with (
+            holding(client, *self._source[:2], f"restore of {target} {request.disk}".strip(), resumable=True),
+            open_chunks(*self._source, self.chosen.folder) as reader,
+        ):
             upload = VolumeUpload(client, reader, tls, progress, self._lost)
             if request.in_place:
                 await restore_in_place(upload, target, say, start=request.start, disk=request.disk)

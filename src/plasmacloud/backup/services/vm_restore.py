@@ -9,6 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from plasmacloud.backup.destinations import BackupDestination
+from plasmacloud.backup.holds import holding
 from plasmacloud.backup.reading import fetched, open_chunks
 from plasmacloud.backup.records import Backup
 from plasmacloud.backup.services.ec2_records import restoring_ec2_records
@@ -80,7 +81,10 @@ class VmRestore:
             raise ConfigError(
                 f"VM {name} already exists", hint="restore it in place, or under another name with --as NAME"
             )
-        async with recording(self._client, "restore", name) as task:
+        async with (
+            recording(self._client, "restore", name) as task,
+            holding(self._client, place, backup, f"restore of {name}", resumable=True),
+        ):
             task.log(f"reading {backup.name}")
             task.result = f"restored from {backup.name}"
             job = copy.copy(self)

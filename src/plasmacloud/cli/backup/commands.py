@@ -182,6 +182,7 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
         "destination": Lazy("plasmacloud.cli.backup.catalog:destination", "Manage the cluster's destinations."),
         "verify": Lazy("plasmacloud.cli.backup.verify:verify", "Read back stored backups, and record any damage."),
         "prune": Lazy("plasmacloud.cli.backup.prune:prune", "Delete expired backups without taking one."),
+        "hold": Lazy("plasmacloud.cli.backup.prune:hold", "Keep a backup from being pruned, or release it."),
         "restore-store": Lazy("plasmacloud.cli.backup.restore:restore", "Restore the store into a new directory."),
         "restore-vm": Lazy("plasmacloud.cli.backup.restore_vm:restore_vm", "Restore a VM, as a new one or in place."),
         "attach-disk": Lazy("plasmacloud.cli.backup.restore_vm:attach_disk", "Add one disk of a backup to a VM."),

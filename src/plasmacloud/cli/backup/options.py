@@ -28,6 +28,10 @@ OF = option(
     metavar="WHAT",
     help="vms/NAME, buckets/NAME, metrics/TENANT, images/POOL, machines/NAME or election.  [default: the store]",
 )
+HOLD = options(
+    duration_option("--for", "for_s", default=None, help="How long to hold it.  [default: until it is released]"),
+    option("--reason", default="", help="A note that listings show."),
+)
 
 
 def route_of(place: str, operation: str) -> str:

@@ -1,6 +1,7 @@
 """The commands that read backups: `plasma backup restore-store` and its variants, and `fetch`."""
 
 import asyncio
+import contextlib
 import shutil
 import time
 from pathlib import Path
@@ -25,12 +26,14 @@ from plasmacloud.cli.common.named_file import private_file
 from plasmacloud.cli.common.options import FILE, FOLDER, option
 from plasmacloud.cli.common.output import emit, print_result
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.common.task_recording import recording_if_configured
+from plasmacloud.cli.common.task_recording import client_if_configured, recording_if_configured
 
 if TYPE_CHECKING:
     from plasmacloud.backup.destinations import BackupDestination
     from plasmacloud.backup.records import Backup
     from plasmacloud.client import Client
+
+_STORE_CHECK_S = 2.0
 
 
 def _find_backup(
@@ -209,11 +212,15 @@ def fetch(
 ) -> None:
     """Verify and decrypt BACKUP, or the newest verified backup, and write its contents to a file.
 
-    A VM's volume is written in qcow2 format. The command needs no cluster, and uses one only to record its task.
+    A VM's volume is written in qcow2 format. The command needs no cluster, and uses one only to hold the backup
+    and to record its task.
     """
     from plasmacloud.backup.export import export_item
+    from plasmacloud.backup.holds import holding
+    from plasmacloud.backup.ownership import CLUSTER
     from plasmacloud.backup.reading import fetched, open_chunks
     from plasmacloud.cli.storage.bad_blocks import check_exported
+    from plasmacloud.client import ClientError
 
     of = of.strip("/")
     _, chosen, _ = found = _find_backup(place, of, name, **files)
@@ -233,7 +240,14 @@ def fetch(
                 shutil.copyfileobj(source, output)
 
     async def recorded() -> None:
-        async with recording_if_configured(settings, "fetch", of or "store", "backup") as task:
+        async with contextlib.AsyncExitStack() as stack:
+            task = await stack.enter_async_context(recording_if_configured(settings, "fetch", of or "store", "backup"))
+            if client := client_if_configured(settings):
+                try:
+                    await (await stack.enter_async_context(client)).get(CLUSTER, timeout=_STORE_CHECK_S)
+                    await stack.enter_async_context(holding(client, *found[:2], "fetch"))
+                except ClientError as error:
+                    errors.say(f"cannot hold {chosen.name}, so a prune may remove it meanwhile: {error}")
             await work()
             task.result = f"wrote {chosen.name} to a file"
 

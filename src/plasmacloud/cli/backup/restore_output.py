@@ -1,4 +1,4 @@
-"""What the commands that restore a VM print."""
+"""What the commands that restore a VM or hold a backup print."""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -7,9 +7,10 @@ import click
 
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.confirmation import confirm
-from plasmacloud.cli.common.output import emit, safe
+from plasmacloud.cli.common.output import emit, format_time, safe
 
 if TYPE_CHECKING:
+    from plasmacloud.backup.holds import Hold
     from plasmacloud.backup.services.restore_plan import RestorePlan
 
 
@@ -20,6 +21,14 @@ def show_plan(plan: "RestorePlan", output: str, *, dry_run: bool) -> None:
         return
     for line in plan.summary:
         click.echo(safe(line), err=not dry_run)
+
+
+def describe_holds(holds: "Sequence[Hold]") -> str:
+    def describe(hold: "Hold") -> str:
+        until = f" until {format_time(hold.until_ns / 1e9)}" if hold.until_ns else ""
+        return f"{hold.holder}{until}{hold.reason and f' ({hold.reason})'}"
+
+    return safe("; ".join(map(describe, holds)))
 
 
 def confirm_overwrite(plan: "RestorePlan") -> None:

@@ -7,7 +7,8 @@ import click
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.units import format_duration, format_size
-from plasmacloud.cli.backup.restore_output import confirm_overwrite, show_plan, show_result
+from plasmacloud.cli.backup.options import HOLD
+from plasmacloud.cli.backup.restore_output import confirm_overwrite, describe_holds, show_plan, show_result
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
@@ -43,6 +44,7 @@ def list_backups(settings: CloudSettings, vm: str) -> None:
         "TEST RESTORE": _verification,
         "DESTINATION": lambda it: safe(it.destination),
         "DISKS": lambda it: safe(_contents(it)),
+        "HELD": lambda it: describe_holds(it.holds),
     }
     print_listing(_call(settings, "GET", list[VmBackup], vm), settings.output, columns)
 
@@ -109,6 +111,29 @@ def restore(settings: CloudSettings, vm: str, name: str, new_name: str, dry_run:
     for remark in [] if given["in_place"] else [*plan.summary, *made.remarks]:
         errors.say(remark)
     show_result(plan, made.temporary_images, started=given["start"])
+
+
+@backup.command(epilog=examples("plasma vm backup hold db1 vm-20261223T060000Z --for 90d --reason 'before the attack'"))
+@vm_argument
+@click.argument("name", metavar="BACKUP")
+@HOLD
+@project_command("vm")
+def hold(settings: CloudSettings, vm: str, name: str, reason: str, for_s: float | None) -> None:
+    """Keep BACKUP from being pruned. This replaces an operator's earlier hold on it."""
+    from plasmacloud.backup.holds import Hold
+
+    made = _call(settings, "PUT", Hold, vm, name, "hold", body={"reason": reason, "for_s": for_s or 0})
+    print_result(made, settings.output, f"{name} is held: {describe_holds([made])}")
+
+
+@backup.command(epilog=examples("plasma vm backup release db1 vm-20261223T060000Z"))
+@vm_argument
+@click.argument("name", metavar="BACKUP")
+@project_command("vm")
+def release(settings: CloudSettings, vm: str, name: str) -> None:
+    """End an operator's hold on BACKUP. If it has expired, the next prune deletes it."""
+    _call(settings, "DELETE", type(None), vm, name, "hold")
+    errors.say(f"released {name}")
 
 
 def _contents(backup: "VmBackup") -> str:

@@ -28,6 +28,7 @@ def backups_panel(scene: PageContext, vm: str) -> Markup:
         el("div", el("p", "Loading the backups…", class_="soft"), class_="rows"),
         class_="vm-backups",
         data_vm=vm,
+        data_may_hold="true" if scene.may("backup.delete", vm) else None,
         data_locked=LOCKED if has_deletion_protection(scene, vm) else None,
         data_last_backup=str(max(finished, default=0)),
     )

@@ -9,6 +9,7 @@ from plasmacloud.console.web.forms.model import ARGUMENT, Field, Form, Kind, Tar
 from plasmacloud.console.web.forms.vm_forms import WAIT
 
 _VM: Final = subject("vm")
+_BACKUP: Final = Field("backup", "Backup", Kind.CHOICE, ARGUMENT, required=True, source="/v1/vms/{vm}/backups")
 _PART: Final = subject(in_project=False)
 _DISK: Final = "/v1/vms/{vm}/disks/{name}"
 _SIZE: Final = Field("size", "Size", Kind.BYTES, ARGUMENT, body="size_bytes", required=True, help="For example 100GiB.")
@@ -372,7 +373,7 @@ _BACKUPS: Final = (
         "?target={name}&in_place={in_place}&disk={disk}&destination={destination}",
         fields=(
             Field("vm", "VM that was backed up", option=ARGUMENT, required=True, in_project=True),
-            Field("backup", "Backup", Kind.CHOICE, ARGUMENT, required=True, source="/v1/vms/{vm}/backups"),
+            _BACKUP,
             Field(
                 "in_place",
                 "In place: overwrite the disks of the stopped VM",
@@ -388,6 +389,31 @@ _BACKUPS: Final = (
             Field("start", "Start it", Kind.CHECKBOX, "--start", body="start"),
         ),
         done="Restored the backup {backup} of {vm}",
+    ),
+    Form(
+        command="vm backup hold",
+        button="Hold",
+        title="Hold the backup {backup}",
+        about="A held backup is not pruned.",
+        action="backup.delete",
+        route="PUT /v1/vms/{vm}/backups/{backup}/hold",
+        fields=(
+            _VM,
+            _BACKUP,
+            Field("for", "Duration", Kind.SECONDS, "--for", body="for_s", empty="until it is released"),
+            Field("reason", "Reason", option="--reason", body="reason"),
+        ),
+        done="Holding the backup {backup} of {vm}",
+    ),
+    Form(
+        command="vm backup release",
+        button="Release",
+        title="Release the backup {backup}",
+        warning="If the backup has expired, the next prune deletes it.",
+        action="backup.delete",
+        route="DELETE /v1/vms/{vm}/backups/{backup}/hold",
+        fields=(_VM, _BACKUP),
+        done="Released the backup {backup} of {vm}",
     ),
     Form(
         command="backup job put",

@@ -63,6 +63,7 @@ async function carryOut(plan, file, options) {
 async function sendPlan(plan, file, options) {
   const headers = { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-"), ...plan.request.headers };
   const result = await send({ ...plan.request, headers, body: file ?? plan.request.body }, options);
+  document.dispatchEvent(new CustomEvent("request-done", { detail: plan.request.path }));
   const status = result.status?.state ? result.status : null, notes = [...result.warnings ?? [], ...result.remarks ?? []];
   if (result.verified === false) throw new Error(sentence(`The backup ${result.name} failed its test restore: ${result.problem}`));
   if (status?.needs_restart?.length) notes.push(`Restart the VM to apply: ${status.needs_restart.join(", ")}`);

@@ -18,6 +18,15 @@ function restoreButtons(backup, locked) {
     button("One disk", { disk: "root" }));
 }
 
+function holdCell(backup, mayHold) {
+  const holds = backup.holds ?? [];
+  const text = holds.map((hold) => hold.holder + (hold.until_ns ? ` until ${new Date(hold.until_ns / 1e6).toLocaleString()}` : "") + (hold.reason ? ` (${hold.reason})` : ""));
+  const isHeld = holds.some((hold) => hold.holder === "operator");
+  const button = element("button", { type: "button" }, isHeld ? "Release" : "Hold");
+  Object.assign(button.dataset, { form: `vm backup ${isHeld ? "release" : "hold"}`, values: JSON.stringify({ vm: backup.vm, backup: backup.name }) });
+  return element("div", { className: "acts" }, visible(text.join("; ")), mayHold && backup.available ? button : null);
+}
+
 function cells(backup) {
   const notes = [backup.disks?.join(", ") ?? "not recorded"];
   if (backup.excluded_disks.length) notes.push(`without ${backup.excluded_disks.join(", ")}`);
@@ -28,15 +37,20 @@ function cells(backup) {
     element("b", { className: `status ${backup.verified ? "pass" : "warn"}` }, visible(state))];
 }
 
-export async function start(panel) {
+export function start(panel, signal) {
+  document.addEventListener("request-done", (event) => event.detail.endsWith("/hold") && load(panel), { signal });
+  return load(panel);
+}
+
+async function load(panel) {
   const show = (content) => panel.querySelector(".rows").replaceChildren(content);
   const say = (text) => show(element("p", { className: "soft" }, text));
   const mayRestore = panel.querySelector(`[data-form="${FORM}"]`) !== null;
   try {
     const backups = await call(`/v1/vms/${encodeURIComponent(panel.dataset.vm)}/backups`);
     if (!backups.length) return say("This VM has no backups.");
-    const heads = ["taken", "destination", "disks", "size", "test restore", ...mayRestore ? ["restore"] : []];
-    show(table("Backups", heads, backups.map((each) => [...cells(each), ...mayRestore ? [each.available ? restoreButtons(each, panel.dataset.locked) : ""] : []])));
+    const heads = ["taken", "destination", "disks", "size", "test restore", "held", ...mayRestore ? ["restore"] : []];
+    show(table("Backups", heads, backups.map((each) => [...cells(each), holdCell(each, panel.dataset.mayHold), ...mayRestore ? [each.available ? restoreButtons(each, panel.dataset.locked) : ""] : []])));
   } catch (error) {
     say(`The backups cannot be listed: ${error.message}.`);
   }

@@ -1,0 +1,125 @@
+"""Holds against prunes, and the recovery of a full destination."""
+
+import asyncio
+import errno
+import os
+import time
+
+import pytest
+
+from plasmacloud.backup import holds
+from plasmacloud.backup.chunks import blobs
+from plasmacloud.backup.chunks.manifest import Manifest, StoredFile
+from plasmacloud.backup.creation import take_backup
+from plasmacloud.backup.destinations import FolderDestination
+from plasmacloud.backup.holds import Hold, hold_backup, holding, read_holds, release_backup
+from plasmacloud.backup.pruning import prune_source
+from plasmacloud.backup.records import BY_COMMAND
+from plasmacloud.backup.schedule import Schedule
+from plasmacloud.base.errors import ConfigError, StorageError
+from support.memory_store import MemoryClient, asynchronous
+
+
+class Noise:
+    """A source whose data is new in every backup. It stands in for the store too."""
+
+    def __init__(self, below="", size_bytes=100):
+        self.kind, self.below, self._size_bytes = "vm" if below else "store", below, size_bytes
+
+    async def save_chunks(self, client, writer):
+        file = StoredFile(self._size_bytes, await writer.add(0, os.urandom(self._size_bytes)))
+        return await writer.finish(Manifest(source=self.below), {"": file})
+
+    async def try_use(self, client, reader):
+        pass
+
+
+class Vm:
+    def __init__(self, folder):
+        self.client, self.place = MemoryClient(), FolderDestination(folder)
+
+    async def back_up(self, keep=9):
+        return await take_backup(self.client, self.place, Noise("vms/a"), machine="n1", key=None, trial=True, keep=keep)
+
+    async def prune(self):
+        return await prune_source(self.client, self.place, {BY_COMMAND: 1})
+
+
+@pytest.fixture
+def vm(tmp_path):
+    return Vm(tmp_path)
+
+
+@asynchronous
+async def test_held_backup_survives_backups_and_prunes_until_it_is_released(vm):
+    old = await vm.back_up()
+    await hold_backup(vm.client, vm.place, old, "audit", 0)
+    await vm.back_up(keep=1)
+    newest = await vm.back_up(keep=1)
+    async with holding(vm.client, vm.place, old, "fetch"):
+        pass
+    assert await vm.prune() == 0
+    assert await vm.place.backups() == [newest, old]
+    await release_backup(vm.client, old)
+    assert await vm.prune() == 1
+
+
+@asynchronous
+async def test_hold_ends_with_its_time_or_with_its_key(vm):
+    first, second, _ = [await vm.back_up() for _ in range(3)]
+    await vm.client.txn(Hold(holder="x", until_ns=time.time_ns() - 1).stored_for(first))
+    await vm.client.txn(Hold(holder="x", while_key="/work").stored_for(second))
+    await vm.client.put("/work")
+    assert await vm.prune() == 1
+    await vm.client.delete("/work")
+    assert await vm.prune() == 1
+    assert not (await vm.client.get(holds._HOLDS, prefix=True)).kvs
+
+
+@pytest.mark.parametrize(("error", "stays"), [(StorageError("cut off"), True), (ConfigError("refused"), False)])
+@asynchronous
+async def test_interrupted_restore_keeps_its_hold_until_it_is_repeated(vm, error, stays):
+    backup = await vm.back_up()
+    with pytest.raises(type(error)):
+        async with holding(vm.client, vm.place, backup, "restore of a", resumable=True):
+            raise error
+    assert bool(await read_holds(vm.client)) == stays
+    async with holding(vm.client, vm.place, backup, "restore of a", resumable=True):
+        pass
+    assert not await read_holds(vm.client)
+
+
+@asynchronous
+async def test_hold_that_comes_too_late_for_a_prune_is_refused(vm):
+    old = await vm.back_up()
+    async with holds.unheld(vm.client, [old]) as expired:
+        late = asyncio.create_task(hold_backup(vm.client, vm.place, old, "", 0))
+        assert not (await asyncio.wait([late], timeout=0.1))[0]
+        await vm.place.remove(*expired)
+    with pytest.raises(StorageError, match="has just been pruned"):
+        await late
+    assert not await read_holds(vm.client)
+
+
+@asynchronous
+async def test_lower_keep_frees_a_full_destination_within_one_run(tmp_path, monkeypatch):
+    async def subjects(_client):
+        return [Noise("vms/small"), Noise("vms/large", 100_000)]
+
+    async def run(keep):
+        place = FolderDestination(tmp_path)
+        schedule = Schedule(place=lambda: place, subjects=subjects, machine="n1", key=None, keep={"last": keep})
+        return await schedule.take_due(client, lambda *_: None)
+
+    async def write(self, name, data, write=blobs.FolderBlobs.write):
+        if sum(file.stat().st_size for file in tmp_path.rglob("*") if file.is_file()) + len(data) > 250_000:
+            raise StorageError(os.strerror(errno.ENOSPC))
+        await write(self, name, data)
+
+    client = MemoryClient()
+    monkeypatch.setattr("plasmacloud.backup.schedule.StoreSource", Noise)
+    assert [await run(9) for _ in range(3)] == [[]] * 3
+    monkeypatch.setattr(blobs.FolderBlobs, "write", write)
+    assert len(await run(9)) == 3
+    assert len(await FolderDestination(tmp_path / "vms/large").backups()) == 3
+    assert await run(1) == []
