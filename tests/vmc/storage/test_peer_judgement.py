@@ -12,9 +12,9 @@ from plasmacloud.vmc.model.failover_settings import FailoverSettings, Suspension
 from plasmacloud.vmc.model.inventory import Host, Inventory
 from plasmacloud.vmc.model.records import ConfirmedDeath, Copies, DiskServer, Drain, HostRecord, Owner, Phase
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
-from plasmacloud.vmc.storage.builtin.decisions.state import PoolView, ReplicaState
+from plasmacloud.vmc.storage.builtin.decisions.state import PoolView, Remedy, ReplicaState
 from plasmacloud.vmc.storage.builtin.peers.disk_peers import DiskPeers
-from plasmacloud.vmc.storage.builtin.peers.peers import Peers, Remedy
+from plasmacloud.vmc.storage.builtin.peers.peers import Peers
 from plasmacloud.vmc.storage.builtin.replication.hangs import LOCAL, HangDetector
 from plasmacloud.vmc.storage.shared.disks import membership
 from plasmacloud.vmc.storage.shared.nbd.packet_loss import LossMeter, Segments

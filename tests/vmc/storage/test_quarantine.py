@@ -5,7 +5,6 @@ import contextlib
 from unittest.mock import AsyncMock
 
 import pytest
-from msgspec.structs import replace
 from virtual_cloud import COPIES_KEY, UUID, VirtualCloud, edit
 
 from plasmacloud.vmc.model.records import DiskServer
@@ -41,7 +40,7 @@ async def test_a_server_keeps_a_replica_that_was_replaced_in_its_absence_until_t
     monkeypatch.setattr(workers, "spawn", lambda job: job())
     monkeypatch.setattr(f"{Quarantine.__module__}.QUARANTINE_S", quarantine_s)
     monkeypatch.setattr(DiskHealth, "run", AsyncMock())  # A full drive would end the quarantine.
-    monkeypatch.setattr(PeerMonitor, "survey", lambda _, view, **__: replace(view, linked=frozenset("ab")))
+    monkeypatch.setattr(PeerMonitor, "survey", lambda _, view, **__: view.with_peers("ab", answers=True))
     monkeypatch.setattr(PeerMonitor, "for_disk", lambda _, _vm, _disk, _replica, view, _placement: view)
     cloud = VirtualCloud(edit(COPIES_KEY, epoch=3, holders=["a", "b", "x"], store_id=1))
     with contextlib.closing(PoolDirectory(tmp_path)) as directory:

@@ -4,6 +4,7 @@ from itertools import combinations, permutations
 
 import pytest
 from msgspec.structs import replace
+from pool_views import amended
 
 from plasmacloud.vmc.controller import next_step as controller
 from plasmacloud.vmc.model import inventory
@@ -257,7 +258,7 @@ def test_a_wait_that_began_under_the_former_store_id_continues_although_the_old_
 @pytest.mark.parametrize("chosen", ["s1", "s2"])
 def test_the_operator_chooses_between_diverged_replicas(chosen):
     other = replace(BACKUP, server="s2", epoch=20, history=(*BACKUP.history, ("c", 20)), store_id=2)
-    online = replace(SERVER, alive={"s2": "b:1"}, linked=frozenset({"s2"}), wanted=1, may_discard=True)
+    online = amended(SERVER, alive={"s2": "b:1"}, linked=frozenset({"s2"}), wanted=1, may_discard=True)
     vm, step = settle(other, LATER, server=online)
     assert (step, list(vm.copies.diverged)) == (None, ["s1"])
     with pytest.raises(VmError, match="choose the server"):
@@ -270,7 +271,7 @@ def test_the_operator_chooses_between_diverged_replicas(chosen):
 @pytest.mark.parametrize("newer", [(("", 0), ("a", 9)), LATER.history])
 def test_a_newer_replica_that_returns_after_a_promotion_is_kept_until_the_operator_releases_it(newer):
     lost = replace(LATER, server="s2", holders=("s1", "s2"), history=newer, store_id=2)
-    back = replace(SERVER, name="s2", alive={"s1": "a:1"}, linked=frozenset({"s1"}), wanted=1, may_discard=True)
+    back = amended(SERVER, name="s2", alive={"s1": "a:1"}, linked=frozenset({"s1"}), wanted=1, may_discard=True)
     _, promoted = plan_promotion(lost, ["s1"], "", is_unusable=False)
     assert settle(promoted, lost, server=back)[1] is None, "it returns before the promotion is accepted"
     vm, step = settle(promoted, BACKUP, was_secondary=True)
@@ -288,7 +289,7 @@ def test_a_primary_that_lost_power_hands_over_only_to_a_secondary_that_did_not()
     peer = frozenset({"s2"})
 
     def next_primary(lost_generation=3, **changes):
-        server = replace(replace(SERVER, alive={"s2": "b:1"}, linked=peer, kept_power=peer), **changes)
+        server = amended(amended(SERVER, alive={"s2": "b:1"}, linked=peer, kept_power=peer), **changes)
         disk = DiskState(exists=True, generation=3, lost_generation=lost_generation)
         step = next_step(Vm(name="web", spec=SPEC, owner=OWNER, copies=copies), disk, replica, server)
         return step and step.copies.server
@@ -381,7 +382,7 @@ def test_the_largest_metadata_fits_in_one_sector(tmp_path):
 @pytest.mark.parametrize("owner", [OWNER, replace(OWNER, phase=Phase.STOPPED, host="")])
 def test_a_primary_with_the_writes_of_an_isolated_guest_drops_its_secondary_and_marks_the_history(owner):
     stored = replace(BACKUP, replica="s2", in_sync=True, holders=("s1", "s2"), store_id=SERVER.store_id)
-    server = replace(SERVER, alive={"s2": "b:1"}, linked=frozenset({"s2"}))
+    server = amended(SERVER, alive={"s2": "b:1"}, linked=frozenset({"s2"}))
     state = {"shared": True, "term": stored.term, "fresh": {"s2": stored.epoch}}
     assert settle(stored, stored, owner=owner, server=server, **state)[0].copies.synced == ("s2",)
     vm, step = settle(stored, stored, owner=owner, server=server, ahead=True, **state)

@@ -2,6 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
+from pool_views import amended
 
 from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec, Volume
 from plasmacloud.vmc.model.site_roles import JOURNAL, Role, SiteLink
@@ -45,14 +46,14 @@ def after_history(vm, disk, replica, server):
 def step(
     copies: Copies | None, copy: ReplicaState, *, vm: Vm | None = None, disk: DiskState = DISK, **view: object
 ) -> Step:
-    server = PoolView(**{"name": ME, "pool": "default", "address": "b:1", **view})  # type: ignore[arg-type]
+    server = amended(PoolView(name=ME, pool="default", address="b:1"), **view)
     found = after_history(replace(vm or Vm(name="web", spec=SPEC, owner=OWNER), copies=copies), disk, copy, server)
     assert found is not None
     return found
 
 
 def nothing(copies: Copies | None, copy: ReplicaState, *, disk: DiskState = DISK, **view: object) -> bool:
-    server = PoolView(**{"name": ME, "pool": "default", "address": "b:1", **view})  # type: ignore[arg-type]
+    server = amended(PoolView(name=ME, pool="default", address="b:1"), **view)
     vm = Vm(name="web", spec=SPEC, owner=OWNER, copies=copies)
     return after_history(vm, disk, copy, server) is None
 
@@ -197,7 +198,7 @@ def serving(copies, copy, **view):
     view = {"alive": {OTHER: "a:1", "s3": "c:1"}, "linked": frozenset({OTHER, "s3"}), **view}
     vm = Vm(name="web", spec=SPEC, owner=OWNER, export=export, copies=copies)
     disk = replace(DISK, open=frozenset({3}))
-    return after_history(vm, disk, copy, PoolView(name=ME, pool="default", address="b:1", **view))
+    return after_history(vm, disk, copy, amended(PoolView(name=ME, pool="default", address="b:1"), **view))
 
 
 def test_a_primary_waits_out_an_interruption_and_then_reconnects():

@@ -26,6 +26,7 @@ from plasmacloud.vmc.model.records import (
 from plasmacloud.vmc.model.store_identity import ROLLBACK_MARK
 from plasmacloud.vmc.storage.builtin.decisions.state import Commit
 from plasmacloud.vmc.storage.builtin.server import grant_server
+from plasmacloud.vmc.storage.builtin.server.record_writer import RecordWriter
 from plasmacloud.vmc.storage.builtin.server.registration import Registration
 from plasmacloud.vmc.storage.builtin.server.server import PoolServer
 from plasmacloud.vmc.storage.builtin.settings import PoolSettings
@@ -51,7 +52,7 @@ class Server(PoolServer):
         cluster.put(COPIES + DISK, Copies(vm="web", uuid=UUID, pool="default", epoch=1, server="a"))
         cluster.store.put(ROLLBACK_MARK, b"1")
         self.store, self._server, self._records = cluster.store, "b", RecordView(self, grants and grants.before_write)
-        self.store.transactions, self.timeline = 0, Timeline()
+        self.store.transactions, self.timeline, self._writer = 0, Timeline(), RecordWriter("b", self._records)
         self.disk = SimpleNamespace(name=DISK, incarnation="1", confirm=AsyncMock(return_value=True), run=AsyncMock())
         self.rewrite(EXPORTS + "web")
 

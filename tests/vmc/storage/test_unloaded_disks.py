@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
+from pool_views import amended
 
 from plasmacloud.client import Client
 from plasmacloud.vmc.model.records import COPIES, Copies, encode_record
@@ -23,7 +24,7 @@ from plasmacloud.vmc.storage.builtin.server.serials import SERIALS, Serials
 from support.wait import DEADLINE_S
 
 WEB = Copies(vm="web", uuid="01234567", pool="p", epoch=2, server="a", replica="b", in_sync=True, holders=("a", "b"))
-VIEW = PoolView(name="a", pool="p", address="a:1", alive={"a": "a:1", "b": "b:1"}, store_id=1)
+VIEW = amended(PoolView(name="a", pool="p", address="a:1", store_id=1), alive={"b": "b:1"})
 
 
 def test_the_wait_for_a_disk_that_never_loads_ends(monkeypatch):
@@ -52,7 +53,7 @@ def test_an_unloaded_primary_is_handed_to_its_secondary():
     ],
 )
 def test_the_handover_needs_a_trusted_record_and_a_healthy_secondary(record, view):
-    assert hand_over_unloaded(replace(WEB, **record), replace(VIEW, **view)) is None
+    assert hand_over_unloaded(replace(WEB, **record), amended(VIEW, **view)) is None
 
 
 @pytest.mark.parametrize(("serial", "is_distrusted"), [(6, True), (7, False)])

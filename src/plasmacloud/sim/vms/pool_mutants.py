@@ -10,6 +10,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     MirrorView,
     OpenIncoming,
     PoolView,
+    Remedy,
     ReplicaState,
     Step,
     StepDown,
@@ -33,7 +34,7 @@ def serves_before_it_closes_the_incoming_way(
 
 
 def takes_an_unfinished_copy(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
-    if vm.copies is not None and vm.copies.joining and vm.copies.server not in (server.name, *server.alive):
+    if vm.copies is not None and vm.copies.joining and vm.copies.server not in (server.name, *server.peers):
         vm = replace(vm, copies=membership.with_joining_in_sync(vm.copies))
     return next_step(vm, disk, replica, server)
 
@@ -128,13 +129,13 @@ def reconnects_under_its_guest(vm: Vm, disk: DiskState, replica: ReplicaState, s
 
 
 def opens_during_an_interruption(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
-    if server.interrupted:
+    if any(peer.remedy is Remedy.WAIT for peer in server.peers.values()):
         replica = _mistaking(replica, MirrorState.BROKEN, MirrorState.COPYING)
     return next_step(vm, disk, replica, server)
 
 
 def yields_to_an_unfinished_copy(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
-    if server.poorly_connected and vm.copies is not None and vm.copies.joining:
+    if server.peer(server.name).well_connected is False and vm.copies is not None and vm.copies.joining:
         vm = replace(vm, copies=membership.with_joining_in_sync(vm.copies))
     return next_step(vm, disk, replica, server)
 

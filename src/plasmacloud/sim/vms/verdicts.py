@@ -15,7 +15,7 @@ from plasmacloud.sim.vms import replication, volume_tasks
 from plasmacloud.sim.vms.replication import NAMES, Decide, World
 from plasmacloud.sim.vms.volume_tasks import missing_at_rest
 from plasmacloud.vmc.model.records import Copies
-from plasmacloud.vmc.storage.builtin.decisions.state import Commit, MirrorState, PoolView, ReplicaState, Step
+from plasmacloud.vmc.storage.builtin.decisions.state import Commit, MirrorState, PoolView, Remedy, ReplicaState, Step
 from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
 from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Vm
 
@@ -42,26 +42,21 @@ class Verdict(Enum):
 
 
 def _inputs(copies: Copies, replica: ReplicaState, view: PoolView) -> dict[Verdict, dict[str, Any]]:
-    """Return the fields of `PoolView` and `ReplicaState` that each verdict changes."""
-    itself, peer = frozenset({view.name}), frozenset(sorted(view.alive)[:1])
+    """Return the fields of `PoolView` and `ReplicaState` that each verdict changes, and the servers for `Peer` ones."""
+    itself, alive = (view.name,), tuple(name for name, it in view.peers.items() if it.address)
+    linked, peer = tuple(name for name in alive if view.peers[name].answers), frozenset(alive[:1])
     dropped = frozenset(copies.holders) - {copies.joining, *copies.complete}
     return {
-        Verdict.INTERRUPTED: {"interrupted": frozenset(replica.mirrors)},
-        Verdict.RECONNECTABLE: {"reconnectable": view.linked, "kept_power": view.linked},
-        Verdict.POORLY_CONNECTED: {"poorly_connected": itself, "well_connected": frozenset(view.alive)},
-        Verdict.UNREACHABLE: {"host_reaches": dict.fromkeys(view.alive, True) | {view.name: False}},
-        Verdict.RETURNED: {"outdated": dropped},
-        Verdict.FAILING: {"failing": view.failing | itself},
-        Verdict.PEER_FAILING: {"failing": view.failing | peer},
+        Verdict.INTERRUPTED: {"remedy": [(replica.mirrors, Remedy.WAIT)]},
+        Verdict.RECONNECTABLE: {"remedy": [(linked, Remedy.RECONNECT)], "kept_power": [(linked, True)]},
+        Verdict.POORLY_CONNECTED: {"well_connected": [(alive, True), (itself, False)]},
+        Verdict.UNREACHABLE: {"host_reaches": [(alive, True), (itself, False)]},
+        Verdict.RETURNED: {"outdated": [(dropped, True)]},
+        Verdict.FAILING: {"failing": [(itself, True)]},
+        Verdict.PEER_FAILING: {"failing": [(peer, True)]},
         Verdict.HOLDING: {"holds": True},
-        Verdict.STARTING: {
-            "starting": True,
-            "settled": False,
-            "leads": False,
-            "unprobed": peer,
-            "linked": view.linked - peer,
-        },
-        Verdict.PATIENT: {"excused": frozenset(NAMES) - itself - set(view.alive), "expected": dropped},
+        Verdict.STARTING: {"starting": True, "settled": False, "leads": False, "answers": [(peer, None)]},
+        Verdict.PATIENT: {"excused": [({*NAMES} - {*itself, *alive}, True)], "expected": [(dropped, True)]},
         Verdict.BUSY: {"copying": True, "may_move": False, "may_discard": False},
         Verdict.GUEST_ACTIVE: {"guest_is_idle": False},
         Verdict.STEP_FAILED: {"pausing": True},
@@ -81,10 +76,16 @@ class _Convinced:
     def __call__(self, vm: Vm, disk: DiskState, replica: ReplicaState, view: PoolView) -> Step | None:
         assert vm.copies is not None
         for verdict in self.verdicts:
-            changes = _inputs(vm.copies, replica, view)[verdict]
-            replica = replace(replica, **{name: it for name, it in changes.items() if hasattr(replica, name)})
-            view = replace(view, **{name: it for name, it in changes.items() if not hasattr(replica, name)})
-        if view.kept_power and not disk.open:  # The model has the handover after a power cut, but no guest restart.
+            for field, value in _inputs(vm.copies, replica, view)[verdict].items():
+                if hasattr(replica, field):
+                    replica = replace(replica, **{field: value})
+                elif hasattr(view, field):
+                    view = replace(view, **{field: value})
+                else:
+                    for names, fact in value:
+                        view = view.with_peers(names, **{field: fact})
+        # The model has the handover after a power cut, but no guest restart.
+        if Verdict.RECONNECTABLE in self.verdicts and not disk.open:
             step = self.decide(vm, replace(disk, lost_generation=disk.generation), replica, view)
             if isinstance(step, Commit):
                 return step

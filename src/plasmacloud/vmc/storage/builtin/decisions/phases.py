@@ -107,7 +107,7 @@ def assess(vm: Vm, owner: Owner, copies: Copies, disk: DiskState, replica: Repli
         health = Health.UNUSABLE if ROOT in replica.sizes else Health.ABSENT
     elif replica.failed or _is_behind(role, vm, copies, disk, replica, server.name):
         health = Health.FAILED
-    elif server.name in server.failing or (is_primary and replica.ailing):  # A primary drops an ailing secondary.
+    elif server.peer(server.name).failing or (is_primary and replica.ailing):  # A primary drops an ailing secondary.
         health = Health.AILING
     else:
         health = Health.HEALTHY

@@ -16,6 +16,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     Detach,
     MirrorState,
     PoolView,
+    Remedy,
     ReplicaState,
     Share,
     Step,
@@ -46,7 +47,8 @@ def serve(now: Situation) -> Step | None:
         return step
     if broken := replica.mirrors_in(MirrorState.BROKEN):
         # No export may open now: a mirror that broke before it had linked a volume would not hold that volume's writes.
-        return None if broken & server.interrupted else StepDown(now.disk.open, reconnects=True)
+        is_interrupted = any(server.peer(name).remedy is Remedy.WAIT for name in broken)
+        return None if is_interrupted else StepDown(now.disk.open, reconnects=True)
     if now.disk.exists and now.vm.published_generation > now.disk.generation:
         # The previous primary has fenced all lower generations. A report of a problem would erase that proof.
         return None if now.disk.problem else Note(now.vm.published_generation)
@@ -162,7 +164,7 @@ def _admit_guest(now: Situation, opening: Step | None, move: Commit | None) -> S
     copies, replica, server = now.copies, now.replica, now.server
     for name in membership.secondaries(copies):
         if name not in replica.mirrors:
-            return Attach(copies.link_epoch(name), name, server.alive[name], name in copies.synced)
+            return Attach(copies.link_epoch(name), name, server.peer(name).address, name in copies.synced)
     if replica.mirrors_in(MirrorState.CONNECTING).intersection(copies.synced):
         return None
     spec, has_run = with_journal(_live_spec(now.vm), copies, replica, server.store_id), _guest_has_run(now)
@@ -191,7 +193,7 @@ def _awaits_secondaries(now: Situation) -> bool:
     Once dropped, those secondaries could neither take over nor repair damage on this server: a resync would overwrite
     them.
     """
-    if now.disk.open or now.server.linked.issuperset(now.copies.synced):
+    if now.disk.open or all(now.server.peer(name).answers for name in now.copies.synced):
         return False
     return (now.server.starting and now.replica.term != now.copies.term) or (now.server.holds and not now.owner.host)
 
@@ -201,7 +203,7 @@ def _with_lost_writes(now: Situation) -> list[str]:
     server, is_current = now.server, now.disk.generation <= now.owner.generation == now.disk.lost_generation
     if not (is_current and now.owner.host and now.replica.shared) or now.replica.mirrors or server.holds:
         return []
-    return [name for name in now.copies.synced if name in (server.kept_power & server.linked) - server.failing]
+    return [name for name in now.copies.synced if server.peer(name).kept_power and server.peer(name).is_healthy]
 
 
 def _report_progress(now: Situation) -> Step | None:
@@ -244,9 +246,8 @@ def _hand_over(now: Situation) -> Commit | None:
     """
     if now.health is Health.HEALTHY:
         return None
-    copies, server = now.copies, now.server
-    working = server.linked - server.failing - now.replica.mirrors_in(MirrorState.BROKEN)
-    healthy = [name for name in copies.synced if name in working]
+    copies, server, broken = now.copies, now.server, now.replica.mirrors_in(MirrorState.BROKEN)
+    healthy = [name for name in copies.synced if server.peer(name).is_healthy and name not in broken]
     for name in _best_first(healthy if healthy or now.health is Health.AILING else list(copies.synced), server):
         handed = membership.handed_to(copies, name)
         return Commit(replace(handed, before=copies.before) if now.role is Role.SUCCESSOR else handed, takes_over=True)
@@ -262,7 +263,7 @@ def hand_over_unloaded(copies: Copies, server: PoolView) -> Commit | None:
     if copies.server != server.name or is_restored or server.holds:
         return None
     pinned = replace(copies, history=copies.known_history)
-    healthy = [name for name in copies.synced if name in server.alive and name not in server.failing]
+    healthy = [name for name in copies.synced if server.peer(name).address and not server.peer(name).failing]
     return Commit(membership.handed_to(pinned, healthy[0]), takes_over=True) if healthy else None
 
 
@@ -271,18 +272,15 @@ def _yield_to_better_connected(copies: Copies, replica: ReplicaState, server: Po
 
     The mirror may be broken: its secondary has every acknowledged write for as long as the record calls it in sync.
     """
-    if server.name in server.poorly_connected:
-        better = server.well_connected
-    elif server.host_reaches.get(server.name) is False:
-        better = frozenset(name for name, reaches in server.host_reaches.items() if reaches) - server.poorly_connected
-    else:
+    itself, broken = server.peer(server.name), replica.mirrors_in(MirrorState.BROKEN)
+    if False not in (itself.well_connected, itself.host_reaches) or replica.term != copies.term or server.holds:
         return None
-    if replica.term != copies.term or server.holds:
-        return None
-    broken = replica.mirrors_in(MirrorState.BROKEN)
-    unfit = server.failing | (server.linked & broken) - server.reconnectable  # The network is not their problem.
-    for name in sorted(copies.synced, key=lambda name: not server.host_reaches.get(name, True)):
-        if name in better and name in server.alive and name not in unfit:
+    for name in sorted(copies.synced, key=lambda name: server.peer(name).host_reaches is False):
+        peer = server.peer(name)
+        is_reached = peer.host_reaches and peer.well_connected is not False
+        is_better = peer.well_connected if itself.well_connected is False else is_reached
+        has_own_fault = peer.answers and name in broken and peer.remedy is not Remedy.RECONNECT
+        if is_better and peer.address and not (peer.failing or has_own_fault):
             return Commit(membership.handed_to(copies, name), takes_over=True)
     return None
 
@@ -313,12 +311,11 @@ def _settle_mirrors(now: Situation) -> Step | None:
     epochs = {name: copies.link_epoch(name) for name in membership.secondaries(copies)}
 
     def is_kept(name: str) -> bool:
-        mirror = replica.mirrors.get(name)
+        mirror, peer = replica.mirrors.get(name), server.peer(name)
         if mirror is not None and mirror.epoch == epochs[name]:
-            may_reconnect = name in server.reconnectable and not replica.task
-            may_recover = name in copies.synced and (name in server.interrupted or may_reconnect)
-            return mirror.state is not MirrorState.BROKEN or may_recover
-        return name in server.alive and replica.fresh.get(name) == epochs[name]
+            may_recover = peer.remedy is Remedy.WAIT or (peer.remedy is Remedy.RECONNECT and not replica.task)
+            return mirror.state is not MirrorState.BROKEN or (may_recover and name in copies.synced)
+        return bool(peer.address) and replica.fresh.get(name) == epochs[name]
 
     if lost := [name for name in epochs if not is_kept(name)]:
         return Commit(membership.without(copies, lost))
@@ -340,10 +337,11 @@ def _replicate(copies: Copies, replica: ReplicaState, server: PoolView) -> Step 
 
 def _add_best(copies: Copies, replica: ReplicaState, server: PoolView) -> Commit | None:
     """Begin a resync for a disk that lacks a replica. A full copy is the last resort."""
-    may_rebuild = len({*copies.complete, *server.expected}) < server.wanted
-    for name in sorted(server.order, key=lambda name: (name not in server.outdated, name in server.poorly_connected)):
-        if name not in copies.complete and (may_rebuild or name in server.outdated | server.expected):
-            if name in server.unprobed:
+    may_rebuild = len({*copies.complete, *(name for name, it in server.peers.items() if it.expected)}) < server.wanted
+    peers = {name: server.peer(name) for name in server.order if name not in copies.complete}
+    for name, peer in sorted(peers.items(), key=lambda each: (not each[1].outdated, each[1].well_connected is False)):
+        if may_rebuild or peer.outdated or peer.expected:
+            if peer.answers is None:
                 return None  # Otherwise the fastest probe would decide the placement.
             if step := _add(name, copies, replica, server):
                 return step
@@ -352,8 +350,9 @@ def _add_best(copies: Copies, replica: ReplicaState, server: PoolView) -> Commit
 
 def _overtake_full_copy(copies: Copies, replica: ReplicaState, server: PoolView) -> Commit | None:
     """Abandon a full copy in favour of a replica that has returned, because that restores redundancy sooner."""
-    if len(copies.complete) < server.wanted and copies.joining not in server.outdated:
-        for name in _best_first(sorted(server.outdated - server.poorly_connected), server):
+    if len(copies.complete) < server.wanted and not server.peer(copies.joining).outdated:
+        returned = (name for name, peer in server.peers.items() if peer.outdated and peer.well_connected is not False)
+        for name in _best_first(sorted(returned), server):
             # The new resync takes the place of the old one, so the limit on their number does not apply.
             if step := _add(name, copies, replica, replace(server, copying=False)):
                 return step
@@ -362,7 +361,7 @@ def _overtake_full_copy(copies: Copies, replica: ReplicaState, server: PoolView)
 
 def _add(name: str, copies: Copies, replica: ReplicaState, server: PoolView) -> Commit | None:
     """Return the commit that begins a resync to a server, or None if that server cannot join now."""
-    is_free = name in server.linked - server.failing - replica.avoided and name not in copies.complete
+    is_free = server.peer(name).is_healthy and name not in replica.avoided and name not in copies.complete
     if not is_free or name in copies.diverged or server.copying:
         return None
     if server.holds and name not in copies.holders:
@@ -385,8 +384,8 @@ def _move(copies: Copies, replica: ReplicaState, server: PoolView) -> Commit | N
     for name in best:
         if name == server.name:
             break
-        is_reachable = name in server.linked - server.poorly_connected and server.host_reaches.get(name, True)
-        if name in copies.synced and is_reachable and name not in server.failing:
+        peer = server.peer(name)
+        if name in copies.synced and peer.is_healthy and False not in (peer.well_connected, peer.host_reaches):
             return Commit(membership.handed_to(copies, name), takes_over=True)
     return None
 

@@ -1,7 +1,8 @@
 """The inputs and the results of `plasmacloud.vmc.storage.builtin.decisions.steps`."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import Enum
+from typing import Final, Self
 
 import msgspec
 
@@ -81,6 +82,36 @@ class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
         return {name for name, mirror in self.mirrors.items() if mirror.state is state}
 
 
+class Remedy(Enum):
+    """What a primary does about the broken mirror of an in-sync secondary."""
+
+    WAIT = "wait"  # Writes are held, because the fault may pass or be local.
+    RECONNECT = "reconnect"  # The mirror broke in a network interruption that has ended.
+    DROP = "drop"
+
+
+class Peer(msgspec.Struct, frozen=True, kw_only=True):
+    """What a server knows about another server of its pool, or about itself. None means that a fact is unknown."""
+
+    address: str = ""  # empty unless it is another server that holds a lease
+    answers: bool | None = False  # whether it responds to this server's probes
+    failing: bool = False  # It reports a failing drive.
+    excused: bool = False  # It has no lease, but keeps its roles for now, because the cluster has a longer lease.
+    well_connected: bool | None = None  # It has shown a working link, or else has lost all peers or has lossy links.
+    host_reaches: bool | None = None  # whether the VM's host reaches it
+    kept_power: bool = False  # It is an in-sync secondary, and no power cut has taken its unflushed writes.
+    outdated: bool = False  # Its replica was once in sync, and so needs only the changes.
+    expected: bool = False  # Its dropped replica may return soon, so that no other server gets a full copy yet.
+    remedy: Remedy = Remedy.DROP
+
+    @property
+    def is_healthy(self) -> bool:
+        return bool(self.answers) and not self.failing
+
+
+_UNKNOWN: Final = Peer()
+
+
 class PoolView(msgspec.Struct, frozen=True, kw_only=True):
     """The deciding server's own state, and its view of the pool's other servers."""
 
@@ -91,12 +122,7 @@ class PoolView(msgspec.Struct, frozen=True, kw_only=True):
     """Whether ``address`` requires TLS."""
     leads: bool = True
     """Whether this server holds the pool's record."""
-    alive: Mapping[str, str] = {}
-    """The addresses of the other servers that hold a lease, by name."""
-    linked: frozenset[str] = frozenset()
-    """The live servers that respond to this server's probes."""
-    failing: frozenset[str] = frozenset()
-    """The servers that report a failing disk. This one may be among them."""
+    peers: Mapping[str, Peer] = {}
     settled: bool = True
     """Whether this server has been up for so long that peers which started with it would have registered."""
     holds: bool = False
@@ -117,28 +143,16 @@ class PoolView(msgspec.Struct, frozen=True, kw_only=True):
     store_id: int = 0
     awaits_peers: bool = True
     """Whether this server still waits for the servers in `Copies.awaited`."""
-    unprobed: frozenset[str] = frozenset()
-    """The live servers for which no probe has ended yet."""
-    excused: frozenset[str] = frozenset()
-    """The servers without a lease that keep their roles for now, because the cluster has a longer lease."""
-    poorly_connected: frozenset[str] = frozenset()
-    """The servers that have lost all their peers, or have mostly lossy links. This one may be among them."""
-    well_connected: frozenset[str] = frozenset()
-    """The servers that have shown a working link during a network fault."""
-    interrupted: frozenset[str] = frozenset()
-    """The secondaries with a broken mirror for which writes still wait, because the fault may pass or be local."""
-    reconnectable: frozenset[str] = frozenset()
-    """The secondaries whose mirror broke in a network interruption that has ended."""
-    outdated: frozenset[str] = frozenset()
-    """The servers in ``order`` whose replica was once in sync, and so needs only the changes."""
-    expected: frozenset[str] = frozenset()
-    """The servers with a dropped replica that may return soon, so that no other server gets a full copy yet."""
-    host_reaches: Mapping[str, bool] = {}
-    """Whether the VM's host reaches each replica's server, as far as that is known."""
-    kept_power: frozenset[str] = frozenset()
-    """The in-sync secondaries whose servers report that no power cut has taken their unflushed writes."""
     starting: bool = False
     """Whether this process has only just registered. Unlike ``settled``, this is not reset by a new lease."""
+
+    def peer(self, name: str) -> Peer:
+        return self.peers.get(name, _UNKNOWN)
+
+    def with_peers(self, names: Iterable[str], **facts: object) -> Self:
+        """Return the view in which these servers have the given fields of `Peer`."""
+        changed = {name: msgspec.structs.replace(self.peer(name), **facts) for name in names}
+        return msgspec.structs.replace(self, peers={**self.peers, **changed}) if changed else self
 
 
 class Commit(msgspec.Struct, frozen=True):

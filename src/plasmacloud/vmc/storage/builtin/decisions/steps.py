@@ -147,7 +147,7 @@ def _follow(now: Situation) -> Step | None:
 
 def _leave(now: Situation) -> Step | None:
     """Leave the in-sync set. An ailing secondary has lost nothing, so it stays unless the primary is healthy."""
-    if now.health is Health.AILING and now.copies.server not in now.server.linked - now.server.failing:
+    if now.health is Health.AILING and not now.server.peer(now.copies.server).is_healthy:
         return _follow(now)
     return Commit(membership.without(now.copies, [now.server.name]))
 
@@ -165,7 +165,7 @@ def _reclaim(now: Situation) -> Commit:
 
 def is_surplus(copies: Copies, replica: ReplicaState, server: PoolView) -> bool:
     """Return whether this server holds an outdated replica of a disk that has all its replicas on live servers."""
-    is_whole = len(copies.complete) >= server.wanted and server.linked.issuperset(copies.complete)
+    is_whole = len(copies.complete) >= server.wanted and all(server.peer(name).answers for name in copies.complete)
     is_settled = not (copies.before or copies.joining or copies.forced) and copies.epoch > replica.epoch
     return server.name in copies.holders and is_whole and is_settled
 
@@ -186,7 +186,8 @@ def _remove(copies: Copies, disk: DiskState, replica: ReplicaState, server: Pool
 
 def _is_lost(copies: Copies, server: PoolView) -> bool:
     """Return whether the primary has lost its lease and has had time to register or return."""
-    return server.settled and not (server.holds or copies.server in server.alive or copies.server in server.excused)
+    primary = server.peer(copies.server)
+    return server.settled and not (server.holds or primary.address or primary.excused)
 
 
 _STEP_OF: Final[dict[Phase, Callable[[Situation], Step | None]]] = {

@@ -44,7 +44,8 @@ class DiskPeers:
             self._attempts[copies.joining] += 1
         for name in copies.complete:
             del self._attempts[name]
-        self._once_complete = (self._once_complete.intersection(copies.holders) - view.failing) | {*copies.complete}
+        kept = (name for name in self._once_complete.intersection(copies.holders) if not view.peer(name).failing)
+        self._once_complete = {*kept, *copies.complete}
         self._faulty = faulty
         self._first_failed_at = {
             name: self._first_failed_at.get(name, now)
@@ -63,9 +64,8 @@ class DiskPeers:
         for name in view.order:
             if usable < view.wanted or name in copies.holders:
                 candidates.append(name)
-                is_reachable = name in view.linked or name in view.unprobed
-                is_eligible = not (name in replica.avoided or name in view.poorly_connected)
-                usable += name in copies.complete or (is_reachable and is_eligible)
+                may_join = False not in (view.peer(name).answers, view.peer(name).well_connected)
+                usable += name in copies.complete or (may_join and name not in replica.avoided)
         return (*secondaries(copies), *candidates)
 
     def _may_be_slow(self, name: str) -> bool:

@@ -7,15 +7,15 @@ from typing import Final
 from msgspec.structs import replace
 
 from plasmacloud.client import Client
-from plasmacloud.vmc.storage.builtin.decisions.state import MirrorState, PoolView, ReplicaState
+from plasmacloud.vmc.storage.builtin.decisions.state import MirrorState, PoolView, Remedy, ReplicaState
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.builtin.peers.disk_peers import DiskPeers
-from plasmacloud.vmc.storage.builtin.peers.peers import Peers, Remedy
+from plasmacloud.vmc.storage.builtin.peers.peers import Peers
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 from plasmacloud.vmc.storage.shared.disks.steps import Vm
-from plasmacloud.vmc.storage.shared.nbd.peer_probe import PeerProbes, Response
-from plasmacloud.vmc.storage.shared.tls import PoolTls, address_of
+from plasmacloud.vmc.storage.shared.nbd.peer_probe import PeerProbes
+from plasmacloud.vmc.storage.shared.tls import PoolTls
 
 _LINGER_S: Final = 10.0
 """How long a server is still probed after it has ceased to share a disk."""
@@ -63,16 +63,7 @@ class PeerMonitor:
             for disk in self._disks.values():
                 disk.post(_forgive, name)
         self._down = down
-        poorly_connected, well_connected = peers.connectivity()
-        return replace(
-            view,
-            alive={name: address_of(peer) for name, peer in peers.alive.items()},
-            linked=peers.responding(Response.ANSWERS),
-            unprobed=peers.responding(Response.PENDING),
-            excused=peers.excused(now),
-            poorly_connected=poorly_connected,
-            well_connected=well_connected,
-        )
+        return replace(view, peers=peers.survey(now))
 
     def for_disk(
         self, vm: Vm, disk: DiskHandle, replica: ReplicaState, view: PoolView, placement: Placement
@@ -89,26 +80,19 @@ class PeerMonitor:
         host_reaches = memory.host_reaches(vm.owner.host if vm.owner else "", copies, view, peers, now)
         if copies.server != view.name:
             return view
-        remedies = {
-            name: peers.remedy(name, mirror.created_at, mirror.broken_at, now)
-            for name, mirror in disk.mirrors().items()
-            if mirror.state is MirrorState.BROKEN and name in copies.synced
-        }
-        interrupted = frozenset(name for name, remedy in remedies.items() if remedy is Remedy.WAIT)
-        for name in interrupted:
-            self.waiting.add(vm.name)
-            if name in view.linked:
-                self.probes.hurry(name)
+        for name, mirror in disk.mirrors().items():
+            if mirror.state is MirrorState.BROKEN and name in copies.synced:
+                view = view.with_peers([name], remedy=peers.remedy(name, mirror.created_at, mirror.broken_at, now))
+                if view.peer(name).remedy is Remedy.WAIT:
+                    self.waiting.add(vm.name)
+                    if view.peer(name).answers:
+                        self.probes.hurry(name)
+        for name, reaches in host_reaches.items():
+            view = view.with_peers([name], host_reaches=reaches)
         candidates = {name for name in view.order if not placement.is_drained(name)}
-        return replace(
-            view,
-            interrupted=interrupted,
-            reconnectable=frozenset(name for name, remedy in remedies.items() if remedy is Remedy.RECONNECT),
-            outdated=memory.outdated(copies, now) & candidates,
-            expected=memory.expected(peers, candidates, now),
-            host_reaches=host_reaches,
-            kept_power=peers.kept_power(disk.name, copies.synced),
-        )
+        view = view.with_peers(memory.outdated(copies, now) & candidates, outdated=True)
+        view = view.with_peers(memory.expected(peers, candidates, now), expected=True)
+        return view.with_peers(peers.kept_power(disk.name, copies.synced), kept_power=True)
 
 
 def _break_off(disk: Disk, server: str, created_at: float) -> None:

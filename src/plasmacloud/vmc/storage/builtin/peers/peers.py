@@ -5,7 +5,6 @@ resync, because every change of roles is still a commit of `decisions.steps`.
 """
 
 from collections.abc import Collection, Mapping
-from enum import Enum
 from typing import Final
 
 from plasmacloud.base.failure_timeouts import failure_timeout_s
@@ -13,6 +12,7 @@ from plasmacloud.vmc.model.failover_settings import FailoverSettings
 from plasmacloud.vmc.model.inventory import Host
 from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.model.storage_links import LinkState, StorageLinks
+from plasmacloud.vmc.storage.builtin.decisions.state import Peer, Remedy
 from plasmacloud.vmc.storage.builtin.settings import LEASE_S
 from plasmacloud.vmc.storage.shared.nbd.peer_probe import Observation, Response
 from plasmacloud.vmc.storage.shared.tls import address_of
@@ -29,14 +29,6 @@ _BACKOFF_S: Final = 10.0
 """A mirror that breaks this soon after an interruption is attributed to it, because TCP resumes late."""
 _MAINTENANCE_S: Final = 30 * 60.0
 _WITNESSES: Final = 3
-
-
-class Remedy(Enum):
-    """What a primary does about the broken mirror of an in-sync secondary."""
-
-    WAIT = "wait"
-    RECONNECT = "reconnect"
-    DROP = "drop"
 
 
 class Peers:
@@ -70,6 +62,21 @@ class Peers:
     def tolerance_s(self) -> float:
         """The length of an interruption that changes no role, beyond what the servers' own leases allow."""
         return min(self.settings.lease_s, _MAX_TOLERANCE_S) if self.settings.lease_s > LEASE_S else 0.0
+
+    def survey(self, now: float) -> dict[str, Peer]:
+        """Return what is known about each server, apart from the facts that depend on a disk."""
+        (poor, well), excused = self.connectivity(), self.excused(now)
+        answers = {Response.ANSWERS: True, Response.PENDING: None}
+        return {
+            name: Peer(
+                address=address_of(self.alive[name]) if name in self.alive else "",
+                answers=name in self.alive and answers.get(self._response(name), False),
+                failing=name in self.alive and bool(self.alive[name].problem),
+                excused=name in excused,
+                well_connected=name in well if name in well or name in poor else None,
+            )
+            for name in (self._name, *self.alive, *excused)
+        }
 
     def responding(self, *responses: Response) -> frozenset[str]:
         """Return the live servers whose probes have one of these results."""

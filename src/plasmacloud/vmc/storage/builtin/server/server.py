@@ -18,34 +18,17 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.client import Client, ClientError
-from plasmacloud.client.ops import Compare
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model.drives import DRIVE_DRAINS
 from plasmacloud.vmc.model.failover_settings import FAILOVER, failover_settings_in
 from plasmacloud.vmc.model.grants import GRANT_OPTION
 from plasmacloud.vmc.model.invariant_alerts import RETRY_REFUSED_S, raise_alert
 from plasmacloud.vmc.model.invariants import Violation
-from plasmacloud.vmc.model.records import (
-    ALIVE,
-    COPIES,
-    DEATHS,
-    EXPORTS,
-    HOSTS,
-    OWNERS,
-    VMS,
-    Copies,
-    DiskServer,
-    Export,
-)
+from plasmacloud.vmc.model.records import ALIVE, COPIES, DEATHS, EXPORTS, HOSTS, VMS, Copies, DiskServer
 from plasmacloud.vmc.model.replica_status import SERVER_REPORTS
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS
 from plasmacloud.vmc.model.storage_records import REPLICA_HOLD, STORAGE_STOPS
-from plasmacloud.vmc.model.store_identity import (
-    ROLLBACK_MARK,
-    RollbackMarker,
-    StoreIdentity,
-    mark_of,
-)
+from plasmacloud.vmc.model.store_identity import ROLLBACK_MARK, RollbackMarker, StoreIdentity, mark_of
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.builtin.decisions.primary_steps import hand_over_unloaded
 from plasmacloud.vmc.storage.builtin.decisions.state import Commit, PoolView, Step, StepDown
@@ -76,6 +59,7 @@ from plasmacloud.vmc.storage.builtin.server.placement_view import VM_PREFIXES, P
 from plasmacloud.vmc.storage.builtin.server.quarantine import Quarantine
 from plasmacloud.vmc.storage.builtin.server.rate_control import RateControl
 from plasmacloud.vmc.storage.builtin.server.rebalancer import Rebalancer
+from plasmacloud.vmc.storage.builtin.server.record_writer import RecordWriter
 from plasmacloud.vmc.storage.builtin.server.registration import Registration
 from plasmacloud.vmc.storage.builtin.server.serials import Serials
 from plasmacloud.vmc.storage.builtin.settings import PoolSettings
@@ -141,14 +125,14 @@ class PoolServer:
         self._health = DiskHealth(files.directory)
         self._guest_authorities = frozenset[str]()
         self._workers = None if spawner is None else WorkerPool(spawner, self._pool, listener, self._view_for_workers)
-        self._disk_set = self._workers or LocalDisks(self._pool, self._silent_servers)
+        self._disk_set = self._workers or LocalDisks(self._pool, lambda: self._monitor.silent())
         self.disks: Mapping[str, DiskHandle] = self._disk_set.disks
         self.stored = self._pool.stored = StoredFiles(files.directory, tls, self._linked_addresses)
         self._drives = DriveManager(self._pool, self._server, settings.drives, self._health, self.disks, self.stored)
         self._usage = UsageMeter(files.directory, self._health, files.drives, self.disks)
         self._rebalancer = Rebalancer(client, own.pool)
         self.scrubber = Scrubber(client, own, files.directory, self.disks, self.stored, settings, tls)
-        self._monitor = PeerMonitor(client, self._server, tls, self.disks, self._wake.set)
+        self._monitor: PeerMonitor = PeerMonitor(client, self._server, tls, self.disks, self._wake.set)
         self._registration = Registration(client, own, files.images, settings, self._describe)
         self._errors = ErrorThrottle("read the store")
         self.snapshots = SnapshotManager(client, own.pool, own.name, self._pool, self.disks)
@@ -160,6 +144,7 @@ class PoolServer:
         )
         self._grants = GrantServer(client, self._server, marker, self._isolated)
         self._records = RecordView(client, self._grants.before_write)
+        self._writer = RecordWriter(self._server, self._records)
         self._serials = Serials(client, self._server, self.disks, files.directory / "store-receipt")
         self._rollbacks = RollbackMarker(client)
         self._definitions = Definitions(client, self._server, self.disks, lambda: (self._watched, self._placement))
@@ -256,8 +241,7 @@ class PoolServer:
         return {name: server for name, server in servers.items() if not self._placement.is_drained(name)}
 
     def _linked_addresses(self) -> list[str]:
-        view = self._pool_view
-        return [view.alive[name] for name in (*view.linked, *view.unprobed)]
+        return [peer.address for peer in self._pool_view.peers.values() if peer.answers is not False]
 
     async def _read_term(self, disk: str) -> int | None:
         copies = decoded((await self._client.get(COPIES + disk)).first, Copies)
@@ -265,13 +249,10 @@ class PoolServer:
             return None
         return copies.term if copies.server == self._server and disk not in self._serials.unchecked else None
 
-    def _silent_servers(self) -> frozenset[str]:
-        return self._monitor.silent()
-
     def _view_for_workers(self) -> ServerView:
         drives = self._pool.files.drives.all
         return ServerView(
-            silent_servers=self._silent_servers(),
+            silent_servers=self._monitor.silent(),
             peer_addresses=frozenset(self._linked_addresses()),
             guest_authorities=self._guest_authorities,
             drives=tuple(DriveView(each.path, each.drive_class, each.folder, each.health.problem) for each in drives),
@@ -411,17 +392,16 @@ class PoolServer:
     def _survey_peers(self) -> None:
         """Update the view of the other servers."""
         assert self._records.mirror is not None
-        failing = {name for name, peer in self._monitor.peers.alive.items() if peer.problem}
         view = msgspec.structs.replace(
             self._pool_view,
             leads=self._registration.leads,
-            failing=frozenset(failing | {self._server} if self._health.problem else failing),
             holds=REPLICA_HOLD in self._watched,
             settled=self._registration.held_s >= SETTLE_S,
             starting=self._registration.age_s < SETTLE_S,
             store_id=StoreIdentity(self._records.mirror.cluster_id, mark_of(self._watched.get(ROLLBACK_MARK))).store_id,
         )
         view = self._monitor.survey(view, has_store=self._registration.held.is_set())
+        view = view.with_peers([self._server], failing=bool(self._health.problem))
         if view != self._pool_view:
             self._pool_view, self._recheck_at = view, 0.0
         if self._workers is not None:
@@ -479,9 +459,8 @@ class PoolServer:
             serves and (is_short or vm.disk in self._moving or replica.ailing or replica.failed)
         )
         view = msgspec.structs.replace(
-            view,
+            view.with_peers(self._drives.failing_servers(disk), failing=True),
             wanted=wanted,
-            failing=view.failing | self._drives.failing_servers(disk),
             order=self._placement.order(vm.name) if needs_order else (),
             may_move=vm.disk in self._moving,
             guest_is_idle=self._may_hand_over(vm, disk.name),
@@ -531,13 +510,13 @@ class PoolServer:
         if not isinstance(step, Write | Commit | AmendSpec):
             await disk.do(step, vm.owner.generation if vm.owner is not None else 0)
             return
-        seen, incarnation = self._conditions(vm, step), disk.incarnation
+        seen, incarnation = self._writer.conditions(vm, step), disk.incarnation
         if not await disk.confirm():
             return
         if isinstance(step, Write):
-            await self._write(vm, step.export, seen, began)
+            await self._writer.publish(vm, step.export, seen, began)
         elif isinstance(step, Commit):
-            await self._commit(vm, disk, step, seen, incarnation)
+            await self._writer.commit(vm, disk, step, seen, incarnation)
         else:
             await self._records.put(VMS + vm.name, step.spec, *seen)
 
@@ -567,38 +546,5 @@ class PoolServer:
             elif isinstance(step, StepDown):
                 disk.post(Disk.disconnect_hosts)
             elif isinstance(step, Commit) and self._server not in step.copies.complete and not vm.copies.deleted:
-                commit = self._commit(vm, disk, step, self._conditions(vm, step), disk.incarnation)
+                commit = self._writer.commit(vm, disk, step, self._writer.conditions(vm, step), disk.incarnation)
                 self._start(self._giving_up, name, commit)
-
-    async def _write(self, vm: Vm, export: Export, seen: list[Compare], began: float) -> None:
-        if await self._records.put(EXPORTS + vm.name, export, *seen) and export.name:
-            took_ms = round((time.perf_counter() - began) * 1000, 1)
-            log.info("opened the NBD export of a disk", export=export.name, closed=",".join(export.closed), ms=took_ms)
-
-    def _conditions(self, vm: Vm, step: Write | Commit | AmendSpec) -> list[Compare]:
-        """Return the compare-and-swap conditions of a step's write. Call this before any await after the decision."""
-        if isinstance(step, AmendSpec):
-            return [self._records.as_seen(VMS + vm.name)]
-        # The export record of a replaced primary would prove no fence. A first record must not follow a rename.
-        needs_owner = isinstance(step, Commit) and (step.takes_over or vm.copies is None)
-        keys = (f"{COPIES}{vm.disk}", ROLLBACK_MARK, *[OWNERS + vm.name] * needs_owner)
-        return [self._records.as_seen(key) for key in keys]
-
-    async def _commit(self, vm: Vm, disk: DiskHandle, step: Commit, seen: list[Compare], incarnation: str) -> None:
-        copies, before = step.copies, vm.copies
-        if not await self._records.put(COPIES + disk.name, copies if copies.holders else None, *seen):
-            return
-        fields = {"disk": disk.name, "epoch": copies.epoch}
-        if copies.server == self._server:
-            with contextlib.suppress(ConnectionError):  # The next worker begins a new term.
-                await disk.run(Disk.committed, incarnation, before, copies)
-        if self._server in copies.diverged and before is not None and self._server not in before.diverged:
-            log.error("the local replica has writes that the primary lacks; it is kept, see `plasma vm show`", **fields)
-        elif step.takes_over and copies.server == self._server:
-            log.warning("taking over as the primary of a disk", **fields, before=copies.before)
-        elif step.takes_over:
-            log.info("handing the primary role of a disk to another server", **fields, to=copies.server)
-        elif before is not None and before.joining in copies.synced:
-            log.info("the secondary replica is in sync", **fields, server=before.joining)
-        elif before is not None and not copies.deleted and (dropped := set(before.synced) - set(copies.synced)):
-            log.info("secondary replicas are no longer kept in sync", **fields, servers=",".join(sorted(dropped)))
