@@ -3,6 +3,7 @@
 import contextlib
 import hashlib
 import os
+import re
 
 import pytest
 from replica_rig import flip
@@ -15,9 +16,12 @@ from plasmacloud.flaredb.storage import blocks, checkpoints
 from plasmacloud.lightningstor.data.entry_table import EntryTable
 from plasmacloud.lightningstor.data.piece_files import SMALL_BYTES, PieceFiles
 from plasmacloud.lightningstor.data.stripes import piece_checksum
+from plasmacloud.vmc.storage.builtin.engine.change_log import ChangeLog
 from plasmacloud.vmc.storage.builtin.files.crc_file import write_record
 from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, REGION_CHUNKS
+from plasmacloud.vmc.storage.shared.nbd.wire import WRITE
 
 
 def damaged(path, length=None):
@@ -46,6 +50,38 @@ def test_a_change_log_with_a_damaged_header_knows_no_checkpoint(tmp_path):
         assert opened(tmp_path)[1].checkpoints() == []
     os.removexattr(tmp_path / "disk.raw", "user.plasma.changes")  # It names the log that has replaced this one.
     assert opened(tmp_path)[1].checkpoints()
+
+
+@pytest.mark.parametrize("is_closed", [True, False])
+def test_no_damage_to_the_stamps_of_a_change_log_hides_a_write(tmp_path, monkeypatch, is_closed):
+    monkeypatch.setattr(os, "setxattr", lambda *_: None)  # The attribute would reveal a lowered region stamp too.
+    for name in ("fsync", "fdatasync"):
+        monkeypatch.setattr(os, name, lambda _: None)
+    (path := tmp_path / "disk.changes").with_suffix(".raw").touch()
+    (data := SharedFile(path.with_suffix(".raw"))).truncate(REGION_BYTES)
+    changes = ChangeLog(path, data)
+    changes.record(7, changes.end_period(), 0, pinned=True)
+    data.truncate(100 * REGION_BYTES)  # The tables at the end of the log must move.
+    for chunk in (written := [3, 70 * REGION_CHUNKS + 5, 99 * REGION_CHUNKS]):
+        changes.record(0, changes.end_period(), 2**62, pinned=False)
+        changes.mark_batch([(WRITE, 0, chunk * CHUNK_BYTES, 1, None)])
+    if is_closed:
+        changes.close(changes.end_period(), os.fstat(data.fileno()))
+
+    def listed():
+        reopened = ChangeLog(path, data)
+        assert reopened.checkpoints() == [7]
+        return {chunk for region in reopened.regions_since(7) for chunk in reopened.chunks_since(7, region)}
+
+    original = path.read_bytes()
+    assert len(listed()) == (3 if is_closed else 2 + REGION_CHUNKS)
+    in_use = [found.start() for found in re.finditer(b"[^\0]", original) if found.start() >= 8192]
+    assert len(in_use) >= 16
+    for offset in in_use:
+        for at, damage in ((offset, bytes([original[offset] & original[offset] - 1])), (offset & ~511, bytes(512))):
+            path.write_bytes(original[:at] + damage + original[at + len(damage) :])
+            assert listed() >= {*written}
+            assert len(listed()) <= 3 * REGION_CHUNKS
 
 
 def test_a_page_of_checksums_is_ignored_if_it_is_damaged_or_belongs_to_another_log(tmp_path):

@@ -19,10 +19,6 @@ KNOWN_FAILURES: dict[str, KnownFailure] = {
     "lost-checksums-approve-damage": KnownFailure(
         ("damage-detected", "damage-repaired", "backup-restores"), "lost.crc"
     ),
-    # The stamps have no checksum, so one that a flipped bit has lowered hides a write from backups and resyncs.
-    "flipped-stamp-hides-write": KnownFailure(
-        ("backup-restores", "flushed-write-kept", "right-data", "replicas-equal"), "flipped.changes"
-    ),
     # A bad sector in the checksums of the only in-sync replica fails its reads, its writes and every resync.
     "unreadable-checksums-block-disk": KnownFailure(("disk-usable", "redundancy-returns"), "unreadable.crc"),
 }
