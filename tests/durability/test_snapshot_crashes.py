@@ -4,7 +4,7 @@ import asyncio
 import os
 import shutil
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
 import pytest
 from disk_rig import DISK, open_files
@@ -15,17 +15,12 @@ from plasmacloud.vmc.service.snapshots import copies
 from plasmacloud.vmc.storage.builtin.files import sharing_copy
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
-from plasmacloud.vmc.storage.builtin.files.image_versions import read_versions
-from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, UploadState
-from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
 from plasmacloud.vmc.storage.builtin.images.fetching import fetch_volume
 from plasmacloud.vmc.storage.builtin.integrity.stored_file import acceptance_path
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.snapshots.importing import _receive_volumes
 from plasmacloud.vmc.storage.shared.images import provisioning
-from plasmacloud.vmc.storage.shared.images.importing import receive_file
-from plasmacloud.vmc.storage.shared.images.protocol import ImportImage
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource
 
 DATA = b"data" * 256
@@ -137,25 +132,6 @@ def test_a_new_volume_has_its_content_and_its_full_size(crashes, monkeypatch, so
     crashes.verify(lambda: read_checked(files.directory.path(DISK)))
 
 
-def test_an_image_survives_with_its_version_and_stays_deleted(crashes, monkeypatch):
-    (directory := crashes.root / "images").mkdir()
-    catalog = ImageCatalog(None, "pool", directory, None)
-    monkeypatch.setattr(f"{ImageCatalog.__module__}.publish_entry", AsyncMock())
-    with crashes.recording((None, [])), catalog.draft("debian") as draft:
-        session = AsyncMock(**{"receive_part.side_effect": [DATA, b""]})
-        copy = SharingCopy(draft, 0)
-        asyncio.run(receive_file(draft, Mock(), None, ImportImage(name="debian", must_boot=False), session, copy.write))
-        copy.finish()
-        asyncio.run(catalog.add("debian", draft, ".raw", "v1", replace=False))
-        crashes.acknowledge((DATA, ["debian"]))
-        asyncio.run(catalog.delete("debian"))
-        crashes.acknowledge((None, []))
-    crashes.verify(
-        lambda: (read_checked(directory / "debian.raw"), list(read_versions(directory))),
-        accepts=lambda allowed, found: found in (*allowed, (allowed[-1][0], allowed[0][1])),  # The file changes first.
-    )
-
-
 @pytest.mark.parametrize("kind", ["raw", "qcow2"])
 def test_an_exported_volume_survives(crashes, monkeypatch, source, kind):
     monkeypatch.setattr(copies, "find_qemu", object)
@@ -218,7 +194,9 @@ def test_a_power_cut_during_the_conversion_leaves_the_old_checksums_or_the_new_o
     )
 
 
-@pytest.mark.parametrize("name", [f"snapshots/{SNAPSHOT}/root.raw", "images/own.raw"], ids=["snapshot", "image"])
+@pytest.mark.parametrize(
+    "name", [f"snapshots/{SNAPSHOT}/root.raw", "images/.stored/own.raw.1.v1/own.raw"], ids=["snapshot", "image"]
+)
 def test_a_power_cut_while_checksums_become_required_leaves_an_old_file_accepted(crashes, name):
     (path := crashes.root / name).parent.mkdir(parents=True)
     path.write_bytes(DATA)

@@ -28,6 +28,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "icmp-type-and-esp-rules": 7,
     "isolated-shutdown": 7,
     "restart-delay": 7,
+    "stored-images": 7,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

@@ -143,7 +143,7 @@ def test_disks_consoles_migration_and_failover_work_over_tls(tmp_path: Path, pki
         with running(second):
             wait_until(lambda: "2, 2 in sync" in plasma("pool", "list"), "both disks are in sync")
             assert "resync failed" not in (tmp_path / "a.log").read_text()
-            wait_until((tmp_path / "b" / "images" / "base.volume").exists, "the image follows")
+            wait_until(lambda: any(tmp_path.glob("b/images/.stored/base*/base.volume")), "the image follows")
             wait_until(lambda: any((tmp_path / "b" / "snapshots").glob("*[!w]/root.raw")), "the snapshot follows")
             plasma("vm", "stop", "clock", "--force")
             asyncio.run(rename_clock())

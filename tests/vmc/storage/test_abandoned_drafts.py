@@ -1,9 +1,7 @@
 """Unfinished files that a failing drive did not let a server delete are deleted once the drive works again."""
 
 import asyncio
-import errno
 import shutil
-from pathlib import Path
 
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client
@@ -13,10 +11,6 @@ from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from support.wait import wait_until_async
 
 DELETED, ARRIVING = "0" * 16, "1" * 16
-
-
-def fail(*_, **__):
-    raise OSError(errno.EIO, "Input/output error")
 
 
 def test_a_half_deleted_snapshot_is_removed_and_an_arriving_one_is_not(store, tmp_path, monkeypatch):
@@ -46,7 +40,7 @@ def test_the_draft_of_an_image_is_removed(store, tmp_path, monkeypatch):
             catalog = ImageCatalog(client, "drafts", tmp_path, None)
             with monkeypatch.context() as broken, catalog.draft("debian") as draft:
                 draft.touch()
-                broken.setattr(Path, "unlink", fail)
+                broken.setattr(shutil, "rmtree", lambda *_, **__: None)
             assert draft.exists()
             following = asyncio.create_task(catalog.follow())
             await wait_until_async(lambda: not draft.exists())

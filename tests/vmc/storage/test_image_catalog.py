@@ -1,145 +1,271 @@
 """A server's images follow the catalog, and no file is lost that the catalog has never known."""
 
 import asyncio
+import contextlib
+import hashlib
+import json
 import os
-from pathlib import Path
+import subprocess
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from replica_rig import DATA, flip, write_old_digests
 from virtual_cloud import VirtualCloud
 
-from plasmacloud.vmc.model.image_catalog import IMAGES, next_entry
-from plasmacloud.vmc.storage.builtin.decisions.catalog_steps import Action, LocalImage, next_action
+from plasmacloud.base.files.directory_watch import watch_directories
+from plasmacloud.vmc.model.image_catalog import IMAGES, decode_entry, next_entry
+from plasmacloud.vmc.qemu_programs import find_qemu
+from plasmacloud.vmc.storage.builtin.decisions.catalog_steps import Action, next_action
+from plasmacloud.vmc.storage.builtin.files.crc_file import crc_path
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
+from plasmacloud.vmc.storage.builtin.images import catalog as catalog_module
+from plasmacloud.vmc.storage.builtin.images import inbox
 from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
-from plasmacloud.vmc.storage.builtin.images.peers import Peers
 from plasmacloud.vmc.storage.shared.images.catalog import Content, publish_entry
+from plasmacloud.vmc.storage.shared.images.image_files import files_of, inbox_files, stored_images
 from plasmacloud.vmc.storage.shared.images.importing import receive_file
-from plasmacloud.vmc.storage.shared.images.protocol import ImageOutcomeUnknown, ImageRefused, ImportImage, ReadImage
-from plasmacloud.vmc.storage.shared.tls import PoolTls
+from plasmacloud.vmc.storage.shared.images.protocol import BadBlock, ImageRefused, ImportImage, ReadImage
 from support.virtual_time import in_virtual_time, running
+from support.wait import wait_until_async
 
 FIRST = next_entry(None, "v1", "a.raw")
 SECOND = next_entry(FIRST, "v2", "a.raw")
 DELETED = next_entry(SECOND, "", "")
-OLD = LocalImage(version="v1", agreed="v1")
-NEW = LocalImage(version="v2", agreed="v2")
+KEY = IMAGES + "default/debian"
 
 
 @pytest.mark.parametrize(
-    ("case", "local", "entry", "action"),
+    ("case", "whole", "damaged", "entry", "action", "versions"),
     [
-        ("a new server", None, SECOND, Action.FETCH),
-        ("a new server and a deleted image", None, DELETED, Action.NONE),
-        ("up to date", NEW, SECOND, Action.NONE),
-        ("offline during a replacement", OLD, SECOND, Action.FETCH),
-        ("offline during a replacement and a deletion", OLD, DELETED, Action.DELETE),
-        ("offline during a deletion and a new import", OLD, next_entry(DELETED, "v3", "a.raw"), Action.FETCH),
-        ("the first upgraded server", LocalImage(version="v1"), None, Action.PUBLISH),
-        ("the second upgraded server", LocalImage(version="v1"), FIRST, Action.AGREE),
-        ("another file copied in by hand", LocalImage(version="x"), FIRST, Action.CONFLICT),
-        ("copied in again after a deletion", LocalImage(version="v1"), DELETED, Action.PUBLISH),
-        ("overwritten by hand", LocalImage(version="x", agreed="v1"), FIRST, Action.PUBLISH),
-        ("an empty store", NEW, None, Action.PUBLISH),
-        ("a store restored to an earlier version", NEW, FIRST, Action.PUBLISH),
-        ("a store restored to an earlier deletion", NEW, next_entry(FIRST, "", ""), Action.PUBLISH),
+        ("a new server", [], [], SECOND, Action.FETCH, ["v2"]),
+        ("a new server and a deleted image", [], [], DELETED, Action.NONE, []),
+        ("up to date", ["v2"], [], SECOND, Action.NONE, []),
+        ("a truncated file", [], ["v2"], SECOND, Action.FETCH, ["v2"]),
+        ("offline during a replacement", ["v1"], [], SECOND, Action.FETCH, ["v2"]),
+        ("an interrupted replacement", ["v1", "v2"], [], SECOND, Action.DELETE, ["v1"]),
+        ("offline during a replacement and a deletion", ["v1"], [], DELETED, Action.DELETE, ["v1"]),
+        ("a truncated file of a deleted image", [], ["v1"], DELETED, Action.DELETE, ["v1"]),
+        ("offline during a new import", ["v1"], [], next_entry(DELETED, "v3", "a.raw"), Action.FETCH, ["v3"]),
+        ("an empty store", ["v2"], [], None, Action.PUBLISH, ["v2"]),
+        ("an empty store and a truncated file", [], ["v2"], None, Action.NONE, []),
+        ("a store restored to an earlier version", ["v2"], [], FIRST, Action.PUBLISH, ["v2"]),
+        ("a store restored to a deletion", ["v2"], [], next_entry(FIRST, "", ""), Action.PUBLISH, ["v2"]),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_the_next_action_follows_from_the_local_file_and_the_catalog_entry(case, local, entry, action):
-    assert next_action(local, entry) is action, case
+def test_the_next_action_follows_from_the_versions_and_the_entry(case, whole, damaged, entry, action, versions):
+    chosen, subjects = next_action(whole, damaged, entry)
+    assert (chosen, list(subjects)) == (action, versions), case
 
 
-def fill(draft, text):
-    (copy := SharingCopy(draft, 0)).write(0, text.encode())
+def fill(draft, data):
+    (copy := SharingCopy(draft, 0)).write(0, data)
     copy.finish()
 
 
 async def add(catalog, version, *, replace=True):
     with catalog.draft("debian") as draft:
-        fill(draft, version)
+        fill(draft, version.encode())
         await catalog.add("debian", draft, ".raw", version, replace=replace)
 
 
 @pytest.fixture
-def images(tmp_path):
+def images(tmp_path, monkeypatch):
+    monkeypatch.setattr(inbox, "_SETTLED_S", 0)
+    monkeypatch.setattr(catalog_module, "allows", AsyncMock(return_value=True))
     (directory := tmp_path / "images").mkdir()
     return directory
 
 
-async def catalog_with_checksums(images):
-    catalog = ImageCatalog(VirtualCloud(), "default", images, None)
-    catalog.verifier.require_checksums()
-    await add(catalog, "first")
-    return catalog
+def new_catalog(images, cloud=None):
+    async def fetch(copy):
+        await copy(None)
+
+    return ImageCatalog(cloud or VirtualCloud(), "default", images, Mock(fetch=fetch))
 
 
-@pytest.mark.parametrize("file", ["debian.raw", "debian.img"])
-@in_virtual_time
-async def test_an_image_that_is_taken_away_and_put_back_keeps_its_checksums(images, file):
-    catalog = await catalog_with_checksums(images)
-    away = (images / "debian.raw").rename(images.parent / "away")
-    catalog._delete_unused_checksums()
-    away.rename(images / file)
-    catalog._delete_unused_checksums()
-    assert catalog.verifier.read(images / file, 0, 5) == b"first"
-    await catalog.delete("debian")
-    catalog._delete_unused_checksums()
-    assert not list(images.parent.glob("image-checksums/*"))
+async def settle(catalog):
+    """Follow the catalog, and return whether that has come to an end."""
+    for _ in range(4):
+        if await catalog._follow_all({it.key.decode(): it for it in await catalog._client.get(IMAGES, prefix=True)}):
+            return True
+    return False
 
 
-@in_virtual_time
-async def test_an_image_stays_readable_if_its_replacement_is_interrupted(images, monkeypatch):
-    catalog, rename = await catalog_with_checksums(images), Path.rename
-    with monkeypatch.context() as patch:
-        patch.setattr(Path, "rename", lambda old, new: rename(old, new if new.suffix == ".crc" else images / "no/way"))
-        with pytest.raises(ImageOutcomeUnknown):
-            await add(catalog, "other")
-    assert catalog.verifier.read(images / "debian.raw", 0, 5) == b"first"
-    await add(catalog, "third")
-    assert [path.name for path in images.parent.glob("image-checksums/*")] == ["debian.raw.crc"]
+async def content(catalog):
+    source = catalog.open(ReadImage(name="debian"))
+    return await source.read("", 0, source.sizes[""])
+
+
+async def version_in(cloud):
+    return (entry := decode_entry((await cloud.get(KEY)).first)) and entry.version
 
 
 @in_virtual_time
-async def test_an_image_that_an_earlier_release_has_replaced_is_accepted_despite_the_checksums_beside_it(images):
-    catalog, path = ImageCatalog(VirtualCloud(), "default", images, None), images / "debian.raw"
-    await add(catalog, "first")
-    path.write_text("other")
-    os.utime(path, ns=(1, 1))
-    await catalog._remember("debian", LocalImage(version="other", size_bytes=5, mtime_ns=1))
-    catalog.verifier.require_checksums()
-    assert catalog.verifier.read(path, 0, 5) == b"other"
+async def test_a_file_in_the_inbox_is_usable_at_once_and_moves_into_the_pool_when_it_is_closed(images):
+    catalog = new_catalog(images, cloud := VirtualCloud())
+    with (images / "debian.img").open("wb", buffering=0) as stalled:
+        stalled.write(DATA[:5000])
+        assert not await settle(catalog)
+        assert (await content(catalog), await version_in(cloud)) == (DATA[:5000], None)
+        stalled.write(DATA[5000:] + bytes(9 << 20) + b"end")
+    assert await settle(catalog)
+    expected = DATA + bytes(9 << 20) + b"end"
+    assert (await content(catalog), await version_in(cloud)) == (expected, hashlib.sha256(expected).hexdigest())
+    assert (inbox_files(images), catalog.problems) == ([], {})
+    flip(files_of(images, "debian")[0], 0)
+    with pytest.raises(BadBlock):
+        await content(catalog)
+
+
+@pytest.mark.parametrize("remedy", ["remove", "replace"])
+@in_virtual_time
+async def test_an_interrupted_copy_over_an_image_replaces_nothing(images, remedy):
+    await add(catalog := new_catalog(images, cloud := VirtualCloud()), "first")
+    (file := images / "debian.raw").write_bytes(b"sec")
+    assert await settle(catalog)
+    assert (await content(catalog), await version_in(cloud)) == (b"first", "first")
+    assert "differs from the pool's image" in catalog.problems[file]
+    file.unlink() if remedy == "remove" else await add(catalog, "second")
+    assert await settle(catalog)
+    assert (inbox_files(images), catalog.problems, len(stored_images(images))) == ([], {}, 1)
+
+
+@pytest.mark.parametrize("kind", ["qcow2", "vmdk"])
+@in_virtual_time
+async def test_a_truncated_file_stays_in_the_inbox_until_it_is_complete(images, kind):
+    (raw := images.parent / "raw").write_bytes(DATA * 4)
+    subprocess.run([find_qemu().img, "convert", "-O", kind, raw, file := images / f"debian.{kind}"], check=True)
+    whole, catalog = file.read_bytes(), new_catalog(images, cloud := VirtualCloud())
+    os.truncate(file, len(whole) - len(DATA))
+    assert await settle(catalog)
+    assert (list(catalog.problems), await version_in(cloud)) == ([file], None)
+    file.write_bytes(whole)
+    assert await settle(catalog)
+    assert (await content(catalog), inbox_files(images)) == (whole, [])
 
 
 @in_virtual_time
 async def test_the_later_of_two_concurrent_imports_replaces_nothing(images):
-    catalog = ImageCatalog(VirtualCloud(), "default", images, None)
+    catalog = new_catalog(images)
     imports = (add(catalog, version, replace=False) for version in ("first", "second"))
     _, refusal = await asyncio.gather(*imports, return_exceptions=True)
     assert isinstance(refusal, ImageRefused)
-    assert (images / "debian.raw").read_text() == "first"
+    assert await content(catalog) == b"first"
     with pytest.raises(ImageRefused):
         catalog.open(ReadImage(name="debian", version="second"))
 
 
-@pytest.mark.parametrize("newest", ["fetched", "imported", "copied by hand"])
+@pytest.mark.parametrize("newest", ["fetched", "imported"])
 @in_virtual_time
-async def test_a_fetched_image_does_not_replace_a_file_that_has_arrived_meanwhile(images, monkeypatch, newest):
+async def test_a_fetched_image_does_not_replace_one_that_was_imported_meanwhile(images, monkeypatch, newest):
     async def fetch_volume(_source, _volume, draft, *_):
-        fill(draft, "fetched")
+        fill(draft, b"fetched")
         if newest == "imported":
             await add(catalog, newest)
-        elif newest == "copied by hand":
-            (images / "debian.raw").write_text(newest)
 
-    monkeypatch.setattr(f"{ImageCatalog.__module__}.fetch_volume", fetch_volume)
-    cloud = VirtualCloud()
-    catalog = ImageCatalog(cloud, "default", images, Peers(cloud, "default", "a", PoolTls()))
-    await add(catalog, "old")
-    await publish_entry(cloud, IMAGES + "default/debian", Content("fetched", "debian.raw"))
+    monkeypatch.setattr(catalog_module, "open_volumes", lambda *_: contextlib.nullcontext())
+    monkeypatch.setattr(catalog_module, "fetch_volume", fetch_volume)
+    await add(catalog := new_catalog(images, cloud := VirtualCloud()), "old")
+    await publish_entry(cloud, KEY, Content("fetched", "debian.raw"))
+    assert await settle(catalog)
+    assert (await content(catalog), len(os.listdir(images / ".stored"))) == (newest.encode(), 1)
+
+
+@pytest.mark.parametrize(("version", "file"), [("../../x", "debian.raw"), ("v1", "../debian.raw"), ("v1", "other")])
+@in_virtual_time
+async def test_an_entry_cannot_name_a_file_outside_its_folder(images, monkeypatch, version, file):
+    monkeypatch.setattr(catalog_module, "open_volumes", opened := Mock())
+    await publish_entry(cloud := VirtualCloud(), KEY, Content(version, file))
+    assert not await settle(new_catalog(images, cloud))
+    opened.assert_not_called()
+
+
+@in_virtual_time
+async def test_an_idle_server_looks_at_its_images_once_a_minute(images, monkeypatch):
+    monkeypatch.setattr(catalog := new_catalog(images), "_follow_all", look := AsyncMock(return_value=True))
     async with running(catalog.follow()):
-        await asyncio.sleep(1)
-    assert (images / "debian.raw").read_text() == newest
+        await asyncio.sleep(150)
+    assert look.await_count == 3
+
+
+def test_a_new_file_ends_the_wait_for_a_change(tmp_path):
+    async def test():
+        with watch_directories(tmp_path) as change:
+            waiting = asyncio.create_task(change(3600))
+            (tmp_path / "new").touch()
+            await wait_until_async(waiting.done)
+
+    asyncio.run(test())
+
+
+def old_image(images, checksums):
+    """Store an image as the releases up to 0.6.0 do."""
+    fill(file := images / "debian.raw", DATA)
+    (folder := images.parent / "image-checksums").mkdir()
+    (images.parent / "checksums-required").touch()
+    status, crcs = file.stat(), crc_path(file).rename(folder / "debian.raw.crc")
+    if checksums != "crc":
+        crcs.unlink()
+    if checksums == "sums":
+        write_old_digests(file, f"{status.st_ino} {status.st_mtime_ns}".encode(), size_bytes=len(DATA))
+        file.with_suffix(".sums").rename(folder / "debian.raw.sums")
+    record = {"version": "v1", "agreed": "v1", "size_bytes": len(DATA), "mtime_ns": status.st_mtime_ns}
+    (images.parent / "image-versions.json").write_text(json.dumps({"debian": record}))
+    return file
+
+
+@pytest.mark.parametrize("checksums", ["crc", "sums"])
+@in_virtual_time
+async def test_an_old_image_keeps_its_version_its_blocks_and_its_checksums(images, checksums):
+    status = old_image(images, checksums).stat()
+    catalog = new_catalog(images, cloud := VirtualCloud())
+    assert await settle(catalog)
+    assert (await content(catalog), await version_in(cloud)) == (DATA, "v1")
+    (file,) = files_of(images, "debian")
+    assert file.stat().st_ino == status.st_ino
+    assert sorted(os.listdir(images.parent)) == ["checksums-required", "images"]
+    flip(file, 0)
+    with pytest.raises(BadBlock):
+        await content(catalog)
+
+
+@in_virtual_time
+async def test_an_old_image_that_has_lost_its_checksums_is_still_refused(images):
+    old_image(images, "none")
+    with pytest.raises(OSError, match="has lost its checksums"):
+        await content(new_catalog(images))
+
+
+@in_virtual_time
+async def test_an_old_pool_that_was_copied_without_its_times_keeps_its_images(images):
+    os.utime(old_image(images, "crc"), ns=(1, 1))
+    catalog = new_catalog(images, cloud := VirtualCloud())
+    assert await settle(catalog)
+    assert (await content(catalog), await version_in(cloud)) == (DATA, "v1")
+
+
+@in_virtual_time
+async def test_the_previous_release_finds_every_image_until_the_level_rises(images):
+    def old_view():
+        records = json.loads((images.parent / "image-versions.json").read_text())
+        for file in inbox_files(images):
+            assert records["debian"]["mtime_ns"] == file.stat().st_mtime_ns
+            checksums = images.parent / "image-checksums" / f"{file.name}.crc"
+            assert checksums.samefile(crc_path(files_of(images, "debian")[0]))
+        return [it["version"] for it in records.values()], [it.read_bytes() for it in inbox_files(images)]
+
+    catalog_module.allows.return_value = False
+    old_image(images, "crc")
+    catalog = new_catalog(images)
+    assert await settle(catalog)
+    assert old_view() == (["v1"], [DATA])
+    await add(catalog, "second")
+    assert await settle(catalog)
+    assert old_view() == (["second"], [b"second"])
+    await catalog.delete("debian")
+    assert await settle(catalog)
+    assert (old_view(), stored_images(images)) == (([], []), [])
 
 
 @in_virtual_time

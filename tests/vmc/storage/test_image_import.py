@@ -24,6 +24,7 @@ from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.guests import ticker
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, PoolRecord, decode_record
 from plasmacloud.vmc.qemu_programs import find_qemu
+from plasmacloud.vmc.storage.shared.images.image_files import files_of
 from plasmacloud.vmc.storage.shared.images.listener import serving_requests
 from plasmacloud.vmc.storage.shared.images.qemu_img import write_image
 from support.cli import PLASMA, run_process
@@ -58,7 +59,12 @@ async def servers(pool: Pool, number: int) -> None:
 
 
 def images(directory: Path) -> dict[str, int]:
-    return {path.name: path.stat().st_size for path in (directory / "pool" / "images").iterdir()}
+    files = (path for path in (directory / "pool" / "images").rglob("*") if path.is_file())
+    return {path.name: path.stat().st_size for path in files if path.suffix != ".crc"}
+
+
+def stored_file(directory: Path, name: str) -> Path:
+    return files_of(directory / "pool" / "images", name)[0]
 
 
 async def until_images(pool: Pool, wanted: dict[str, int]) -> None:
@@ -174,15 +180,15 @@ def test_images_follow_new_and_returning_servers(store, tmp_path):
         try:
             await servers(pool, 2)
             assert (await plasma(pool, "import", "-", "--as", "debian", data=DISK)).exit_code == 0
-            assert (second.directory / "pool" / "images" / "debian.raw").stat().st_size == len(DISK)
+            assert stored_file(second.directory, "debian").stat().st_size == len(DISK)
             await both_have({"by-hand.img": 2048, "debian.raw": len(DISK), "early.raw": len(DISK)})
-            assert (second.directory / "pool" / "images" / "early.raw").read_bytes() == DISK
+            assert stored_file(second.directory, "early").read_bytes() == DISK
 
             second.process.stop()
             await servers(pool, 1)
             assert (await plasma(pool, "delete", "debian")).exit_code == 0
             assert (await plasma(pool, "import", "-", "--as", "early", "--replace", data=DISK[:1024])).exit_code == 0
-            (tmp_path / "pool" / "images" / "by-hand.img").unlink()
+            stored_file(tmp_path, "by-hand").unlink()
             second.process.start()
             await both_have({"by-hand.img": 2048, "early.raw": 1024})
             assert (await plasma(pool, "delete", "early")).exit_code == 0
@@ -198,7 +204,7 @@ def test_compressed_images_iso_files_and_appliances_are_imported(store, tmp_path
         packed = lzma.compress(DISK + bytes(32 << 20), preset=0)
         checksum = hashlib.sha256(packed).hexdigest()
         assert (await plasma(pool, "import", "-", "--as", "xz", "--sha256", checksum, data=packed)).exit_code == 0
-        stored = tmp_path / "pool" / "images" / "xz.raw"
+        stored = stored_file(tmp_path, "xz")
         assert stored.read_bytes() == DISK + bytes(32 << 20)
         assert stored.stat().st_blocks * 512 < 2 * len(DISK), "zeros take no space"
 

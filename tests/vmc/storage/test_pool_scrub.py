@@ -41,7 +41,7 @@ async def status_when(pool, condition):
 
 def copies_on(pool):
     """Return a server's files of the volume, the snapshot and the image that hold `DATA`, but no draft."""
-    patterns = ("disks/web-*@data.raw", f"snapshots/{'?' * 16}/volume-data.raw", "images/noise*")
+    patterns = ("disks/web-*@data.raw", f"snapshots/{'?' * 16}/volume-data.raw", "images/.stored/noise*/noise.raw")
     return [path for pattern in patterns for path in (pool.directory / "pool").glob(pattern)]
 
 

@@ -139,7 +139,7 @@ def test_clones_images_and_exports_have_the_data_of_their_source(store, tmp_path
             done = await plasma(first, "image", "create", "base", "--from-vm", "web", "--disk", "data")
             assert done.stdout.startswith("base: raw, 16.0 MiB"), done.stderr
             await wait_until_async(
-                (second.directory / "pool" / "images" / "base.volume").exists,
+                lambda: any(second.directory.glob("pool/images/.stored/base*/base.volume")),
                 tolerate=FileNotFoundError,
                 explain=second.log,
             )

@@ -9,17 +9,14 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock, Mock, patch
 
-import msgspec
 import pytest
 from replica_rig import BLOCK, DATA, BadSectors, flip, write_old_digests
 from volume_files import SIZE
 
-from plasmacloud.vmc.storage.builtin.decisions.catalog_steps import LocalImage
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.files import sharing_copy
 from plasmacloud.vmc.storage.builtin.files.block_crcs import bad_blocks, block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
-from plasmacloud.vmc.storage.builtin.files.image_versions import versions_path
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.images.server import ImageRequestHandler
@@ -30,6 +27,7 @@ from plasmacloud.vmc.storage.builtin.scrub.walks import walk_file
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint
+from plasmacloud.vmc.storage.shared.images.image_files import new_image
 from plasmacloud.vmc.storage.shared.images.protocol import BadBlock, ImageRefused, ReadImage, ReadSnapshot
 from plasmacloud.vmc.storage.shared.images.session import Session
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource
@@ -127,14 +125,11 @@ def test_data_that_was_lost_together_with_its_checksums_is_restored_from_another
 
 
 def image(directory, offsets):
-    """Store an image that the catalog has identified."""
-    (path := directory / "images" / "own.raw").parent.mkdir(parents=True)
+    (path := new_image(directory / "images", "own.raw", offsets[-1] + SIZE, "1").path).parent.mkdir(parents=True)
     copy = SharingCopy(path, offsets[-1] + SIZE)
     for offset in offsets:
         copy.write(offset, DATA)
     copy.finish()
-    local = LocalImage(version="1", size_bytes=path.stat().st_size, mtime_ns=path.stat().st_mtime_ns)
-    versions_path(path.parent).write_bytes(msgspec.json.encode({"own": local}))
     return path
 
 
@@ -303,13 +298,6 @@ def test_an_unconverted_snapshot_is_refused_only_when_it_has_lost_its_digests(tm
     os.truncate(path.with_suffix(".sums"), 0)
     with pytest.raises(OSError, match="has lost its checksums"):
         stored.read(path, 0, SIZE)
-
-
-def test_an_image_that_was_just_copied_in_needs_no_checksums(tmp_path):
-    path = image(tmp_path, (0,))
-    upgrade(tmp_path)
-    os.utime(path, ns=(1, 1))
-    assert StoredFiles(tmp_path).read(path, 0, SIZE) == DATA
 
 
 def test_derived_checksums_are_not_lent_to_another_copy(tmp_path, with_peer):

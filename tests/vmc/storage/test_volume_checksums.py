@@ -571,7 +571,8 @@ def test_a_large_clone_is_made_unread_and_refuses_the_damage_of_its_source(repli
         with contextlib.closing(replicas.group.capture([""], "", 0)) as view:
             view.save("", path)
     else:
-        image, path = "own", directory.images / "own.raw"
+        image, path = "own", directory.images / ".stored" / f"own.raw.{len(DATA)}.v1" / "own.raw"
+        path.parent.mkdir(parents=True)
         (copy := sharing_copy.SharingCopy(path, 0)).write(0, DATA)
         copy.finish()
     flip(path, at := 4 * CHUNK_BYTES)

@@ -7,6 +7,7 @@ import weakref
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from plasmacloud.base.files import directory_watch
 from plasmacloud.client import Client
 from plasmacloud.sim.cloud.limits import scale_down
 from plasmacloud.sim.cloud.oracle import AREAS, IMAGE, ROOT, locate
@@ -15,7 +16,7 @@ from plasmacloud.sim.kernel.drive import Inode
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.builtin.engine import channel, pacing
 from plasmacloud.vmc.storage.builtin.engine.connection import Connection
-from plasmacloud.vmc.storage.builtin.images import scanner
+from plasmacloud.vmc.storage.builtin.images import inbox, scanner
 from plasmacloud.vmc.storage.builtin.replication import resync
 from plasmacloud.vmc.storage.builtin.server import main
 from plasmacloud.vmc.storage.builtin.settings import PoolSettings
@@ -110,5 +111,7 @@ def _separate_processes(kernel: Kernel) -> None:
     for kind in (channel.Channel, Connection):
         kernel.hash_in_order(kind)
     kernel.patch(resync.VolumeResync, "complete", _complete_slowly)
-    for module in (main, scanner):
+    kernel.patch(directory_watch, "_open_watch", lambda _: None)
+    kernel.patch(directory_watch, "_UNWATCHED_S", math.inf)
+    for module in (main, scanner, inbox):
         kernel.patch(module, "find_qemu", lambda: _QEMU)

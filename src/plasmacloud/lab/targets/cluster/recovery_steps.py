@@ -104,7 +104,9 @@ async def _describe(rig: ClusterRig) -> dict[str, Any]:
         "addresses": {name: (each["address"], each["mac"]) for name, each in await _members(rig)},
         "networks": await rig.plasma("h1", "network", "export"),
         "users": await rig.plasma("h1", "kv", "get", "--prefix", users),
-        "images": [file.read_bytes() == slow_guest.IMAGE for file in rig.data.glob("h?/pool/images/golden*")],
+        "images": [
+            file.read_bytes() == slow_guest.IMAGE for file in rig.data.glob("h?/pool/images/.stored/golden*/golden.raw")
+        ],
     }
 
 

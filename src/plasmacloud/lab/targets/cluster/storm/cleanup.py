@@ -101,7 +101,7 @@ async def _remains(storm: Storm) -> dict[str, list[str]]:
 
     remains = {
         "records": [key for key, value in records.items() if refers_to(key, value, marks)],
-        "pool-files": files("pool/disks/*", "pool/snapshots/*", "pool/trash/*", f"pool/images/{IMAGE_PREFIX}*"),
+        "pool-files": files("pool/disks/*", "pool/snapshots/*", "pool/trash/*", f"pool/images/**/{IMAGE_PREFIX}*"),
         "host-files": files("host/vms/*"),
         "guests": [
             f"QEMU {pid} on {name}" for name in deployment.names for pid in deployment.processes(name, "guest=")

@@ -87,8 +87,6 @@ class _Progress(msgspec.Struct, frozen=True):
 
 def crc_path(path: Path) -> Path:
     """Return the checksum file of an image, of a snapshot's volume or of a draft."""
-    if path.parent.name == "images":  # Operators put their own files into that directory.
-        return path.parents[1] / "image-checksums" / f"{path.name}.crc"
     return data_path(path).with_suffix(".crc")
 
 

@@ -7,7 +7,7 @@
     DIR/space-floor               see `health.FLOOR_MARKER`
     DIR/usage-history             hourly samples of the used space, for the forecast
     DIR/store-receipt             the revision of the last report of serial numbers; see `server.serials`
-    DIR/images/                   imported images
+    DIR/images/                   the images and their inbox; see `shared.images.image_files`
     DIR/disks/VM-UUID.raw         a disk's root volume, in raw format
     DIR/disks/VM-UUID@NAME.raw    another volume
     DIR/disks/VM-UUID.json        the disk's metadata (`DiskMetadata`), such as the highest generation seen

@@ -13,7 +13,7 @@ import msgspec
 from awscrt.checksums import crc32c
 
 from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, CRC_BYTES, LOST_CRC, block_crcs
-from plasmacloud.vmc.storage.builtin.files.crc_file import crc_path, read_record
+from plasmacloud.vmc.storage.builtin.files.crc_file import read_record
 from plasmacloud.vmc.storage.builtin.files.drive_reads import read_blocks
 from plasmacloud.vmc.storage.shared.chunks import (
     CHUNK_BYTES,
@@ -40,7 +40,7 @@ class _Page(msgspec.Struct, frozen=True, array_like=True):
 
 def old_checksum_path(path: Path) -> Path:
     """Return the ``.sums`` file of an image or of a snapshot's volume. It is always in the data directory."""
-    return (crc_path(path) if path.parent.name == "images" else path).with_suffix(".sums")
+    return path.with_suffix(".sums")
 
 
 def matches(chunk: bytes, checksum: bytes) -> bool:
@@ -51,9 +51,11 @@ def matches(chunk: bytes, checksum: bytes) -> bool:
 
 
 class OldChecksums:
-    """Reads the ``.sums`` pages with this ``identity``. ``stamps`` returns when a region's chunks were written."""
+    """Reads the ``.sums`` pages with this ``identity``, or any. ``stamps`` returns when chunks were written."""
 
-    def __init__(self, path: Path, identity: bytes, stamps: Callable[[int], Sequence[int]] | None = None) -> None:
+    def __init__(
+        self, path: Path, identity: bytes | None, stamps: Callable[[int], Sequence[int]] | None = None
+    ) -> None:
         self.path, self._identity, self._stamps = path, identity, stamps
 
     def regions(self) -> set[int]:
@@ -90,7 +92,7 @@ class OldChecksums:
             page = None
             with contextlib.suppress(OSError), self.path.open("rb", buffering=0) as file:
                 page = read_record(file.fileno(), region * _SLOT_BYTES, _SLOT_BYTES, _Page)
-            if page is not None and (page.identity, page.region) == (self._identity, region):
+            if page is not None and page.region == region and self._identity in (None, page.identity):
                 stamps = self._stamps(region) if self._stamps else None
                 for chunk in filter(chunks.__contains__, region_chunks(region, page.size_bytes)):
                     checksum = page.folded.get(chunk) or page.digests.get(chunk, b"")

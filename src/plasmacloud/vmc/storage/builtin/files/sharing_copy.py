@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory
+from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.base.files.sparse_files import clone_range
 from plasmacloud.vmc.model.scrubs import Problem
@@ -36,8 +36,6 @@ class SharingCopy:
 
     def __init__(self, path: Path, size_bytes: int, similar: Iterable[Path] = (), *, resumes: bool = False) -> None:
         self._folder = crc_path(path).parent
-        if self._folder != path.parent:
-            create_directory_durably(self._folder)
         self.file, self.crcs = SharedFile(path, create=True), CrcFile(crc_path(path), create=True)
         self.done_bytes = self._unsynced_bytes = 0
         if resumes and os.fstat(self.file.fileno()).st_size == size_bytes:

@@ -2,6 +2,7 @@
 
 import contextlib
 from pathlib import Path
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -9,9 +10,13 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.shared.images.catalog import ImageSummary, summarize
 from plasmacloud.vmc.storage.shared.images.formats import ImageError, recognise
+from plasmacloud.vmc.storage.shared.images.image_files import files_of
 from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo
-from plasmacloud.vmc.storage.shared.images.provisioning import BUILT_IN, files_of, list_images, volume_size
+from plasmacloud.vmc.storage.shared.images.provisioning import BUILT_IN, list_images, volume_size
 from plasmacloud.vmc.storage.shared.images.qemu_img import disk_head, disk_size
+
+RECHECK_S: Final = 60.0
+"""The longest time between two looks at the directory, whose changes the kernel normally reports."""
 
 _FileVersion = tuple[str, Path, int, int, int]
 
@@ -20,15 +25,15 @@ class ImageScanner:
     """Lists the images of a directory, and inspects each version of a file only once."""
 
     def __init__(self, directory: Path) -> None:
-        self._directory = directory
+        self.directory = directory
         self._inspected: dict[_FileVersion, ImageSummary] = {}
 
     def scan(self, *, inspect: bool = True) -> dict[str, ImageSummary]:
         """Return the images by name. Without ``inspect``, they have only the size of their file. Blocks."""
         images, inspected = {}, {}
-        for name in list_images(self._directory):
+        for name in list_images(self.directory):
             with contextlib.suppress(OSError):  # The file may be deleted meanwhile.
-                for path in files_of(self._directory, name)[:1] if name not in BUILT_IN else ():
+                for path in files_of(self.directory, name)[:1] if name not in BUILT_IN else ():
                     status = path.stat()
                     version = (name, path, status.st_ino, status.st_size, status.st_ctime_ns)
                     info = ImageInfo(name=name, file_bytes=status.st_size)

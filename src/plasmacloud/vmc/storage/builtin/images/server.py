@@ -15,7 +15,7 @@ from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
 from plasmacloud.vmc.storage.builtin.images.scanner import ImageScanner
 from plasmacloud.vmc.storage.shared.images.catalog import listing
-from plasmacloud.vmc.storage.shared.images.formats import VOLUME_ENDING
+from plasmacloud.vmc.storage.shared.images.formats import VOLUME_ENDING, image_of_file
 from plasmacloud.vmc.storage.shared.images.importing import receive_file
 from plasmacloud.vmc.storage.shared.images.protocol import (
     Answer,
@@ -42,7 +42,6 @@ from plasmacloud.vmc.storage.shared.images.provisioning import is_built_in
 from plasmacloud.vmc.storage.shared.images.session import Session
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress
 
-_CONFLICT: Final = "the servers have different files of this name; import the right one with --replace"
 _COPIES_AT_ONCE: Final = 2
 """The limit on copies to other servers. Refused servers ask those that have finished, so the sources multiply."""
 
@@ -145,4 +144,5 @@ class ImageRequestHandler:
     async def _list(self) -> tuple[ImageInfo, ...]:
         async with self._scanning:
             images = listing(await asyncio.to_thread(self._scanner.scan))
-        return tuple(replace(it, problem=_CONFLICT) if it.name in self._catalog.conflicts else it for it in images)
+        problems = {image_of_file(file.name): problem for file, problem in self._catalog.problems.items()}
+        return tuple(replace(it, problem=problems.get(it.name, it.problem)) for it in images)

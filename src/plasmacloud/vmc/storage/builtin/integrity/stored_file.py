@@ -11,7 +11,6 @@ nothing tells its holes from lost data. Only an *accepted* file then gets CRCs t
 import collections
 import contextlib
 import errno
-import fcntl
 import functools
 import os
 from collections.abc import Callable, Iterable, Iterator
@@ -21,7 +20,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory
+from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.scrubs import Problem, ScrubSubject
 from plasmacloud.vmc.storage.builtin.engine.link import ask_option
@@ -103,17 +102,8 @@ def acceptance_path(path: Path) -> Path:
     return old_checksum_path(path).with_suffix(".accept")
 
 
-def accept_without_checksums(path: Path) -> None:
-    """Create a file's marker durably. Raises ``OSError``."""
-    marker = acceptance_path(path)
-    if path.parent.name == "images":
-        create_directory_durably(marker.parent)
-    marker.touch()
-    sync_directory(marker.parent)
-
-
 class StoredFile:
-    """An open file that had this ``status`` when it was identified. Methods raise ``OSError``.
+    """An open file. Methods raise ``OSError``.
 
     A file without checksums is accepted if it has its marker, or if ``needs_checksums`` returns False.
     """
@@ -122,21 +112,18 @@ class StoredFile:
         self,
         identity: Question,
         descriptor: int,
-        status: os.stat_result,
         path: Path,
         damage: DamageLog,
         peers: Callable[[], Iterable[str]],
         tls: PoolTls,
         needs_checksums: Callable[[], bool],
     ) -> None:
-        self.size_bytes = status.st_size
+        self.size_bytes = identity.size_bytes
         self._identity = identity
         self._descriptor = descriptor
         self._scan = AllocationScan()
-        self._status = status
-        self._crc_path, is_image = crc_path(path), identity.subject.kind == "image"
-        old_identity = f"{status.st_ino} {status.st_mtime_ns}".encode() if is_image else b"snapshot"
-        self._old, self._acceptance = OldChecksums(old_checksum_path(path), old_identity), acceptance_path(path)
+        self._crc_path, self._acceptance = crc_path(path), acceptance_path(path)
+        self._old = OldChecksums(old_checksum_path(path), None)
         self._crcs: CrcFile | None = None
         self._is_derived = self._is_lost = False
         if not self._open_crcs() and not self._old.regions():
@@ -147,11 +134,10 @@ class StoredFile:
         self._damage = damage
 
     def _open_crcs(self) -> bool:
-        """Use the checksum file if it is whole and describes this file, and return whether it does."""
+        """Use the checksum file if it is whole, and return whether it is."""
         with contextlib.suppress(FileNotFoundError):
             header = (crcs := CrcFile(self._crc_path, mode=os.O_RDONLY)).header()
-            is_current = header.closed_ns == self._status.st_mtime_ns or self._identity.subject.kind != "image"
-            if is_current and 0 < header.file_bytes <= os.fstat(crcs.fileno()).st_size:
+            if 0 < header.file_bytes <= os.fstat(crcs.fileno()).st_size:
                 if crc_position(self.size_bytes) < header.file_bytes:
                     problem = f"the file of the {self._identity.subject} is truncated"
                     raise OSError(errno.EIO, f"{problem}; to rescue the rest, extend it to its former size")
@@ -291,18 +277,14 @@ class StoredFile:
                     copy.write(offset, *(intact or self._read_repaired(offset, length)))
                     left_bytes -= length
                 yield length, total_bytes
-        if strict:
-            self._check_unchanged()
         copy.finish(size_bytes)
         cache.close()
 
     def convert(self) -> Iterator[int]:
         """Replace old or missing checksums, and yield the bytes of each step. An interrupted step is repeated."""
-        if self._crcs is None and self._identity.version:
-            if self._identity.subject.kind == "image":
-                create_directory_durably(self._crc_path.parent)
+        if self._crcs is None:
             draft = self._crc_path.with_suffix(".converting")
-            token = self._status.st_mtime_ns + self._is_lost  # Derived CRCs must not be sealed as original ones.
+            token = 1 + self._is_lost  # Derived CRCs must not be sealed as original ones.
             crcs, cache = CrcFile(draft, create=True), DropBehind(self)
             if not (done_bytes := crcs.progress(token)):
                 crcs.truncate(0)
@@ -319,11 +301,10 @@ class StoredFile:
                 crcs.record_progress((region + 1) * REGION_BYTES, token)
                 yield len(chunks) * CHUNK_BYTES
             cache.close()
-            crcs.seal(self._status, {}, is_derived=self._is_derived)
-            self._check_unchanged()
+            crcs.seal(os.fstat(self._descriptor), {}, is_derived=self._is_derived)
             self._crcs, self._is_lost = CrcFile(draft.rename(self._crc_path)), False
         for obsolete in (self._old.path, self._acceptance):
-            if self._crcs is not None and obsolete.exists():
+            if obsolete.exists():
                 sync_directory(self._crc_path.parent)
                 obsolete.unlink()
 
@@ -351,7 +332,6 @@ class StoredFile:
                 self._rewrite(repairs)
                 self._damage.record_repair(chunk, repaired)
         except OSError:
-            self._check_unchanged()
             self._damage.record_state(chunk, repaired)  # The drive is full or failing.
             raise
         self._damage.record_state(chunk, remaining)
@@ -383,16 +363,8 @@ class StoredFile:
 
     def _rewrite(self, blocks: dict[int, bytes]) -> None:
         with open(f"/proc/self/fd/{self._descriptor}", "r+b", buffering=0) as file:
-            fcntl.flock(file, fcntl.LOCK_EX)  # Other threads and workers may repair the same file.
-            self._check_unchanged()
-            # The image catalog takes another modification time for a new version. Only the owner may set the time.
-            times_ns = self._status.st_atime_ns, self._status.st_mtime_ns
-            os.utime(file.fileno(), ns=times_ns)
-            try:
-                for offset, data in blocks.items():
-                    write_at(file.fileno(), offset, len(data), data)
-            finally:
-                os.utime(file.fileno(), ns=times_ns)
+            for offset, data in blocks.items():
+                write_at(file.fileno(), offset, len(data), data)
             os.fsync(file.fileno())
         for offset, data in blocks.items():
             if read_blocks(self._descriptor, offset, len(data)) != [data]:
@@ -401,8 +373,3 @@ class StoredFile:
                 crcs = CrcFile(Path(f"/proc/self/fd/{self._crcs.fileno()}"))
                 crcs.store(offset, len(data), block_crcs(data))
                 os.fdatasync(crcs.fileno())
-
-    def _check_unchanged(self) -> None:
-        now = os.fstat(self._descriptor)
-        if not now.st_nlink or (now.st_size, now.st_mtime_ns) != (self.size_bytes, self._status.st_mtime_ns):
-            raise OSError(errno.ESTALE, f"the {self._identity.subject} was replaced while it was being read")

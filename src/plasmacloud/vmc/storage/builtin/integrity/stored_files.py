@@ -7,7 +7,6 @@ guests cannot use. A server answers only if its file has the same version and si
 import asyncio
 import contextlib
 import errno
-import fcntl
 import os
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -20,13 +19,12 @@ from plasmacloud.vmc.model.scrubs import ScrubSubject
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog
-from plasmacloud.vmc.storage.builtin.files.image_versions import read_versions
 from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums, old_checksum_path
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, volume_of_file
-from plasmacloud.vmc.storage.builtin.integrity.stored_file import Question, StoredFile, accept_without_checksums
+from plasmacloud.vmc.storage.builtin.integrity.stored_file import Question, StoredFile, acceptance_path
 from plasmacloud.vmc.storage.shared.chunks import Range, read_at
-from plasmacloud.vmc.storage.shared.images.formats import image_of_file
+from plasmacloud.vmc.storage.shared.images.image_files import STORED, image_at, stored_images
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress
 from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.tls import PoolTls
@@ -48,17 +46,17 @@ class StoredFiles:
 
     def scan(self) -> dict[ScrubSubject, os.stat_result]:
         """Return all files, and forget the damage of those that are gone."""
-        versions, files = read_versions(self._images), {}
-        images = [path for path in self._images.glob("[!.]*") if image_of_file(path.name) in versions]
-        for path in (*self._snapshot_volumes(), *images):
+        files = {}
+        for path in self._paths():
             with contextlib.suppress(OSError if path.is_symlink() else FileNotFoundError):  # Its drive may have failed.
                 files[self._subject_of(path)] = path.stat()
         for subject in self.damage.copy().keys() - files.keys():
             self.damage.pop(subject, None)
         return files
 
-    def _snapshot_volumes(self) -> list[Path]:
-        return [path for path in self._snapshots.directory.glob("*/*.raw") if not path.parent.suffix]
+    def _paths(self) -> list[Path]:
+        volumes = [path for path in self._snapshots.directory.glob("*/*.raw") if not path.parent.suffix]
+        return [*volumes, *(image.path for image in stored_images(self._images))]
 
     def require_checksums(self) -> None:
         """Accept the files that lack checksums at the first call. Any later file without them has lost them.
@@ -66,26 +64,20 @@ class StoredFiles:
         Releases before 0.6.0 computed checksums late or never.
         """
         if not self._requirement.exists():
-            for path in (*self._snapshot_volumes(), *self._images.glob("[!.]*")):
-                if not (self._has_crc_file(path) or OldChecksums(old_checksum_path(path), b"").regions()):
-                    with contextlib.suppress(FileNotFoundError):  # The snapshot was deleted meanwhile.
-                        accept_without_checksums(path)
+            for path in self._paths():
+                if not (os.path.exists(crc_path(path)) or OldChecksums(old_checksum_path(path), None).regions()):
+                    with contextlib.suppress(FileNotFoundError):  # The file was deleted meanwhile.
+                        acceptance_path(path).touch()
+                        sync_directory(path.parent)
             write_durably(self._requirement, b"")
-
-    def _has_crc_file(self, path: Path) -> bool:
-        """Return whether a file has checksums. An image's are outdated if an earlier release has replaced it."""
-        if path.parent != self._images:
-            return os.path.exists(crc_path(path))
-        with contextlib.suppress(OSError):
-            return CrcFile(crc_path(path), mode=os.O_RDONLY).header().closed_ns == path.stat().st_mtime_ns
-        return False
 
     def path(self, subject: ScrubSubject) -> Path:
         with contextlib.suppress(ConfigError):
             if subject.kind == "snapshot":
                 return self._snapshots.path(subject.name, subject.volume)
-        if subject.kind == "image" and "/" not in subject.name and not subject.name.startswith("."):
-            return self._images / subject.name
+        for image in stored_images(self._images) if subject.kind == "image" else ():
+            if image.path.name == subject.name:
+                return image.path
         raise FileNotFoundError(errno.ENOENT, f"there is no {subject}")
 
     def damage_of(self, subject: ScrubSubject) -> DamageLog:
@@ -96,7 +88,9 @@ class StoredFiles:
 
         def copy() -> Iterator[tuple[int, int]]:
             with self.open(path) as file:
-                yield from file.clone(target, size_bytes, strict=self._images in (path.parent, target.parent))
+                yield from file.clone(
+                    target, size_bytes, strict=STORED in (path.parent.parent.name, target.parent.parent.name)
+                )
 
         steps = copy()
         while step := await asyncio.to_thread(lambda: next(steps, None)):
@@ -124,17 +118,14 @@ class StoredFiles:
         """Open the file of a snapshot or an image. No thread may use it after the block has ended."""
         subject = self._subject_of(path)
         with path.open("rb", buffering=0) as file:
-            fcntl.flock(file, fcntl.LOCK_SH)  # A repair changes the modification time for a moment.
-            status = os.fstat(file.fileno())
-            fcntl.flock(file, fcntl.LOCK_UN)
-            version = self._version(path, status)
-            if only_version not in (None, version):
+            image, size_bytes = image_at(path), os.fstat(file.fileno()).st_size
+            if image and size_bytes != image.size_bytes:
+                raise OSError(errno.EIO, f"the file of the image {path.name} is truncated or was overwritten")
+            identity = Question(subject, image.version if image else path.parent.name, size_bytes)
+            if only_version not in (None, identity.version):
                 raise FileNotFoundError(errno.ENOENT, f"this server has another version of the {subject}")
-            identity, peers = Question(subject, version, status.st_size), self._peers if version else tuple
             damage = self.damage.setdefault(subject, DamageLog(path))
-            # An image that was just copied in gets its checksums together with its version.
-            needs_checksums = self._requirement.exists if version else lambda: False
-            yield StoredFile(identity, file.fileno(), status, path, damage, peers, self._tls, needs_checksums)
+            yield StoredFile(identity, file.fileno(), path, damage, self._peers, self._tls, self._requirement.exists)
 
     def convert(self, subject: ScrubSubject) -> Iterator[int]:
         with self.open(self.path(subject)) as file:
@@ -164,17 +155,7 @@ class StoredFiles:
                     return wire.encode(file.answer(question))
         return wire.encode(None)
 
-    def _version(self, path: Path, status: os.stat_result) -> str:
-        """Return a file's version, which is empty for an image that was just copied in."""
-        if path.parent != self._images:
-            return path.parent.name
-        local = read_versions(self._images).get(image_of_file(path.name))
-        if local is not None and local.is_truncated(status):
-            raise OSError(errno.EIO, f"the file of the image {path.name} is truncated")
-        is_known = local is not None and (local.size_bytes, local.mtime_ns) == (status.st_size, status.st_mtime_ns)
-        return local.version if local is not None and is_known else ""
-
     def _subject_of(self, path: Path) -> ScrubSubject:
-        if path.parent == self._images:
+        if image_at(path):
             return ScrubSubject("image", path.name)
         return ScrubSubject("snapshot", path.parent.name, volume_of_file(path))

@@ -16,6 +16,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from plasmacloud.base.failure_timeouts import failure_timeout_s
+from plasmacloud.base.files.directory_watch import watch_directories
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.waiting import until_tick_s, wait_for_event
 from plasmacloud.client import Client, ClientError, Mirror, Txn
@@ -24,11 +25,12 @@ from plasmacloud.client.ops import delete, mod_revision, put
 from plasmacloud.vmc.model.records import POOLS, SERVERS, DiskServer, PoolRecord, decode_record, encode_record
 from plasmacloud.vmc.model.replica_status import SERVER_REPORTS
 from plasmacloud.vmc.model.storage_records import STORAGE_STOPS
-from plasmacloud.vmc.storage.builtin.images.scanner import ImageScanner
+from plasmacloud.vmc.storage.builtin.images.scanner import RECHECK_S, ImageScanner
 from plasmacloud.vmc.storage.builtin.server.figures import differs_only_in_figures
 from plasmacloud.vmc.storage.builtin.settings import LEASE_S, PoolSettings
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.shared.images.catalog import with_images
+from plasmacloud.vmc.storage.shared.images.image_files import STORED
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _RETRY_S = 0.5
@@ -100,9 +102,10 @@ class Registration:
 
     async def _scan_images(self) -> None:
         """Inspect the images in a separate task, so that a slow disk does not delay the registration."""
-        while True:
-            self._pool = with_images(self._pool, await in_thread(self._images.scan))
-            await asyncio.sleep(until_tick_s(_UPDATE_S / 2))
+        with watch_directories(self._images.directory, self._images.directory / STORED) as files_change:
+            while True:
+                self._pool = with_images(self._pool, await in_thread(self._images.scan))
+                await files_change(RECHECK_S)
 
     async def _register(self) -> None:
         while True:

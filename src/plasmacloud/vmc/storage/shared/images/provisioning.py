@@ -19,7 +19,6 @@ from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.shared.images.boot_check import UnbootableImageError, check_bootable
 from plasmacloud.vmc.storage.shared.images.formats import (
-    ENDINGS,
     SECTOR_BYTES,
     VOLUME_ENDING,
     Image,
@@ -27,8 +26,9 @@ from plasmacloud.vmc.storage.shared.images.formats import (
     image_of_file,
     recognise,
 )
+from plasmacloud.vmc.storage.shared.images.image_files import files_of, image_at, inbox_files, stored_images
 from plasmacloud.vmc.storage.shared.images.linux_image import obtain_linux_image
-from plasmacloud.vmc.storage.shared.images.protocol import IMAGE_NAME, PART_BYTES
+from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES
 from plasmacloud.vmc.storage.shared.images.qemu_img import convert_to_raw, disk_size
 from plasmacloud.vmc.storage.shared.images.volume_io import (
     CopyProgress,
@@ -52,20 +52,15 @@ Progress = Callable[[str], None]
 def list_images(directory: Path) -> tuple[str, ...]:
     """Return the names of the images that VMs can be launched from."""
     try:
-        files = sorted(path for path in directory.iterdir() if path.is_file() and not path.name.startswith("."))
+        files = [*(it.path for it in stored_images(directory) if it.path.is_file()), *inbox_files(directory)]
     except OSError:
         files = []
-    return tuple(dict.fromkeys([*BUILT_IN_NAMES, *(image_of_file(path.name) for path in files)]))
+    return tuple(dict.fromkeys([*BUILT_IN_NAMES, *sorted(image_of_file(path.name) for path in files)]))
 
 
 def is_built_in(directory: Path, name: str) -> bool:
     """Return whether the name stands for an image that comes with PlasmaCloud."""
     return name in BUILT_IN or (name in (linux.IMAGE, BLANK) and not files_of(directory, name))
-
-
-def files_of(directory: Path, name: str) -> list[Path]:
-    """Return the files that have this name, with or without a suffix. The first one is the image."""
-    return [path for ending in ("", *ENDINGS) if (path := directory / (name + ending)).is_file()]
 
 
 async def make_disk(
@@ -88,7 +83,7 @@ async def make_disk(
     """
     draft, is_finished = target.with_suffix(".new"), False
 
-    async def copy(image: Image, origin: str) -> bool:
+    async def copy(image: Image, origin: str, verifier: Verifier | None) -> bool:
         """Copy an image, and return whether the draft is finished and has its checksums."""
 
         def report(percent: int) -> None:
@@ -111,18 +106,21 @@ async def make_disk(
         elif await_snapshot and (cloned := parse_snapshot_image(name)) is not None:
             source = await await_snapshot(*cloned, progress)
             size_bytes = volume_size(name, source.stat().st_size, size_bytes)
-            is_finished = await copy(Image(source, "raw", None), "a snapshot")
+            is_finished = await copy(Image(source, "raw", None), "a snapshot", verifier)
         elif is_built_in(directory, name):
             source = await obtain_linux_image(progress)
             size_bytes = volume_size(name, source.stat().st_size, size_bytes)
             draft.write_bytes(b"")
             await asyncio.to_thread(copy_sparse, source, draft)
         else:
-            image = await _find_verified(directory, name, verifier)
-            size_bytes = volume_size(name, await asyncio.to_thread(disk_size, qemu, image), size_bytes)
-            if must_boot and image.ending != VOLUME_ENDING:  # A restored disk is wanted even if it cannot boot.
-                await asyncio.to_thread(check_bootable, qemu, image)
-            is_finished = await copy(image, f"the image {image.path.name}")
+            path = _find(directory, name)
+            reader = image_at(path) and verifier  # A file in the inbox has no checksums.
+            with path.open("rb"):  # It stays there while it is open.
+                image = await _verify(path, reader)
+                size_bytes = volume_size(name, await asyncio.to_thread(disk_size, qemu, image), size_bytes)
+                if must_boot and image.ending != VOLUME_ENDING:  # A restored disk is wanted even if it cannot boot.
+                    await asyncio.to_thread(check_bootable, qemu, image)
+                is_finished = await copy(image, f"the image {image.path.name}", reader)
         if not is_finished:
             await asyncio.to_thread(finish_file, draft, size_bytes)
             if verifier is not None:
@@ -136,16 +134,20 @@ async def make_disk(
         draft.unlink(missing_ok=True)
 
 
-async def _find_verified(directory: Path, name: str, verifier: Verifier | None) -> Image:
-    """Find an image, and verify what QEMU will read of it. A raw image is verified while it is copied."""
+def _find(directory: Path, name: str) -> Path:
     if "/" in name or name.startswith("."):
         raise ImageError(f"{name!r} is not a valid image name")
     if not (files := files_of(directory, name)):
         known = ", ".join(each for each in list_images(directory) if usable_from(each, project_of(name)))
         raise ImageError(f"there is no image {name!r}; the pool has {known}")
-    if verifier is not None and IMAGE_NAME.fullmatch(name):
-        await asyncio.to_thread(verifier.read, files[0], 0, PART_BYTES)  # The header decides the format.
-    image = recognise(files[0])
+    return files[0]
+
+
+async def _verify(path: Path, verifier: Verifier | None) -> Image:
+    """Verify what QEMU will read of an image. A raw image is verified while it is copied."""
+    if verifier is not None:
+        await asyncio.to_thread(verifier.read, path, 0, PART_BYTES)  # The header decides the format.
+    image = recognise(path)
     if image.format != "raw":
         await verify_file(image.path, verifier)
     return image

@@ -19,6 +19,7 @@ from plasmacloud.vmc.storage.shared.images.formats import HEAD_BYTES, Image, Ima
 _PROGRESS: Final = re.compile(rb"\((\d+)\.\d+/100%\)")
 _POLL_S: Final = 0.2
 _INSPECT_S: Final = 30.0
+_ONLY_LEAKS: Final = 3
 
 
 class _Info(msgspec.Struct, rename="kebab"):
@@ -32,6 +33,18 @@ def disk_size(qemu: Qemu, image: Image) -> int:
     with _reading(image):
         output = _inspect(qemu, image, ["info", "--output=json", "-f", image.format, image.path])
         return msgspec.json.decode(output, type=_Info).virtual_size
+
+
+def check_complete(qemu: Qemu, image: Image) -> None:
+    """Refuse an image that is truncated or inconsistent, as far as its format shows that. Blocks."""
+    disk_size(qemu, image)
+    if image.format in ("qcow2", "vmdk"):  # QEMU checks VHD and VHDX files when it opens them.
+        with _reading(image):
+            try:
+                _inspect(qemu, image, ["check", "-f", image.format, image.path])
+            except subprocess.CalledProcessError as error:
+                if error.returncode != _ONLY_LEAKS:
+                    raise ImageError(f"the image {image.path.name} is incomplete or damaged") from error
 
 
 def disk_head(qemu: Qemu, image: Image) -> bytes:

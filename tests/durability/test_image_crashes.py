@@ -1,0 +1,77 @@
+"""An image and its checksums survive a power cut at any point of an import, a conversion or a deletion."""
+
+import asyncio
+import json
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from plasmacloud.vmc.storage.builtin.files.crc_file import crc_path
+from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
+from plasmacloud.vmc.storage.builtin.images import catalog as catalog_module
+from plasmacloud.vmc.storage.builtin.images import inbox, old_layout
+from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
+from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
+from plasmacloud.vmc.storage.shared.images.image_files import files_of, image_at
+from plasmacloud.vmc.storage.shared.images.importing import receive_file
+from plasmacloud.vmc.storage.shared.images.protocol import ImportImage
+
+FIRST, SECOND = b"first" * 200, b"second" * 200
+
+
+@pytest.fixture
+def images(crashes, monkeypatch):
+    monkeypatch.setattr(catalog_module, "publish_entry", AsyncMock())
+    monkeypatch.setattr(catalog_module, "swap_entry", AsyncMock())
+    monkeypatch.setattr(inbox, "is_busy", lambda _: False)
+    (crashes.root / "checksums-required").touch()
+    (directory := crashes.root / "images").mkdir()
+    return directory
+
+
+def read_image(images):
+    """Return the image's data as a restarted server finds it. A stored file must match its checksums."""
+    old_layout.convert(images)
+    for path in files_of(images, "debian"):
+        return StoredFiles(images.parent).read(path, 0, path.stat().st_size) if image_at(path) else path.read_bytes()
+    return None
+
+
+def test_an_image_is_imported_replaced_and_deleted_atomically(crashes, images):
+    catalog, request = ImageCatalog(None, "pool", images, None), ImportImage(name="debian", must_boot=False)
+    with crashes.recording(None):
+        for version, data in (("v2", FIRST), ("v1", SECOND)):
+            with catalog.draft("debian") as draft:
+                session, copy = AsyncMock(**{"receive_part.side_effect": [data, b""]}), SharingCopy(draft, 0)
+                asyncio.run(receive_file(draft, Mock(), None, request, session, copy.write))
+                copy.finish()
+                asyncio.run(catalog.add("debian", draft, ".raw", version, replace=True))
+            crashes.acknowledge(data)
+        old_layout.keep(images)
+        asyncio.run(catalog.delete("debian"))
+        crashes.acknowledge(None)
+    crashes.verify(lambda: read_image(images))
+
+
+def test_a_file_leaves_the_inbox_only_when_its_copy_is_durable_and_does_not_return(crashes, images):
+    (file := images / "debian.raw").write_bytes(FIRST)
+    catalog = ImageCatalog(Mock(get=AsyncMock(return_value=Mock(first=None))), "pool", images, None)
+    with crashes.recording(FIRST):
+        asyncio.run(catalog._take(file))
+        assert not file.exists()
+        asyncio.run(catalog.delete("debian"))
+        crashes.acknowledge(None)
+    crashes.verify(lambda: read_image(images))
+
+
+def test_an_old_image_keeps_its_checksums_throughout_its_conversion(crashes, images):
+    (copy := SharingCopy(file := images / "debian.raw", 0)).write(0, FIRST)
+    copy.finish()
+    (crashes.root / "image-checksums").mkdir()
+    crc_path(file).rename(crashes.root / "image-checksums" / "debian.raw.crc")
+    record = {"version": "v1", "agreed": "v1", "size_bytes": len(FIRST), "mtime_ns": file.stat().st_mtime_ns}
+    (crashes.root / "image-versions.json").write_text(json.dumps({"debian": record}))
+    with crashes.recording((FIRST, ["v1"])):
+        old_layout.convert(images)
+        old_layout.drop(images)
+    crashes.verify(lambda: (read_image(images), [it.version for it in map(image_at, files_of(images, "debian")) if it]))
