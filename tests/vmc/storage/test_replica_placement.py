@@ -414,6 +414,11 @@ def test_a_new_server_gets_its_share_once_and_only_if_that_is_enabled(monkeypatc
     assert [move.target for move in plan_share(pool.now, "default").moves.values()] == ["c"] * 4
 
 
+def test_only_the_leader_of_the_pool_reads_the_store_for_a_rebalance():
+    asyncio.run(rebalancer.Rebalancer(client := AsyncMock(), "default").step({}, 0))
+    assert not client.mock_calls
+
+
 def test_a_drain_waits_for_the_snapshots_of_a_replica_that_has_moved():
     pool = FillingPool(("bc", 1))
     pool.server("a", uncopied_snapshots=("v0-v0",))

@@ -47,6 +47,8 @@ class Rebalancer:
     async def step(self, servers: Mapping[str, DiskServer], now: float) -> None:
         if servers.keys() != self._members:
             self._members, self._changed_at = frozenset(servers), now
+        if not servers:  # Only the pool's leader reads all placements.
+            return
         if (running := (await self._client.get(self._key)).first) is not None:
             self._plan_at = now
             if not (await read_placement(self._client)).pending_moves(self._pool):
