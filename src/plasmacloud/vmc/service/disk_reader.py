@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from plasmacloud.base.tasks import cancel_all
-from plasmacloud.base.waiting import Polling
+from plasmacloud.base.waiting import Polling, wait_for_event
 from plasmacloud.client import ClientError
 from plasmacloud.vmc.model.records import COPIES, SERVERS, Copies, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import Snapshot, is_rollback_pending
@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 _FAILOVER_S: Final = 20.0
 """How long a request waits for a disk to get a primary."""
 _RETRY_S: Final = 0.5
+_SILENCE_S: Final = 3.0
+"""A server reports the progress of a long request several times within this time."""
 
 T = TypeVar("T")
 
@@ -115,7 +117,16 @@ async def on_primary(
     client: "Client", spec: VmSpec, tls: "TlsFiles | None", attempt: Callable[[ImageEndpoint, str], Awaitable[T]]
 ) -> T:
     """Call ``attempt`` with the primary of a VM's disk and the disk's name, and again after a failover."""
-    deadline = None
+    deadline, answered = None, asyncio.Event()
+
+    async def is_working() -> bool:
+        """Return whether the server is still the primary, and the process that has the request still answers."""
+        answered.clear()
+        if (await find_copies(client, spec))[1].server != copies.server:
+            return False
+        await wait_for_event(answered, _SILENCE_S)
+        return answered.is_set()
+
     while True:
         disk, copies = await find_copies(client, spec)
         places = (await image_servers(client, spec.pool, tls))[spec.pool]
@@ -123,7 +134,8 @@ async def on_primary(
             for place in places:
                 if place.server == copies.server:
                     registration = await find_registration(client, copies.pool, place.server)
-                    return await while_registered(client, registration, attempt(place, disk))
+                    work = attempt(place._replace(answered=answered), disk)
+                    return await while_registered(client, registration, work, is_working)
             raise ConnectionLost(f"the storage server {copies.server} is offline", hint="see `plasma pool list`")
         except ImageRefused as error:
             deadline = deadline or time.monotonic() + _FAILOVER_S
@@ -150,18 +162,27 @@ async def find_registration(client: "Client", pool: str, server: str) -> Registr
     return Registration(pool, server, None if stored is None else stored.lease)
 
 
-async def while_registered(client: "Client", registration: Registration, work: Awaitable[T]) -> T:
+async def while_registered(
+    client: "Client",
+    registration: Registration,
+    work: Awaitable[T],
+    is_working: Callable[[], Awaitable[bool]] | None = None,
+) -> T:
     """Await ``work`` until the server loses this lease, since a machine without power closes no connection.
 
-    Find the registration before connecting. A server that restarts may be back before its absence is noticed.
+    Find the registration before connecting. A server that restarts may be back before its absence is noticed. An
+    outage of the store ends leases too, so the work continues if ``is_working`` then confirms the server.
     """
     task = asyncio.ensure_future(work)
     try:
         while not (await asyncio.wait({task}, timeout=1.0))[0]:
             with contextlib.suppress(ClientError):
                 current = await find_registration(client, registration.pool, registration.server)
-                if (current.lease is None or current != registration) and not task.done():
-                    raise ConnectionLost(f"the storage server {registration.server} has gone offline")
+                if current.lease is None or current != registration:
+                    if is_working is not None and await is_working():
+                        registration = current
+                    elif not task.done():
+                        raise ConnectionLost(f"the storage server {registration.server} has gone offline")
         return task.result()
     finally:
         await cancel_all(task)

@@ -41,6 +41,8 @@ class ImageEndpoint(NamedTuple):
     context: ssl.SSLContext | None = None
     server: str = ""
     shared: bool = False
+    answered: asyncio.Event | None = None
+    """Set by each response on a connection to this endpoint."""
 
 
 class ConnectionLost(ImageRefused):
@@ -51,7 +53,7 @@ class Connection:
     """A connection to one server's image endpoint. Its methods raise `ImageRefused`."""
 
     def __init__(self, endpoint: ImageEndpoint) -> None:
-        self._address, self._context = endpoint.address, endpoint.context
+        self._address, self._context, self._answered = endpoint.address, endpoint.context, endpoint.answered
         self._refusal: ImageRefused | None = None
 
     async def __aenter__(self) -> Self:
@@ -92,6 +94,8 @@ class Connection:
                 self._writer.write(message)
             answer = await read_line(self._reader, Answer)
         assert isinstance(answer, Answer)
+        if self._answered is not None:
+            self._answered.set()
         if answer.outcome_unknown:
             raise ImageOutcomeUnknown(answer.problem, hint=answer.hint or None)
         if answer.problem:
