@@ -5,6 +5,7 @@ import contextlib
 import threading
 
 import msgspec
+from msgspec.structs import replace
 from replica_rig import METADATA, OPEN
 
 from plasmacloud.vmc.model.site_roles import JOURNAL, JOURNAL_BYTES, Role, SiteLink
@@ -17,6 +18,7 @@ from plasmacloud.vmc.storage.builtin.sites.standby import Standby
 from plasmacloud.vmc.storage.shared.images import rounds
 
 NAMES = ("", "data")
+OLD_PARTIES = ("source", "follower", "standby")
 LINK = SiteLink(role=Role.STANDBY, term="first")
 
 
@@ -46,13 +48,26 @@ def open_standby(group, link=LINK):
     return standby
 
 
+def _for_release_0_6(frame):
+    """Drop the fields that a server of that release does not know."""
+
+    def known(fields):
+        return {key: each for key, each in fields.items() if key not in ("point", "blocks", "rest")}
+
+    fields = known(msgspec.msgpack.decode(frame))
+    return msgspec.msgpack.encode(fields | ({"contents": known(fields["contents"])} if "contents" in fields else {}))
+
+
 class Channel:
-    def __init__(self, end, before_call):
+    def __init__(self, end, before_call, is_old):
+        self.carried_bytes = 0
         self._end, self._before_call, self._replies = end, before_call, []
+        self._pass = _for_release_0_6 if is_old else bytes
 
     async def send(self, frame):
-        self._before_call(call := msgspec.msgpack.decode(frame, type=rounds.Call))
-        self._replies.append(msgspec.msgpack.encode(self._end.call(call)))
+        self._before_call(call := msgspec.msgpack.decode(frame := self._pass(frame), type=rounds.Call))
+        self._replies.append(self._pass(msgspec.msgpack.encode(self._end.call(call))))
+        self.carried_bytes += len(frame) + len(self._replies[-1])
 
     async def receive(self):
         return self._replies.pop(0)
@@ -61,11 +76,13 @@ class Channel:
 class Connection:
     """One connection. ``before_call`` sees each call to either end, and may raise to cut the link."""
 
-    def __init__(self, source, target, link=LINK, before_call=lambda _: None):
+    def __init__(self, source, target, link=LINK, before_call=lambda _: None, old=None, wrap=lambda link: link):
         self.sender, self.standby, self.progress = Sender(source, NAMES), open_standby(target, link), StandbyProgress()
         offered = rounds.Contents({name: source.volumes[name].size_bytes for name in NAMES}, b"definition")
-        channels = Channel(self.sender, before_call), Channel(self.standby, before_call)
-        self.transfer = Transfer(*channels, offered, self.standby.call(rounds.Describe()), self.progress, Throttle())
+        self.link = Channel(self.sender, before_call, old in ("source", "follower"))
+        local = Channel(self.standby, before_call, old in ("standby", "follower"))
+        committed = replace(committed := self.standby.call(rounds.Describe()), point=0 if old else committed.point)
+        self.transfer = Transfer(wrap(self.link), local, offered, committed, self.progress, Throttle())
 
     def __enter__(self):
         return self

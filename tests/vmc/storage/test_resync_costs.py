@@ -331,7 +331,7 @@ def test_the_points_of_an_absent_replica_cover_all_later_writes():
     recent = RecentWrites(Saved())
     for number in range(10):
         recent.begin(bytes([number]), Knowledge.ALL)
-        recent.writes.extend((number * BLOCK, 1))
+        recent.note([(wire.WRITE, 0, number * BLOCK, 1, None)])
         recent.expire(keeps_oldest=number > 3)
     recent = RecentWrites(recent.save(GIB))
     assert {point[0]: len(recent.since(point)) for point in recent.knowledge} == {2: 8, 3: 7, 8: 2, 9: 1}

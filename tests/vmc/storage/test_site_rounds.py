@@ -10,10 +10,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 from replica_rig import Replicas, flip
-from site_rig import LINK, NAMES, Connection, content, open_disk, open_standby, write
+from site_rig import LINK, NAMES, OLD_PARTIES, Connection, content, open_disk, open_standby, write
 
 from plasmacloud.vmc.model.records import Copies
 from plasmacloud.vmc.model.site_roles import JOURNAL, JOURNAL_BYTES
+from plasmacloud.vmc.sites import transfer
 from plasmacloud.vmc.storage.builtin.engine import change_log, queries
 from plasmacloud.vmc.storage.builtin.server import site_sessions
 from plasmacloud.vmc.storage.builtin.sites import journal, parts, sender
@@ -45,10 +46,10 @@ def cut_at(kind):
     return cut
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_the_standby_equals_a_moment_despite_concurrent_writes_overflows_and_cut_links(disks, monkeypatch, seed):
+@pytest.mark.parametrize("seed", range(5))
+def test_the_standby_equals_a_moment_despite_concurrent_writes_lost_lists_and_cut_links(disks, monkeypatch, seed):
     (source, target), chance = disks, random.Random(seed)
-    monkeypatch.setattr(sender, "MAX_RANGES", 6)
+    monkeypatch.setattr(transfer, "_READ_CHUNKS", 3)
     for module in (rounds, parts):
         monkeypatch.setattr(module, "PAGE_CHUNKS", 7)
     moments = {}
@@ -60,16 +61,19 @@ def test_the_standby_equals_a_moment_despite_concurrent_writes_overflows_and_cut
         if moments.get("committed") and chance.random() < 0.03:
             raise ConnectionError
         if isinstance(call, rounds.Begin):
+            if chance.random() < 0.15:
+                source.close()
             moments["begun"] = content(source)
 
-    for _ in range(6):
-        with contextlib.suppress(ConnectionError), Connection(*disks, before_call=before_call) as connection:
+    for _ in range(8):
+        old = chance.choice([None, None, *OLD_PARTIES])
+        with contextlib.suppress(ConnectionError), Connection(*disks, before_call=before_call, old=old) as connection:
             for _ in range(5):
                 connection.round()
                 moments["committed"] = moments["begun"]
                 assert content(target) == moments["committed"]
         assert content(target) == moments["committed"]
-    assert not any(volume.observers or volume.tracker for volume in source.volumes.values())
+    assert not any(volume.observers for volume in source.volumes.values())
 
 
 @pytest.mark.parametrize("is_first_copy", [True, False])
@@ -396,9 +400,9 @@ def test_a_source_that_steps_down_during_a_read_sends_no_data(disks, monkeypatch
 
         def read(_offset, length):
             connection.sender.closed = True
-            return bytes(length)
+            return bytes(length), bytes(length // 1024)
 
-        monkeypatch.setattr(disks[0].volumes[""], "read_intact", read)
+        monkeypatch.setattr(disks[0].volumes[""], "read_blocks", read)
         with pytest.raises(OSError, match="another primary"):
             connection.sender.call(rounds.Read("", [0]))
 

@@ -27,7 +27,6 @@ _CHOICES: dict[str, tuple[float | None, ...]] = {
     f"{_STORAGE}.processes.local_disks._CHECKPOINT_S": (20.0, _UNCHANGED),
     f"{_STORAGE}.disk.moments._PAGE_EXTENTS": (2, _UNCHANGED),
     f"{_STORAGE}.drives.move._SYNC_BYTES": (64 * _KIB,),
-    f"{_STORAGE}.sites.sender.MAX_RANGES": (8, _UNCHANGED),
     f"{_STORAGE}.sites.sender._CHECKPOINT_S": (15.0, _UNCHANGED),
     f"{_STORAGE}.sites.journal._APPLY_STEP_BYTES": (64 * _KIB, _UNCHANGED),
     "vmc.storage.shared.chunks.RUN_CHUNKS": (1, 2, _UNCHANGED),

@@ -1,64 +1,51 @@
 """Lets a catch-up continue with the uncommitted parts that earlier connections have left in the journal.
 
 Nothing about these parts is trusted. The first round of a connection compares every chunk that they touch with the
-source, as it would be once they were applied. A chunk that differs is appended again, and so is applied last.
+source, as it would be once they were applied. A block that differs is appended again, and so is applied last.
 """
 
-import itertools
 from array import array
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.sites.journal import Journal
-from plasmacloud.vmc.storage.builtin.sites.parts import Write, comparable, hash_chunks, split_bad, unpack
-from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_CHUNKS, chunk_range, chunks_of, digest
+from plasmacloud.vmc.storage.builtin.sites.parts import Write, comparable, split_bad, unpack
+from plasmacloud.vmc.storage.shared.block_set import BlockSet
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_CHUNKS, chunk_range, chunks_of
 
 
 class KeptParts:
     """An index of one volume's parts, which takes 8 bytes for each part. Methods block, and raise ``OSError``."""
 
     def __init__(self, journal: Journal, volume: Volume) -> None:
+        self.chunks = BlockSet(unit_bytes=CHUNK_BYTES)
         self._journal, self._volume = journal, volume
-        self._masks = defaultdict[int, int](int)  # by region: one bit for each touched chunk
         self._positions: defaultdict[int, array[int]] = defaultdict(lambda: array("Q"))  # by region
+        self._region, self._writes = -1, defaultdict[int, list[Write]](list)  # the region last read, by chunk
 
     def add(self, position: int, writes: Sequence[Write]) -> int:
         """Note the part at a position of the journal, and return how many chunks it is the first to touch."""
-        places = {divmod(chunk, REGION_CHUNKS) for offset, length, _ in writes for chunk in chunks_of(offset, length)}
-        new = [(region, bit) for region, bit in places if not self._masks[region] >> bit & 1]
-        for region, bit in new:
-            self._masks[region] |= 1 << bit
-        for region in {region for region, _ in places}:
+        touched = BlockSet.of((write[:2] for write in writes), CHUNK_BYTES)
+        for region in touched.bits:
             self._positions[region].append(position)
+        self.chunks.update(new := touched.without(self.chunks))
         return len(new)
 
-    def chunks(self) -> Iterator[int]:
-        for region, mask in sorted(self._masks.items()):
-            yield from (region * REGION_CHUNKS + bit for bit in range(mask.bit_length()) if mask >> bit & 1)
-
-    def digests(self, chunks: list[int]) -> dict[int, bytes]:
-        """Hash ascending chunks as they will be after the commit."""
-        digests: dict[int, bytes] = {}
-        for region, group in itertools.groupby(chunks, lambda chunk: chunk // REGION_CHUNKS):
-            digests |= {chunk: digest(bytes(data)) for chunk, data in self._replay(region, set(group)).items()}
-        untouched = [chunk for chunk in chunks if chunk not in digests]
-        return digests | hash_chunks(self._volume.read_blocks, self._volume.size_bytes, untouched)
-
-    def _replay(self, region: int, wanted: set[int]) -> dict[int, bytearray]:
-        contents, size_bytes = dict[int, bytearray](), self._volume.size_bytes
-        for position in self._positions.get(region, ()):
-            for offset, length, data in unpack(self._journal.read_part(position)[0].data, size_bytes):
-                for chunk in wanted.intersection(chunks_of(offset, length)):
-                    base = chunk * CHUNK_BYTES
-                    start, end = max(offset, base), min(offset + length, base + CHUNK_BYTES)
-                    if chunk not in contents:
-                        is_whole = end - start == CHUNK_BYTES
-                        old = (
-                            b"" if is_whole else comparable(*self._volume.read_blocks(*chunk_range(chunk, size_bytes)))
-                        )
-                        contents[chunk] = bytearray(old.ljust(CHUNK_BYTES, b"\0"))
-                    new = data[start - offset : end - offset] if data else bytes(end - start)
-                    bad = split_bad((offset, length, data))
-                    contents[chunk][start - base : end - base] = comparable(*bad) if bad else new
-        return contents
+    def read(self, chunk: int) -> bytes:
+        """Return the `comparable` form of a chunk as it will be after the commit."""
+        region, (base, length) = chunk // REGION_CHUNKS, chunk_range(chunk, self._volume.size_bytes)
+        if region != self._region:
+            self._region, self._writes = region, defaultdict(list)
+            for position in self._positions.get(region, ()):
+                for write in unpack(self._journal.read_part(position)[0].data, self._volume.size_bytes):
+                    first, stop = (chunks := chunks_of(*write[:2])).start, chunks.stop
+                    for each in range(max(first, region * REGION_CHUNKS), min(stop, (region + 1) * REGION_CHUNKS)):
+                        self._writes[each].append(write)
+        old = comparable(*self._volume.read_blocks(base, length)) if length else b""
+        content = bytearray(old.ljust(CHUNK_BYTES, b"\0"))
+        for offset, count, data in self._writes.get(chunk, ()):
+            start, end = max(offset, base), min(offset + count, base + CHUNK_BYTES)
+            new = data[start - offset : end - offset] if data else bytes(end - start)
+            content[start - base : end - base] = comparable(*bad) if (bad := split_bad((offset, count, data))) else new
+        return bytes(content)

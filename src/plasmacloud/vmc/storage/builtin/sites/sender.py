@@ -1,11 +1,15 @@
 """The source's end: cuts the guest's writes into rounds.
 
-Under the write lock, a round opens a view of the written volumes and replaces their lists of written ranges. It is
-therefore one point in the order of all writes. The guest never waits for the other site: a list that grows too long is
-dropped, and a view that lacks space fails.
+Under the write lock, a round opens a view of the written volumes and begins a new list of writes. It is therefore one
+point in the order of all writes. The guest never waits for the other site: a long list folds into a bitmap, and a
+view that lacks space fails. The lists outlast a connection (`engine.recent_writes`).
 
-A volume without a list *catches up*. Both sites record a checkpoint at the same round, so they can differ only in the
-chunks that one of them has written since. Those are compared by hash.
+The first round of a connection *catches up*. Like a resync, it compares the candidates by hash, and sends only the
+4 KiB blocks that differ. Besides the standby's `kept_parts`, the candidates depend on the best point that both know:
+
+1. The standby's last round. The other listed blocks are sent without a comparison.
+2. A checkpoint, which both sites record at the same round: the chunks that either has written since.
+3. The empty volume: all chunks with data.
 """
 
 import errno
@@ -18,11 +22,13 @@ from typing import Final
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.moment import VolumeView
 from plasmacloud.vmc.storage.builtin.engine.pacing import yield_to_guests
-from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES
+from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, split
 from plasmacloud.vmc.storage.builtin.sites.parts import (
     Pages,
     Write,
-    hash_chunks,
+    block_digests,
+    comparable,
+    most_parts,
     new_checkpoint,
     pack,
     skip_copied,
@@ -30,101 +36,60 @@ from plasmacloud.vmc.storage.builtin.sites.parts import (
     written_since,
 )
 from plasmacloud.vmc.storage.shared import reserve
-from plasmacloud.vmc.storage.shared.block_set import BlockSet
+from plasmacloud.vmc.storage.shared.block_set import BlockSet, pieces
 from plasmacloud.vmc.storage.shared.chunks import (
     CHUNK_BYTES,
-    REGION_BYTES,
-    Range,
-    chunk_range,
     chunks_of,
+    digest,
+    intersection,
+    joined,
     runs,
     sparse_parts,
 )
 from plasmacloud.vmc.storage.shared.images import rounds
-from plasmacloud.vmc.storage.shared.images.protocol import BadBlock
-from plasmacloud.vmc.storage.shared.images.rounds import PART_BYTES
-from plasmacloud.vmc.storage.shared.nbd.wire import Operation
 
-MAX_RANGES = 1 << 17
-"""A list of this length takes about 12 MiB."""
 _CHECKPOINT_S: Final = 300.0
 """Checkpoints are rare, because the next write to each region then waits for a sync of the change log."""
 
 
-class WrittenRanges:
-    """The ranges of a volume that were written since a round began."""
-
-    def __init__(self) -> None:
-        self.lengths: dict[int, int] = {}
-        self.has_overflowed = False
-
-    def note(self, writes: Sequence[Operation]) -> None:
-        lengths = self.lengths
-        for _, _, offset, length, _ in writes:
-            if length > lengths.get(offset, 0):
-                lengths[offset] = length
-        if len(lengths) > MAX_RANGES:
-            self.has_overflowed = True
-            lengths.clear()
-
-    def merged(self) -> list[Range]:
-        merged: list[Range] = []
-        end = -1
-        for offset in sorted(self.lengths):
-            start = merged.pop()[0] if offset <= end else offset
-            end = max(end, offset + self.lengths[offset])
-            merged.append((start, end - start))
-        return merged
-
-
 class _RoundView(VolumeView):
-    def writes(self, ranges: Iterable[Range]) -> Iterator[Write]:
-        for offset, length in ranges:
-            if length <= CHUNK_BYTES:
-                yield from self._writes(offset, length)
-            else:
-                for piece in _split(offset, offset + length, REGION_BYTES):
-                    yield from self._sparse_writes(*piece)
+    def listed_writes(self, blocks: BlockSet) -> Iterator[Write]:
+        for offset, length in blocks.within(0, self.size_bytes):
+            yield from self._writes(offset, length) if length <= CHUNK_BYTES else self._sparse_writes(offset, length)
 
-    def whole_chunks(self, chunks: Iterable[int]) -> Iterator[Write]:
+    def differing_writes(self, chunks: Iterable[int], digests: Mapping[int, list[bytes]]) -> Iterator[Write]:
+        """Yield the blocks that differ from the standby's digests. Its volume may be larger, so zeros follow ours."""
         for chunk in chunks:
-            offset, length = chunk_range(chunk, self.size_bytes)
-            yield from self._writes(offset, length) if length else ()
-            if length < CHUNK_BYTES:
-                yield offset + length, CHUNK_BYTES - length, None
+            data, crcs = self.read_blocks(chunk * CHUNK_BYTES, CHUNK_BYTES)
+            ranges = [(0, CHUNK_BYTES)]
+            if theirs := digests.get(chunk):
+                ours = enumerate(block_digests(comparable(data, crcs)))
+                ranges = joined((at * BLOCK_BYTES, BLOCK_BYTES) for at, own in ours if [own] != theirs[at : at + 1])
+            for at, length in ranges:
+                own_crcs = b"".join(split(crcs)[at // BLOCK_BYTES : (at + length) // BLOCK_BYTES])
+                yield from writes_of(chunk * CHUNK_BYTES + at, data[at : at + length], own_crcs)
 
-    def _sparse_writes(self, start: int, end: int) -> Iterator[Write]:
+    def _sparse_writes(self, start: int, count: int) -> Iterator[Write]:
         """Yield the writes that copy a range of one region. Holes are not read, because a trim can be huge."""
-        chunks = chunks_of(start, end - start)
+        chunks, end = chunks_of(start, count), start + count
         with_data = {*self._volume.data_chunks(chunks), *self._overwritten(chunks)}
         self._check()
-        for offset, length in runs(sorted(with_data), end):
+        allocated = intersection(list(runs(sorted(with_data), end)), [(start, count)])
+        for offset, length in pieces(allocated, rounds.PART_BYTES):
             if offset > start:
                 yield start, offset - start, None
-            for first, stop in _split(max(start, offset), offset + length, PART_BYTES):
-                yield from self._writes(first, stop - first)
+            yield from self._writes(offset, length)
             start = offset + length
         if start < end:
             yield start, end - start, None
 
     def _writes(self, offset: int, length: int) -> Iterator[Write]:
-        try:
-            return sparse_parts(offset, self._read_exactly(offset, length))
-        except BadBlock:
-            return writes_of(offset - offset % BLOCK_BYTES, *self.read_blocks(offset, length))
-
-    def _read_exactly(self, offset: int, length: int) -> bytes:
-        """Like `read`, but without reading and verifying a whole chunk for each small write."""
-        data = self._volume.read_intact(offset, length)
-        first, last = offset // CHUNK_BYTES, (offset + length - 1) // CHUNK_BYTES
-        if data is None or 1 in self._preserved[first : last + 1]:
-            return self.read(offset, length)
+        """Yield the writes that copy whole blocks. Unlike `read_blocks`, this rarely reads the rest of their chunk."""
+        data, chunks = self._volume.read_intact(offset, length), chunks_of(offset, length)
+        if data is None or 1 in self._preserved[chunks.start : chunks.stop]:
+            return writes_of(offset, *self.read_blocks(offset, length))
         self._check()
-        return data
-
-
-def _split(start: int, end: int, unit: int) -> Iterator[tuple[int, int]]:
-    return itertools.pairwise([start, *range(start - start % unit + unit, end, unit), end])
+        return sparse_parts(offset, data)
 
 
 class Sender:
@@ -135,7 +100,8 @@ class Sender:
         self._group = group
         self._volumes = {name: group.volumes[name] for name in names}
         self._calling = threading.Lock()
-        self._trackers: dict[str, WrittenRanges] = {}
+        self._point = 0  # of the latest round
+        self._lists: dict[str, BlockSet] = {}
         self._views: dict[str, _RoundView] = {}
         self._parts: Iterator[tuple[str, bytes]] = iter(())
         self._ahead: list[tuple[str, bytes]] = []
@@ -158,16 +124,12 @@ class Sender:
         self.closed = True
         with self._calling:
             self._close_views()
-            with self._group.lock:
-                for name, tracker in self._trackers.items():
-                    if self._volumes[name].tracker is tracker:
-                        self._volumes[name].tracker = None
 
     def _answer(self, call: rounds.Call) -> rounds.Reply:
         match call:
             case rounds.Begin():
                 return self._begin(call)
-            case rounds.Read() if not call.chunks or call.volume in self._views:
+            case rounds.Read() if not (call.chunks or call.rest) or call.volume in self._views:
                 return self._read(call)
             case rounds.Survey() if call.volume in self._views:
                 return self._survey(call)
@@ -180,35 +142,41 @@ class Sender:
         self._close_views()
         if call.checkpoints is not None:
             self._standby_checkpoints = call.checkpoints
+        point, committed = new_checkpoint(), call.point or self._point
         with self._group.lock:
             self._check()
-            known = {
-                name: tracker
-                for name, tracker in self._trackers.items()
-                if self._volumes[name].tracker is tracker and not tracker.has_overflowed
+            common = {name: self._common_checkpoint(name) for name in self._volumes}  # This opens the change logs.
+            recent = {name: volume.changes.recent for name, volume in self._volumes.items() if volume.changes}
+            lists = {name: each for name in recent if (each := recent[name].begin_round(point, committed))}
+            catch_up = {
+                name: rounds.LAST_ROUND if since and name in lists else since
+                for name, since in common.items()
+                if not (self._point and name in lists)
             }
-            catch_up = {name: self._common_checkpoint(name) for name in self._volumes if name not in known}
-            written = {name: tracker for name, tracker in known.items() if tracker.lengths}
-            checkpoint = self._choose_checkpoint(catch_up, has_writes=bool(written))
+            written = [name for name in lists if name not in catch_up and any(lists[name].values())]
+            checkpoint, self._point = self._choose_checkpoint(catch_up, has_writes=bool(written)), point
             for name in self._volumes if call.compare else (*catch_up, *written):
                 self._views[name] = _RoundView(self._volumes[name])
-                self._volumes[name].tracker = self._trackers[name] = WrittenRanges()
             finish = self._group.begin_checkpoint(checkpoint, self._volumes.values()) if checkpoint else []
-        ranges = {name: tracker.merged() for name, tracker in written.items()}
-        for name in () if call.compare else ranges:
-            self._views[name].changed = BlockSet.of(ranges[name], CHUNK_BYTES)
-            self._views[name].narrow(0, changed=True)
+        self._lists = {name: recent[name].fold_rounds(lists[name]) for name in lists}
+        self._compares, self._keeps_views = call.compare, call.compare or bool(catch_up)
+        self._offer_lists(written)
         for record in finish:
             record()
-        self._parts = ((name, part) for name in ranges for part in pack(self._views[name].writes(ranges[name])))
-        self._remaining = sum(length for each in ranges.values() for _, length in each) // PART_BYTES + len(ranges)
-        self._compares, self._keeps_views = call.compare, call.compare or bool(catch_up)
         read = self._volumes if call.compare else catch_up
         self._allocated = {name: reserve.allocated_bytes(self._volumes[name].file().fileno()) for name in read}
         allocated_bytes = sum(size for name, size in self._allocated.items() if call.compare or not catch_up[name])
         copied = {name: call.copied[name] for name in catch_up if name in call.copied}
         copied = {name: each for name, each in copied.items() if each.source in self._volumes[name].checkpoints()}
-        return rounds.Round(bool(written), catch_up, allocated_bytes, checkpoint, copied=copied)
+        return rounds.Round(bool(written), catch_up, allocated_bytes, checkpoint, copied=copied, point=point)
+
+    def _offer_lists(self, names: Sequence[str]) -> None:
+        lists = [(name, self._views[name], self._lists.pop(name, BlockSet())) for name in names]
+        for _, view, blocks in () if self._compares else lists:
+            view.changed = blocks
+            view.narrow(0, changed=True)
+        self._parts = ((name, part) for name, view, blocks in lists for part in pack(view.listed_writes(blocks)))
+        self._ahead, self._remaining = [], sum(most_parts(len(blocks)) for _, _, blocks in lists)
 
     def _common_checkpoint(self, name: str) -> int:
         known = self._standby_checkpoints.get(name, ())
@@ -218,15 +186,18 @@ class Sender:
         """Return a new checkpoint if one is due, or 0. Reconnections make none, to keep the last common checkpoint."""
         self._is_written |= has_writes or bool(catch_up)
         is_due = bool(catch_up) or (self._is_written and time.monotonic() >= self._checkpoint_due)
-        if not is_due or (not self._trackers and all(catch_up.values())):
+        if not is_due or (not self._point and all(catch_up.values())):
             return 0
         self._is_written, self._checkpoint_due = False, time.monotonic() + _CHECKPOINT_S
         return new_checkpoint()
 
     def _read(self, call: rounds.Read) -> rounds.Part:
-        if call.chunks:
-            self._parts = ((call.volume, part) for part in pack(self._views[call.volume].whole_chunks(call.chunks)))
-            self._ahead, self._remaining = [], len(call.chunks) * CHUNK_BYTES // PART_BYTES
+        if call.rest:
+            self._offer_lists([call.volume])
+        elif call.chunks:
+            writes = self._views[call.volume].differing_writes(call.chunks, call.blocks)
+            self._parts = ((call.volume, part) for part in pack(writes))
+            self._ahead, self._remaining = [], most_parts(len(call.chunks) * CHUNK_BLOCKS)
         self._ahead += itertools.islice(self._parts, 2 - len(self._ahead))
         volume, data = self._ahead.pop(0) if self._ahead else ("", b"")
         self._remaining = max(1, self._remaining - 1) if self._ahead else 0
@@ -242,19 +213,20 @@ class Sender:
                 with_data = skip_copied(self._volumes[call.volume], call.copied.source, call.copied.end, with_data)
             self._pages = Pages(written_since(self._volumes[call.volume], call.since) if call.since else with_data)
         chunks = sorted({*self._pages.page(call.start), *call.chunks})[: rounds.PAGE_CHUNKS]
-        if not self._compares:
+        if call.since == rounds.LAST_ROUND:
+            for chunk in chunks if call.volume in self._lists else ():
+                self._lists[call.volume].remove(chunk * CHUNK_BYTES, CHUNK_BYTES)
+        elif not self._compares:
             view.narrow(chunks[0] * CHUNK_BYTES if chunks else view.size_bytes, changed=False)
-
-        def read(offset: int, length: int) -> tuple[bytes, bytes]:
+        digests = {}
+        for chunk in chunks:
             began = time.monotonic()
-            data = view.read_blocks(offset, length)
+            digests[chunk] = digest(comparable(*view.read_blocks(chunk * CHUNK_BYTES, CHUNK_BYTES)))
             yield_to_guests(began)
-            return data
-
-        return rounds.Digests(call.volume, hash_chunks(read, view.size_bytes, chunks), self._allocated)
+        return rounds.Digests(call.volume, digests, self._allocated)
 
     def _close_views(self) -> None:
-        self._parts, self._ahead, self._pages = iter(()), [], Pages()
+        self._parts, self._ahead, self._pages, self._lists = iter(()), [], Pages(), {}
         while self._views:
             self._views.popitem()[1].close()
 

@@ -2,6 +2,9 @@
 
 After `SendRounds` or `ReceiveRounds`, a connection carries MessagePack frames, each with a four-byte length. Every
 call has one reply, and replies keep the order of the calls. Any failure ends the connection.
+
+Each site upgrades on its own. A server of release 0.6.0 drops ``point`` and ``blocks``, which only makes a catch-up
+compare or send more.
 """
 
 from typing import Annotated, Final
@@ -12,6 +15,8 @@ MAX_FRAME_BYTES: Final = 2 << 20
 PART_BYTES: Final = 256 << 10
 PAGE_CHUNKS: Final = 2048
 """How many chunks a catch-up compares in one round trip."""
+LAST_ROUND: Final = 1
+"""Stands for a checkpoint if the source has listed its writes since the standby's last round."""
 
 Count = Annotated[int, msgspec.Meta(ge=0)]
 Page = Annotated[list[Count], msgspec.Meta(max_length=PAGE_CHUNKS)]
@@ -43,6 +48,7 @@ class Contents(Message, frozen=True):
     began_ns: int = 0
     volume_ids: dict[str, str] = {}  # the source's `Copies.volume_ids`
     copied: dict[str, Copied] = {}  # by volume: the standby's unfinished first copies
+    point: int = 0  # the standby's last `Round.point`
 
 
 class Begin(Message, frozen=True):
@@ -51,18 +57,20 @@ class Begin(Message, frozen=True):
     checkpoints: dict[str, list[int]] | None = None  # those of the standby, if they have changed
     compare: bool = False  # keep all data of this moment until `End`
     copied: dict[str, Copied] = {}
+    point: int = 0  # the standby's `Contents.point`
 
 
 class Round(Message, frozen=True):
-    """One point in time of the source. The writes to the volumes in ``catch_up`` are unknown."""
+    """One point in time of the source. The volumes in ``catch_up`` are compared."""
 
     has_writes: bool = False
-    catch_up: dict[str, int] = {}  # by volume: the last common checkpoint, or 0
+    catch_up: dict[str, int] = {}  # by volume: `LAST_ROUND`, the last common checkpoint, or 0
     allocated_bytes: int = 0  # of the volumes that are compared completely
     checkpoint: int = 0
     definition: bytes = b""  # empty if it is unchanged
     drained: str = ""  # the term of the switchover for which the guest had stopped before this round
     copied: dict[str, Copied] = {}  # those of `Begin` whose checkpoints the source knows
+    point: int = 0  # a random ID
 
 
 class Read(Message, frozen=True):
@@ -70,6 +78,8 @@ class Read(Message, frozen=True):
 
     volume: str = ""
     chunks: Page = []
+    blocks: dict[Count, list[bytes]] = {}  # see `Chunks`
+    rest: bool = False  # of the volume's writes since `LAST_ROUND` that lie outside the surveyed chunks
 
 
 class Part(Message, frozen=True):
@@ -96,6 +106,7 @@ class Survey(Message, frozen=True):
 
 class Chunks(Message, frozen=True):
     chunks: Page = []
+    blocks: dict[Count, list[bytes]] = {}  # by differing chunk: the digests of the standby's blocks
 
 
 class Digests(Message, frozen=True):
