@@ -143,7 +143,7 @@ def test_a_resync_shows_its_progress():
     store_disk(story, "v", "a", joining="b")
     (advice,) = story.look().advice
     assert advice.says.endswith(
-        "a replica is being created (25% of 4.0 GiB, 30 s left); redundancy should be back in about 30 s"
+        "syncing a replica to b (25% of 4.0 GiB, 30 s left); redundancy should be back in about 30 s"
     )
 
 

@@ -8,6 +8,7 @@ from plasmacloud.cli.status.screen import advice_lines
 from plasmacloud.cluster.monitoring import ALERTS, RUNBOOKS
 from plasmacloud.operations import health
 from plasmacloud.operations.health.advice import _ALARM_REMEDIES
+from plasmacloud.operations.health.causes import _RULES
 from plasmacloud.operations.health.doctor_checks import DoctorInputs, run_checks
 
 PAGE = Path(__file__).parents[2] / RUNBOOKS
@@ -21,6 +22,8 @@ def runbooks_of_findings():
                 assert "runbook" in given, f"{file.name}:{node.lineno} names no runbook"
                 if (file.name, ast.unparse(given["runbook"])) == ("advice.py", "runbook"):
                     yield from (runbook for _, runbook in _ALARM_REMEDIES.values())
+                elif file.name == "causes.py":
+                    yield from (runbook for _, runbook, _ in _RULES.values())
                 else:
                     yield given["runbook"].value
 

@@ -104,11 +104,13 @@ class Client:
         """
         self._secure = tls is not None
         texts = [text.strip() for text in (endpoints.split(",") if isinstance(endpoints, str) else endpoints)]
-        file = None
+        file = self.endpoints_file = None
+        """The path of ``@FILE``, if the endpoints come from one."""
         if any(text.startswith(SIGN) for text in texts):
             if len(texts) > 1:
                 raise ConfigError(f"@FILE cannot be combined with other endpoints: {', '.join(texts)}")
-            file = EndpointFile(Path(texts[0].removeprefix(SIGN)), self._parse)
+            self.endpoints_file = Path(texts[0].removeprefix(SIGN))
+            file = EndpointFile(self.endpoints_file, self._parse)
         found = file.read() if file is not None else tuple(dict.fromkeys(self._parse(text) for text in texts))
         self._timeout = timeout
         self._caller = Caller(found, retry or RetryPolicy(), rng or random.Random(), tls, file)

@@ -1,4 +1,4 @@
-"""The conditions that every machine checks, whether or not it runs VMs: its roles, space, clock and certificate."""
+"""The conditions that every machine checks, whether or not it runs VMs: its roles, drives, clock and certificate."""
 
 import asyncio
 import contextlib
@@ -13,22 +13,26 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base import pki
-from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.file_worker import FileWorker
 from plasmacloud.base.process_info import command_line
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.client.leases import boottime_s
 from plasmacloud.cluster import encryption
+from plasmacloud.cluster.checks.drive_speed import DriveSpeedCheck
 from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.registration import Machine
 from plasmacloud.cluster.space_check import SpaceCheck, role_directories
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state
 from plasmacloud.cluster.supervisor.policy import UNRESPONSIVE, RoleState
-from plasmacloud.cluster.supervisor.readiness import ask
+from plasmacloud.cluster.supervisor.readiness import ANSWER_S
+from plasmacloud.common.http_api.http_client import client_tls, fetch, parse_url
 from plasmacloud.control.condition_publisher import publish_conditions
 from plasmacloud.control.conditions import Condition, Effect
 
 CLOCK_TOLERANCE_S: Final = 30.0
+RENEWAL: Final = "copy the file to a store machine, renew it there, and copy it back"
 _POLL_S: Final = 2.0
 _SPACE_POLL_S: Final = 5.0
 _UNREADY_POLLS: Final = 4
@@ -37,6 +41,7 @@ _RESTART_NOTE_POLLS: Final = 150
 _CLOCK_POLLS: Final = 150
 _RECHECK_POLLS: Final = 3
 _PEERS: Final = 4
+_X509_V_FLAG_NO_CHECK_TIME: Final = 0x200000
 _DETAILS: Final = "plasma cluster members"
 
 
@@ -89,13 +94,32 @@ def check_certificate(file: Path, now: datetime) -> list[Condition]:
         if certificate.not_before <= now <= certificate.not_after:
             return []
         problem = "has expired" if now > certificate.not_after else "is not valid yet"
-    message = f"has a certificate that {problem}: check its clock and {file}"
-    return [Condition(kind="certificate", message=message, effect=Effect.AVOID, command=_DETAILS)]
+    message = f"has a certificate that {problem}: check its clock and {file}. If the clock is right, {RENEWAL}"
+    command = f"plasma pki renew {file.name} --dir /etc/plasma/pki"
+    return [Condition(kind="certificate", message=message, effect=Effect.AVOID, command=command)]
 
 
 def certain_offset_s(sent_s: float, received_s: float, peer_s: float) -> float:
     """Return how far the local clock is certainly ahead of a peer's. A slow answer widens the doubt, not the offset."""
     return max(0.0, sent_s - peer_s) + min(0.0, received_s - peer_s)
+
+
+async def read_clock(url: str, tls: TlsFiles | None, timeout_s: float = ANSWER_S) -> float:
+    """Return how far a machine's clock is certainly ahead of the local one. Raises `PlasmaError` and `ValueError`.
+
+    Dates in certificates fail exactly when a clock is wrong, so this public request checks none and presents none.
+    """
+    context, sent_s = client_tls(ca=tls.authority) if tls else None, time.time()
+    if context is not None:
+        context.verify_flags |= _X509_V_FLAG_NO_CHECK_TIME
+    answer = await fetch("GET", parse_url(f"{url}/livez"), timeout_s=timeout_s, tls=context)
+    return -certain_offset_s(sent_s, time.time(), parsedate_to_datetime(answer.headers.get("date", "")).timestamp())
+
+
+async def read_clocks(urls: Sequence[str], tls: TlsFiles | None) -> dict[str, float]:
+    """Return the result of `read_clock` for each machine that answers."""
+    answers = await asyncio.gather(*(read_clock(url, tls) for url in urls), return_exceptions=True)
+    return {url: answer for url, answer in zip(urls, answers, strict=True) if isinstance(answer, float)}
 
 
 def check_clock(offsets_s: Sequence[float]) -> list[Condition]:
@@ -116,6 +140,7 @@ class MachineChecks:
         self._local: list[Condition] = []
         self._clock: list[Condition] = []
         self._space = SpaceCheck()
+        self._speed = DriveSpeedCheck(machine.run_dir)
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -123,9 +148,8 @@ class MachineChecks:
             tasks.create_task(self._check_locally())
             tasks.create_task(self._compare_clocks())
             tasks.create_task(self._check_space())
-            await publish_conditions(
-                self._client, self._machine.name, "machine", lambda: self._local + self._clock + self._space.conditions
-            )
+            tasks.create_task(self._speed.run())
+            await publish_conditions(self._client, self._machine.name, "machine", lambda: self._local + self._clock)
 
     async def _check_space(self) -> None:
         def poll() -> None:
@@ -146,7 +170,8 @@ class MachineChecks:
     async def _check_locally(self) -> None:
         roles, machine = RoleCheck(), self._machine
         while True:
-            self._local = roles.poll(read_state(machine.run_dir))
+            machine.drive_conditions[:] = self._space.conditions + self._speed.conditions
+            self._local = roles.poll(read_state(machine.run_dir)) + machine.drive_conditions
             if machine.pki is not None:
                 problems = check_certificate(machine.pki / f"{machine.name}.crt", datetime.now(UTC))
                 self._local += problems
@@ -161,8 +186,8 @@ class MachineChecks:
             with contextlib.suppress(ClientError, msgspec.MsgspecError):
                 peers = [each for each in await list_machines(self._client) if each.name != self._machine.name]
                 urls = [each.status.url for each in peers if each.status is not None]
-                answers = await asyncio.gather(*map(self._offset_s, random.sample(urls, min(_PEERS, len(urls)))))
-                offsets_s = [each for each in answers if each is not None]
+                ahead_s = await read_clocks(random.sample(urls, min(_PEERS, len(urls))), self._machine.tls)
+                offsets_s = [-each for each in ahead_s.values()]
                 self._clock = check_clock(offsets_s)
                 if not self._clock and (offsets_s or not peers):
                     polls = _CLOCK_POLLS
@@ -170,12 +195,3 @@ class MachineChecks:
                 await asyncio.sleep(_POLL_S)
                 if abs(time.time() - boottime_s() - boot_s) > CLOCK_TOLERANCE_S / 2:
                     break
-
-    async def _offset_s(self, url: str) -> float | None:
-        sent_s = time.time()
-        try:
-            answer = await ask("GET", f"{url}/livez", self._machine.tls)
-            peer_s = parsedate_to_datetime(answer.headers.get("date", "")).timestamp()
-        except (PlasmaError, OSError, ValueError):
-            return None
-        return certain_offset_s(sent_s, time.time(), peer_s)

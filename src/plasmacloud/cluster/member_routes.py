@@ -1,4 +1,4 @@
-"""The routes of the machine API for `plasma lab accept` and `plasma doctor --bundle`.
+"""The routes of the machine API for `plasma status`, `plasma doctor` and `plasma lab accept`.
 
 They admit only the key of a current machine in a closed cluster. That key can already halt every machine and read all
 data, so no credential gains power from these routes. Tokens and personal certificates are refused, whatever their role.
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from litestar import Request, delete, get, post, put
 from litestar.types import Scope
+from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.client import Client
@@ -24,6 +25,7 @@ from plasmacloud.cluster.acceptance.messages import (
     FlushWrite,
     MachineSpeed,
 )
+from plasmacloud.cluster.checks import self_report
 from plasmacloud.cluster.registration import Machine
 from plasmacloud.common.http_api.authentication import client_certificate
 from plasmacloud.common.http_api.problems import FORBIDDEN, Problem
@@ -65,6 +67,14 @@ class LazyAcceptance:
             raise
         except (OSError, PlasmaError) as error:
             raise ConfigError(str(error) or "the operation timed out") from error
+
+
+@get(self_report.ROUTE, summary="Get what the machine sees of itself", opt=MEMBERS_ONLY)
+async def get_self_report(machine: Machine) -> self_report.SelfReport:
+    """Return the machine's problems, the findings of its link probes and its number of guests, without the store."""
+    report = await self_report.report_on_self(machine.name, machine.run_dir, machine.tls)
+    conditions = (*report.conditions, *machine.drive_conditions)
+    return replace(report, conditions=conditions, links=machine.links.report() if machine.links else None)
 
 
 @get("/v1/diagnostics", summary="Get logs and state without secrets", opt=MEMBERS_ONLY)
@@ -126,6 +136,7 @@ async def remove_flush_probe(acceptance: LazyAcceptance) -> None:
 
 
 MEMBER_ROUTES: Final = (
+    get_self_report,
     get_diagnostics,
     get_acceptance_status,
     start_fault,

@@ -35,6 +35,7 @@ from plasmacloud.cluster.supervisor.machine_state import read_state
 from plasmacloud.cluster.supervisor.releases import release_in_force
 from plasmacloud.cluster.witness import CHECK_S, LeadershipReturn
 from plasmacloud.control.cluster_level import keep_level
+from plasmacloud.control.conditions import Condition
 
 LEASE_S: Final = 10
 _LOOK_S: Final = 2.0
@@ -54,6 +55,8 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
     links: LinkService | None = None
     encrypted: dict[str, bool] = {}
     """`MachineChecks` keeps this up to date, because a failing drive must not delay the status."""
+    drive_conditions: list[Condition] = []
+    """`MachineChecks` keeps the full and slow drives here, for the machine's report on itself."""
 
     @property
     def tls(self) -> TlsFiles | None:

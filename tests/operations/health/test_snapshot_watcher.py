@@ -63,7 +63,7 @@ def test_status_and_status_watch_report_the_loss_of_quorum(store: ChainFire, tmp
             alone.stdout.splitlines()[0]
             == "✕ 1 of 3 votes left: no VM can start or fail over. Bring back one of n2 and n3"
         )
-        assert "VMs up: 0 of 2" in alone.stdout
+        assert "VMs up: unknown" in alone.stdout
         store.start(store.nodes[1])
         wait_for_output(watching, "! No other host may die: the store has 2 of 3 votes, and needs them all")
     finally:

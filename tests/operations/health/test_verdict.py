@@ -58,8 +58,8 @@ def test_undraining_is_suggested_if_it_restores_failover_capacity() -> None:
     story.cluster.boot("rack 2; reboot", memory_mib=30 * GIB)
     story.cluster.drain("rack 2; reboot")
     story.cluster.lose("h2")
-    assert story.look().advice[-1].command == "plasma host remove h2"
-    assert story.look().advice[0].command == "plasma host undrain 'rack 2; reboot'"
+    assert [cause.machine for cause in story.look().causes] == ["h2"]
+    assert story.look().advice[1].command == "plasma host undrain 'rack 2; reboot'"
 
 
 def test_an_incident_is_tracked_from_the_last_heartbeat_until_all_vms_run() -> None:
@@ -120,7 +120,7 @@ def test_a_vm_without_failover_capacity_is_reported_as_down() -> None:
     (incident,) = now.incidents
     assert [each.way for each in incident.returns] == [RecoveryState.WAITS]
     assert now.hosts[0].blocks[0].note == "waits for h1"
-    assert now.advice[0].says == "is lost, and db1 cannot run elsewhere: bring it back, or free up capacity"
+    assert now.advice[1].says == "is lost, and db1 cannot run elsewhere: bring it back, or free up capacity"
 
 
 @pytest.mark.parametrize(

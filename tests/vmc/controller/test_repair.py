@@ -194,7 +194,7 @@ def test_a_required_host_is_never_given_up_but_a_preferred_one_is(selector):
     cluster.lose("h3")
     assert hosts_after(cluster, 1) == "h3 h1"
     assert f"none of its required hosts ({selector}) is available" in cluster.reason("a")
-    assert advice(cluster)[0].endswith("bring it back, or change the required hosts")
+    assert advice(cluster)[1].endswith("bring it back, or change the required hosts")
 
 
 def test_a_vm_outside_its_required_hosts_is_reported_and_moved():
@@ -209,7 +209,7 @@ def test_a_vm_that_waits_for_its_disk_is_not_said_to_lack_capacity():
     cluster.close_pool()
     cluster.lose("h1")
     cluster.settle(1)
-    assert advice(cluster)[0].endswith("bring it back, or make a complete disk replica reachable")
+    assert advice(cluster)[1].endswith("bring it back, or make a complete disk replica reachable")
 
 
 @pytest.mark.parametrize("seed", [43, 44, 65])

@@ -20,6 +20,7 @@ from plasmacloud.common.network_model.visibility import visible_state
 from plasmacloud.common.tasks.records import TaskRecord
 from plasmacloud.operations.api import examination, status_routes
 from plasmacloud.operations.health.advice import Advice
+from plasmacloud.operations.health.doctor_checks import DoctorInputs
 from plasmacloud.operations.health.snapshot import SnapshotReader
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.drives import DriveStatus, FileSystemUsage, VolumeMove
@@ -180,17 +181,19 @@ def test_the_status_does_not_name_a_vm_that_a_policy_hides_from_a_global_reader(
     client = VirtualClient({key: kv.value for key, kv in cluster.store.view.items()})
     monkeypatch.setattr(status_routes, "actor_of", lambda actor: actor)
     actors = ADMIN, actor_with(lambda _, project: project != "rival")
-    assert ["rival" in repr(asyncio.run(status_routes.get_status.fn(client, each))) for each in actors] == [True, False]
+    reports = [asyncio.run(status_routes.get_status.fn(client, mock.Mock(), each)) for each in actors]
+    assert ["rival" in repr(each) for each in reports] == [True, False]
 
 
 @pytest.mark.parametrize("answers", [True, False], ids=["with quorum", "without quorum"])
 def test_a_member_gets_the_status_of_their_projects_even_if_no_vm_is_hidden(monkeypatch, answers):
     client, health = VirtualClient(), StoreHealth(members=(Member("h1", answers),), leader="h1" * answers)
+    client.endpoints_file = None
     monkeypatch.setattr(status_routes, "read_store_health", AsyncMock(return_value=health))
     monkeypatch.setattr(status_routes, "actor_of", lambda actor: actor)
     monkeypatch.setattr(status_routes, "cluster_report", lambda *_: "cluster")
     monkeypatch.setattr(status_routes, "project_report", lambda *_: "projects")
-    assert [asyncio.run(status_routes.get_status.fn(client, each)) for each in (ADMIN, MEMBER)] == [
+    assert [asyncio.run(status_routes.get_status.fn(client, mock.Mock(), each)) for each in (ADMIN, MEMBER)] == [
         "cluster",
         "projects",
     ]
@@ -203,7 +206,7 @@ def test_the_doctor_reports_the_problem_of_a_hidden_vm_without_its_name(monkeypa
     watcher = mock.Mock(current=lambda: SnapshotReader().read(cluster.store.view, None, 0, None))
     finding = Advice(subject="web@rival", says="is older than web.", command="plasma vm show web@rival")
     monkeypatch.setattr(examination, "follow", lambda _: contextlib.nullcontext(watcher))
-    monkeypatch.setattr(examination, "gather_inputs", AsyncMock())
+    monkeypatch.setattr(examination, "gather_inputs", AsyncMock(return_value=DoctorInputs(now_s=0)))
     monkeypatch.setattr(examination, "run_checks", lambda _: [finding])
     monkeypatch.setattr(status_routes, "actor_of", lambda actor: actor)
     actors = ADMIN, actor_with(lambda _, project: project != "rival")

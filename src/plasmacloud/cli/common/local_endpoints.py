@@ -6,7 +6,7 @@ from pathlib import Path
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.options import FILE, option
-from plasmacloud.cli.common.settings import Settings
+from plasmacloud.cli.common.settings import SUDO_HINT, Settings
 
 VARIABLE = "PLASMA_SERVER_CONFIG"
 """The environment variable for `plasma server --config`."""
@@ -36,6 +36,8 @@ def own_cluster(settings: Settings) -> Settings:
 def default_endpoint_hint() -> str:
     """Return the hint for an unreachable default endpoint. It suggests `plasma up` only without an installation."""
     file = config_file()
+    if os.path.exists(file.parent) and not os.access(file if os.path.exists(file) else file.parent, os.R_OK):
+        return SUDO_HINT
     if os.path.exists(file):
         return f"pass --endpoints, or omit the TLS flags and make sure that {file} is valid and readable"
     return "start a cluster with `plasma up`, or name one with --endpoints or `plasma login`"

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
 DEFAULT_ENDPOINTS = "127.0.0.1:2379"
 _CHECK_ENDPOINTS = "check that the store is running, and that --endpoints (or PLASMA_ENDPOINTS) is correct"
+SUDO_HINT = "only root can use this machine's credentials: run the command with `sudo`, or log in with `plasma login`"
 _TLS_FLAGS = ("cacert", "cert", "key")
 _SHARED = ("endpoints", "timeout", "output", "no_color", "tls_cacert", "tls_cert", "tls_key", "as_user", "as_user_file")
 FORMATS = ("table", "json", "yaml")
@@ -289,6 +290,8 @@ def cluster_command(command: Command, *, own_timeout: bool = False) -> Command:
                 from plasmacloud.cli.common.cloud.choice import machine_only_hint
 
                 error.hint = ("" if "api" in kwargs else machine_only_hint(settings)) or settings.unreachable_hint
+            elif isinstance(error, ConfigError) and settings.own_cluster and settings.tls and settings.tls.key:
+                error.hint = SUDO_HINT if os.geteuid() and not os.access(settings.tls.key, os.R_OK) else error.hint
             raise
 
     shared: dict[str, Any] = {"allow_from_autoenv": False, "default": None}

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit_event, on_terminal, print_result, safe
@@ -38,25 +38,35 @@ def status(settings: CloudSettings, watch: bool) -> int:
     The exit code is 0 only if any single host, storage server or store member may fail. A user who has roles in
     some projects only gets the status of their VMs.
 
+    The fault of a machine comes first, with its remedy. Without a quorum, the machines are asked directly.
+
     If machines have zones, it also shows whether any one zone may fail. For an exit code that depends on that, use
     `plasma host what-if --zones`.
     """
     if watch:
         settings.run(lambda cloud: _watch(cloud, settings.output))
         return ExitCode.OK
-    return ExitCode.OK if settings.run(lambda cloud: _show(cloud, settings.output)) else ExitCode.FAILED
+    return settings.run(lambda cloud: _show(cloud, settings.output))
 
 
-async def _show(cloud: "Cloud", output: str) -> bool:
-    """Print the status, and return whether any one machine may fail."""
+async def _show(cloud: "Cloud", output: str) -> int:
+    """Print the status, and return the exit code."""
     from plasmacloud.cli.status.screen import report_lines, screen
+    from plasmacloud.operations.api.status import cluster_report
 
-    if output == "table" and (now := await cloud.overview()):
-        click.echo("\n".join(screen(now)))
-        return now.verdict.may_die
-    report = await cloud.status()
+    try:
+        if output == "table" and (now := await cloud.diagnosis()):
+            click.echo("\n".join(screen(now)))
+            return ExitCode.OK if now.verdict.may_die else ExitCode.FAILED
+        report = await cloud.status()
+    except PlasmaError as error:
+        if now := await cloud.diagnosis(after=error):
+            print_result(cluster_report(now), output, "\n".join(screen(now)))
+            if output == "table":  # Programs still get the error on stderr.
+                return error.exit_code
+        raise
     print_result(report, output, "\n".join(report_lines(report)))
-    return report.may_die
+    return ExitCode.OK if report.may_die else ExitCode.FAILED
 
 
 async def _watch_projects(cloud: "Cloud", output: str) -> None:

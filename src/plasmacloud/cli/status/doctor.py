@@ -1,10 +1,11 @@
 """`plasma doctor`: find upcoming problems and print the commands that fix them."""
 
+from operator import methodcaller
 from pathlib import Path
 
 import click
 
-from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import print_result
@@ -34,8 +35,16 @@ def doctor(settings: CloudSettings, bundle: Path | None = None) -> int:
         write_bundle(bundle, settings.output)
         return ExitCode.OK
 
-    from plasmacloud.cli.status.screen import advice_lines
+    from plasmacloud.cli.status.screen import advice_lines, machine_lines
 
-    found = settings.run(lambda cloud: cloud.doctor())
+    try:
+        found = settings.run(lambda cloud: cloud.doctor())
+    except PlasmaError as error:
+        if now := settings.run(methodcaller("diagnosis", after=error)):
+            lines = [*advice_lines(now.advice, runbooks=True), "", *machine_lines(now), ""]
+            print_result(now.advice, settings.output, "\n".join([*lines, "? The other checks need the store's quorum"]))
+            if settings.output == "table":
+                return error.exit_code
+        raise
     print_result(found, settings.output, "\n".join(advice_lines(found, runbooks=True)) or "✓ Nothing to do")
     return ExitCode.OK if all(each.optional for each in found) else ExitCode.FAILED

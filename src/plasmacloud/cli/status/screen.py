@@ -21,10 +21,11 @@ from plasmacloud.vmc.service.restart_outlook import describe_restarts
 COLUMNS: Final = 80
 _COLOURS: Final = {Level.PASS: "green", Level.WARN: "yellow", Level.FAIL: "red"}
 _BAR: Final = 8
+_LEADING_CAUSES: Final = 3
 
 
 def screen(now: Overview) -> list[str]:
-    """Render the verdict, its supporting figures, the hosts and the advice."""
+    """Render the causes, the verdict, its supporting figures, the hosts and the advice."""
     tried = [
         line for what, when in now.last_tried.items() for line in _wrapped(safe(f"last {what}: {when}"), indent="  ")
     ]
@@ -34,7 +35,10 @@ def screen(now: Overview) -> list[str]:
         if each.effect is Effect.NOTE
         for line in _wrapped(safe(f"note: {each.sentence}"), indent="  ")
     ]
-    parts = [list(_verdict(now)), list(_hosts(now)), notes, list(_zones(now)), tried, list(advice_lines(now.advice))]
+    leading = 0 if now.verdict.may_die else len(now.causes[:_LEADING_CAUSES])
+    details = [list(_hosts(now)), notes, list(_zones(now)), tried] if now.verdict.is_current else [machine_lines(now)]
+    causes, advice = list(advice_lines(now.advice[:leading])), list(advice_lines(now.advice[leading:]))
+    parts = [causes, list(_verdict(now)), *details, advice]
     lines: list[str] = []
     for part in filter(None, parts):
         lines += [*([""] if lines else []), *part]
@@ -54,16 +58,22 @@ def _verdict(now: Overview) -> Iterator[str]:
     for line in _wrapped(said, indent="  "):
         yield _styled(line, colour, bold=True)
     running = next((incident for incident in now.incidents if incident.under_way), None)
-    if running is not None:
+    if running is not None and verdict.is_current:
         for step in steps(running, now.now_ns):
             sign = "✓" if step.done else "…" if step.running else " "
             took = format_elapsed(step.took_ns) if step.took_ns is not None else ""
             yield f"  {sign} {step.name:<7} {took:>6}  {safe(step.says)}".rstrip()
     yield ""
-    yield f"  VMs up: {verdict.up} of {verdict.wanted}"
+    yield f"  VMs up: {verdict.count}"
     for figure in verdict.figures:
         lines = _wrapped(f"{safe(figure.says)}: {figure.value}", indent="", columns=COLUMNS - 2)
         yield from (f"  {line}" for line in lines)
+
+
+def machine_lines(now: Overview) -> list[str]:
+    """Render what each machine says itself."""
+    texts = (f"{'·' if it.answers else '?'} {it.name}: {it.says}" for it in now.machines)
+    return [line for text in texts for line in _wrapped(safe(text), indent="  ")]
 
 
 def _hosts(now: Overview) -> Iterator[str]:

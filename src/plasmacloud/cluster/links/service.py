@@ -60,7 +60,7 @@ class LinkService:
         if not address or is_loopback(address):
             yield
             return
-        own, known = addresses_by_network(address, self._second, self._storage), _read_addresses(self._run_dir)
+        own, known = addresses_by_network(address, self._second, self._storage), read_addresses(self._run_dir)
         if known.pop(self._name, own) != own:
             remove_detours(self._run_dir)
         self._prober = Prober(own, known)
@@ -108,7 +108,7 @@ class LinkService:
 
 def remove_detours(run_dir: Path) -> None:
     """Undo a machine's changes to the routing. A machine that may not change routes has made none."""
-    if redundant := [addresses for addresses in _read_addresses(run_dir).values() if len(addresses) > 1]:
+    if redundant := [addresses for addresses in read_addresses(run_dir).values() if len(addresses) > 1]:
         with contextlib.suppress(OSError):
             routes.remove_rule()
             for addresses in redundant:
@@ -124,7 +124,8 @@ def _resolve(host: str) -> str:
         return ""
 
 
-def _read_addresses(run_dir: Path) -> _Machines:
+def read_addresses(run_dir: Path) -> _Machines:
+    """Return the last known addresses of all machines. A cluster on loopback addresses has none."""
     try:
         return msgspec.json.decode((run_dir / _FILE).read_bytes(), type=_Machines)
     except (OSError, msgspec.MsgspecError):
@@ -132,5 +133,5 @@ def _read_addresses(run_dir: Path) -> _Machines:
 
 
 def _write_addresses(run_dir: Path, machines: _Machines) -> None:
-    if machines != _read_addresses(run_dir):
+    if machines != read_addresses(run_dir):
         write_durably(run_dir / _FILE, msgspec.json.encode(machines))

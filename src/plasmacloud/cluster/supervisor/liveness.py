@@ -7,7 +7,7 @@ itself, in its own protocol, and any reply or refusal passes. Only silence count
 import asyncio
 import contextlib
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -54,16 +54,23 @@ def storage_server(address: Address, image_port: int) -> Liveness:
     return Liveness(request, is_cheap=True)
 
 
+@contextlib.asynccontextmanager
+async def keeper_connection(host_directory: Path) -> AsyncIterator[asyncio.StreamReader]:
+    """Connect to a keeper, which sends its view to each new client as one line of JSON. Raises `OSError`."""
+    directory = os.open(host_directory, os.O_PATH)  # The full path may be too long for a socket address.
+    try:
+        reader, writer = await asyncio.open_unix_connection(f"/proc/self/fd/{directory}/keeper.sock", limit=1 << 24)
+    finally:
+        os.close(directory)
+    with contextlib.closing(writer):
+        yield reader
+
+
 def keeper_view(host_directory: Path) -> Liveness:
-    """Return a probe that waits for the view which a keeper sends to each new client."""
+    """Return a probe that waits for a keeper's view."""
 
     async def request() -> None:
-        directory = os.open(host_directory, os.O_PATH)  # The full path may be too long for a socket address.
-        try:
-            reader, writer = await asyncio.open_unix_connection(f"/proc/self/fd/{directory}/keeper.sock")
-        finally:
-            os.close(directory)
-        with contextlib.closing(writer):
+        async with keeper_connection(host_directory) as reader:
             await reader.read(1)
 
     return Liveness(request, is_cheap=True)

@@ -19,7 +19,9 @@ from plasmacloud.backup.catalog.registry import PLACES, destinations_in
 from plasmacloud.backup.jobs.model import JOBS
 from plasmacloud.backup.records import ACCESS
 from plasmacloud.base.tasks import run_until_first_ends
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError, KeyValue
+from plasmacloud.cluster.checks.survey import Survey, survey_machines
 from plasmacloud.common.authorization.directory import Directory
 from plasmacloud.common.authorization.project_limits import LIMITS
 from plasmacloud.common.authorization.records import PROJECTS
@@ -33,6 +35,7 @@ from plasmacloud.console.web.page_context import PageContext, TimedEvent, Usage
 from plasmacloud.console.web.pages import draw
 from plasmacloud.console.web.visible_context import visible_context
 from plasmacloud.operations.health.advice import Advice
+from plasmacloud.operations.health.diagnosis import diagnose, needs_survey, without_store
 from plasmacloud.operations.health.overview import Overview, build_overview
 from plasmacloud.operations.health.published import overview_of
 from plasmacloud.operations.health.snapshot import Snapshot
@@ -69,6 +72,8 @@ _REST: Final = 4
 """After a refresh, wait this many times its CPU time, so that a busy cluster does not overload the console."""
 _PAGES: Final = 100
 _CATCH_UP_S: Final = 3.0
+_SURVEY_S: Final = 5.0
+_STALE_S: Final = 15.0
 _AWAKE_S: Final = 30.0
 """How long pages are still refreshed after the last request."""
 
@@ -89,6 +94,7 @@ class LivePages:
         self._events.extendleft(_remembered(snapshot))
         self._warnings: tuple[Advice, ...] = ()
         self._usage = Usage()
+        self._survey = Survey()
         self._logs: dict[str, KeyValue] = {}
         self.wants_usage = asyncio.Event()
         self._services: tuple[Replicated, ...] | None = None
@@ -208,6 +214,15 @@ class LivePages:
             self._services = services
             self._show(msgspec.structs.replace(self.scene, replicated_services=services))
 
+    async def keep_surveying(self, client: Client, tls: TlsFiles | None) -> None:
+        """Ask the machines while a user is looking and the store suspects one or cannot know, until cancelled."""
+        while await self.awake.wait():
+            before, is_needed = self._survey, self.age_s > _STALE_S or needs_survey(self._assessed)
+            self._survey = await survey_machines(client, tls) if is_needed else Survey()
+            if self._survey != before:
+                self._show(self._scene(self.scene.snapshot, self.scene.view, self._assessed))
+            await asyncio.sleep(_SURVEY_S)
+
     def set_warnings(self, warnings: Iterable[Advice]) -> None:
         """Set the warnings from the doctor checks."""
         self._warnings = tuple(warnings)
@@ -225,9 +240,12 @@ class LivePages:
         told.set()
 
     def _scene(self, snapshot: Snapshot, view: View, overview: Overview) -> PageContext:
+        self._assessed = overview
+        if self._survey.machines and self.age_s > _STALE_S:
+            overview = without_store(time.time_ns(), overview.verdict.wanted)
         return PageContext(
             snapshot=snapshot,
-            overview=overview,
+            overview=diagnose(overview, self._survey),
             events=tuple(self._events),
             warnings=self._warnings,
             view=view,

@@ -89,7 +89,7 @@ async def serve(
 
         stop_on_signals(stop, log=log)
         log.info("serving", url=access.listen.url_with("https" if access.tls else "http"))
-        polls = poll_usage(live, tls), poll_services(client, live, tls)
+        polls = poll_usage(live, tls), poll_services(client, live, tls), live.keep_surveying(client, tls)
         looking = asyncio.create_task(_together(live.run(client), _examine(client, live, tls), *polls))
         serving = asyncio.create_task(http.serve(sockets=[listener]))
         try:

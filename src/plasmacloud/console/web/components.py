@@ -122,18 +122,20 @@ def verdict(scene: PageContext, running: Incident | None) -> Markup:
     found, advice, now_ns = scene.overview.verdict, scene.overview.advice, scene.overview.now_ns
     headline = [found.headline, [" ", running_clock(found.since_ns, now_ns), " ago"] if found.since_ns else None]
     count = vms_up(found, len(scene.snapshot.inventory.vms))
-    if running is not None:
+    first = scene.overview.causes[: 0 if found.may_die else 1]
+    causes = [el("p", el("span", f"{it.machine} {it.says}."), command(scene, it.command), class_="why") for it in first]
+    if running is not None and found.is_current:
         more = el("p", link("incidents", running.id, "Per-VM details"), class_="more") if running.detected_ns else None
-        return banner(found.level, headline, count, step_list(running, now_ns), more, figures(found.figures))
+        return banner(found.level, headline, count, causes, step_list(running, now_ns), more, figures(found.figures))
     cure = command(scene, advice[0].command) if advice and advice[0].cures and found.level is not Level.PASS else None
     why = el("p", el("span", f"{_sentence_case(found.why)}."), cure, class_="why") if found.why else None
-    return banner(found.level, headline, count, why, figures(found.figures))
+    return banner(found.level, headline, count, causes, why, figures(found.figures))
 
 
 def vms_up(found: Verdict, total: int) -> Child:
     """Render how many of the VMs that should run do, and how many of the ``total`` are not meant to run."""
     others = el("span", f"and {total - found.wanted:,} turned off") if total > found.wanted else None
-    return [f"{found.up:,} of {found.wanted:,} ", el("small", "VMs up"), others]
+    return [f"{found.count} ", el("small", "VMs up"), others]
 
 
 def _sentence_case(text: str) -> str:

@@ -86,9 +86,7 @@ def _figures(scene: PageContext, incident: Incident) -> list[Figure]:
         if each.took_ns and each is not incident and each.detected_ns < incident.detected_ns and not each.restarted
     ]
     waiting = [each.vm for each in incident.returns if each.way is RecoveryState.WAITS]
-    found = [Figure("none", "Action needed")]
-    if waiting:
-        found = [Figure(str(len(waiting)), f"VMs waiting for capacity or for {incident.host}")]
+    found = [Figure(str(len(waiting)), f"VMs waiting for capacity or for {incident.host}")] if waiting else []
     if earlier:
         found.append(Figure(format_elapsed(max(earlier[:3])), "Slowest earlier failover"))
     return found

@@ -6,6 +6,7 @@ from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.incidents import Incident
+from plasmacloud.operations.health.overview import MachineLine
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
 from plasmacloud.operations.health.verdict import format_elapsed, judge_vms
 from plasmacloud.vmc.service.space_outlook import space_of
@@ -26,11 +27,11 @@ def overview_page(scene: PageContext) -> Page:
     return Page(
         title=f"{verdict.level.sign} {verdict.headline}",
         at="/",
-        said=f"{verdict.headline}. {verdict.up} of {verdict.wanted} VMs up",
+        said=f"{verdict.headline}. {verdict.count} VMs up",
         hint=f"host what-if {now.hosts[0].status.name}" if now.hosts else "vm create ticker clock",
         top={
             "verdict": components.verdict(scene, running),
-            "hosts": components.host_map(now.hosts),
+            "hosts": components.host_map(now.hosts) if verdict.is_current else _machine_table(now.machines),
         },
         columns=(
             {
@@ -58,7 +59,7 @@ def _project_overview(scene: PageContext) -> Page:
     return Page(
         title=f"{verdict.level.sign} {verdict.headline}",
         at="/",
-        said=f"{verdict.headline}. {verdict.up} of {verdict.wanted} VMs up",
+        said=f"{verdict.headline}. {verdict.count} VMs up",
         hint="vm list",
         top={
             "verdict": components.banner(verdict.level, verdict.headline, count),
@@ -69,6 +70,12 @@ def _project_overview(scene: PageContext) -> Page:
             {"events": components.panel("Events", components.event_list(events[:_EVENTS], now.now_ns))},
         ),
     )
+
+
+def _machine_table(machines: tuple[MachineLine, ...]) -> Markup:
+    """Render what the machines say themselves, in place of the outdated host map."""
+    rows: list[list[Child]] = [[it.name, it.says] for it in machines] or [["all", "unknown without a quorum"]]
+    return components.panel("Machines", components.table([], rows, label="Machines"))
 
 
 def incident_table(incidents: tuple[Incident, ...], now_ns: int) -> Markup:

@@ -109,19 +109,12 @@ def _without_vms(overview: Overview, hidden: set[str]) -> Overview:
         ),
         advice=tuple(each for each in overview.advice if each.subject not in hidden and each.says not in messages),
         conditions=tuple(each for each in overview.conditions if each.subject not in hidden),
+        faults=(),
     )
 
 
 def _of_vms(overview: Overview, snapshot: Snapshot) -> Overview:
     """Keep only the findings about the user's own VMs. Those about hosts and the cluster can name any VM."""
     advice: Iterable[Advice] = (each for each in overview.advice if each.subject in snapshot.inventory.vms)
-    return Overview(
-        verdict=judge_vms(snapshot, snapshot.inventory.vms.values(), overview.protections),
-        hosts=(),
-        advice=tuple(advice),
-        dangers=(),
-        incidents=(),
-        store=None,
-        protections=overview.protections,
-        now_ns=overview.now_ns,
-    )
+    verdict = judge_vms(snapshot, snapshot.inventory.vms.values(), overview.protections)
+    return Overview(verdict=verdict, advice=tuple(advice), protections=overview.protections, now_ns=overview.now_ns)

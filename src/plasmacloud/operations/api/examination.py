@@ -2,12 +2,17 @@
 
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
+from plasmacloud.cluster.checks.survey import survey_machines
 from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.operations.health.advice import Advice
+from plasmacloud.operations.health.diagnosis import diagnose, needs_survey
 from plasmacloud.operations.health.doctor_checks import run_checks
 from plasmacloud.operations.health.doctor_inputs import gather_inputs
 from plasmacloud.operations.health.encryption import report_encryption
 from plasmacloud.operations.health.hidden_vms import HiddenVms
+from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.published import assess
 from plasmacloud.operations.health.snapshot_watcher import follow
 
@@ -16,10 +21,17 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 
+async def ask_machines(client: "Client", tls: "TlsFiles | None", overview: Overview) -> Overview:
+    """Return the overview with what the machines see, if the store suspects one of them or has no quorum."""
+    return diagnose(overview, await survey_machines(client, tls)) if needs_survey(overview) else overview
+
+
 async def examine(client: "Client", tls: "TlsFiles | None", actor: Actor = UNRESTRICTED) -> list[Advice]:
     """Return the current advice of `plasma status`, followed by upcoming problems. Raises `ClientError`."""
     async with follow(client) as follower:
         snapshot = follower.current()
     inputs = await gather_inputs(client, tls)
-    findings = [*(await assess(snapshot)).advice, *run_checks(inputs), *report_encryption(inputs.machines)]
+    overview = await ask_machines(client, tls, await assess(snapshot))
+    absent = tuple(set(inputs.silent) - {cause.machine for cause in overview.causes})
+    findings = [*overview.advice, *run_checks(replace(inputs, silent=absent)), *report_encryption(inputs.machines)]
     return list(HiddenVms.of(snapshot.inventory, actor).redact_advice(findings))

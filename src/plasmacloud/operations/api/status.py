@@ -7,7 +7,8 @@ import msgspec
 
 from plasmacloud.control.conditions import Condition
 from plasmacloud.operations.health.advice import Advice
-from plasmacloud.operations.health.overview import Overview
+from plasmacloud.operations.health.causes import RootCause
+from plasmacloud.operations.health.overview import MachineLine, Overview
 from plasmacloud.operations.health.risks import Risk
 from plasmacloud.operations.health.verdict import Figure, Level, is_down
 from plasmacloud.operations.health.zones import ZoneOutlook
@@ -33,6 +34,8 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
 
     For a caller who sees only some VMs, the report covers those VMs and omits the machines.
     ``zones`` says the same about each whole zone, and has no effect on ``may_die``.
+    ``causes`` has the fault of each faulty machine, the most fundamental first. Without a quorum, ``machines`` has what
+    the machines say themselves, ``vms_up`` counts the guests that they see running, and ``vms_unknown`` those unseen.
     """
 
     time: str
@@ -49,6 +52,9 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     store: StoreHealth | None = None
     zones: tuple[ZoneOutlook, ...] = ()
     conditions: tuple[Condition, ...] = ()
+    causes: tuple[RootCause, ...] = ()
+    vms_unknown: int = 0
+    machines: tuple[MachineLine, ...] = ()
 
 
 def cluster_report(now: Overview) -> StatusReport:
@@ -78,6 +84,9 @@ def cluster_report(now: Overview) -> StatusReport:
         store=now.store,
         zones=now.zones,
         conditions=now.conditions,
+        causes=now.causes,
+        vms_unknown=verdict.unknown,
+        machines=now.machines,
     )
 
 

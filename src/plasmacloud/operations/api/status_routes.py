@@ -6,9 +6,10 @@ from litestar import get
 from litestar.types import Scope
 
 from plasmacloud.client import Client
+from plasmacloud.cluster.checks.survey import Survey, survey_machines
 from plasmacloud.common.authorization.guard import actor_of, lists, needs
 from plasmacloud.common.http_api.problems import STORE, refusals
-from plasmacloud.operations.api.examination import examine
+from plasmacloud.operations.api.examination import ask_machines, examine
 from plasmacloud.operations.api.status import StatusReport, cluster_report, project_report
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.published import assess, read_published
@@ -21,12 +22,12 @@ from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm, visible_in
 
 
 @get("/v1/status", summary="Get the status", responses=refusals(STORE), opt=lists("vm.read"), tags=["status"])
-async def get_status(client: Client, scope: Scope) -> StatusReport:
+async def get_status(client: Client, pools: PoolAccess, scope: Scope) -> StatusReport:
     """Return whether any one machine may fail. This also works while the store has no quorum."""
     actor = actor_of(scope)
     store = await read_store_health(client)
     if published := await read_published(client, store, actor):
-        return cluster_report(published.overview)
+        return cluster_report(await ask_machines(client, pools.tls, published.overview))
     if store is not None and store.spare < 0:
         snapshot = await read_last(client, store)
     elif sees_cluster(actor):
@@ -37,8 +38,14 @@ async def get_status(client: Client, scope: Scope) -> StatusReport:
         return project_report(own, await now.of_all(own.vms), time.time_ns())
     overview = await assess(snapshot)
     if sees_cluster(actor) and all(sees_vm(actor, name) for name in snapshot.inventory.vms):  # Any text may name a VM.
-        return cluster_report(overview)
+        return cluster_report(await ask_machines(client, pools.tls, overview))
     return project_report(visible_inventory(snapshot.inventory, actor), overview.protections, snapshot.now_ns)
+
+
+@get("/v1/status/survey", summary="Ask the machines directly", opt=needs("cluster.read"), tags=["status"])
+async def get_survey(client: Client, pools: PoolAccess) -> Survey:
+    """Return what this server's machine and its peers see. This also works while no store member answers."""
+    return await survey_machines(client, pools.tls)
 
 
 @get(

@@ -18,7 +18,6 @@ from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.lightningstor.sites.status import summary_in
 from plasmacloud.operations.health.conditions import find_conditions
 from plasmacloud.operations.health.incidents import Incident, RecoveryState
-from plasmacloud.operations.health.links import has_link_fault
 from plasmacloud.operations.health.pool_backends import backend_problems
 from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.sites import SITE
@@ -31,7 +30,7 @@ from plasmacloud.vmc.controller.replica_gate import hosts_with_disk
 from plasmacloud.vmc.controller.restart.absences import unexplained_absences
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Phase
-from plasmacloud.vmc.model.replica_status import format_progress, format_time_left
+from plasmacloud.vmc.model.replica_status import format_time_left
 from plasmacloud.vmc.service.machine_loss import MachineLosses
 from plasmacloud.vmc.service.protection import join_names, once_placed, vms_without_failover
 from plasmacloud.vmc.service.space_outlook import has_ample_room, rebuild_outlook
@@ -46,6 +45,7 @@ _ALARM_REMEDIES: Final = {
     "NOSPACE": ("free disk space, delete keys, or raise --quota-backend-bytes", "plasmastorefull"),
     "CORRUPT": ("rebuild the corrupt member", "store-member-missing"),
 }
+ABSENT_MEMBER: Final = "is an unreachable store member"
 _SAID: Final = 5
 """The maximum number of advice items of each kind."""
 
@@ -68,7 +68,9 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def advise(snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident]) -> list[Advice]:
-    """Return all advice, most urgent first."""
+    """Return all advice, most urgent first. `causes` puts the faults of machines before it."""
+    if not snapshot.has_quorum:  # All other advice would come from outdated records.
+        return [*_of_suspension(snapshot), *_of_store(snapshot)]
     hosts = list(_of_hosts(snapshot, incidents))
     return [
         *_to_begin(snapshot.inventory),
@@ -256,14 +258,12 @@ def _of_disks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[Advice]:
         if stuck is not None and stuck.backend:
             says = f"must not die: no other host can use {stuck.backend} for the pool {stuck.pool}"
         elif danger.kind is Kind.IMAGES:
-            says, command = f"{says}: it is copied as soon as another server has space", "plasma image list"
+            says, command = f"{says}: check that another server has space for a copy", "plasma image list"
         elif any(map(snapshot.disks.is_safe, disks)):
             says += ": check the storage servers and the network"
         elif stuck is None:
-            resync = next(filter(None, map(snapshot.disks.resync, disks)), None)
-            says = (
-                f"must not die yet, {danger.why}: a replica is being created{format_progress(resync) if resync else ''}"
-            )
+            reports = filter(None, map(snapshot.disks.describe_resync, disks))
+            says += f": {next(reports, 'no resync reports progress yet')}"
             if left_s := repair_time_s(placement, disks):
                 says += f"; redundancy should be back in about {format_time_left(left_s)}"
         elif placement.wanted(stuck.vm) == 1:
@@ -284,7 +284,7 @@ def _of_disks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[Advice]:
 
 
 def _of_storage(snapshot: Snapshot) -> Iterator[Advice]:
-    """Yield advice on unavailable disks, full pools, full or failing servers, and disks with a replica too few."""
+    """Yield advice on unavailable disks, full pools and servers, and disks with a replica too few."""
     placement, disks, look = snapshot.placement, snapshot.disks, "plasma pool list"
     for problem in itertools.islice(backend_problems(snapshot), _SAID):
         says = f"{problem.says}: {problem.why}"
@@ -293,10 +293,9 @@ def _of_storage(snapshot: Snapshot) -> Iterator[Advice]:
         if (copies := placement.copies_of(vm)) and not copies.backend:
             says = f"has no usable disk, {disks.say(copies)}: start a server that has it, with its disk mounted"
             yield Advice(subject=vm, says=says, command=look, down=True, runbook="no-usable-disk")
-    for copies in [it for it in disks.copies.values() if it.diverged or it.awaited][:_SAID]:
-        says = "waits for its other replicas" if copies.awaited else "has diverged replicas: choose the one to keep"
-        command = f"plasma vm show {quote(copies.vm)}"
-        yield Advice(subject=copies.vm, says=says, command=command, down=bool(copies.awaited), runbook="no-usable-disk")
+    for copies in [it for it in disks.copies.values() if it.diverged and not it.awaited][:_SAID]:
+        says, command = "has diverged replicas: choose the one to keep", f"plasma vm show {quote(copies.vm)}"
+        yield Advice(subject=copies.vm, says=says, command=command, runbook="no-usable-disk")
     full = [pool for pool in snapshot.inventory.pools if disks.is_full(pool)]
     for pool in full:
         yield Advice(
@@ -315,14 +314,7 @@ def _of_storage(snapshot: Snapshot) -> Iterator[Advice]:
                 command="plasma pool bad-blocks",
                 runbook="damaged-data",
             )
-        if server.problem:
-            yield Advice(
-                subject=name,
-                says=f"has a failing disk ({server.problem}): replace it",
-                command=look,
-                runbook="failing-disk",
-            )
-        elif server.full and server.pool not in full and not server.file_systems:
+        if not server.problem and server.full and server.pool not in full and not server.file_systems:
             says = "is full and takes no new replicas: free up space, or rebalance the pool"
             yield Advice(
                 subject=name,
@@ -339,9 +331,7 @@ def _of_storage(snapshot: Snapshot) -> Iterator[Advice]:
 def _of_space(snapshot: Snapshot) -> Iterator[Advice]:
     """Yield advice on drives that are filling up, and on the first machine whose replicas could not be rebuilt."""
     for each in space_conditions(snapshot)[:_SAID]:
-        yield Advice(
-            subject=each.machine, says=each.message, command="plasma pool drive list", runbook="plasmapoolfull"
-        )
+        yield Advice(subject=each.machine, says=each.message, command=each.command, runbook="plasmapoolfull")
     placement = snapshot.placement
     for machine in () if has_ample_room(placement) else sorted(set(placement.machines.values())):
         if (rebuild := rebuild_outlook(placement, machine)) and rebuild.without_room:
@@ -355,10 +345,9 @@ def _of_store(snapshot: Snapshot) -> Iterator[Advice]:
     if store is None:
         return
     for name in store.silent:
-        remedy = "repair its network first" if has_link_fault(snapshot, name) else "restart or replace it"
         yield Advice(
             subject=name,
-            says=f"is an unreachable store member: {remedy}",
+            says=f"{ABSENT_MEMBER}: check its power, its network and its store role",
             command="plasma chainfire members",
             down=True,
             runbook="store-member-missing",
@@ -390,8 +379,7 @@ def _of_store(snapshot: Snapshot) -> Iterator[Advice]:
 
 
 def _of_hosts(snapshot: Snapshot, incidents: list[Incident]) -> Iterator[Advice]:
-    """Yield advice on lost hosts. `_of_store` covers hosts that are also unreachable store members."""
-    silent = snapshot.store.silent if snapshot.store is not None else ()
+    """Yield advice on lost hosts. Those without VMs appear only as causes."""
     for host in snapshot.inventory.hosts.values():
         if host.lease is not None:
             continue
@@ -414,15 +402,10 @@ def _of_hosts(snapshot: Snapshot, incidents: list[Incident]) -> Iterator[Advice]
         elif (delay_s := snapshot.inventory.failover_times.restart_delay_s) and _is_awaited(host.name, snapshot):
             says = (
                 f"does not respond, and keeps its VMs for the restart delay of {delay_s} s, or longer after a shared "
-                "outage. If it is dead, restart them now"
+                "outage. They then restart elsewhere"
             )
-            command = f"plasma host confirm-dead {quote(host.name)}"
+            command = "plasma status --watch"
             yield Advice(subject=host.name, says=says, command=command, down=True, runbook="plasmahostlost")
-        elif host.name not in silent and (incident is None or not incident.under_way):
-            says = "is lost, but no VM depends on it. If it will not return, remove it"
-            yield Advice(
-                subject=host.name, says=says, command=f"plasma host remove {quote(host.name)}", runbook="plasmahostlost"
-            )
 
 
 def _is_awaited(host: str, snapshot: Snapshot) -> bool:

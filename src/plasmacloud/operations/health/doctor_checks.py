@@ -210,8 +210,8 @@ def _of_space(facts: DoctorInputs) -> Iterator[Advice]:
 
 def _of_machines(facts: DoctorInputs) -> Iterator[Advice]:
     for name in facts.silent:
-        says = "belongs to this cluster but is not reporting: start it, or remove it"
-        yield Advice(subject=name, says=says, command=f"plasma cluster leave {name}", runbook="machine-not-reporting")
+        says = "belongs to this cluster but is not reporting: check its power and its network"
+        yield Advice(subject=name, says=says, command="plasma cluster members", runbook="machine-not-reporting")
     holders = [machine.name for machine in facts.machines if machine.admits]
     if len(holders) == 1 and sum(role.name == "store" for it in facts.machines for role in it.roles) > 2:
         says = "is the only running machine with the CA key, which renews all certificates: copy it from there"

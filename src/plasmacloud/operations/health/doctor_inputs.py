@@ -1,8 +1,6 @@
 """Gather the inputs of `doctor_checks` from the store's records, its members and the machines."""
 
-import asyncio
 import time
-from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
@@ -13,8 +11,8 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster import records as cluster_records
+from plasmacloud.cluster.conditions import read_clocks
 from plasmacloud.cluster.members import list_machines
-from plasmacloud.cluster.supervisor.readiness import ask
 from plasmacloud.common.s3_protocol.key_scopes import keys_of_unknown_origin
 from plasmacloud.control.cluster_level import read_status
 from plasmacloud.lightningstor.recovery.store_link import metadata_store
@@ -38,13 +36,13 @@ async def gather_inputs(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
     members, level = await _members(client), await read_status(client)
     store = await store_health_if_known(client)
     can_report = store is None or not store.obstacle()  # Otherwise a machine's silence says nothing about it.
-    clocks = await asyncio.gather(*(_ahead_s(machine, tls) for machine in machines))
+    clocks = await read_clocks([machine.url for machine in machines], tls)
     inventory = await read_inventory(client)
     return DoctorInputs(
         now_s=time.time(),
         machines=machines,
         silent=tuple(machine.name for machine in listed if machine.status is None and can_report),
-        clocks_s={machine.name: ahead for machine, ahead in zip(machines, clocks, strict=True) if ahead is not None},
+        clocks_s={machine.name: clocks[machine.url] for machine in machines if machine.url in clocks},
         programs=members,
         level_obstacle=level.obstacle if can_report and (level.held or level.lagging) else "",
         space=await _space(client),
@@ -90,17 +88,6 @@ async def _space(client: Client) -> dict[str, Space]:
             continue
         found[endpoint] = Space(status.db_size, status.db_size_quota)
     return found
-
-
-async def _ahead_s(machine: cluster_records.MachineStatus, tls: "TlsFiles | None") -> float | None:
-    """Return how far a machine's clock is ahead of the local one, to within a second, or None if it is unreachable."""
-    asked_s = time.time()
-    try:
-        answer = await ask("GET", f"{machine.url}/livez", tls)
-        said_s = parsedate_to_datetime(answer.headers.get("date", "")).timestamp()
-    except (PlasmaError, ValueError):
-        return None
-    return said_s + 0.5 - (asked_s + time.time()) / 2
 
 
 async def _read(client: Client, prefix: str, kind: type[Record]) -> tuple[Record, ...]:

@@ -4,13 +4,14 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from plasmacloud.cluster.conditions import RENEWAL
 from plasmacloud.cluster.links.model import PROBE_PORT, Fault, LinkFault, LinkReport, Network
 from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.vmc.service.protection import join_names
 
 _COMMAND: Final = "plasma cluster links"
-_NO_ANSWER: Final = (Fault.SILENT, Fault.UNANSWERED)
+NO_ANSWER: Final = (Fault.SILENT, Fault.UNANSWERED)
 _KINDS: Final = {Fault.LOSS: "packet-loss", Fault.MTU: "mtu"}
 
 _Pairs = dict[frozenset[str], list[LinkFault]]
@@ -20,10 +21,10 @@ def find_link_conditions(snapshot: Snapshot) -> Iterator[Condition]:
     return link_conditions(_reports(snapshot))
 
 
-def has_link_fault(snapshot: Snapshot, machine: str) -> bool:
-    """Return whether the probes blame the network between this machine and another."""
-    groups = _confirmed(_reports(snapshot)).items()
-    return any(machine in pair for (_, fault), pairs in groups if fault is not Fault.UNANSWERED for pair in pairs)
+def locked_out(machine: str, which: str = "an invalid") -> Condition:
+    message = f"is locked out by {which} certificate: if its clock is right, {RENEWAL}"
+    command = f"plasma pki renew {machine}.crt --dir /etc/plasma/pki"
+    return Condition(machine=machine, kind="certificate", message=message, command=command)
 
 
 def _reports(snapshot: Snapshot) -> dict[str, LinkReport]:
@@ -36,13 +37,7 @@ def link_conditions(reports: Mapping[str, LinkReport]) -> Iterator[Condition]:
         if report.problem:
             yield Condition(machine=machine, kind="link-setup", message=report.problem, command=_COMMAND)
     for machine in {name for report in reports.values() for name in report.invalid_certificates} - reports.keys():
-        yield Condition(
-            machine=machine,
-            kind="certificate",
-            message="is locked out by an invalid certificate: if its clock is right, copy the file to a store machine, "
-            "renew it there, and copy it back",
-            command=f"plasma pki renew {machine}.crt --dir /etc/plasma/pki",
-        )
+        yield locked_out(machine)
     for (network, fault), pairs in _confirmed(reports).items():
         while pairs:
             machine = Counter(sorted(name for pair in pairs for name in pair)).most_common(1)[0][0]
@@ -61,11 +56,11 @@ def link_conditions(reports: Mapping[str, LinkReport]) -> Iterator[Condition]:
 def _confirmed(reports: Mapping[str, LinkReport]) -> dict[tuple[Network, Fault], _Pairs]:
     """Group the faults. Silence counts only if it is mutual, since a dead, frozen or older peer is silent too."""
     faults = [(machine, each) for machine, report in reports.items() for each in report.faults]
-    silence = {(machine, each.peer): each.fault for machine, each in faults if each.fault in _NO_ANSWER}
+    silence = {(machine, each.peer): each.fault for machine, each in faults if each.fault in NO_ANSWER}
     groups: dict[tuple[Network, Fault], _Pairs] = defaultdict(dict)
     for machine, each in faults:
         fault = each.fault
-        if fault in _NO_ANSWER:
+        if fault in NO_ANSWER:
             if (each.peer, machine) not in silence:
                 continue
             if silence[each.peer, machine] is Fault.SILENT:

@@ -8,6 +8,7 @@ import msgspec
 from plasmacloud.backup.coverage import describe_gaps
 from plasmacloud.control.conditions import Condition
 from plasmacloud.operations.health.advice import Advice, advise
+from plasmacloud.operations.health.causes import RootCause, explain, recorded_faults
 from plasmacloud.operations.health.conditions import find_conditions
 from plasmacloud.operations.health.incidents import Incident, RecoveryState, find_incidents
 from plasmacloud.operations.health.risks import Risk, find_risks
@@ -44,30 +45,45 @@ class HostLine(msgspec.Struct, frozen=True, kw_only=True):
     """How soon its VMs would restart. It is None unless the host may die."""
 
 
+class MachineLine(msgspec.Struct, frozen=True):
+    """What a machine says itself while the store has no quorum."""
+
+    name: str
+    answers: bool
+    says: str
+
+
 class Overview(msgspec.Struct, frozen=True, kw_only=True):
     """The assessment of a snapshot. ``incidents`` is newest first. ``protections`` covers the VMs that should run."""
 
     verdict: Verdict
-    hosts: tuple[HostLine, ...]
-    advice: tuple[Advice, ...]
-    dangers: tuple[Risk, ...]
-    incidents: tuple[Incident, ...]
-    store: StoreHealth | None
-    protections: Mapping[str, Protection]
+    hosts: tuple[HostLine, ...] = ()
+    advice: tuple[Advice, ...] = ()
+    dangers: tuple[Risk, ...] = ()
+    incidents: tuple[Incident, ...] = ()
+    store: StoreHealth | None = None
+    protections: Mapping[str, Protection] = {}
     now_ns: int
     last_tried: dict[str, str] = {}
     """Descriptions of the last drill and the last verified backup. A key is missing if there has been none."""
     zones: tuple[ZoneOutlook, ...] = ()
     conditions: tuple[Condition, ...] = ()
+    causes: tuple[RootCause, ...] = ()
+    """The root causes, with which ``advice`` also begins. ``faults`` are the store's candidates for them."""
+    faults: tuple[Condition, ...] = ()
+    machines: tuple[MachineLine, ...] = ()
 
 
 def build_overview(snapshot: Snapshot) -> Overview:
     dangers, incidents, protections = find_risks(snapshot), find_incidents(snapshot), _protections(snapshot)
-    zones = judge_zones(snapshot)
+    zones, faults = judge_zones(snapshot), tuple(recorded_faults(snapshot))
+    causes, advice = explain(faults, (*advise(snapshot, dangers, incidents), *zone_advice(zones)))
     return Overview(
         verdict=judge(snapshot, dangers, incidents, protections),
         hosts=_host_lines(snapshot, dangers, incidents),
-        advice=(*advise(snapshot, dangers, incidents), *zone_advice(zones)),
+        advice=advice,
+        causes=causes,
+        faults=faults,
         zones=zones,
         conditions=tuple(find_conditions(snapshot)),
         dangers=tuple(dangers),
@@ -107,12 +123,11 @@ def _protections(snapshot: Snapshot) -> dict[str, Protection]:
 def _host_lines(snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident]) -> tuple[HostLine, ...]:
     """Build the row of each host for the host map."""
     endangered = {danger.machine for danger in dangers}
-    stands = snapshot.store is not None and snapshot.store.spare < 0
     now = next((incident for incident in incidents if incident.under_way), None)
     lines = []
     for status in host_statuses(snapshot.inventory):
         alive = snapshot.inventory.hosts[status.name].lease is not None
-        may_die = status.name not in endangered and not stands if alive else None
+        may_die = status.name not in endangered and snapshot.has_quorum if alive else None
         says = _where_to(snapshot, status) if may_die else _why_not(status, dangers) if alive else "not responding"
         role = _role(snapshot.store, status.name)
         blocks = _blocks(snapshot, status.name, now)

@@ -91,6 +91,13 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     site: SiteState = SiteState()
     machines: int = 0
     statuses: tuple[MachineStatus, ...] = ()
+    absent: tuple[str, ...] = ()
+    """The machines that have joined and do not report."""
+
+    @property
+    def has_quorum(self) -> bool:
+        """Whether the records are current. Without a quorum, they show the moment at which it was lost."""
+        return self.store is None or self.store.spare >= 0
 
     @functools.cached_property
     def protections(self) -> Protections:
@@ -145,6 +152,7 @@ class SnapshotReader:
                 case MachineStatus() as status:
                     statuses.append(status)
         of_data = {key: kv for key, kv in view.items() if key.startswith((OBJECTS, METRICS))}
+        joined = [key.removeprefix(MACHINES) for key in view if key.startswith(MACHINES)]
         return Snapshot(
             inventory=self._inventory.read(view),
             disks=ReplicaStatus(servers, copies, rebalances),
@@ -158,7 +166,8 @@ class SnapshotReader:
             site=SiteState.of(view),
             failover_suspended=SUSPENSION_KEY in view,
             silent=SILENT in view,
-            machines=sum(key.startswith(MACHINES) for key in view),
+            machines=len(joined),
+            absent=tuple(name for name in joined if ALIVE + name not in view),
             statuses=tuple(statuses),
             backups=tuple(backups),
             coverage=Coverage.of(view),

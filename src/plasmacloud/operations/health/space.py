@@ -31,7 +31,8 @@ def space_conditions(snapshot: Snapshot) -> list[Condition]:
                 effect=effect,
             )
             conditions[machine, usage.mount] = replace(condition, message=condition.message + _details(snapshot, usage))
-    return sorted(conditions.values(), key=lambda each: (each.effect is Effect.NOTE, each.machine, each.subject))
+    listed = (replace(each, command="plasma pool drive list") for each in conditions.values())
+    return sorted(listed, key=lambda each: (each.effect is Effect.NOTE, each.machine, each.subject))
 
 
 def _details(snapshot: Snapshot, usage: FileSystemUsage) -> str:

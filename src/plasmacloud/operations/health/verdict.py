@@ -57,10 +57,20 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     up: int
     wanted: int
     figures: tuple[Figure, ...] = ()
+    is_current: bool = True
+    """Whether the store has a quorum. If not, it is unknown whether ``unknown`` of the wanted VMs run."""
+    unknown: int = 0
 
     @property
     def may_die(self) -> bool:
         return self.level is Level.PASS
+
+    @property
+    def count(self) -> str:
+        """How many VMs are up, in words that claim no more than is known."""
+        if self.is_current or (self.wanted and not self.unknown):
+            return f"{self.up:,} of {self.wanted:,}"
+        return f"at least {self.up:,} of {self.wanted:,}" if self.up else "unknown"
 
     def sentence(self, now_ns: int) -> str:
         """Return the headline and reason as one sentence."""
@@ -84,8 +94,6 @@ def judge(
     """
     wanted = [vm for vm in snapshot.inventory.vms.values() if _is_wanted(vm) and vm.name not in excused]
     conditions = [*filter(counts, _warning_conditions(snapshot))]
-    without_quorum = snapshot.store is not None and snapshot.store.spare < 0  # No host can report on its guests.
-    up = 0 if without_quorum else sum(_is_up(vm, snapshot) for vm in wanted)
     findings = itertools.chain(
         _cluster_outages(snapshot, wanted),
         _vm_outages(snapshot, incidents, wanted, conditions),
@@ -98,9 +106,11 @@ def judge(
         headline=headline,
         why=why,
         since_ns=since_ns,
-        up=up,
+        up=sum(_is_up(vm, snapshot) for vm in wanted),
         wanted=len(wanted),
-        figures=_figures(snapshot, incidents, wanted, protections),
+        figures=_figures(snapshot, incidents, wanted, protections) if snapshot.has_quorum else (),
+        is_current=snapshot.has_quorum,
+        unknown=0 if snapshot.has_quorum else len(wanted),
     )
 
 
@@ -112,8 +122,12 @@ def judge_vms(snapshot: Snapshot, vms: Iterable[Vm], protections: Mapping[str, P
     level, headline = Level.PASS if safe == len(known) else Level.WARN, f"{safe} of {len(known)} VMs are protected"
     if down := [vm.name for vm in wanted if is_down(vm, snapshot.inventory)]:
         level, headline = Level.FAIL, f"{join_names(down)} {'is' if len(down) == 1 else 'are'} down"
-    without_quorum = snapshot.store is not None and snapshot.store.spare < 0
-    up = 0 if without_quorum else sum(_is_up(vm, snapshot) for vm in wanted)
+    if not snapshot.has_quorum:
+        headline = "The state of your VMs is unknown"
+        return Verdict(
+            level=Level.FAIL, headline=headline, up=0, wanted=len(wanted), is_current=False, unknown=len(wanted)
+        )
+    up = sum(_is_up(vm, snapshot) for vm in wanted)
     return Verdict(level=level, headline=headline if wanted else "No VMs are running", up=up, wanted=len(wanted))
 
 
@@ -250,7 +264,9 @@ def _is_wanted(vm: Vm) -> bool:
 
 
 def _is_up(vm: Vm, snapshot: Snapshot) -> bool:
-    """Return whether a VM is up. This includes one that is migrating or that its user has paused."""
+    """Return whether a VM is known to be up. This includes one that is migrating or that its user has paused."""
+    if not snapshot.has_quorum:
+        return False
     paused = vm.spec is not None and vm.spec.paused
     return state_of(vm, snapshot.inventory) in ("running", "migrating", *(("paused",) if paused else ()))
 
@@ -274,9 +290,7 @@ def _figures(
 
 
 def _of_failovers(incidents: list[Incident]) -> Figure:
-    if any(each.under_way for each in incidents):
-        return Figure("none", "Action needed")
-    done = [each.took_ns for each in incidents if each.took_ns and not each.restarted][:_RECENT]
+    done = [each.took_ns for each in incidents if each.took_ns and not (each.restarted or each.under_way)][:_RECENT]
     if not done:
         return Figure("never", "Last failover")
     which = "Duration of the last failover" if len(done) == 1 else f"Slowest of the last {len(done)} failovers"

@@ -101,6 +101,13 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
         found = primary.resyncs.get(copies.disk) if primary else None
         return found if found is not None and found.to == copies.joining else None
 
+    def describe_resync(self, copies: Copies) -> str:
+        """Say what the primary itself reports about a resync: its progress and its last error. That may be nothing."""
+        resync, primary = self.resync(copies), self.servers.get(copies.server)
+        error = primary.resync_errors.get(copies.disk) if primary else None
+        parts = [f"syncing a replica to {resync.to}{format_progress(resync)}"] if resync else []
+        return "; ".join([*parts, f"the last resync failed ({error}), and is retried"] if error else parts)
+
     def say(self, copies: Copies, *, progress: bool = True) -> str:
         """Describe a disk's replication status, with the command that it needs from an operator, if any."""
         if copies.backend:
@@ -140,11 +147,12 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
             return f"the only up-to-date copy is on {server}, which is offline"
         said = f"in sync on {_joined((server, *synced))}" if synced else f"one copy, on {server}"
         if copies.joining in self.servers:
-            resync = self.resync(copies) if progress else None
-            return f"{said}: syncing a replica to {copies.joining}{format_progress(resync) if resync else ''}"
+            resync = self.describe_resync(copies) if progress else ""
+            return f"{said}: {resync or f'the replica on {copies.joining} is not in sync yet'}"
         if synced:
             return said if self.is_safe(copies) else f"{said}, which share a machine or have a failing disk"
-        return f"{said}{self._why_alone(copies)}"
+        resync = self.describe_resync(copies)
+        return said + (self._why_alone(copies) or (resync and f": {resync}"))
 
     def _why_alone(self, copies: Copies) -> str:
         others = [it for name, it in self.active(copies.pool).items() if name != copies.server]
@@ -179,6 +187,8 @@ def ip_of(address: str) -> str:
 
 def format_progress(resync: ResyncProgress) -> str:
     """Format a resync's progress for the end of a sentence: `` (25% of 4.0 GiB, 30 s left)``."""
+    if resync.stalled:
+        return " (no progress for over a minute)"
     if not resync.total_bytes:
         return ""
     left = f", {format_time_left(resync.left_s)} left" if resync.left_s else ""

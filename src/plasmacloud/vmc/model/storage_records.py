@@ -37,6 +37,7 @@ class ResyncProgress(msgspec.Struct, frozen=True, kw_only=True):
     done_bytes: int = 0
     total_bytes: int = 0
     left_s: int | None = None  # the estimated remaining time
+    stalled: bool = False  # it has not advanced for a minute
 
 
 class PoolRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -78,6 +79,7 @@ class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
     full: bool = False  # its file system has too little free space for another replica
     problem: str = ""  # why its disk is failing; it then gives up every replica that has an in-sync peer
     resyncs: dict[str, ResyncProgress] = {}  # by disk: the resyncs that it is sending
+    resync_errors: dict[str, str] = {}  # by disk: why its last resync failed, until one succeeds
     images: tuple[str, ...] = ()  # the images that it has
     scrub: ScrubStatus | None = None
     links: dict[str, str] = {}  # by probed server: a `storage_links.LinkState`; empty while all its links work

@@ -192,6 +192,7 @@ def _visible_server(
         server,
         images=tuple(filter(_image_filter(actor, project), server.images)),
         resyncs={disk: it for disk, it in server.resyncs.items() if sees_disk(disk)},
+        resync_errors={disk: it for disk, it in server.resync_errors.items() if sees_disk(disk)},
         drives=tuple(
             msgspec.structs.replace(drive, volumes={disk: it for disk, it in drive.volumes.items() if sees_disk(disk)})
             for drive in server.drives

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
-from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common.cloud.operations.base import Say, VmResponse
 from plasmacloud.cli.common.cloud.operations.cluster import ClusterOperations
@@ -106,6 +106,19 @@ class Cloud(VmOperations, SnapshotOperations, HostOperations, ClusterOperations,
             return msgspec.json.decode(state.overview, type=Overview)
         snapshot = await self.snapshot() if state.overview else _snapshot_in(state)
         return None if snapshot is None else build_overview(snapshot)
+
+    async def diagnosis(self, after: PlasmaError | None = None) -> "Overview | None":
+        """Return the `overview` with what the machines see. ``after`` the store has failed, ask only them."""
+        from plasmacloud.cluster.checks.survey import Survey
+        from plasmacloud.operations.health.diagnosis import diagnose, needs_survey, without_store
+
+        if after is not None and after.exit_code != ExitCode.UNAVAILABLE:
+            return None
+        now = without_store(time.time_ns()) if after else await self.overview()
+        if now is not None and needs_survey(now):
+            with contextlib.suppress(PlasmaError):  # The user may not know this, or the server is too old.
+                now = diagnose(now, await self._api.get("/v1/status/survey", Survey))
+        return None if now is None or (after and not now.machines) else now
 
     @abstractmethod
     def follow_health(self) -> AbstractAsyncContextManager[LiveHealth]: ...

@@ -12,10 +12,10 @@ from typing import Final
 
 from plasmacloud.base import netlink
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.network_links import Link, read_links
 from plasmacloud.client import Client
 from plasmacloud.control.working_links import WORKING_LINKS, decode_working_links
 from plasmacloud.vmc.host.checks.setup import bond_failover_s
-from plasmacloud.vmc.host.checks.uplinks import Link, read_links
 from plasmacloud.vmc.model.records import HostLinks
 
 _POLL_S: Final = 1.0

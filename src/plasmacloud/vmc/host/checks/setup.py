@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base import netlink
-from plasmacloud.vmc.host.checks.uplinks import Link, read_links
+from plasmacloud.base.network_links import Link, read_links
 from plasmacloud.vmc.host.config import HostConfig
 from plasmacloud.vmc.host.memory_reserve import physical_mib
 from plasmacloud.vmc.model.records import HostSetup

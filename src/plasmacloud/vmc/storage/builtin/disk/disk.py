@@ -141,6 +141,7 @@ class Disk:
             has_unsaved_record=files.has_unsaved_record,
             lacks_space=self.replica.lacks_space,
             is_faulty=self.replica.is_faulty,
+            resync_error=self.replica.resync_error,
         )
 
     def mirrors(self) -> dict[str, MirrorStatus]:

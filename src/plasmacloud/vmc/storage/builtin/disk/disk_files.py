@@ -50,6 +50,7 @@ class FileStatus(msgspec.Struct, frozen=True, kw_only=True):
     has_unsaved_record: bool = False
     lacks_space: bool = False  # a write has just been refused
     is_faulty: bool = False  # see `Replica.is_faulty`
+    resync_error: str = ""
 
 
 class DiskFiles:

@@ -60,6 +60,8 @@ class Replica:
     def __init__(self, pool: Pool, metadata: DiskMetadata, sizes: Mapping[str, int]) -> None:
         self.files = DiskFiles(pool.files, metadata, sizes, self._on_fault)
         self.mirrors: dict[str, Mirror] = {}
+        self.resync_error = ""
+        """Why the last resync from this primary failed, until a further secondary is in sync."""
         self.lost_writes = False
         """A sync has failed, so writes that a guest has not flushed may be gone."""
         self._pool = pool
@@ -116,6 +118,8 @@ class Replica:
 
     def committed(self, before: Copies | None, copies: Copies) -> None:
         """Record that this server has committed ``copies``, in which it is the primary."""
+        if before is None or copies.term != before.term or len(copies.synced) > len(before.synced):
+            self.resync_error = ""
         self._synced = len(copies.synced)
         self._keeps_points_until = time.monotonic() + _ABSENCE_S * (len(copies.holders) > len(copies.complete))
         for name in self.mirrors.keys() & copies.synced:
@@ -359,6 +363,7 @@ class Replica:
     async def _detach(self, server: str) -> None:
         mirror = self.mirrors.pop(server)
         await mirror.close()
+        self.resync_error = mirror.resync_error or self.resync_error
         count, last_at = self._failures.get(server, (0, 0.0))
         count = count + 1 if mirror.is_peers_fault and time.monotonic() < last_at + _FORGIVE_S else 0
         self._failures[server] = count, self._check_again_in(backoff_s(count, _PAUSE_S, _LONGEST_PAUSE_S))

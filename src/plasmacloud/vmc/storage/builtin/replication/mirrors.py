@@ -82,6 +82,7 @@ class Mirror:
         self.progress = Progress()
         self.created_at = time.monotonic()
         self.broken_at = 0.0
+        self.resync_error = ""
         self.is_peers_fault = False
         """Whether the mirror broke although the peer was reachable, for example because its drive is full."""
         self._disk, self._group, self._tls, self._limit, self._changed = disk, group, tls, limit, changed
@@ -147,6 +148,7 @@ class Mirror:
         if not self._broken:
             self._broken = self.is_peers_fault = True
             self.broken_at = time.monotonic()
+            self.resync_error = "" if self.is_recorded else problem
             what = "secondary replica failed" if self._strict else "replica resync failed; it will be retried"
             log.warning(what, disk=self._disk, server=self.to.replica, error=problem)
             self._task.cancel()

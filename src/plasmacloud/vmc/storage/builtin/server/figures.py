@@ -22,7 +22,9 @@ def differs_only_in_figures(published: DiskServer, latest: DiskServer) -> bool:
 def _without_figures(server: DiskServer) -> object:
     scrub, usages = server.scrub, server.file_systems
     return (
-        replace(server, free_bytes=0, resyncs={}, moving=None, scrub=None, drives=(), file_systems=()),
+        replace(
+            server, free_bytes=0, resyncs={}, resync_errors={}, moving=None, scrub=None, drives=(), file_systems=()
+        ),
         {disk: resync.to for disk, resync in server.resyncs.items()},
         server.moving and replace(server.moving, percent=0),
         scrub and (replace(scrub, running=None), scrub.running and scrub.running.started_ns),

@@ -227,6 +227,7 @@ class PoolServer:
             full=self._health.is_full,
             problem=self._health.problem,
             resyncs={disk: mirror.progress for disk, mirror in mirrors if mirror.progress is not None},
+            resync_errors={name: it for name, disk in self.disks.items() if (it := disk.file_status().resync_error)},
             scrub=self.scrubber.status(),
             links=self._monitor.peers.report(),
             file_systems=self._usage.report(),

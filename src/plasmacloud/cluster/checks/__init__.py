@@ -1,0 +1,1 @@
+"""What machines see of themselves and of each other, without the store."""
