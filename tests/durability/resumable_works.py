@@ -209,7 +209,7 @@ class RestoreInPlace(FirstBackup):
                 await receive_snapshot(follower, snapshots, request, session)
 
         follower = SnapshotFollower(None, "default", "a", snapshots, None, bool)
-        spec = SimpleNamespace(uuid="", disk=DISK, pool="default")
+        spec = SimpleNamespace(uuid="", disk=DISK, pool="default", drive_classes={})
         async with open_chunks(self.place, self.backup, None, self.below) as reader:
             async with self.open_disk(reader.manifest.checkpoint) as disk:
                 masks = {name: await differences._of_volume(disk, reader, name) for name in NAMES}

@@ -251,7 +251,7 @@ def test_a_step_down_cuts_the_guest_off_before_it_releases_the_writes_that_the_s
 def test_a_rollback_writes_nothing_after_its_primary_has_stepped_down(run, tmp_path):
     async def test(guest, primary, secondary):
         (saved := tmp_path / "saved").write_bytes(b"x" * SIZE)
-        primary.pool.snapshot_source = AsyncMock(return_value=({"": saved}, ""))
+        primary.pool.snapshot_source = AsyncMock(return_value=({"": saved}, "", {}))
         writers, stepped_down = [], threading.Event()
         with patch.object(
             volume_tasks,

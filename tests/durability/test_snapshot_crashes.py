@@ -12,10 +12,12 @@ from drive_rig import Server
 
 from plasmacloud.vmc.model.snapshots import new_snapshot_id
 from plasmacloud.vmc.service.snapshots import copies
+from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.files import sharing_copy
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, UploadState
+from plasmacloud.vmc.storage.builtin.files.upload_link import is_taken, link_upload
 from plasmacloud.vmc.storage.builtin.images.fetching import fetch_volume
 from plasmacloud.vmc.storage.builtin.integrity.stored_file import acceptance_path
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
@@ -130,6 +132,34 @@ def test_a_new_volume_has_its_content_and_its_full_size(crashes, monkeypatch, so
         asyncio.run(make())
         crashes.acknowledge((DATA if image else b"").ljust(1 << 20, b"\0"))
     crashes.verify(lambda: read_checked(files.directory.path(DISK)))
+
+
+@pytest.mark.parametrize("has_drives", [False, True])
+def test_an_upload_becomes_a_volume_without_a_copy(crashes, source, has_drives):
+    files = Server(crashes.root, "home").files if has_drives else open_files(crashes.root)
+    snapshots, data = SnapshotFiles(files.directory.directory, files.directory.drives), DATA.ljust(1 << 20, b"\0")
+    snapshots.begin(SNAPSHOT, "")
+    path = snapshots.allocate(SNAPSHOT, "", {"": len(data)})[""]
+    asyncio.run(StoredFiles(crashes.root).clone(source, path, len(data), CopyProgress()))
+    snapshots.publish(SNAPSHOT)
+    with crashes.recording():
+        asyncio.run(
+            Pool(files=files.directory, qemu=None, changed=str).make_volume(files, "", f"snapshot:{SNAPSHOT}", 0, str)
+        )
+        crashes.acknowledge(data)
+    upload, stored = snapshots.path(SNAPSHOT, ""), StoredFiles(files.directory.directory)
+    assert files.directory.path(DISK).samefile(upload)
+    assert not link_upload(upload, crashes.root / "other.raw", "other@")
+    assert not stored.scan()
+    with stored.open(upload) as file, pytest.raises(OSError, match="has become a disk's volume"):
+        file._rewrite({0: b"stale"})
+
+    def recover():
+        volume = files.directory.path(DISK)
+        assert is_taken(upload) or not volume.exists()
+        return read_checked(volume)
+
+    crashes.verify(recover)
 
 
 @pytest.mark.parametrize("kind", ["raw", "qcow2"])

@@ -41,6 +41,7 @@ def test_a_seed_has_no_new_failure(run, profile, seed):
             "backups",
             {
                 "take-backup": "verified-backup-read",
+                "hold-backup": "backup-held",
                 "restore-in-place": "restored-in-place",
                 "restore-as-new": "restored-as-new",
             },

@@ -13,16 +13,19 @@ from hypothesis import strategies as st
 from volume_files import SIZE, opened
 
 from plasmacloud.base.address import Address
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import kept_events
 from plasmacloud.base.process import free_ports
-from plasmacloud.vmc.storage.builtin.disk.rollback import restore_volume
+from plasmacloud.vmc.storage.builtin.disk.rollback import read_mask, restore_volume
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
+from plasmacloud.vmc.storage.builtin.engine.fingerprint import fingerprint
 from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.engine.moment import parse_checkpoint
 from plasmacloud.vmc.storage.builtin.engine.volume import Fault
 from plasmacloud.vmc.storage.builtin.replication.hangs import HUNG_S, LOCAL, TICK_S, HangDetector
 from plasmacloud.vmc.storage.builtin.replication.staged_resync import StagedResync
+from plasmacloud.vmc.storage.shared.block_set import BlockSet
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, REGION_CHUNKS
 from plasmacloud.vmc.storage.shared.nbd import wire
 from support.boundaries import byte_ranges
@@ -106,6 +109,22 @@ def test_a_point_in_time_view_keeps_its_content_tracks_changes_and_can_be_restor
     known = parse_checkpoint(old.checkpoint) if len(third) % 2 else 0
     restore_volume(group, OPEN, volume, directory / "saved", known, lambda _: None)
     assert volume.path.read_bytes() == before
+
+
+@settings(max_examples=25, deadline=None)
+@given(WRITES, WRITES, RANGES)
+def test_a_patch_without_its_checkpoint_applies_only_to_the_same_data(tmp_path_factory, first, second, patched):
+    def outside(content):
+        return [content[at : at + CHUNK_BYTES] for at in range(0, SIZE, CHUNK_BYTES) if at // CHUNK_BYTES not in mask]
+
+    directory, mask = tmp_path_factory.mktemp("patch"), BlockSet.of([patched], CHUNK_BYTES)
+    (directory / "mask").write_bytes(mask.encode())
+    group, volume = opened(directory)
+    before, expected = write(group, first), fingerprint(volume, mask)
+    after = write(group, second, before)
+    volume.checksums.uncertain.update(range(len(second) % 2))  # as after a crash
+    with contextlib.nullcontext() if outside(after) == outside(before) else pytest.raises(PlasmaError):
+        assert read_mask(volume, directory / "mask", 99, None, expected).bits == mask.bits
 
 
 @settings(max_examples=40, deadline=None)

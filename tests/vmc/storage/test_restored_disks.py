@@ -1,6 +1,7 @@
 """A backup is restored into real storage servers: as a further disk, in place, and as a new VM."""
 
 import asyncio
+import os
 
 import pytest
 from msgspec.structs import replace
@@ -10,11 +11,13 @@ from plasmacloud.backup.creation import take_backup
 from plasmacloud.backup.destinations import FolderDestination
 from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.services import differences, disk_restore
+from plasmacloud.backup.services.first_start import await_start
 from plasmacloud.backup.services.vms import VmSource
 from plasmacloud.backup.services.volume_upload import VolumeUpload
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.model.records import OWNERS, VMS, Owner, Phase, encode_record
 from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.convergence import NotConverging
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.snapshots.operations import read_spec
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
@@ -86,9 +89,13 @@ def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
             assert (result.exit_code, f"at offset {SECTOR * 512} of the disk" in result.stdout) == (7, True)
             spec, _ = await read_spec(pool.client, "copy")
             assert spec.declared_image == stuck.image
+            (upload,) = [path.stat().st_ino for path in pool_files("snapshots/*/root.raw")]
+            with pytest.raises(NotConverging, match="copy was restored, but has not started"):
+                await await_start(pool.client, replace(spec, running=True), print, within_s=0)
             owner = Owner(uuid=spec.uuid, generation=1, phase=Phase.FENCING, host="h1")
             await pool.client.put(OWNERS + "copy", encode_record(owner))
             await until_replicated("copy-????????", b"system")
+            assert upload in [path.stat().st_ino for path in pool_files("disks/copy-*.raw")]
             assert "restore-" not in pool.cli.ok("image", "list")
 
     asyncio.run(main())
@@ -111,6 +118,14 @@ def test_a_restore_in_place_sends_only_the_differences_and_continues_an_interrup
                     await root.fill((offset + at) // 512, data[at : at + mib])
         await vms.stop(pool.client, "web")
         await pool.owner("web", next(generations), "", Phase.STOPPED)
+
+    def damage(offset, *directories):
+        """Change a byte of some replicas as a drive would, so that no server knows it."""
+        for replica in (path for directory in directories for path in directory.glob("pool/disks/web-????????.raw")):
+            status = replica.stat()
+            with replica.open("r+b") as file:
+                os.pwrite(file.fileno(), b"\xff", offset)
+            os.utime(replica, ns=(status.st_atime_ns, status.st_mtime_ns))
 
     async def is_resumable(pool):
         requests = [FindUpload(token=it.token) for it in SnapshotFiles(tmp_path / "pool").uploads().values()]
@@ -157,6 +172,14 @@ def test_a_restore_in_place_sends_only_the_differences_and_continues_an_interrup
             with monkeypatch.context() as patch:
                 patch.setattr(differences, "checkpoint_of", lambda *_: "")
                 assert await restore(pool, backup) == [block, 2 * block]
+
+            with monkeypatch.context() as patch:
+                patch.setattr(differences, "checkpoint_of", lambda *_: "")
+                damage(40 * mib, tmp_path, tmp_path / "second")
+                assert await restore(pool, backup) == [block]
+            damage(50 * mib, tmp_path, tmp_path / "second")
+            damage(60 * mib, tmp_path)  # The secondary repairs this one.
+            assert 3 * block <= (await restore(pool, backup))[-1] <= 5 * block  # The log has the earlier restores too.
 
             await overwrite(pool, (0, bytes(len(content))))
             with pytest.raises(PlasmaError, match="interrupted"):

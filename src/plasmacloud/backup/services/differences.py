@@ -1,15 +1,17 @@
 """Finds the blocks in which a stopped VM's disks differ from a backup, so that a restore in place sends only those."""
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
 from plasmacloud.backup.chunks.extents import split
 from plasmacloud.backup.chunks.reader import ChunkDamaged, ChunkReader
 from plasmacloud.backup.services.vms import checkpoint_of
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.throttling import throttled
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
+from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.images import image_servers
@@ -31,25 +33,42 @@ class Differences(NamedTuple):
 
 
 async def find_differences(
-    client: Client, tls: TlsFiles | None, spec: VmSpec, reader: ChunkReader, volumes: Iterable[str]
+    client: Client,
+    tls: TlsFiles | None,
+    spec: VmSpec,
+    reader: ChunkReader,
+    volumes: Collection[str],
+    verify: bool = True,
+    say: Callable[[str], None] = lambda _: None,
 ) -> Differences | None:
-    """Return the differences, or None if the disks must be replaced whole, as when they are damaged or in Ceph."""
+    """Return the differences, or None if the disks must be replaced whole, as in Ceph.
+
+    Bad blocks count as differences. Without ``verify``, they are looked for only in volumes with known damage.
+    """
     since = checkpoint_of(reader.manifest, spec)
     try:
         if any(each.shared for each in (await image_servers(client, spec.pool, tls))[spec.pool]):
             return None
-        async with open_disk(client, spec, tls, since=since) as disk:
-            if disk.damaged:
+        bad = {volume: BlockSet(unit_bytes=CHUNK_BYTES) for volume in volumes}
+        async with open_disk(client, spec, tls, since=since) as disk:  # Repairs count as changes, so they come first.
+            if disk.damaged and not disk.verifies:  # The server runs release 0.6.0.
                 return None
-            return Differences(disk.checkpoint, {each: await _of_volume(disk, reader, each) for each in volumes})
+            report = throttled(say)
+            for volume in (it for it in volumes if disk.verifies and (verify or it in disk.damaged)):
+                for window in split([(0, size_bytes := disk.sizes.get(volume, 0))], _LISTED_BYTES):
+                    report(f"checking the disk {volume or ROOT_DISK} for damage: {100 * window[0] // size_bytes} %")
+                    bad[volume].update(BlockSet.of(await disk.bad_chunks(volume, window), CHUNK_BYTES))
+        async with open_disk(client, spec, tls, since=since) as disk:
+            return Differences(disk.checkpoint, {it: await _of_volume(disk, reader, it, bad[it]) for it in volumes})
     except (ImageRefused, ChunkDamaged) as error:
         log.info("cannot compare the disks with the backup; restoring all data", vm=spec.name, reason=str(error))
         return None
 
 
-async def _of_volume(disk: RemoteVolumes, reader: ChunkReader, volume: str) -> BlockSet:
+async def _of_volume(disk: RemoteVolumes, reader: ChunkReader, volume: str, bad: BlockSet | None = None) -> BlockSet:
     """Return the changes since the backup if the disk knows them, and otherwise compare the digests of its data."""
-    listed = BlockSet(unit_bytes=CHUNK_BYTES)
+    bad = bad or BlockSet(unit_bytes=CHUNK_BYTES)
+    listed = BlockSet(bad.bits, CHUNK_BYTES)
     for window in split([(0, disk.sizes.get(volume, 0))], _LISTED_BYTES):
         for extent in await disk.extents(volume, changed=volume in disk.incremental, within=window):
             listed.add(*extent)
@@ -58,7 +77,7 @@ async def _of_volume(disk: RemoteVolumes, reader: ChunkReader, volume: str) -> B
     differing = BlockSet(listed.bits, CHUNK_BYTES)
     async for page in reader.pages(volume):
         differing.update(BlockSet.of((extent[:2] for extent in page.extents), CHUNK_BYTES))
-    async with contextlib.aclosing(reader.read_allocated(volume, only=listed.within)) as pieces:
+    async with contextlib.aclosing(reader.read_allocated(volume, only=listed.without(bad).within)) as pieces:
         async for ranges, data in pieces:
             position = 0
             for offset, length in ranges:

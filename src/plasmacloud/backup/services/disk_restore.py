@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Final
 
 from plasmacloud.backup.services.differences import find_differences
+from plasmacloud.backup.services.first_start import await_start
 from plasmacloud.backup.services.vms import SavedVm
 from plasmacloud.backup.services.volume_upload import VolumeUpload
 from plasmacloud.base.errors import ConfigError
@@ -16,12 +17,13 @@ from plasmacloud.vmc.service.snapshots.operations import read_spec, volume_named
 from plasmacloud.vmc.service.snapshots.rollback import await_rollback, check_volumes, request_rollback
 from plasmacloud.vmc.service.vm_devices import add_disk
 from plasmacloud.vmc.service.vms.errors import check_writable, refuse_if_protected
+from plasmacloud.vmc.storage.shared.images.protocol import UPLOAD, ImageRefused
 
 _STALLED_S: Final = 600.0
 
 
 async def restore_in_place(
-    upload: VolumeUpload, vm: str, say: Callable[[str], None], *, start: bool, disk: str = ""
+    upload: VolumeUpload, vm: str, say: Callable[[str], None], *, start: bool, disk: str = "", verify: bool = True
 ) -> None:
     """Overwrite a stopped VM's disks, or one. They are not touched before all their data has been read and checked."""
     client, saved = upload.client, SavedVm.of(upload.reader.manifest).spec
@@ -39,12 +41,19 @@ async def restore_in_place(
     async with recording(client, "restore", vm, uuid=spec.uuid) as task:
         upload.report_to(task)
         task.result, say = f"restored {f'the disk {disk}' if disk else 'its disks'} in place", task.tee(say)
-        differences = await find_differences(client, upload.tls, spec, upload.reader, volumes)
-        async with upload.as_snapshot_of(spec, {volume: volume for volume in volumes}, differences) as snapshot:
-            requested = await request_rollback(client, vm, snapshot.name, upload.tls, start=start)
+        differences = await find_differences(client, upload.tls, spec, upload.reader, volumes, verify, say)
+        try:
+            async with upload.as_snapshot_of(spec, {volume: volume for volume in volumes}, differences) as snapshot:
+                requested = await request_rollback(client, vm, snapshot.name, upload.tls, start=start)
+        except ImageRefused as error:
+            if str(error).startswith(f"{UPLOAD} needs"):
+                error.hint = f"nothing was overwritten; free some space, or delete {vm} and restore it as a new VM"
+            raise
         for kept in sorted(disks_of(spec).keys() - upload.sizes.keys()):
             say(f"the disk {kept} is not in the backup, and keeps its data")
         await await_rollback(client, requested, _STALLED_S, say)
+        if start:
+            await await_start(client, requested, say)
 
 
 async def attach_disk(upload: VolumeUpload, disk: str, vm: str, name: str, say: Callable[[str], None]) -> None:

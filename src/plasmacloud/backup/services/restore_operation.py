@@ -1,7 +1,6 @@
 """The restore of a VM's backup, as the API, the console and all commands perform it."""
 
 from collections.abc import Callable
-from typing import Final
 
 import msgspec
 
@@ -9,6 +8,7 @@ from plasmacloud.backup.catalog.vm_backups import VmBackups
 from plasmacloud.backup.holds import holding
 from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.services.disk_restore import attach_disk, restore_in_place
+from plasmacloud.backup.services.first_start import await_start
 from plasmacloud.backup.services.old_formats import restore_images_of
 from plasmacloud.backup.services.restore_plan import (
     LATEST,
@@ -25,8 +25,6 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.client.errors import after_commit
 from plasmacloud.vmc.model.storage_records import ROOT
-
-_FIRST_START_S: Final = 120.0
 
 
 class Restore:
@@ -65,15 +63,19 @@ class Restore:
         if request.mode == "new-vm":
             job = VmRestore(client, tls, say, progress, pool=request.pool or None, lost=self._lost, known_as=vm)
             spec = await job.run(*self._source, self.chosen.taken_as, target, start=request.start)
+            if request.start:
+                await await_start(client, spec, say)
             with after_commit():
-                return [] if await finish_restore(client, spec, tls, _FIRST_START_S) else restore_images_of(spec)
+                return [] if await finish_restore(client, spec, tls, 0) else restore_images_of(spec)
         async with (
             holding(client, *self._source[:2], f"restore of {target} {request.disk}".strip(), resumable=True),
             open_chunks(*self._source, self.chosen.folder) as reader,
         ):
             upload = VolumeUpload(client, reader, tls, progress, self._lost)
             if request.in_place:
-                await restore_in_place(upload, target, say, start=request.start, disk=request.disk)
+                await restore_in_place(
+                    upload, target, say, start=request.start, disk=request.disk, verify=not request.trust_disk
+                )
             else:
                 await attach_disk(upload, request.disk, target, request.disk_name, say)
         return []

@@ -29,7 +29,8 @@ class RestoreRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """What to restore. By default, the backup becomes the new VM ``name`` in ``pool``, which default to the original's.
 
     ``in_place`` overwrites the stopped VM's disks instead, or only ``disk``. Without ``in_place``, a copy of ``disk``
-    is added to the existing VM ``name`` as ``disk_name``. ``destination`` admits only the backups there.
+    is added to the existing VM ``name`` as ``disk_name``. ``destination`` admits only the backups there. With
+    ``trust_disk``, a restore in place does not read the unchanged blocks to find damage.
     """
 
     name: str = ""
@@ -39,6 +40,7 @@ class RestoreRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     disk: str = ""
     disk_name: str = "restored"
     destination: str = ""
+    trust_disk: bool = False
 
     @property
     def mode(self) -> Mode:

@@ -106,7 +106,7 @@ class VmRestore:
                     if not volume.deleted and volume.name not in reader.manifest.files:
                         self._say(f"the backup has no data of the disk {volume.name}, so it is created as a new disk")
                 upload = VolumeUpload(self._client, reader, self._tls, self._progress, self._lost)
-                async with upload.for_new_vm(spec) as (spec, record):
+                async with upload.for_new_vm(spec, self._say) as (spec, record):
                     return await self._create(saved, spec, record)
         else:
             async with fetched(place, backup, key) as file:

@@ -28,6 +28,9 @@ OF = option(
     metavar="WHAT",
     help="vms/NAME, buckets/NAME, metrics/TENANT, images/POOL, machines/NAME or election.  [default: the store]",
 )
+TRUST_DISK = option(
+    "--trust-disk", is_flag=True, help="With --in-place: save time by not checking the unchanged blocks for damage."
+)
 HOLD = options(
     duration_option("--for", "for_s", default=None, help="How long to hold it.  [default: until it is released]"),
     option("--reason", default="", help="A note that listings show."),

@@ -8,7 +8,7 @@ import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.throttling import throttled
-from plasmacloud.cli.backup.options import CREDENTIALS, KEY, open_place, print_progress
+from plasmacloud.cli.backup.options import CREDENTIALS, KEY, TRUST_DISK, open_place, print_progress
 from plasmacloud.cli.backup.restore_output import confirm_overwrite, show_plan, show_result
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
@@ -46,6 +46,7 @@ class _LostRanges:
 @option("--start", is_flag=True, help="Start the VM after restoring it.")
 @option("--in-place", is_flag=True, help="Overwrite the disks of the existing, stopped VM, and keep its settings.")
 @option("--disk", default="", help="With --in-place: overwrite only this disk.")
+@TRUST_DISK
 @option("--dry-run", is_flag=True, help="Only show the plan.")
 @option("--yes", is_flag=True, help="With --in-place: do not ask for confirmation.")
 @_ALLOW_DAMAGED
@@ -67,7 +68,14 @@ def restore_vm(
         raise click.UsageError("--in-place cannot be combined with --as or --pool")
     if disk and not in_place:
         raise click.UsageError("--disk needs --in-place; to add a copy of a disk, use attach-disk")
-    request = RestoreRequest(name=new_name or "", pool=pool or "", start=start, in_place=in_place, disk=disk)
+    request = RestoreRequest(
+        name=new_name or "",
+        pool=pool or "",
+        start=start,
+        in_place=in_place,
+        disk=disk,
+        trust_disk=given.pop("trust_disk"),
+    )
     return _restore(settings, request=request, **given)
 
 

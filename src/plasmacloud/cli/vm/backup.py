@@ -7,7 +7,7 @@ import click
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.units import format_duration, format_size
-from plasmacloud.cli.backup.options import HOLD
+from plasmacloud.cli.backup.options import HOLD, TRUST_DISK
 from plasmacloud.cli.backup.restore_output import confirm_overwrite, describe_holds, show_plan, show_result
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
@@ -83,6 +83,7 @@ def create(settings: CloudSettings, vm: str) -> int:
 @click.option("--start", is_flag=True, help="Start the VM after restoring it.")
 @click.option("--in-place", is_flag=True, help="Overwrite the disks of the stopped VM, and keep its settings.")
 @click.option("--disk", default="", help="Restore only this disk: in place, or else as the further disk `restored`.")
+@TRUST_DISK
 @click.option("--destination", default="", metavar="NAME", help="Use only the backups at this destination.")
 @click.option("--dry-run", is_flag=True, help="Only show the plan.")
 @click.option("--yes", is_flag=True, help="With --in-place: do not ask for confirmation.")

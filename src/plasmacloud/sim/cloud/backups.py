@@ -1,7 +1,7 @@
 """The profile ``backups``: like ``disks``, with the real backup, prune and restore on a machine that has a folder.
 
 One command runs at a time, in a process that may be killed or lose power. After each, every backup that counts as
-verified is read, and must hold the bytes of one moment of the attempt that finished it.
+verified is read, and must hold the bytes of one moment of the attempt that finished it. Every held backup must exist.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ from plasmacloud.backup.chunks.reader import ChunkDamaged
 from plasmacloud.backup.chunks.writer import ChunkWriter
 from plasmacloud.backup.creation import take_backup
 from plasmacloud.backup.destinations import FolderDestination
+from plasmacloud.backup.holds import hold_backup, holding, release_backup
 from plasmacloud.backup.integrity import check_source
 from plasmacloud.backup.pruning import prune_source
 from plasmacloud.backup.reading import open_chunks
@@ -26,7 +27,6 @@ from plasmacloud.backup.services.vm_restore import VmRestore
 from plasmacloud.backup.services.vms import VmSource
 from plasmacloud.backup.services.volume_upload import VolumeUpload
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.base.waiting import wait_for_event
 from plasmacloud.client import Client, ClientError
 from plasmacloud.sim.cloud.cloud import Action
 from plasmacloud.sim.cloud.disks import DiskCloud
@@ -70,6 +70,7 @@ class BackupCloud(DiskCloud):
         self._source, self._key, self._keep = _TimedSource(), rng.choice((None, bytes(32))), rng.choice((1, 2, 4))
         self._restorable: list[_Restorable] = []  # newest first
         self._damaged_chunks: set[str] = set()
+        self._held: dict[str, Backup] = {}  # by holder
         self._turn = asyncio.Lock()
         await super().start()
 
@@ -106,7 +107,13 @@ class BackupCloud(DiskCloud):
     async def _check_backups(self) -> None:
         async def read_all(_client: Client) -> None:
             try:
-                read = [await self._read(backup) for backup in await self._place.backups() if backup.proven]
+                backups = await self._place.backups()
+                for holder, held in self._held.items():
+                    if held.name not in {each.name for each in backups}:
+                        raise Violation("held-backup-kept", f"{held.name} was pruned, although the {holder} holds it")
+                    if held.name not in {each.name for each in backups[: self._keep]}:
+                        self.note("held-backup-kept")
+                read = [await self._read(backup) for backup in backups if backup.proven]
             except PlasmaError as error:
                 raise Violation("backup-restores", f"a verified backup cannot be read: {error}") from error
             self._restorable = list(filter(None, read))
@@ -160,6 +167,25 @@ class BackupCloud(DiskCloud):
         rules = {BY_COMMAND: Retention(last=rng.choice((1, 2)))}
         self._in_turn(lambda: self._run(lambda client: prune_source(client, self._place, rules), rng))
 
+    async def _hold(self, rng: random.Random) -> None:
+        """Hold a backup while another command takes one and prunes, or release the previous hold."""
+
+        async def hold(client: Client, backup: Backup) -> None:
+            await asyncio.sleep(delay_s)
+            await hold_backup(client, self._place, backup, "", 0)
+            self._held["operator"] = backup
+            self.note("backup-held")
+
+        async def run() -> None:
+            if released := self._held.pop("operator", None):
+                await self._run(lambda client: release_backup(client, released), None)
+            if self._restorable:
+                oldest = self._restorable[-1].backup
+                await asyncio.gather(self._run(lambda client: hold(client, oldest), None), self._run(self._take, None))
+
+        delay_s = rng.choice((0.0, rng.uniform(0, 0.5)))
+        self._in_turn(run)
+
     async def _verify(self, rng: random.Random) -> None:
         async def verify(client: Client) -> None:
             async for _ in check_source(client, self._place, self._source, self._key):
@@ -182,8 +208,17 @@ class BackupCloud(DiskCloud):
 
     async def _overwrite(self, chosen: _Restorable, interruption: random.Random | None) -> None:
         async def command(client: Client) -> None:
-            async with open_chunks(self._place, chosen.backup, self._key, self._source.below) as reader:
-                await restore_in_place(VolumeUpload(client, reader, None), _VM, lambda _: None, start=False)
+            async with (
+                holding(client, self._place, chosen.backup, "restore", resumable=True),
+                open_chunks(self._place, chosen.backup, self._key, self._source.below) as reader,
+            ):
+                self._held["restore"] = chosen.backup  # This stays only if the process is killed.
+                try:
+                    await restore_in_place(VolumeUpload(client, reader, None), _VM, lambda _: None, start=False)
+                except (PlasmaError, ClientError):
+                    del self._held["restore"]
+                    raise
+                del self._held["restore"]
             self.note("restored-in-place")
 
         await self.vms[0].overwrite(chosen.areas, lambda: self._run(command, interruption))
@@ -248,20 +283,8 @@ class BackupCloud(DiskCloud):
         return f"by {latency_s:g} s"
 
     async def _recover(self) -> None:
-        async def follow_advice() -> None:
-            """Repeat a restore whose differences are void, because the disk has since lost their checkpoint."""
-            while not has_recovered.is_set():
-                await wait_for_event(has_recovered, 10.0)
-                if self.vms[0].rollback_fails and self._restorable:
-                    self.note("restore-repeated")
-                    await self._overwrite(self._restorable[0], None)
-
         async with self._turn:
-            has_recovered = asyncio.Event()
-            operator = asyncio.create_task(follow_advice())
             await super()._recover()
-            has_recovered.set()
-            await operator
 
     async def finish(self) -> None:
         await super().finish()
@@ -280,6 +303,7 @@ class BackupCloud(DiskCloud):
         "take-backup": (6, _take_backup),
         "slow-backup": (2, _slow_destination),
         "prune": (1, _prune),
+        "hold-backup": (2, _hold),
         "verify-backups": (0.5, _verify),
         "restore-in-place": (4, _restore_in_place),
         "restore-as-new": (1, _restore_as_new),

@@ -36,6 +36,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     quiesced: bool = False  # the guest's file systems were frozen
     sizes: dict[str, int] = {}  # by volume; empty while it is being taken
     checkpoint: str = ""  # its position in the disk's change log
+    fingerprints: dict[str, str] = {}  # of a patch, by volume: identifies the data outside its mask
     servers: tuple[str, ...] = ()  # the servers that may have files of it
     holders: tuple[str, ...] = ()  # the servers that have all of it
     deleted: bool = False  # the files go once no clone or rollback needs them; the last server removes the record

@@ -179,7 +179,8 @@ class _Move:
                     f"the disks of {source.spec.name} are changing, so they were not moved", hint="try again"
                 )
             extents = {volume: await disk.extents(volume) for volume in source.sizes}
-            total_bytes = sum(length for each in extents.values() for _, length in each)
+            lengths = {volume: sum(length for _, length in each) for volume, each in extents.items()}
+            total_bytes = sum(lengths.values())
 
             def advanced() -> None:
                 self._progress(disk.bytes_read, total_bytes)
@@ -187,7 +188,7 @@ class _Move:
 
             self._say(f"copying {format_size(total_bytes)} to the pool {self._pool}")
             writes = _writes(disk, extents, advanced)
-            content = SnapshotData(source.sizes, total_bytes, writes, "move", "temporary, from a move")
+            content = SnapshotData(source.sizes, total_bytes, writes, "move", "temporary, from a move", "", lengths)
             async with upload_for_new_vm(client, staging, servers, content) as (staging, record):
                 await vms.create(client, staging, also=lambda _: record, exempt=True)
         self._say(f"waiting for the pool to store the copy, which is listed as {staging.name} until the move ends")

@@ -36,7 +36,7 @@ from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.record_changes import watching
 from plasmacloud.vmc.service.snapshots.operations import find_snapshot, read_spec
 from plasmacloud.vmc.service.vms.errors import check_writable, refuse_if_protected
-from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, ask
+from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint, ask
 from plasmacloud.vmc.storage.shared.images.protocol import CheckRollback
 from plasmacloud.vmc.tasks.goals import record_vm_request
 
@@ -155,7 +155,8 @@ async def _check(client: "Client", spec: VmSpec, snapshot: Snapshot, tls: "TlsFi
     async def attempt(primary: ImageEndpoint, _disk: str) -> None:
         _, copies = await find_copies(client, spec)
         check_volumes(spec, snapshot, copies)
-        needed = (await ask(primary, CheckRollback(id=snapshot.id))).total_bytes
+        async with Connection(primary) as connection:
+            needed = (await connection.ask(CheckRollback(id=snapshot.id, reports=True))).total_bytes
         for place in (await image_servers(client, spec.pool, tls))[spec.pool]:
             if place.server in copies.synced:
                 await ask(place, CheckRollback(id=snapshot.id, size_bytes=needed))

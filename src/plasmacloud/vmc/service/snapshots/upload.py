@@ -18,6 +18,7 @@ from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import VmSpec, Volume
 from plasmacloud.vmc.model.snapshots import Snapshot, imported_snapshot_id, snapshot_image
 from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.service.pool_capacity import judge_capacity
 from plasmacloud.vmc.service.vms import read_allocator
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint, ask
@@ -41,14 +42,20 @@ class SnapshotData(NamedTuple):
     name_prefix: str
     description: str
     token: str = ""
+    volume_bytes: Mapping[str, int] = {}
 
 
 @contextlib.asynccontextmanager
 async def upload_for_new_vm(
-    client: Client, spec: VmSpec, servers: Sequence[ImageEndpoint], content: SnapshotData
+    client: Client,
+    spec: VmSpec,
+    servers: Sequence[ImageEndpoint],
+    content: SnapshotData,
+    warn: Callable[[str], None] = lambda _: None,
 ) -> AsyncIterator[tuple[VmSpec, Txn]]:
     """Yield ``spec`` with the uploaded volumes, and a transaction that the block must commit with the new VM."""
-    primary = await _future_primary(client, _created_from(spec, imported_snapshot_id(""), content.sizes), servers)
+    planned = _created_from(spec, imported_snapshot_id(""), content.sizes)
+    primary = await _future_primary(client, planned, servers, content.data_bytes, warn)
     started = await asyncio.gather(*(_find_upload(each, content) for each in servers))
     primary = next((server for server, upload in zip(servers, started, strict=True) if upload), primary)
     async with upload_snapshot(primary, spec, content) as snapshot:
@@ -60,7 +67,14 @@ async def upload_for_new_vm(
 async def upload_snapshot(target: ImageEndpoint, spec: VmSpec, content: SnapshotData) -> AsyncIterator[Snapshot]:
     """Yield the record of an uploaded snapshot. The server deletes its files unless the block stores it."""
     snapshot_id = await _find_upload(target, content) or imported_snapshot_id(target.server)
-    request = ImportSnapshot(id=snapshot_id, sizes=content.sizes, data_bytes=content.data_bytes, token=content.token)
+    request = ImportSnapshot(
+        id=snapshot_id,
+        sizes=content.sizes,
+        data_bytes=content.data_bytes,
+        token=content.token,
+        volume_bytes=dict(content.volume_bytes),
+        drive_classes=spec.drive_classes,
+    )
     async with Connection(target) as connection:
         accepted = await connection.ask(request)
         async for write, data in content.writes(accepted.done_bytes) if callable(content.writes) else content.writes:
@@ -89,13 +103,20 @@ async def _find_upload(server: ImageEndpoint, content: SnapshotData) -> str:
     return ""
 
 
-async def _future_primary(client: Client, spec: VmSpec, servers: Sequence[ImageEndpoint]) -> ImageEndpoint:
-    """Return the server that will create the new disk, and send it to the other replicas."""
+async def _future_primary(
+    client: Client, spec: VmSpec, servers: Sequence[ImageEndpoint], data_bytes: int, warn: Callable[[str], None]
+) -> ImageEndpoint:
+    """Return the server that will create the new disk. Raises `PoolFull` if the pool would then refuse the VM."""
     current = (await read_allocator(client, spec.project)).placement
+    judge_capacity(current, [spec])
     vms = {**current.inventory.vms, spec.name: Vm(name=spec.name, spec=spec)}
     placement = Placement(replace(current.inventory, vms=vms), current.places)
     ranked = [server for name in placement.order(spec.name) for server in servers if server.server == name]
-    return (ranked or servers)[0]
+    free = {name: it.free_bytes for name, it in current.places.active(spec.pool).items()}
+    fitting = [server for server in ranked if server.shared or free.get(server.server, 0) >= data_bytes]
+    if 0 < len(fitting) < min(len(ranked), placement.wanted(spec.name)):
+        warn(f"warning: only {len(fitting)} of the replicas of {spec.name} will fit; see `plasma pool list`")
+    return (fitting or ranked or servers)[0]
 
 
 def _created_from(spec: VmSpec, snapshot_id: str, sizes: Mapping[str, int]) -> VmSpec:

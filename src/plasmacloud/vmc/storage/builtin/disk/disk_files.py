@@ -188,9 +188,9 @@ class DiskFiles:
         return self.group.add(volume, path, size_bytes)
 
     @contextlib.asynccontextmanager
-    async def making(self, volume: str) -> AsyncIterator[Path]:
+    async def making(self, volume: str, upload: Path | None = None) -> AsyncIterator[Path]:
         """Yield a path at which the caller durably creates a volume and its checksums. Then add the volume."""
-        draft = await in_thread(self._begin_draft, volume) if self._drives.all else None
+        draft = await in_thread(self._begin_draft, volume, upload) if self._drives.all else None
         if draft is None:
             await in_thread(_forget, self.directory.path(self.name, volume))
         try:
@@ -221,12 +221,15 @@ class DiskFiles:
         finally:
             self._drives.links.release(draft)
 
-    def _begin_draft(self, volume: str) -> Draft | None:
-        """Choose the drive of a new volume. A server without further drives needs no draft."""
+    def _begin_draft(self, volume: str, upload: Path | None = None) -> Draft | None:
+        """Choose the drive of a new volume, preferably its upload's. A server without further drives needs no draft."""
         if not self._drives.all:
             return None
         beside = self._drives.holding(self.linked.get(ROOT)) if ROOT in self.group.volumes else None
-        folder = self._drives.allocate(self._drives.request_of(self.name, volume), beside)
+        request = self._drives.request_of(self.name, volume)
+        if upload is not None:
+            request, beside = request._replace(size_bytes=0), self._drives.holding(data_path(upload))
+        folder = self._drives.allocate(request, beside)
         return self._drives.links.begin(folder, self.directory.path(self.name, volume).name)
 
     def adopt(self, volume: str) -> None:

@@ -23,6 +23,7 @@ class _Reader:
 
     def __init__(self, moment: Moment) -> None:
         self.narrow, self.close = moment.narrow, moment.close
+        self.bad_chunks, self.fingerprint = moment.bad_chunks, moment.fingerprint
         self._moment = moment
         self._listing: Iterator[Extent] = iter(())
         self._copied: dict[str, tuple[int, int]] = {}  # by volume: the bytes that are saved, and those due
@@ -85,6 +86,9 @@ class MomentSource:
     async def read_many(self, volume: str, ranges: Sequence[Extent]) -> bytes:
         data: bytes = await self.call("read", volume, ranges)
         return data
+
+    async def bad_chunks(self, volume: str, within: Extent | None) -> list[Extent]:
+        return list(await self.call("bad_chunks", volume, within))
 
     async def narrow(self, request: Narrow) -> None:
         await self.call("narrow", request.volume, request.start, request.changed)

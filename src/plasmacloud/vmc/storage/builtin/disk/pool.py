@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
@@ -15,16 +16,21 @@ from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.files.directory import PoolDirectory
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
+from plasmacloud.vmc.storage.builtin.files.upload_link import link_upload
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.shared.images.provisioning import Progress, make_disk
 from plasmacloud.vmc.storage.shared.tls import PoolTls
+from plasmacloud.vmc.storage.shared.workers import in_thread
+
+RollbackSource = tuple[Mapping[str, Path], str, Mapping[str, str]]
+"""The volumes, the checkpoint and the fingerprints of a snapshot."""
 
 
 async def _no_term(_disk: str) -> None:
     return None
 
 
-async def _no_snapshots(_disk: str, _rollback: str) -> tuple[Mapping[str, Path], str]:
+async def _no_snapshots(_disk: str, _rollback: str) -> RollbackSource:
     raise PlasmaError("this server has no snapshots")
 
 
@@ -46,12 +52,19 @@ class Pool:
     checksum_limit: RateLimit = field(default_factory=lambda: RateLimit(0))
     captured: Callable[[str, str, MomentSource], object] = lambda _disk, _label, it: asyncio.create_task(it.aclose())
     """Called with a disk, a snapshot's label and the view that a secondary has captured. It must close the view."""
-    snapshot_source: Callable[[str, str], Awaitable[tuple[Mapping[str, Path], str]]] = _no_snapshots
-    """Returns the volumes and the checkpoint of the snapshot that a disk's rollback names. Raises `PlasmaError`."""
+    snapshot_source: Callable[[str, str], Awaitable[RollbackSource]] = _no_snapshots
+    """Returns the snapshot that a disk's rollback names. Raises `PlasmaError`."""
 
     async def make_volume(self, disk: DiskFiles, volume: str, image: str, size_bytes: int, progress: Progress) -> None:
         """Create a volume from an image or a snapshot of this pool. Raises `ImageError` and ``OSError``."""
-        async with disk.making(volume) as target:
+        snapshots = SnapshotFiles(self.files.directory)
+        if source := parse_snapshot_image(image):
+            await snapshots.await_volume(*source, progress)
+        upload = await in_thread(snapshots.uploaded_file, image) if source else None
+        async with disk.making(volume, upload) as target:
+            is_linked = upload is not None and await in_thread(link_upload, upload, target, f"{disk.name}@{volume}")
+            if is_linked:
+                return  # If the volume is to be larger, a later step grows it.
             await make_disk(
                 self.qemu,
                 self.files.images,
@@ -62,5 +75,5 @@ class Pool:
                 lock=self.files.lock,
                 must_boot=volume == ROOT,
                 verifier=self.stored or StoredFiles(self.files.directory),
-                await_snapshot=SnapshotFiles(self.files.directory).await_volume,
+                await_snapshot=snapshots.await_volume,
             )

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.vmc.storage.builtin.engine.fingerprint import fingerprint
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup, Writer
 from plasmacloud.vmc.storage.builtin.engine.link import ANSWER_S
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
@@ -63,12 +64,18 @@ def restore_volume(
     group.flush_and_wait(volume)
 
 
-def read_mask(volume: Volume, source: Path, checkpoint: int, stored: StoredFiles | None) -> BlockSet:
-    """Return the mask of a patch. Raises `PlasmaError` unless this replica had the data to which it applies."""
-    if checkpoint and checkpoint not in volume.checkpoints():
-        raise PlasmaError(f"{DISK_CHANGED}; repeat the restore")
+def read_mask(
+    volume: Volume, source: Path, checkpoint: int, stored: StoredFiles | None, expected: str = ""
+) -> BlockSet:
+    """Return the mask of a patch. Raises `PlasmaError` unless this replica has the data to which it applies.
+
+    The checkpoint proves that. A replica that has lost it, or never had it, needs the ``expected`` fingerprint.
+    """
     with _open(source, stored) as file:
-        return BlockSet.decode(file.read(0, file.size_bytes), CHUNK_BYTES)
+        mask = BlockSet.decode(file.read(0, file.size_bytes), CHUNK_BYTES)
+    if checkpoint and checkpoint not in volume.checkpoints() and fingerprint(volume, mask) != expected:
+        raise PlasmaError(f"{DISK_CHANGED}; repeat the restore")
+    return mask
 
 
 def _open(source: Path, stored: StoredFiles | None) -> AbstractContextManager[StoredFile]:

@@ -113,7 +113,7 @@ class VolumeTasks:
 
     async def _restore(self, rollback: str, run: _Run) -> None:
         loop, group = asyncio.get_running_loop(), self._files.group
-        sources, checkpoint = await self._pool.snapshot_source(self._files.name, rollback)
+        sources, checkpoint, fingerprints = await self._pool.snapshot_source(self._files.name, rollback)
         await self._replica.use_again()
 
         def progress(percent: int) -> None:
@@ -124,8 +124,8 @@ class VolumeTasks:
             volume = group.volumes.get(name)
             # A volume cannot shrink, so a smaller one has replaced the one in the snapshot.
             if volume is not None and (await in_thread(source.stat)).st_size <= volume.size_bytes:
-                mask = sources.get(MASK_PREFIX + name)
-                changes = since if mask is None else await in_thread(read_mask, volume, mask, since, stored)
+                mask, known = sources.get(MASK_PREFIX + name), fingerprints.get(name, "")
+                changes = since if mask is None else await in_thread(read_mask, volume, mask, since, stored, known)
                 targets[volume] = source, changes
         for volume, (source, changes) in targets.items():
             await in_thread(restore_volume, group, run, volume, source, changes, progress, stored)

@@ -2,10 +2,11 @@
 
 ::
 
-    DIR/snapshots/ID/disk               the name of the disk that it was taken of
+    DIR/snapshots/ID/disk               the name of the disk that it was taken of; empty for an upload
     DIR/snapshots/ID/root.raw           the root volume
     DIR/snapshots/ID/volume-NAME.raw    each other volume
     DIR/snapshots/ID/*.crc              the checksums of each volume, unless they are with it on a further drive
+    DIR/snapshots/ID/*.taken            names the disk's volume that an uploaded file has become; see `upload_link`
     DIR/snapshots/ID.new/upload         the `UploadState` of a draft that a client or a fetch may continue
 
 A snapshot is written to the directory ``ID.new``, which is renamed when all of it is on stable storage.
@@ -27,7 +28,7 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
 from plasmacloud.base.files.free_space import Fullness, measure
-from plasmacloud.vmc.model.snapshots import SNAPSHOT_ID, Snapshot
+from plasmacloud.vmc.model.snapshots import SNAPSHOT_ID, Snapshot, parse_snapshot_image
 from plasmacloud.vmc.storage.builtin.files.crc_file import crc_path
 from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet, VolumeRequest
 from plasmacloud.vmc.storage.builtin.files.links import data_path
@@ -95,6 +96,15 @@ class SnapshotFiles:
             await asyncio.sleep(_POLL_S)
         return path
 
+    def uploaded_file(self, image: str) -> Path | None:
+        """Return the file that an image name refers to, if it is a client's upload."""
+        if (source := parse_snapshot_image(image)) is not None:
+            with contextlib.suppress(OSError):
+                path = self.path(*source)
+                if not path.with_name("disk").read_bytes().strip():
+                    return path
+        return None
+
     def is_arriving(self, snapshot_id: str) -> bool:
         """Return whether the snapshot is being written."""
         return self._directory_of(snapshot_id, draft=True).exists()
@@ -131,12 +141,18 @@ class SnapshotFiles:
         write_durably(draft / "disk", f"{disk}\n".encode())
 
     def allocate(
-        self, snapshot_id: str, disk: str, sizes: Mapping[str, int], originals: Mapping[str, Path] | None = None
+        self,
+        snapshot_id: str,
+        disk: str,
+        sizes: Mapping[str, int],
+        originals: Mapping[str, Path] | None = None,
+        classes: Mapping[str, str] | None = None,
     ) -> dict[str, Path]:
         """Return the paths to write a draft's volumes to. Each is on the drive of its original, to allow reflinks."""
         paths = {volume: self.path(snapshot_id, volume, draft=True) for volume in sizes}
         for volume, path in paths.items() if self.drives.all else ():
-            request, beside = VolumeRequest(self.drives.request_of(disk, volume).drive_class, sizes[volume]), None
+            drive_class = (classes or {}).get(volume) or self.drives.request_of(disk, volume).drive_class
+            request, beside = VolumeRequest(drive_class, sizes[volume]), None
             if originals and (original := originals.get(volume)):
                 request, target = VolumeRequest(request.drive_class), data_path(original)
                 beside = self.drives.holding(None if target == original else target)

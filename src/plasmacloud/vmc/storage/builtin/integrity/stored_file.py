@@ -37,6 +37,7 @@ from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog
 from plasmacloud.vmc.storage.builtin.files.drive_reads import read_blocks, read_uncached
 from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums, old_checksum_path
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import CACHED_BYTES, SharingCopy
+from plasmacloud.vmc.storage.builtin.files.upload_link import is_taken
 from plasmacloud.vmc.storage.shared.chunks import (
     CHUNK_BYTES,
     REGION_BYTES,
@@ -131,7 +132,7 @@ class StoredFile:
             self._is_lost = not (self._open_crcs() or self._is_derived)  # A conversion may have ended meanwhile.
         self._peers, self._tls = peers, tls
         self._without_copy: set[str] = set()
-        self._damage = damage
+        self._damage, self._is_taken = damage, functools.partial(is_taken, path)
 
     def _open_crcs(self) -> bool:
         """Use the checksum file if it is whole, and return whether it is."""
@@ -362,6 +363,8 @@ class StoredFile:
         return answers
 
     def _rewrite(self, blocks: dict[int, bytes]) -> None:
+        if self._is_taken():
+            raise OSError(errno.EBUSY, f"the {self._identity.subject} has become a disk's volume")
         with open(f"/proc/self/fd/{self._descriptor}", "r+b", buffering=0) as file:
             for offset, data in blocks.items():
                 write_at(file.fileno(), offset, len(data), data)

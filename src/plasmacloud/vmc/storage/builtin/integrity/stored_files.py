@@ -22,6 +22,7 @@ from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog
 from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums, old_checksum_path
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, volume_of_file
+from plasmacloud.vmc.storage.builtin.files.upload_link import is_taken
 from plasmacloud.vmc.storage.builtin.integrity.stored_file import Question, StoredFile, acceptance_path
 from plasmacloud.vmc.storage.shared.chunks import Range, read_at
 from plasmacloud.vmc.storage.shared.images.image_files import STORED, image_at, stored_images
@@ -55,7 +56,7 @@ class StoredFiles:
         return files
 
     def _paths(self) -> list[Path]:
-        volumes = [path for path in self._snapshots.directory.glob("*/*.raw") if not path.parent.suffix]
+        volumes = [it for it in self._snapshots.directory.glob("*/*.raw") if not (it.parent.suffix or is_taken(it))]
         return [*volumes, *(image.path for image in stored_images(self._images))]
 
     def require_checksums(self) -> None:

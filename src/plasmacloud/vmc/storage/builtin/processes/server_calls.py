@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from plasmacloud.vmc.model.scrubs import Problem, ScrubSubject
-from plasmacloud.vmc.storage.builtin.disk.pool import Pool
+from plasmacloud.vmc.storage.builtin.disk.pool import Pool, RollbackSource
 from plasmacloud.vmc.storage.builtin.files.drive_set import VolumeRequest
 from plasmacloud.vmc.storage.builtin.processes.messages import DiskReport, MomentReference
 
@@ -35,7 +35,7 @@ class ServerCalls:
     async def term_of(self, disk: str) -> int | None:
         return await self.pool.term_of(disk)
 
-    async def snapshot_source(self, disk: str, rollback: str) -> tuple[Mapping[str, Path], str]:
+    async def snapshot_source(self, disk: str, rollback: str) -> RollbackSource:
         return await self.pool.snapshot_source(disk, rollback)
 
     async def reclaim(self, path: Path) -> None:

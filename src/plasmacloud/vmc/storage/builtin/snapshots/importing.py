@@ -5,17 +5,18 @@ the connection and the server's process for a while, so that the client can cont
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
 from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CRC_BYTES
 from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, UploadState
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.shared.images.importing import UPLOAD_IDLE_S, Parts, receive_writes
-from plasmacloud.vmc.storage.shared.images.protocol import Answer, ImageRefused, ImportSnapshot, WriteExtents
+from plasmacloud.vmc.storage.shared.images.protocol import UPLOAD, Answer, ImageRefused, ImportSnapshot, WriteExtents
 from plasmacloud.vmc.storage.shared.images.session import Session
 from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES, check_space
 
@@ -43,14 +44,16 @@ async def receive_snapshot(
     if is_taken or files.path(request.id, ROOT).parent.exists():
         raise ImageRefused(f"there is already a snapshot with the ID {request.id}")
     with follower.in_use(request.id):
-        if not files.drives.all:  # Otherwise the volumes may go to different drives, and only each write is checked.
-            await _make_space(follower, files, request.data_bytes - done_bytes, uploads)
         # The files name no disk, so the follower deletes them if the client never writes their record.
         async with follower.writing(request.id, "", resumes=bool(done_bytes)):
             if done_bytes:
                 paths = {volume: data_path(files.path(request.id, volume, draft=True)) for volume in request.sizes}
             else:
-                paths = await asyncio.to_thread(files.allocate, request.id, "", request.sizes)
+                paths = await asyncio.to_thread(
+                    files.allocate, request.id, "", request.sizes, {}, request.drive_classes
+                )
+            for directory, size_bytes in await asyncio.to_thread(_needed_space, request, paths):
+                await _make_space(follower, files, directory, size_bytes, uploads)
             try:
                 await _receive_volumes(paths, request.sizes, session, done_bytes, record)
             except ImageRefused:  # It does not fit.
@@ -60,20 +63,38 @@ async def receive_snapshot(
         await session.receive(WriteExtents, UPLOAD_IDLE_S)
 
 
+def _needed_space(request: ImportSnapshot, paths: Mapping[str, Path]) -> Iterable[tuple[Path, int]]:
+    """Return a directory on each drive of an upload, with the least space that it still needs there."""
+    drives: dict[int, list[str]] = {}
+    for volume, path in paths.items():
+        drives.setdefault(path.parent.stat().st_dev, []).append(volume)
+    needs, bounds = [], request.sizes | request.volume_bytes
+    for volumes in drives.values():
+        data_bytes = request.data_bytes - sum(bounds[it] for it in paths.keys() - volumes)
+        written_bytes = sum(paths[it].stat().st_blocks * 512 for it in volumes if paths[it].exists())
+        crc_bytes = 2 * CRC_BYTES * (data_bytes // BLOCK_BYTES)  # The volume gets a copy of them.
+        needs.append((paths[volumes[0]].parent, data_bytes + crc_bytes - written_bytes))
+    return needs
+
+
 async def _make_space(
-    follower: SnapshotFollower, files: SnapshotFiles, size_bytes: int, uploads: Mapping[str, UploadState]
+    follower: SnapshotFollower,
+    files: SnapshotFiles,
+    directory: Path,
+    size_bytes: int,
+    uploads: Mapping[str, UploadState],
 ) -> None:
     """Raise `ImageRefused` unless the data fits. Interrupted ``uploads`` are deleted if that frees enough."""
     try:
-        check_space(files.directory.parent, size_bytes)
+        check_space(directory, size_bytes, UPLOAD)
     except ImageRefused:
         idle_bytes = sum(state.done_bytes for name, state in uploads.items() if not follower.is_in_use(name))
-        if size_bytes > idle_bytes + measure(files.directory.parent).until(Fullness.BACKFILLFULL):
+        if size_bytes > idle_bytes + measure(directory).until(Fullness.BACKFILLFULL):
             raise
         for name in (each for each in uploads if not follower.is_in_use(each)):
             with follower.in_use(name):
                 await asyncio.to_thread(files.discard, name)
-        check_space(files.directory.parent, size_bytes)
+        check_space(directory, size_bytes, UPLOAD)
 
 
 async def _receive_volumes(

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.files.free_space import Fullness, measure
@@ -21,7 +21,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client
 from plasmacloud.control.record_rewrite import swap_record
-from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, rollback_snapshot
+from plasmacloud.vmc.model.snapshots import MASK_PREFIX, SNAPSHOTS, Snapshot, decode_snapshots, rollback_snapshot
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
@@ -32,6 +32,7 @@ from plasmacloud.vmc.storage.builtin.images.peers import Peers
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.builtin.snapshots.importing import find_upload, receive_snapshot
 from plasmacloud.vmc.storage.builtin.snapshots.space import rollback_bytes, whole_chunks
+from plasmacloud.vmc.storage.shared.chunks import intersection
 from plasmacloud.vmc.storage.shared.images.protocol import (
     DISK_CHANGED,
     NOT_HERE,
@@ -72,8 +73,8 @@ class SnapshotManager:
         """Save, in the background, the view that this secondary has captured for the snapshot with the ID ``label``."""
         self.follower.start_job(label, self._keep(disk, label, source))
 
-    async def source(self, disk: str, value: str) -> tuple[dict[str, Path], str]:
-        """Return the files and the checkpoint of the snapshot that `VmSpec.rollback` names. Raises `PlasmaError`."""
+    async def source(self, disk: str, value: str) -> tuple[dict[str, Path], str, dict[str, str]]:
+        """Return what `Pool.snapshot_source` describes. Raises `PlasmaError`."""
         snapshot_id = rollback_snapshot(value)
         try:
             snapshot = await self._find(snapshot_id)
@@ -85,10 +86,10 @@ class SnapshotManager:
                 raise ImageRefused(
                     f"the snapshot {snapshot_id} has a volume on a drive of {self._server} that is not available"
                 ) from None
-            return {volume: self._files.path(snapshot_id, volume) for volume in volumes}, ""
+            return {volume: self._files.path(snapshot_id, volume) for volume in volumes}, "", {}
         if snapshot.disk != disk:
             raise ImageRefused(f"the snapshot {snapshot.name} belongs to another VM")
-        return self._paths(snapshot), snapshot.checkpoint
+        return self._paths(snapshot), snapshot.checkpoint, snapshot.fingerprints
 
     async def handle(self, request: SnapshotRequest, session: Session) -> None:
         """Answer a request, except for its last response. Raises `PlasmaError` and `OSError`."""
@@ -109,8 +110,10 @@ class SnapshotManager:
                 async with contextlib.aclosing(await self._capture(request.disk, since=request.since)) as source:
                     await source.find_changes()
                     await session.serve_volumes(source, source.checkpoint, live=source)
-            case CheckRollback(size_bytes=size_bytes):
-                needed = await self._rollback_bytes(request.id) if size_bytes is None else size_bytes
+            case CheckRollback(size_bytes=needed):
+                if needed is None:
+                    check = self._check_rollback(request.id)
+                    needed = await (session.reporting(check, CopyProgress()) if request.reports else check)
                 if needed > (free := await self._free_bytes(request.id)):
                     raise ImageRefused(
                         f"the rollback needs {format_size(needed)} on {self._server}; {format_size(free)} is free",
@@ -129,18 +132,11 @@ class SnapshotManager:
                 paths = await self._allocate(request.id, request.disk, source.sizes)
                 await session.reporting(source.save(paths, progress), progress)
         session.check_connected()
-        for _ in range(_ATTEMPTS):
-            stored = await self._client.get(snapshot.key)
-            found = decode_snapshots(stored)
-            if stored.first is None or not found or found[0].deleted:
-                break
-            done = msgspec.structs.replace(
-                found[0], sizes=dict(source.sizes), checkpoint=source.checkpoint, holders=(self._server,)
-            )
-            if await swap_record(self._client, done.key, stored.first, done):
-                log.info("took a snapshot", disk=request.disk, snapshot=request.name, copied_bytes=progress.done_bytes)
-                return
-        raise ImageRefused(f"the snapshot {request.name} was deleted while it was being taken")
+        if not await self._amend(
+            snapshot, sizes=dict(source.sizes), checkpoint=source.checkpoint, holders=(self._server,)
+        ):
+            raise ImageRefused(f"the snapshot {request.name} was deleted while it was being taken")
+        log.info("took a snapshot", disk=request.disk, snapshot=request.name, copied_bytes=progress.done_bytes)
 
     async def _keep(self, disk: str, label: str, source: MomentSource) -> None:
         try:
@@ -170,7 +166,8 @@ class SnapshotManager:
         except PlasmaError as error:
             raise ImageRefused(NOT_HERE, hint=str(error)) from error
 
-    async def _rollback_bytes(self, snapshot_id: str) -> int:
+    async def _check_rollback(self, snapshot_id: str) -> int:
+        """Return the space that a rollback needs. A patch must still apply, and gets its fingerprints."""
         snapshot = await self._find(snapshot_id)
         saved, needed = FileSource(paths := self._paths(snapshot)), 0
         if self._verifier is not None:  # A file without checksums must refuse the rollback before the VM waits for it.
@@ -179,15 +176,32 @@ class SnapshotManager:
         reflinks = await asyncio.to_thread(self._has_reflinks, snapshot_id)
         async with contextlib.aclosing(await self._capture(snapshot.disk, since=snapshot.checkpoint)) as live:
             await live.find_changes()
+            fingerprints, masks = {}, FileSource(paths, self._verifier)
             for volume in saved.sizes.keys() & live.sizes.keys():
+                if snapshot.is_patch and volume in live.incremental:
+                    mask = await masks.read(MASK_PREFIX + volume, 0, saved.sizes[MASK_PREFIX + volume])
+                    fingerprints[volume] = await live.call("fingerprint", volume, mask)
                 changed = await live.extents(volume, changed=True) if volume in live.incremental else None
                 if snapshot.is_patch and changed != []:
                     raise ImageRefused(DISK_CHANGED, hint="nothing was overwritten; repeat the restore")
                 data = await asyncio.to_thread(whole_chunks, await saved.extents(volume), saved.sizes[volume])
                 changed = None if snapshot.is_patch else changed
-                allocated = [] if reflinks or snapshot.is_patch else await live.extents(volume)
+                allocated = [] if reflinks else await live.extents(volume)
+                allocated = list(intersection(allocated, data)) if snapshot.is_patch else allocated
                 needed += rollback_bytes(data, allocated, changed, reflinks=reflinks)
+        if fingerprints:
+            await self._amend(snapshot, fingerprints=fingerprints)
         return needed
+
+    async def _amend(self, snapshot: Snapshot, **changes: object) -> bool:
+        """Change a snapshot's record, and return False if it has been deleted."""
+        for _ in range(_ATTEMPTS):
+            stored = await self._client.get(snapshot.key)
+            if not (found := decode_snapshots(stored)) or found[0].deleted:
+                break
+            if await swap_record(self._client, snapshot.key, stored.first, replace(found[0], **changes)):
+                return True
+        return False
 
     def _has_reflinks(self, snapshot_id: str) -> bool:
         directory = self._files.path(snapshot_id, ROOT).parent

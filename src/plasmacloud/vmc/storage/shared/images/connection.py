@@ -163,7 +163,7 @@ class RemoteVolumes:
         self.incremental = frozenset(opened.tracked)
         self.checkpoint = opened.checkpoint
         self.bytes_read = 0
-        self.damaged = frozenset(opened.damaged)
+        self.damaged, self.verifies = frozenset(opened.damaged), opened.verifies
         self.skips_bad = False
         """Whether `read` and `read_many` return zeros for bad blocks, and note them in `bad_ranges`."""
         self.bad_ranges: dict[str, list[Extent]] = {}
@@ -182,6 +182,10 @@ class RemoteVolumes:
             self._listings[volume, changed] = extents
         first, stop = bisect.bisect_right(extents, within[0], key=sum), bisect.bisect_left(extents, (sum(within), 0))
         return list(intersection(extents[first:stop], [within]))
+
+    async def bad_chunks(self, volume: str, within: Extent) -> list[Extent]:
+        """Let a server that `verifies` read and repair a range, and return the chunks that stay bad."""
+        return await self._list(ListExtents(volume=volume, within=within, bad=True))
 
     async def _list(self, request: ListExtents) -> list[Extent]:
         extents: list[Extent] = []

@@ -149,6 +149,9 @@ class ImportSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="import-snap
     data_bytes: int
     token: str = ""
     """Identifies the series of writes. The first response has the ``done_bytes`` of them that the server has."""
+    volume_bytes: dict[str, int] = {}
+    """The part of ``data_bytes`` in each volume, if it is known."""
+    drive_classes: dict[str, str] = {}
 
 
 class FindUpload(msgspec.Struct, frozen=True, kw_only=True, tag="find-upload"):
@@ -172,6 +175,8 @@ class CheckRollback(msgspec.Struct, frozen=True, kw_only=True, tag="check-rollba
 
     id: str
     size_bytes: int | None = None
+    reports: bool = False
+    """Whether the client accepts responses with ``more`` before the result."""
 
 
 class SaveImage(msgspec.Struct, frozen=True, kw_only=True, tag="save-image"):
@@ -213,6 +218,8 @@ class ListExtents(msgspec.Struct, frozen=True, kw_only=True, tag="extents"):
     changed: bool = False
     within: Extent | None = None
     """With `Answer.batches`, the server may leave out the extents outside this range."""
+    bad: bool = False
+    """With `Answer.verifies`: read the data, repair it if possible, and list only the chunks that stay bad."""
 
 
 class ReadRange(msgspec.Struct, frozen=True, kw_only=True, tag="read"):
@@ -245,6 +252,8 @@ class Narrow(msgspec.Struct, frozen=True, kw_only=True, tag="narrow"):
     changed: bool = False
 
 
+UPLOAD: Final = "the upload"
+"""The subject of the message with which a server refuses an `ImportSnapshot` that does not fit."""
 DISK_CHANGED: Final = "the disk may have changed since it was compared with the backup"
 # Clients of other releases compare these two texts, so they must not change.
 GAVE_WAY: Final = "the disk was needed for a move or a failover meanwhile"
@@ -287,6 +296,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     holes: bool = False  # the parts of this import may be holes
     narrows: bool = False  # the server accepts `Narrow` for the open volumes
     batches: bool = False  # it also accepts `ListExtents.within` and `ReadRange.further`
+    verifies: bool = False  # it also accepts `ListExtents.bad`
     damaged: tuple[str, ...] = ()  # the open volumes that are known to have lost data
     omitted: tuple[int, ...] = ()  # see `ReadRange`
     bad_blocks: BadBlocks | None = None

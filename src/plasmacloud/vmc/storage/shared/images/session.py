@@ -41,6 +41,7 @@ class LiveSource(Protocol):
 
     async def extents(self, volume: str, *, changed: bool = False, within: Extent | None = None) -> list[Extent]: ...
     async def read_many(self, volume: str, ranges: Sequence[Extent]) -> bytes: ...
+    async def bad_chunks(self, volume: str, within: Extent | None) -> list[Extent]: ...
     async def narrow(self, request: Narrow) -> None: ...
 
 
@@ -109,7 +110,8 @@ class Session:
         """Describe the volumes, and answer reads until the client disconnects. Raises the errors of ``source``."""
         opened = Answer(sizes=dict(source.sizes), tracked=tuple(sorted(source.incremental)), checkpoint=checkpoint)
         if live is not None:
-            opened = msgspec.structs.replace(opened, narrows=True, batches=True, damaged=tuple(sorted(live.damaged)))
+            damaged = tuple(sorted(live.damaged))
+            opened = msgspec.structs.replace(opened, narrows=True, batches=True, verifies=True, damaged=damaged)
         await self.respond(opened)
         while True:
             request = await self.receive(ListExtents | ReadRange | Narrow, _READER_IDLE_S)
@@ -151,7 +153,10 @@ class Session:
         if request.changed and request.volume not in source.incremental:
             raise ImageRefused("the changes of this volume are not known")
         listing = functools.partial(live.extents, within=request.within) if live else source.extents
-        extents = await self.reporting(listing(request.volume, changed=request.changed), CopyProgress())
+        if live and request.bad:
+            extents = await self.reporting(live.bad_chunks(request.volume, request.within), CopyProgress())
+        else:
+            extents = await self.reporting(listing(request.volume, changed=request.changed), CopyProgress())
         for start in range(0, len(extents), _EXTENTS_PER_ANSWER):
             await self.respond(Answer(more=True, extents=tuple(extents[start : start + _EXTENTS_PER_ANSWER])))
         await self.respond(Answer())
