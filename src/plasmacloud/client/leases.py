@@ -24,7 +24,7 @@ from plasmacloud.rpc.status import StatusCode
 if TYPE_CHECKING:
     from plasmacloud.client.client import Client
 
-_RENEWALS_PER_TTL: Final = 6
+RENEWALS_PER_TTL: Final = 6
 _ANSWER_WITHIN: Final = 1 / 3
 """The timeout of one renewal, as a fraction of the TTL. After it, the connection counts as unresponsive."""
 
@@ -60,11 +60,12 @@ class Lease:
         self.ttl_s = ttl_s  # the requested TTL, later replaced by the granted one
         self.store_id = 0  # the cluster ID of the last renewal; a lease can survive in a restored store
         self.revision = 0  # the store's revision at the last renewal
+        self.raft_term = 0  # the store's term at the last renewal
         self.lost = asyncio.Event()
         self.lost_because = ""
         self._client = client
         self._caller = caller
-        self._renew_every_s = renew_every_s or ttl_s / _RENEWALS_PER_TTL
+        self._renew_every_s = renew_every_s or ttl_s / RENEWALS_PER_TTL
         self._timeout_s = timeout_s
         self._valid_until_s = 0.0
         self._unanswered: dict[Endpoint, float] = {}  # send time of each endpoint's pending renewal
@@ -163,6 +164,7 @@ class Lease:
             self._failed.set()
         else:
             self.store_id, self.revision = alive.header.cluster_id, alive.header.revision
+            self.raft_term = alive.header.raft_term
             if not self.lost.is_set():
                 self._valid_until_s = max(self._valid_until_s, sent_s + alive.ttl_s)
         finally:

@@ -13,6 +13,7 @@ from plasmacloud.control.conditions import Effect
 from plasmacloud.operations.api.status import StatusReport
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.incidents import steps
+from plasmacloud.operations.health.outages import describe_outage
 from plasmacloud.operations.health.overview import HostLine, Overview
 from plasmacloud.operations.health.verdict import Level, format_elapsed
 from plasmacloud.operations.health.zones import zone_sentence
@@ -21,6 +22,7 @@ from plasmacloud.vmc.service.restart_outlook import describe_restarts
 COLUMNS: Final = 80
 _COLOURS: Final = {Level.PASS: "green", Level.WARN: "yellow", Level.FAIL: "red"}
 _BAR: Final = 8
+_OUTAGES, _WEEK_NS = 3, 7 * 86_400 * 10**9
 _LEADING_CAUSES: Final = 3
 
 
@@ -29,6 +31,10 @@ def screen(now: Overview) -> list[str]:
     tried = [
         line for what, when in now.last_tried.items() for line in _wrapped(safe(f"last {what}: {when}"), indent="  ")
     ]
+    for outage in now.outages[:_OUTAGES]:
+        if (age_ns := now.now_ns - outage.ended_ns) < _WEEK_NS:
+            text = f"incident, {format_elapsed(age_ns)} ago: {describe_outage(outage)}"
+            tried += _wrapped(safe(text), indent="  ")
     notes = [
         line
         for each in now.conditions

@@ -5,7 +5,7 @@ from typing import Final
 from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
-from plasmacloud.console.web.overview_page import incident_table
+from plasmacloud.console.web.overview_page import incident_table, outage_table
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.incidents import Incident, Recovery, RecoveryState
 from plasmacloud.operations.health.verdict import Figure, Level, format_elapsed
@@ -15,19 +15,20 @@ _SAME_NS: Final = 60 * 10**9
 
 
 def incidents_page(scene: PageContext) -> Page:
-    """Render all incidents that are still in the VMs' move history."""
+    """Render the recorded outages, and the failovers that are still in the VMs' move history."""
     now = scene.overview
     running = next((each for each in now.incidents if each.under_way), None)
     headline = running.what if running is not None else "No failover is in progress"
     level = Level.FAIL if running is not None else Level.PASS
-    count = f"{len(now.incidents)} recorded"
+    count = f"{len(now.incidents) + len(now.outages)} recorded"
     return Page(
         title="Incidents",
         at="/incidents",
         said=headline,
         top={
             "verdict": components.heading("Incidents", [components.status(level, headline), count]),
-            "incidents": incident_table(now.incidents, now.now_ns),
+            "outages": outage_table("Outages", now.outages, now.now_ns),
+            "incidents": components.panel("Failovers", incident_table(now.incidents, now.now_ns)),
         },
     )
 

@@ -6,6 +6,7 @@ from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.incidents import Incident
+from plasmacloud.operations.health.outages import Outage, format_length
 from plasmacloud.operations.health.overview import MachineLine
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
 from plasmacloud.operations.health.verdict import format_elapsed, judge_vms
@@ -38,6 +39,7 @@ def overview_page(scene: PageContext) -> Page:
                 "first-steps": _first_steps(scene),
                 "advice": components.panel("Advice", components.advice_list(scene, now.advice, "Nothing to do.")),
                 "troubles": components.panel("Warnings", components.advice_list(scene, scene.warnings, "")),
+                "outages": outage_table("Recent outages", now.outages[:_SHOWN], now.now_ns),
                 "incidents": components.panel("Recent failovers", incident_table(now.incidents[:_SHOWN], now.now_ns)),
             },
             {
@@ -70,6 +72,19 @@ def _project_overview(scene: PageContext) -> Page:
             {"events": components.panel("Events", components.event_list(events[:_EVENTS], now.now_ns))},
         ),
     )
+
+
+def outage_table(title: str, outages: tuple[Outage, ...], now_ns: int) -> Markup:
+    rows: list[list[Child]] = [
+        [
+            components.moment(each.ended_ns, now_ns),
+            each.what,
+            format_length(each.took_ns),
+            f"{each.paused_guests}, for up to {format_length(each.paused_ns)}" if each.paused_guests else "–",
+        ]
+        for each in outages
+    ]
+    return components.listing(title, ["ended", "incident", "duration", "guests paused"], rows)
 
 
 def _machine_table(machines: tuple[MachineLine, ...]) -> Markup:

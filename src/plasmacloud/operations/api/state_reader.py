@@ -10,6 +10,7 @@ from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.operations.api.state import ClusterState, Part, changes_between, prefixes_of
 from plasmacloud.vmc.model.failover_settings import SUSPENSION_KEY
 from plasmacloud.vmc.model.inventory import InventoryReader, View
+from plasmacloud.vmc.model.lease_terms import Term, wait_for_renewals, without_unrenewed
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.service.protection import Protection, Protections
 from plasmacloud.vmc.service.store_health import StoreHealth, read_store_health, store_health_if_known
@@ -53,7 +54,8 @@ async def read_state(
 async def _read_parts(client: "Client", parts: Sequence[Part], store: StoreHealth | None) -> View:
     """Return the records. Without quorum, nothing can have changed since it was lost, so any member's copy will do."""
     if store is None or store.spare >= 0:
-        return await read_records(client, *prefixes_of(parts))
+        term = (await wait_for_renewals(client))[0] if "health" in parts else Term()
+        return without_unrenewed(await read_records(client, *prefixes_of(parts)), term)
     results = [await client.get(prefix, prefix=True, serializable=True) for prefix in prefixes_of(parts)]
     found = sorted((kv for result in results for kv in result), key=lambda kv: kv.key)
     return {kv.key.decode(errors="surrogateescape"): kv for kv in found}

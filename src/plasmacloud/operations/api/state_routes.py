@@ -1,6 +1,5 @@
 """``/v1/state`` and its stream, from which the command line renders lists and progress."""
 
-import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from typing import Annotated, Final
@@ -11,15 +10,15 @@ from litestar.params import QueryParameter
 from litestar.response import ServerSentEvent, ServerSentEventMessage
 from litestar.types import Scope
 
-from plasmacloud.client import Client, ClientError, Mirror
+from plasmacloud.client import Client, ClientError
 from plasmacloud.common.authorization.guard import actor_of, lists, needs, still_admitted
 from plasmacloud.common.http_api.problems import NOT_FOUND, STORE, Problem, refusals
 from plasmacloud.operations.api.state import ClusterState, ConsoleLocation, Part, changes_between, prefixes_of
 from plasmacloud.operations.api.state_reader import read_state
+from plasmacloud.operations.health.snapshot_watcher import follow
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.model.inventory import View
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation, locate_vm
-from plasmacloud.vmc.service.store_health import StoreHealth, read_store_health
 from plasmacloud.vmc.service.visibility import sees_cluster, visible_view
 
 _TICK_S: Final = 1.0
@@ -69,58 +68,24 @@ async def _messages(
     actor = actor_of(scope)
     sent: View = {}
     with contextlib.suppress(ClientError):  # The client reconnects, and is then told the reason.
-        async with client.mirror(prefixes_of(parts)) as mirror, _StoreWatch(client, wanted="health" in parts) as store:
+        async with contextlib.AsyncExitStack() as stack:
+            prefixes = prefixes_of(parts)
+            watcher = await stack.enter_async_context(follow(client, prefixes)) if "health" in parts else None
+            mirror = watcher.mirror if watcher else await stack.enter_async_context(client.mirror(prefixes))
             while not waits.over and still_admitted(scope):
-                revision, now = mirror.revision, visible_view(mirror.view, actor)
+                revision, now = mirror.revision, visible_view((watcher or mirror).view, actor)
                 records, deleted = changes_between(sent, now)
                 state = ClusterState(
                     records=records,
                     deleted=deleted,
                     complete=sees_cluster(actor),
-                    store=store.health,
-                    age_s=round(store.age_s(mirror), 3),
+                    store=watcher.store if watcher else None,
+                    age_s=round((watcher or mirror).age_s, 3),
                 )
                 yield ServerSentEventMessage(event="state", data=msgspec.json.encode(state))
                 sent = now
                 async with waits.within(_TICK_S):
                     await mirror.changed(revision)
-
-
-class _StoreWatch:
-    """Polls the health of the store's members in the background, since it cannot be watched."""
-
-    def __init__(self, client: Client, *, wanted: bool) -> None:
-        self._client = client
-        self._wanted = wanted
-        self._asked_s = 0.0
-        self._task: asyncio.Task[None] | None = None
-        self.health: StoreHealth | None = None
-
-    def age_s(self, mirror: Mirror) -> float:
-        """Return the seconds since the store responded. Without a leader, a health response counts."""
-        if self.health is not None and not self.health.leader:
-            return min(mirror.age_s, asyncio.get_running_loop().time() - self._asked_s)
-        return mirror.age_s
-
-    async def __aenter__(self) -> "_StoreWatch":
-        if self._wanted:
-            await self._ask()
-            self._task = asyncio.create_task(self._keep_asking())
-        return self
-
-    async def __aexit__(self, *_error: object) -> None:
-        if self._task is not None:
-            self._task.cancel()
-
-    async def _ask(self) -> None:
-        with contextlib.suppress(ClientError):
-            self.health = await read_store_health(self._client)
-            self._asked_s = asyncio.get_running_loop().time()
-
-    async def _keep_asking(self) -> None:
-        while True:
-            await asyncio.sleep(_TICK_S)
-            await self._ask()
 
 
 @get(

@@ -8,6 +8,7 @@ import msgspec
 from plasmacloud.control.conditions import Condition
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.causes import RootCause
+from plasmacloud.operations.health.outages import Outage
 from plasmacloud.operations.health.overview import MachineLine, Overview
 from plasmacloud.operations.health.risks import Risk
 from plasmacloud.operations.health.verdict import Figure, Level, is_down
@@ -55,6 +56,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     causes: tuple[RootCause, ...] = ()
     vms_unknown: int = 0
     machines: tuple[MachineLine, ...] = ()
+    outages: tuple[Outage, ...] = ()
 
 
 def cluster_report(now: Overview) -> StatusReport:
@@ -84,6 +86,7 @@ def cluster_report(now: Overview) -> StatusReport:
         store=now.store,
         zones=now.zones,
         conditions=now.conditions,
+        outages=now.outages,
         causes=now.causes,
         vms_unknown=verdict.unknown,
         machines=now.machines,

@@ -16,6 +16,7 @@ from plasmacloud.operations.health.published import assess, read_published
 from plasmacloud.operations.health.snapshot import read_last
 from plasmacloud.operations.health.snapshot_watcher import read_snapshot
 from plasmacloud.vmc.api.pool_access import PoolAccess
+from plasmacloud.vmc.model.lease_terms import wait_for_renewals
 from plasmacloud.vmc.service.protection import read_protections
 from plasmacloud.vmc.service.store_health import read_store_health
 from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm, visible_inventory
@@ -30,7 +31,7 @@ async def get_status(client: Client, pools: PoolAccess, scope: Scope) -> StatusR
         return cluster_report(await ask_machines(client, pools.tls, published.overview))
     if store is not None and store.spare < 0:
         snapshot = await read_last(client, store)
-    elif sees_cluster(actor):
+    elif sees_cluster(actor) or (await wait_for_renewals(client, within_s=0))[1]:
         snapshot = await read_snapshot(client)
     else:
         now = await read_protections(client)

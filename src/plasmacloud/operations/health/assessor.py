@@ -16,7 +16,7 @@ from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, ClientError, Leadership, Txn, delete, put
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.published import encode_overview
-from plasmacloud.operations.health.snapshot import PREFIXES, Snapshot, StoreHealth
+from plasmacloud.operations.health.snapshot import PREFIXES, Snapshot
 from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher, follow
 from plasmacloud.vmc.api.metrics import cluster_page
 from plasmacloud.vmc.model.assessment import FEW_VMS, OVERVIEW, SUMMARY, Summary, is_accessible
@@ -75,22 +75,23 @@ async def _publish(client: Client, leadership: Leadership, watcher: SnapshotWatc
     watcher.mirror.subscribe(lambda keys: outdated.set() if any(it.startswith(_ASSESSED) for it in keys) else None)
     while True:
         began_s, revision = loop.time(), watcher.mirror.revision if outdated.is_set() else revision
-        snapshot, keys = watcher.current(), sum(key.startswith(_ASSESSED) for key in watcher.view)
+        snapshot, keys = watcher.current(), sum(key.startswith(_ASSESSED) for key in watcher.mirror.view)
+        term, polled = watcher.term.number, watcher.polled
         outdated.clear()
         async with asyncio.timeout(_ROUND_S):
-            values = await asyncio.to_thread(_assess, snapshot, revision, keys)
+            values = await asyncio.to_thread(_assess, snapshot, revision, keys, term)
             changed = [put(key, it, lease=lease) for key, it in values.items() if it != written.get(key)]
             if changed and not (await client.txn(Txn().when(leadership.fence).then(*changed))).succeeded:
                 return
         written = values
         await asyncio.sleep(min(max(_PAUSE_S, 2 * (loop.time() - began_s)), _RETRY_S))
-        await run_until_first_ends(outdated.wait(), _check_store(watcher, snapshot.store))
+        await run_until_first_ends(outdated.wait(), _check_store(watcher, polled))
 
 
-async def _check_store(watcher: SnapshotWatcher, assessed: StoreHealth | None) -> None:
-    """Wait until the store's health changes or a refresh is due."""
+async def _check_store(watcher: SnapshotWatcher, assessed: object) -> None:
+    """Wait until the store's health or term changes, or a refresh is due."""
     async for _ in Polling(_REFRESH_S, _PAUSE_S):
-        if watcher.store != assessed:
+        if watcher.polled != assessed:
             return
 
 
@@ -101,9 +102,9 @@ async def _check_lag(watcher: SnapshotWatcher) -> None:
         await asyncio.wait_for(watcher.catch_up(_ROUND_S), 2 * _RETRY_S)
 
 
-def _assess(snapshot: Snapshot, revision: int, keys: int) -> dict[str, bytes]:
+def _assess(snapshot: Snapshot, revision: int, keys: int, term: int) -> dict[str, bytes]:
     vms = len(snapshot.inventory.vms)
     metrics = cluster_page(snapshot.protections.losses, snapshot.networks, snapshot.site).decode()
     summary = Summary(revision=revision, prefixes=_ASSESSED, keys=keys, vms=vms, metrics=metrics)
-    overview = encode_overview(snapshot, build_overview(snapshot)) if vms > FEW_VMS else b""
+    overview = encode_overview(snapshot, build_overview(snapshot), term) if vms > FEW_VMS else b""
     return {SUMMARY: msgspec.json.encode(summary), OVERVIEW: overview}

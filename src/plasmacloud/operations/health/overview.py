@@ -11,6 +11,7 @@ from plasmacloud.operations.health.advice import Advice, advise
 from plasmacloud.operations.health.causes import RootCause, explain, recorded_faults
 from plasmacloud.operations.health.conditions import find_conditions
 from plasmacloud.operations.health.incidents import Incident, RecoveryState, find_incidents
+from plasmacloud.operations.health.outages import Outage, find_outages
 from plasmacloud.operations.health.risks import Risk, find_risks
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
 from plasmacloud.operations.health.verdict import Verdict, format_elapsed, is_down, judge
@@ -72,6 +73,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     """The root causes, with which ``advice`` also begins. ``faults`` are the store's candidates for them."""
     faults: tuple[Condition, ...] = ()
     machines: tuple[MachineLine, ...] = ()
+    outages: tuple[Outage, ...] = ()
 
 
 def build_overview(snapshot: Snapshot) -> Overview:
@@ -88,6 +90,7 @@ def build_overview(snapshot: Snapshot) -> Overview:
         conditions=tuple(find_conditions(snapshot)),
         dangers=tuple(dangers),
         incidents=tuple(incidents),
+        outages=tuple(find_outages(snapshot.interruptions)),
         store=snapshot.store,
         protections=protections,
         now_ns=snapshot.now_ns,

@@ -19,7 +19,9 @@ from plasmacloud.lightningstor.layout import DiskLayout
 from plasmacloud.lightningstor.records import CLUSTER as OBJECTS
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.failover_settings import FAILOVER, SUSPENSION_KEY
+from plasmacloud.vmc.model.interruptions import INTERRUPTIONS, InterruptionLog
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, View
+from plasmacloud.vmc.model.lease_terms import LEASE_TERMS
 from plasmacloud.vmc.model.records import Copies, DiskServer, Move
 from plasmacloud.vmc.model.replica_status import REBALANCES, SERVER_REPORTS, Rebalance, ReplicaStatus, latest_version
 from plasmacloud.vmc.service import vms
@@ -53,6 +55,8 @@ PREFIXES: Final = (
     METRICS,
     NETWORKS,
     SITES,
+    LEASE_TERMS,
+    INTERRUPTIONS,
 )
 """The key prefixes from which a `Snapshot` is built."""
 _KINDS: Final[Mapping[str, type[Any]]] = {
@@ -63,6 +67,7 @@ _KINDS: Final[Mapping[str, type[Any]]] = {
     REPORTS: Report,
     DRILLS: DrillRecord,
     ALIVE: MachineStatus,
+    INTERRUPTIONS: InterruptionLog,
 }
 
 
@@ -91,6 +96,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     site: SiteState = SiteState()
     machines: int = 0
     statuses: tuple[MachineStatus, ...] = ()
+    interruptions: Mapping[str, InterruptionLog] = {}
     absent: tuple[str, ...] = ()
     """The machines that have joined and do not report."""
 
@@ -128,6 +134,7 @@ class SnapshotReader:
         backups: list[Report] = []
         drills: list[DrillRecord] = []
         statuses: list[MachineStatus] = []
+        interruptions: dict[str, InterruptionLog] = {}
         for key, kv in view.items():
             kind = _KINDS.get(key[: key.find("/", key.find("/v1/") + len("/v1/")) + 1])
             if kind is None:
@@ -151,6 +158,8 @@ class SnapshotReader:
                     drills.append(drill)
                 case MachineStatus() as status:
                     statuses.append(status)
+                case InterruptionLog() as log:
+                    interruptions[key.removeprefix(INTERRUPTIONS)] = log
         of_data = {key: kv for key, kv in view.items() if key.startswith((OBJECTS, METRICS))}
         joined = [key.removeprefix(MACHINES) for key in view if key.startswith(MACHINES)]
         return Snapshot(
@@ -169,6 +178,7 @@ class SnapshotReader:
             machines=len(joined),
             absent=tuple(name for name in joined if ALIVE + name not in view),
             statuses=tuple(statuses),
+            interruptions=interruptions,
             backups=tuple(backups),
             coverage=Coverage.of(view),
             drills=tuple(sorted(drills, key=lambda drill: drill.at_ns, reverse=True)),

@@ -16,6 +16,7 @@ from plasmacloud.operations.health.snapshot import (
     read_last,
     read_store_health,
 )
+from plasmacloud.vmc.model.lease_terms import LEASE_TERMS, RENEWED_WITHIN_S, Term, wait_for_renewals, without_unrenewed
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client, Mirror
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 _ASK_EVERY_S: Final = 1.0
 """The interval for polling the health of the store's members, which cannot be watched."""
 _LOOK_S: Final = 0.2
+_TERM_COUNTS_S: Final = 2 * RENEWED_WITHIN_S
+"""How long the renewals of a term count after it was last seen to be current. This covers an ordinary election."""
 
 
 class SnapshotWatcher:
@@ -37,7 +40,8 @@ class SnapshotWatcher:
         self.store: StoreHealth | None = None
         self._asked_s = 0.0  # loop time of the last health response
         self._lost: dict[str, int] | None = None
-        self._looked: tuple[int, StoreHealth | None] = (0, None)  # revision and health of the last snapshot
+        self._looked: tuple[int, object] = (0, None)  # the revision and `polled` of the last snapshot
+        self._terms: dict[Term, float] = {}  # those whose renewals count, oldest first, and when each was last current
 
     @property
     def age_s(self) -> float:
@@ -48,27 +52,43 @@ class SnapshotWatcher:
 
     @property
     def view(self) -> "View":
-        """The watched records."""
-        return self.mirror.view
+        """The watched records, without the hosts' leases that have not been renewed under the current leader."""
+        return without_unrenewed(self.mirror.view, next(iter(self._terms), Term()))
+
+    @property
+    def term(self) -> Term:
+        """The latest term in which the store was seen to have a leader."""
+        return next(reversed(self._terms), Term())
+
+    @property
+    def polled(self) -> object:
+        """A value that changes whenever something other than a record affects the snapshots."""
+        return self.store, tuple(self._terms)
+
+    def note_term(self, term: Term) -> None:
+        """Record that the store has a leader in this term."""
+        now_s = asyncio.get_running_loop().time()
+        recent = {it: at_s for it, at_s in self._terms.items() if now_s < at_s + _TERM_COUNTS_S}
+        self._terms = {it: at_s for it, at_s in recent.items() if it.cluster_id == term.cluster_id} | {term: now_s}
 
     def current(self) -> Snapshot:
-        now_ns = self._now_ns()
-        self._looked = self.mirror.revision, self.store
-        found = self._reader.read(self.mirror.view, self.store, now_ns, self._lost)
+        now_ns, view = self._now_ns(), self.view
+        self._looked = self.mirror.revision, self.polled
+        found = self._reader.read(view, self.store, now_ns, self._lost)
         lost = [host.name for host in found.inventory.hosts.values() if host.lease is None]
         before, since_ns = (self._lost, now_ns) if self._lost is not None else ({}, 0)  # 0: lost before watching began
         self._lost = {name: before.get(name, since_ns) for name in lost}
         if self._lost == before:
             return found
-        return self._reader.read(self.mirror.view, self.store, now_ns, self._lost)
+        return self._reader.read(view, self.store, now_ns, self._lost)
 
     async def changed(self, timeout_s: float) -> bool:
         """Wait for a change since the last `current`. Return False on timeout."""
-        revision, store = self._looked
+        revision, polled = self._looked
         loop = asyncio.get_running_loop()
         until_s = loop.time() + timeout_s
         while (left_s := until_s - loop.time()) > 0:
-            if await self.mirror.changed(revision, timeout=min(left_s, _LOOK_S)) or self.store != store:
+            if await self.mirror.changed(revision, timeout=min(left_s, _LOOK_S)) or self.polled != polled:
                 return True
         return False
 
@@ -84,8 +104,13 @@ class SnapshotWatcher:
     async def ask(self) -> Self:
         """Poll the store's health. If no member answers, the last result is kept and `age_s` grows."""
         with contextlib.suppress(ClientError):
-            self.store = await read_store_health(self._client)
+            self.store = store = await read_store_health(self._client)
             self._asked_s = asyncio.get_running_loop().time()
+            if store is None or not store.term:  # etcd
+                header = (await self._client.get(LEASE_TERMS, count_only=True, timeout=_ASK_EVERY_S)).header
+                self.note_term(Term(header.cluster_id, header.raft_term))
+            elif store.leader:
+                self.note_term(Term(self.mirror.cluster_id, store.term))
         return self
 
     async def keep_asking(self) -> None:
@@ -102,8 +127,11 @@ async def follow(client: "Client", also: tuple[str, ...] = (), *, polls: bool = 
     ``also`` are further key prefixes for `SnapshotWatcher.view`. Without ``polls``, the caller has to run
     `SnapshotWatcher.keep_asking`.
     """
+    term, _ = await wait_for_renewals(client)
     async with client.mirror(tuple(dict.fromkeys((*PREFIXES, *also)))) as mirror:
-        follower = await SnapshotWatcher(client, mirror).ask()
+        follower = SnapshotWatcher(client, mirror)
+        follower.note_term(term)
+        await follower.ask()
         asking = [asyncio.create_task(follower.keep_asking())] if polls else []
         try:
             yield follower

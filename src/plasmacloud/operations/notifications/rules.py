@@ -5,18 +5,20 @@ persisted, and its resolution only after it has stayed away. A host loss is repo
 outcome.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import msgspec
 
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.incidents import Incident, RecoveryState
+from plasmacloud.operations.health.outages import Outage, describe_outage
 from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.verdict import format_elapsed
 
 LASTS_S: Final = 10.0
 AWAY_S: Final = 30.0
+_NAMED: Final = 3
 
 
 class Notice(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,13 +34,15 @@ class NotifierState(msgspec.Struct, frozen=True, kw_only=True):
     """What has already been reported, stored so that the next notifier can continue.
 
     ``matters``: the text of each unresolved problem, by key. ``losses_ns``: host losses up to this time have been
-    reported. ``loss``: the ID of an incident whose outcome is still to be reported.
+    reported. ``loss``: the ID of an incident whose outcome is still to be reported. Outages up to
+    ``outages_revision`` have been reported; it is None until a notifier has seen the history.
     """
 
     matters: dict[str, str] = {}
     losses_ns: int = 0
     loss: str = ""
     leader: str = ""
+    outages_revision: int | None = None
 
 
 class NotificationRules:
@@ -48,11 +52,13 @@ class NotificationRules:
         self.told = told or NotifierState(losses_ns=now_ns)
         self._since: dict[str, float] = {}  # problems not yet reported, and when they appeared
         self._away: dict[str, float] = {}  # reported problems that have disappeared, and when
+        self._unreported: tuple[int, float] | None = None  # the revision of an outage, and when it appeared
 
     def look(self, now: Overview, troubles: Iterable[Advice], now_s: float) -> list[Notice]:
         """Return the notifications that are due, and mark them as sent."""
         return [
             *self._of_losses(now.incidents, now.now_ns),
+            *self._of_outages(now.outages, now_s),
             *self._of_matters([*now.advice, *troubles], now_s),
             *self._of_leader(now),
         ]
@@ -67,6 +73,23 @@ class NotificationRules:
             elif incident.detected_ns > self.told.losses_ns:
                 self._note(losses_ns=incident.detected_ns, loss=incident.id if incident.under_way else "")
                 yield _during(incident, now_ns) if incident.under_way else _after(incident)
+
+    def _of_outages(self, outages: Sequence[Outage], now_s: float) -> Iterator[Notice]:
+        """Report outages once all hosts have had time to record their part. Those that end together share a notice."""
+        newest, reported = max((each.revision for each in outages), default=0), self.told.outages_revision
+        if reported is None:
+            self._note(outages_revision=newest)
+        elif newest > reported:
+            revision, since_s = self._unreported = self._unreported or (newest, now_s)
+            if now_s - since_s < LASTS_S:
+                return
+            self._unreported = None
+            self._note(outages_revision=revision)
+            due = sorted((it for it in outages if reported < it.revision <= revision), key=lambda it: bool(it.host))
+            if due:
+                more = [f"{len(due) - _NAMED} more"] * (len(due) > _NAMED)
+                text = "; ".join([*map(describe_outage, due[:_NAMED]), *more])
+                yield Notice(kind="over", subject=due[0].host or "the cluster", text=text, command="plasma status")
 
     def _of_matters(self, advice: list[Advice], now_s: float) -> Iterator[Notice]:
         there = {f"{each.subject}: {each.command}": each for each in advice}

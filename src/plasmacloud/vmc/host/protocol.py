@@ -64,6 +64,7 @@ class GuestView(msgspec.Struct, frozen=True, kw_only=True):
     isolated: bool = False  # it ends without its network, and nobody may resume or reconnect it
     qemu: str = ""  # the version of the process
     silent_since_s: float = 0.0  # when QEMU was sent a status query that is now overdue, on the `boottime_s` clock
+    interrupted_s: float = 0.0  # on the same clock: since when a lost lease or a disk error has kept it paused
 
 
 class View(msgspec.Struct, frozen=True, kw_only=True, tag_field="say", tag="view"):

@@ -22,6 +22,7 @@ from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.keeper.grant_holder import GrantHolder
 from plasmacloud.vmc.host.keeper.handover import HandoverState, inherit
 from plasmacloud.vmc.host.keeper.keeper import Keeper
+from plasmacloud.vmc.host.keeper.last_run import LastRun
 from plasmacloud.vmc.host.keeper.lease_guard import GuardTimes, LeaseGuard
 from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
 from plasmacloud.vmc.host.keeper.log_relay import LogRelay
@@ -116,11 +117,24 @@ def _build_keeper(initial: HandoverState, data_dir: DataDir, before: str, logs: 
         guard.inherit(initial.lease, initial.epoch, initial.since_s, initial.running)
     if initial.agent_pid:
         agent.adopt(initial.agent_pid)
-    lease = LeaseHolder(config.name, initial.incarnation, before, config.store, config.lease_ttl_s, initial.lease)
+    last_run = LastRun(data_dir)
+    ended = last_run.read() if initial.lease is None else None
+    lease = LeaseHolder(
+        config.name, initial.incarnation, before, config.store, config.lease_ttl_s, initial.lease, ended
+    )
     files = config.store.tls_files
     credentials = TlsCredentials(files, data_dir.path / "keeper-tls") if is_complete(files) else None
     grants = GrantHolder(PoolTls(credentials), data_dir.socket_path)
-    return Keeper(initial=initial, data_dir=data_dir, guard=guard, lease=lease, grants=grants, agent=agent, logs=logs)
+    return Keeper(
+        initial=initial,
+        data_dir=data_dir,
+        guard=guard,
+        lease=lease,
+        grants=grants,
+        agent=agent,
+        logs=logs,
+        last_run=last_run,
+    )
 
 
 def _bind(listen: Address) -> socket.socket:

@@ -202,11 +202,27 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     heartbeat: bool = True
 
 
+class GapKind(Enum):
+    """Why a host had no lease."""
+
+    STORE = "store"  # its keeper could not renew it
+    CRASH = "crash"  # its keeper ended abruptly, as in a power cut
+    STOP = "stop"  # its keeper was stopped
+
+
+class LeaseGap(msgspec.Struct, frozen=True):
+    """The time from a host's last sign of life to its next lease. ``took_ns`` is None if its clock has gone back."""
+
+    kind: GapKind
+    took_ns: int | None
+
+
 class HostLease(msgspec.Struct, frozen=True, kw_only=True):
     """A marker that exists while the host's keeper holds its lease."""
 
     incarnation: str
     since_ns: int = 0
+    gap: LeaseGap | None = None  # what preceded this lease; see `interruptions`
 
 
 class Switch(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,6 +11,7 @@ from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.host_health import HISTORIES
 from plasmacloud.vmc.model.host_selectors import HOST_TAGS, HostTags
+from plasmacloud.vmc.model.interruptions import INTERRUPTIONS
 from plasmacloud.vmc.model.records import Drain
 from plasmacloud.vmc.model.settings import check_tags
 from plasmacloud.vmc.service.vms import NoSuchHost as NoSuchHost
@@ -83,5 +84,6 @@ async def remove(client: "Client", host: str) -> None:
         delete(prefix + host)
         for prefix in (records.HOSTS, records.SWITCHES, records.DRAINS, records.DEATHS, HISTORIES, HOST_TAGS)
     ]
+    forget.append(delete(INTERRUPTIONS + host))
     if not (await client.txn(Txn().when(missing(records.ALIVE + host)).then(*forget))).succeeded:
         raise HostInUse(f"{host} is alive", hint="stop its `plasma host run` first")

@@ -23,6 +23,7 @@ from plasmacloud.vmc.host.agent.console_server import ConsoleServer
 from plasmacloud.vmc.host.agent.gateways import Gateways
 from plasmacloud.vmc.host.agent.guest_loop import GuestLoop
 from plasmacloud.vmc.host.agent.host_stop import follow_stop
+from plasmacloud.vmc.host.agent.interruption_recorder import InterruptionRecorder
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient
 from plasmacloud.vmc.host.agent.keeper_watch import KeeperWatch
 from plasmacloud.vmc.host.agent.lease_support import LeaseSupport
@@ -100,6 +101,7 @@ async def run_agent(config: AgentConfig) -> None:
             await guests.run()
 
         checks = HostChecks(config, qemu, keeper, plugged, devices)
+        interruptions = InterruptionRecorder(client, config.host.name, keeper)
         parts = {
             "keeper watchdog": KeeperWatch(keeper, data_dir, config.host.lease_ttl_s).run,
             "lease support": LeaseSupport(config, client, keeper).run,
@@ -110,6 +112,8 @@ async def run_agent(config: AgentConfig) -> None:
             "registration": registration.run,
             "heartbeat": lambda: registration.then(registration.heartbeat.run),
             "health checks": lambda: registration.then(checks.run),
+            "guest pauses": interruptions.watch_guests,
+            "interruptions": lambda: registration.then(interruptions.publish),
             "release level": lambda: registration.then(lambda: keep_level(client)),
             "store rollbacks": RollbackMarker(client).run,
             "links": registration.link_watch.run,

@@ -234,7 +234,13 @@ class Guest:
             isolated=self.isolation is not Isolation.NONE,
             qemu=self._qemu,
             silent_since_s=self._queried_s if self._silent else 0.0,
+            interrupted_s=self.changed_s if self._is_interrupted else 0.0,
         )
+
+    @property
+    def _is_interrupted(self) -> bool:
+        is_held_back = self._held_back and self.state is GuestState.PAUSED
+        return self.frozen or is_held_back or self.state is GuestState.BLOCKED
 
     @property
     def log_files(self) -> set[str]:

@@ -27,6 +27,7 @@ from plasmacloud.vmc.host.keeper.grant_holder import GrantHolder
 from plasmacloud.vmc.host.keeper.guest_process import Guest, Isolation
 from plasmacloud.vmc.host.keeper.handover import REPLACES, Handover, HandoverState, complete_handover
 from plasmacloud.vmc.host.keeper.isolated_shutdown import IsolatedShutdowns
+from plasmacloud.vmc.host.keeper.last_run import LastRun
 from plasmacloud.vmc.host.keeper.lease_guard import LeaseGuard, has_time
 from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
 from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
@@ -69,7 +70,9 @@ class Keeper:
         grants: GrantHolder,
         agent: ManagedProcess,
         logs: LogRelay,
+        last_run: LastRun | None = None,
     ) -> None:
+        self._last_run = last_run
         self._initial = initial
         self._data_dir = data_dir
         self._guard = guard
@@ -102,8 +105,13 @@ class Keeper:
                 self._supervise_agent(now_s, now_s - woke_s)
                 if not self._stops:
                     self._handover.tick(now_s)
+                self._note_run(now_s)
                 woke_s = now_s
             self._exit()
+
+    def _note_run(self, now_s: float, *, has_stopped: bool = False) -> None:
+        if self._last_run is not None and self._guard.epoch:  # Until the first lease, the previous gap continues.
+            self._last_run.tick(now_s, has_stopped=has_stopped)
 
     def _turn(self) -> float:
         """Run one loop iteration and return its wakeup time."""
@@ -142,6 +150,7 @@ class Keeper:
             self._guests[vm].pause(for_lease=True)
         for vm in due.freeze:
             self._guests[vm].freeze()
+            self._guests[vm].changed_s = now_s
         if could_run and not self._guard.may_run and not self._lease.given_back:
             paused, granted = ",".join(due.pause), ",".join(vm for vm in self._guard.on_grants if vm not in due.pause)
             if granted:
@@ -518,6 +527,7 @@ class Keeper:
         deadline_s = boottime_s() + _LEASE_RETURNS_WITHIN_S
         while not self._lease.gone and boottime_s() < deadline_s:
             self._turn()
+        self._note_run(boottime_s(), has_stopped=True)
         self._data_dir.worker.call(lambda: None)  # Seed disks, which hold secrets, are still being removed.
         log.info("stopped")
 

@@ -13,11 +13,12 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import Client, ClientError, Txn, delete, mod_revision, put
-from plasmacloud.client.leases import Lease, boottime_s
+from plasmacloud.client.leases import RENEWALS_PER_TTL, Lease, boottime_s
 from plasmacloud.vmc.host.config import StoreConfig
 from plasmacloud.vmc.host.keeper.generation_watch import GenerationWatch
 from plasmacloud.vmc.host.keeper.lease_guard import HeldLease
-from plasmacloud.vmc.model.records import ALIVE, DEATHS, HostLease, decode_record, encode_record
+from plasmacloud.vmc.model.lease_terms import RENEW_EVERY_S, Term, record_term
+from plasmacloud.vmc.model.records import ALIVE, DEATHS, GapKind, HostLease, LeaseGap, decode_record, encode_record
 
 _AGAIN_AFTER_S = 0.25
 _GRACE_S = 2.0
@@ -32,7 +33,7 @@ class LeaseHolder:
     """Acquires and renews the host's lease.
 
     ``before`` is the previous keeper's incarnation; its guests are gone, so its key may be replaced. ``inherited`` is
-    the lease from a handover, which counts until this holder has its own.
+    the lease from a handover, which counts until this holder has its own. ``last_run`` is from `LastRun.read`.
     """
 
     def __init__(
@@ -43,7 +44,10 @@ class LeaseHolder:
         store: StoreConfig,
         ttl_s: int,
         inherited: HeldLease | None = None,
+        last_run: tuple[GapKind, int] | None = None,
     ) -> None:
+        self._last_run = last_run
+        self._renewed_s = 0.0  # when the lease that was lost last had been renewed
         self._inherited = inherited
         self._follows = self._claim_revision = 0
         self._host = host
@@ -135,11 +139,12 @@ class LeaseHolder:
         said = ""
         async with self._store.connect() as client, contextlib.AsyncExitStack() as watching:
             watching.push_async_callback(cancel_all, asyncio.create_task(self.generations.run(client)))
+            watching.push_async_callback(cancel_all, asyncio.create_task(self._record_terms(client)))
             while True:
                 try:
                     async with contextlib.AsyncExitStack() as current:
                         self.ttl_s = self.wanted_ttl_s if self._inherited is None else self.ttl_s
-                        lease = await current.enter_async_context(client.lease(self.ttl_s))
+                        lease = await current.enter_async_context(_new_lease(client, self.ttl_s))
                         if await self._claim(client, lease):
                             log.info("the host has its lease", host=self._host, lease=f"{lease.id:x}")
                             said = ""
@@ -149,6 +154,7 @@ class LeaseHolder:
                             while await self._until_over(lease):
                                 lease = await self._change_ttl(client, lease, current)
                             self._loss = max(lease.revision, self._claim_revision), boottime_s()
+                            self._renewed_s = lease.valid_until() - lease.ttl_s
                             log.warning("the host has lost its lease", host=self._host, lease=f"{lease.id:x}")
                 except ClientError as error:
                     if str(error) != said:
@@ -157,6 +163,26 @@ class LeaseHolder:
                 finally:
                     self._lease = self._successor = None
                 await asyncio.sleep(_AGAIN_AFTER_S)
+
+    async def _record_terms(self, client: Client) -> None:
+        """Record the first renewal of each lease under each leader of the store."""
+        recorded = None
+        while True:
+            await asyncio.sleep(until_tick_s(_LOOK_EVERY_S))
+            if (lease := self._lease) is not None and lease.raft_term:
+                renewal = lease.id, Term(lease.store_id, lease.raft_term)
+                with contextlib.suppress(ClientError):
+                    if renewal != recorded and await record_term(client, self._host, *renewal):
+                        recorded = renewal
+
+    def _gap(self) -> LeaseGap | None:
+        """Return the gap that a new lease ends now. Only a gap that spans a restart needs the wall clock."""
+        if self._renewed_s:
+            return LeaseGap(GapKind.STORE, int((boottime_s() - self._renewed_s) * 1e9))
+        if self._last_run is None:
+            return None
+        kind, ended_ns = self._last_run
+        return LeaseGap(kind, took_ns if (took_ns := time.time_ns() - ended_ns) > 0 else None)
 
     async def _until_over(self, lease: Lease) -> bool:
         """Return True when the TTL is to change, or False when the lease is lost or the keeper hangs.
@@ -180,7 +206,7 @@ class LeaseHolder:
         ttl_s, key = self.wanted_ttl_s, ALIVE + self._host
         async with contextlib.AsyncExitStack() as spare:
             try:
-                self._successor = successor = await spare.enter_async_context(client.lease(ttl_s))
+                self._successor = successor = await spare.enter_async_context(_new_lease(client, ttl_s))
             except ClientError:
                 return lease  # Nothing has changed, and the caller tries again.
             while not (lease.lost.is_set() or successor.lost.is_set()):
@@ -207,7 +233,7 @@ class LeaseHolder:
         Another keeper's key is waited out, since it may belong to a dead keeper that used another data directory.
         """
         key = ALIVE + self._host
-        record = HostLease(incarnation=self._ours[0], since_ns=time.time_ns())
+        record = HostLease(incarnation=self._ours[0], since_ns=time.time_ns(), gap=self._gap())
         ours = put(key, encode_record(record), lease=lease.id), delete(DEATHS + self._host)
         taken_at_s = boottime_s() + self.ttl_s + _GRACE_S
         while not lease.lost.is_set():
@@ -225,3 +251,7 @@ class LeaseHolder:
                 log.error("another live host has this name", host=self._host)
             await asyncio.sleep(_AGAIN_AFTER_S)
         return False
+
+
+def _new_lease(client: Client, ttl_s: int) -> Lease:
+    return client.lease(ttl_s, renew_every_s=min(ttl_s / RENEWALS_PER_TTL, RENEW_EVERY_S))
