@@ -39,6 +39,14 @@ def test_a_healthy_cluster_reports_that_any_one_host_may_die() -> None:
     assert now.advice == ()
 
 
+def test_the_verdict_is_not_green_between_a_reboot_of_all_hosts_and_the_restart_of_their_vms() -> None:
+    story = calm()
+    for host in ("h1", "h2", "h3"):
+        story.cluster.boot(host, memory_mib=30 * GIB)
+    assert story.sentence.startswith("✕ db1, erp")
+    assert story.sentence.endswith("have not restarted yet: 0 of 4 VMs up")
+
+
 def test_the_suggested_migration_protects_a_vm_that_fits_nowhere_else() -> None:
     story = crowded()
     assert story.sentence == "! h1 must not die: db1 would not fit on another host"

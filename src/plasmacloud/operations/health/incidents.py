@@ -21,6 +21,9 @@ LEASE_NS: Final = 3_000_000_000
 """The default host lease TTL, and so the time between a host's last renewal and the detection of its loss."""
 _SAME_LOSS_NS: Final = 60_000_000_000
 """Detections this close together are one incident, because a new controller may detect the same loss again."""
+_FAILURES: Final = frozenset(
+    it.value for it in (Cause.HOST_LOST, Cause.HOST_RESTARTED, Cause.ENDED, Cause.WRITES_LOST, Cause.CUT_OFF)
+)
 _NAMED_HOSTS: Final = 5
 _NEVER_NS: Final = 1 << 63
 
@@ -156,6 +159,16 @@ def steps(incident: Incident, now_ns: int) -> tuple[Step, ...]:
             open_ = False
             found.append(Step(name=name, says=says[name], took_ns=max(0, now_ns - end_ns), running=True))
     return tuple(step if incident.detected_ns else msgspec.structs.replace(step, took_ns=None) for step in found)
+
+
+def awaits_restart(vm: Vm, inventory: Inventory) -> bool:
+    """Return whether a failure, such as the reboot of its host, has ended a VM's guest and no new one runs yet."""
+    if (owner := vm.owner) is None:
+        return False
+    if owner.phase in (Phase.FENCING, Phase.STARTING):
+        return owner.cause in _FAILURES
+    lease = inventory.hosts[owner.host].lease if owner.host in inventory.hosts else None
+    return owner.phase in (Phase.RUNNING, Phase.MIGRATING) and (lease is None or lease.incarnation != owner.incarnation)
 
 
 def _vms(count: int) -> str:

@@ -12,7 +12,7 @@ from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.lightningstor.health import object_health
 from plasmacloud.operations.health.conditions import find_conditions
-from plasmacloud.operations.health.incidents import Incident
+from plasmacloud.operations.health.incidents import Incident, awaits_restart
 from plasmacloud.operations.health.pool_backends import backend_problems
 from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
@@ -176,6 +176,8 @@ def _vm_outages(
         yield _Finding(level, f"The {which} unavailable", "no server with a complete copy is online")
     if conditions and conditions[0].down:
         yield _Finding(Level.FAIL, conditions[0].sentence)
+    if names := [vm.name for vm in wanted if awaits_restart(vm, snapshot.inventory)]:
+        yield _Finding(Level.FAIL, f"{join_names(names)} {'has' if len(names) == 1 else 'have'} not restarted yet")
 
 
 def _risks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[_Finding]:
