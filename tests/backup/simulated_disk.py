@@ -5,6 +5,8 @@ import random
 from pathlib import Path
 from typing import Any
 
+from plasmacloud.backup.chunks import region_copy
+from plasmacloud.backup.chunks.extents import split, without
 from plasmacloud.backup.chunks.manifest import Manifest
 from plasmacloud.backup.chunks.reader import ChunkDamaged
 from plasmacloud.backup.chunks.writer import ChunkWriter
@@ -14,6 +16,7 @@ from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.records import Backup
 from plasmacloud.backup.services.vms import save_volumes
 from plasmacloud.base.errors import StorageError
+from plasmacloud.vmc.storage.shared.chunks import digest, joined
 from plasmacloud.vmc.storage.shared.images.connection import RemoteVolumes
 from plasmacloud.vmc.storage.shared.images.protocol import Answer
 
@@ -26,21 +29,34 @@ class Opened(RemoteVolumes):
     quiesced = True
 
     def __init__(self, source):
-        super().__init__(None, Answer(sizes=source.sizes, tracked=source.incremental, checkpoint="checkpoint"))
-        self.source, self.released, self.narrowed = source, {}, set()
+        opened = Answer(sizes=source.sizes, tracked=source.incremental, checkpoint="checkpoint", verifies=True)
+        super().__init__(None, opened)
+        self.source, self.released, self.narrowed = source, {}, {}
 
     async def _list(self, request):
         return await self.source.extents(request.volume, changed=request.changed)
 
-    async def narrow(self, volume, start=0, *, changed=False):
+    async def narrow(self, volume, start=0, *, changed=False, kept=()):
         self.released[volume] = start
-        self.narrowed.update([volume] * changed)
+        if changed:
+            changes = await self.extents(volume, changed=True)
+            self.narrowed[volume] = joined(sorted([*kept, *(_whole_blocks(*each) for each in changes)]))
+
+    async def read_unknown(self, volume, ranges, known):
+        blocks = [await self.read(volume, *each) for each in split(ranges, region_copy.BLOCK_BYTES)]
+        omitted = [index for index, each in enumerate(known) if digest(blocks[index])[:16] == each]
+        return omitted, b"".join(block for index, block in enumerate(blocks) if index not in omitted)
 
     async def read(self, volume, offset, length):
         assert offset >= self.released[volume], "the server no longer preserves this range"
         if volume in self.narrowed:
-            assert sum(it[1] for it in await self.extents(volume, changed=True, within=(offset, length))) == length
+            assert not without([(offset, length)], self.narrowed[volume])
         return await self.source.read(volume, offset, length)
+
+
+def _whole_blocks(offset, length):
+    start, end = offset - offset % region_copy.BLOCK_BYTES, offset + length
+    return start, end + -end % region_copy.BLOCK_BYTES - start
 
 
 async def save_disk(source, writer, head):
@@ -86,8 +102,9 @@ class Disk:
     async def try_use(self, client: Any, reader: Any) -> None:
         pass
 
-    def back_up(self, keep: int = 9, key: bytes | None = KEY) -> Backup:
-        return asyncio.run(take_backup(None, self.place, self, machine="n1", key=key, trial=True, keep=keep))  # type: ignore[arg-type]
+    def back_up(self, keep: int = 9, key: bytes | None = KEY, **options: Any) -> Backup:
+        taking = take_backup(None, self.place, self, machine="n1", key=key, trial=True, keep=keep, **options)  # type: ignore[arg-type]
+        return asyncio.run(taking)
 
     def restored(self, backup: Backup, key: bytes | None = KEY, source: str = below) -> bytes:
         async def read() -> bytes:

@@ -43,13 +43,14 @@ def test_without_change_tracking_only_changed_chunks_are_stored(tmp_path: Path) 
     disk.data[5] ^= 1
     disk.incremental.clear()
     second = disk.back_up()
-    assert second.read_bytes == len(disk.data)
-    assert second.size_bytes < 5 << 20
+    assert (second.read_bytes, second.compared_bytes) == (BLOCK, len(disk.data) - BLOCK)
+    assert second.size_bytes < 2 * BLOCK
+    assert "the pool does not know the changes" in second.full_read
     assert disk.restored(second) == disk.data
 
 
 def test_pruning_frees_space_and_leaves_every_kept_backup_whole(tmp_path: Path, monkeypatch) -> None:
-    for module in ("chunks.manifest", "chunks.writer", "chunks.pages", "chunks.volume_writer"):
+    for module in ("chunks.manifest", "chunks.writer", "chunks.pages", "chunks.region_copy"):
         monkeypatch.setattr(f"plasmacloud.backup.{module}.CHUNK_BYTES", 4 * BLOCK)
     disk, kept = Disk(tmp_path, 12 * BLOCK), []
     for number in range(10):

@@ -2,17 +2,18 @@
 
 import asyncio
 import random
+import time
 
 import pytest
 from bench._backup_year import REFERENCE_SHARE, worst_overhead
 from simulated_disk import KEY, Disk, save_disk
 
-from plasmacloud.backup.chunks import pages, references, volume_writer, writer
+from plasmacloud.backup.chunks import pages, references, region_copy, volume_writer, writer
 from plasmacloud.backup.chunks.blobs import FolderBlobs
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
 from plasmacloud.backup.chunks.manifest import LAYOUT, PAGED_LAYOUT, Manifest, StoredFile
+from plasmacloud.backup.chunks.pages import has_turn
 from plasmacloud.backup.chunks.reader import ChunkDamaged
-from plasmacloud.backup.integrity import has_turn
 from plasmacloud.backup.pruning import prune_source
 from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.retention import Retention
@@ -28,13 +29,15 @@ def scaled(monkeypatch):
         await asyncio.sleep(0)
         return work(*arguments, **options)
 
-    for module in (pages, volume_writer, writer):
+    for module in (pages, region_copy, writer):
         monkeypatch.setattr(module, "CHUNK_BYTES", CHUNK)
     monkeypatch.setattr(pages, "SMALLEST_REGION_BYTES", REGION)
     monkeypatch.setattr(volume_writer, "_LISTED_BYTES", 4 * REGION)
-    monkeypatch.setattr(writer, "_HOLE_BYTES", BLOCK)
+    for module in (region_copy, volume_writer, writer):
+        monkeypatch.setattr(module, "BLOCK_BYTES", BLOCK)
     monkeypatch.setattr(asyncio, "to_thread", at_once)
     monkeypatch.setattr("plasmacloud.backup.integrity.has_turn", lambda *_: False)
+    monkeypatch.setattr(volume_writer, "has_turn", lambda *_: False)
     for name in ("os.fsync", "os.fdatasync"):
         monkeypatch.setattr(name, lambda _: None)
 
@@ -81,10 +84,10 @@ class Tracked(Disk):
         self.since = int(writer.previous.checkpoint or 0)
         return await writer.finish(head, await save_disk(self, writer, head))
 
-    def interrupt(self, offset):
+    def interrupt(self, offset, **options):
         self.fails_at = offset
         with pytest.raises(StorageError, match="the server died"):
-            self.back_up()
+            self.back_up(**options)
         self.fails_at = None
 
     def stored(self):
@@ -140,6 +143,57 @@ def test_an_interrupted_full_read_continues_and_shows_only_the_last_moment(scale
     assert (backup.proven, backup.read_bytes, disk.restored(backup)) == (True, 4 * REGION + 2 * BLOCK, disk.data)
     assert disk.stored() == asyncio.run(disk.needed())
     assert not [*tmp_path.glob("progress/*"), *tmp_path.glob("unfinished/*")]
+
+
+@pytest.mark.parametrize(
+    ("cause", "reason"),
+    [("crash", "a crash"), ("lost log", "does not know"), ("flag", "was requested"), ("week", "weekly")],
+)
+def test_a_backup_that_must_read_everything_says_why_resumes_and_stores_only_the_changes(
+    scaled, tmp_path, monkeypatch, cause, reason
+):
+    disk, notices = Tracked(tmp_path, 12), []
+    disk.back_up()
+    disk.change([3, 190])
+    disk.change([40], zeros=True)
+    disk.log += range(12 * REGION // BLOCK) if cause == "crash" else ()
+    disk.incremental -= {""} if cause == "lost log" else set()
+    monkeypatch.setattr(volume_writer, "REGION_BYTES", REGION)
+    monkeypatch.setattr(time, "time_ns", lambda now=time.time_ns: now() + 7 * DAY_NS * (cause == "week"))
+    disk.interrupt(8 * REGION, full=cause == "flag", notice=notices.append)
+    disk.incremental.add("")
+    backup = disk.back_up(full=cause == "flag", keep=1)
+    assert notices == [f"reading all data, because {backup.full_read}"]
+    assert reason in backup.full_read
+    assert (backup.read_bytes, backup.compared_bytes) == (BLOCK, 4 * REGION - BLOCK)
+    assert (backup.proven, backup.warning, disk.restored(backup)) == (True, "", disk.data)
+    assert disk.stored() == asyncio.run(disk.needed())
+    assert not disk.back_up().full_read
+
+
+@pytest.mark.parametrize("format", ["paged", "0.5.0"])
+def test_writes_that_the_pool_has_not_listed_are_stored_and_reported_within_a_week(
+    scaled, tmp_path, monkeypatch, format
+):
+    disk, clock = Tracked(tmp_path, 14), [time.time_ns()]
+    monkeypatch.setattr(time, "time_ns", lambda: clock[0])
+    monkeypatch.setattr(volume_writer, "has_turn", has_turn)
+    disk.change(range(16, 32), zeros=True)
+    disk.format = format  # Releases before 0.7.0 stored no digests.
+    disk.back_up()
+    disk.format = "paged"
+    disk.back_up()
+    disk.change([17, 100])
+    disk.change([200], zeros=True)
+    disk.log[-3:], week = (), []
+    for _ in range(7):
+        clock[0] += DAY_NS
+        week.append(disk.back_up())
+    assert disk.restored(week[-1]) == disk.data
+    assert sum(it.read_bytes for it in week) == 3 * BLOCK
+    assert sum(it.read_bytes + it.compared_bytes for it in week) == len(disk.data)
+    assert max(it.compared_bytes for it in week) <= 3 * REGION
+    assert sum(int(it.warning.split()[0]) for it in week if it.warning) == 3 * BLOCK
 
 
 def test_the_chunks_of_an_interrupted_attempt_are_verified_with_the_backup(scaled, tmp_path):

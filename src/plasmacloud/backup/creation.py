@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import hashlib
 import io
 import shutil
@@ -21,7 +22,7 @@ from plasmacloud.backup.chunks.damage import read_damage, record_damage
 from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, Manifest, encode_manifest
 from plasmacloud.backup.chunks.progress import UNFINISHED_LAYOUT, read_progress
 from plasmacloud.backup.chunks.reader import CHUNKS_AT_ONCE
-from plasmacloud.backup.chunks.writer import ChunkWriter
+from plasmacloud.backup.chunks.writer import ON_REQUEST, ChunkWriter
 from plasmacloud.backup.destinations import BackupDestination
 from plasmacloud.backup.encryption import seal
 from plasmacloud.backup.folder import Busy, private
@@ -40,6 +41,8 @@ from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.common.tasks.recorder import recording
 
 _READ_BYTES: Final = 1 << 20
+_NO_BASE: Final = "the previous backup is unreadable, or has another key or format"
+_MISSED: Final = "{} of the disk had changed without being listed as changed; earlier backups may lack this data"
 
 log = get_logger("backup")
 
@@ -58,12 +61,15 @@ async def take_backup(
     run_ns: int = 0,
     reserve_bytes: int = 0,
     progress: Callable[[int], None] = lambda _: None,
+    full: bool = False,
+    notice: Callable[[str], object] = lambda _: None,
 ) -> Backup:
     """Take a backup, and prune old ones before and after it. Raises `PlasmaError`.
 
     ``key`` encrypts the backup. The outcome of the test restore (``trial``) is recorded in the result. ``progress`` is
     called with the number of bytes read from an incremental source. A backup that leaves less than ``reserve_bytes``
-    free is discarded.
+    free is discarded. With ``full``, all data of the source is read, and all data of the backup is read back.
+    ``notice`` is told at the start why a disk must be read in full.
     """
     taken_ns = time.time_ns()
     project_ns = await project_created_ns(client, project_of(subject.below)) if subject.kind == "vm" else None
@@ -71,7 +77,10 @@ async def take_backup(
         with contextlib.suppress(PlasmaError):  # This frees a full destination. The second prune reports any problem.
             await prune(place, series, keep, client)
         if isinstance(subject, ChunkedSource):
-            facts, spare = await _save_chunks(client, place, subject, name, draft, key, progress, reserve_bytes, series)
+            writing = functools.partial(ChunkWriter, progress=progress, notice=notice)
+            facts, spare = await _save_chunks(
+                client, place, subject, name, draft, key, writing, reserve_bytes, series, full=full
+            )
         else:
             facts = await _save_file(client, subject, draft, key)
             await _check_reserve(place, reserve_bytes)
@@ -122,6 +131,7 @@ async def take_recorded_backup(
             raise
         task.identify(backup.identity)
         task.result = f"took {backup.name}" + (", verified by a test restore" if backup.proven else "")
+        task.result += backup.full_read and f"; read all data, because {backup.full_read}"
         if backup.failed:
             task.fail(backup.failure)
     return backup
@@ -146,9 +156,11 @@ async def _save_chunks(
     name: str,
     draft: Path,
     key: bytes | None,
-    progress: Callable[[int], None],
+    writing: Callable[..., ChunkWriter],
     reserve_bytes: int,
     series: str,
+    *,
+    full: bool,
 ) -> tuple[dict[str, Any], ChunkSet]:
     """Store the chunks and write the manifest to ``draft``. Also return the new chunks that it does not use."""
     earlier = await place.backups()
@@ -160,7 +172,8 @@ async def _save_chunks(
         resumed = await read_progress(blobs, subject.below, key, after=earlier[0].name if earlier else "")
         await references.remove_unfinished(blobs, committed, resumed.attempts[-1:] if resumed else ())
         await references.begin(blobs, name)
-        writer = ChunkWriter(blobs, name, key, resumed or base, damaged=await read_damage(blobs), progress=progress)
+        full_read = ON_REQUEST if full else _NO_BASE if earlier and not (resumed or base) else ""
+        writer = writing(blobs, name, key, resumed or base, damaged=await read_damage(blobs), full_read=full_read)
         try:
             manifest = await subject.save_chunks(client, writer)
             await record_damage(blobs, damaged=writer.damaged.keys())
@@ -179,7 +192,10 @@ async def _save_chunks(
                 "quiesced": manifest.quiesced,
                 "incomplete": manifest.incomplete,
                 "read_bytes": writer.read_bytes,
-                "read_all_ns": earlier[0].read_all_ns if base is not None and earlier[0].trial else 0,
+                "compared_bytes": writer.compared_bytes,
+                "full_read": writer.full_read,
+                "warning": _MISSED.format(format_size(writer.missed_bytes)) if writer.missed_bytes else "",
+                "read_all_ns": earlier[0].read_all_ns if base is not None and earlier[0].trial and not full else 0,
             }
         except BaseException:
             if await writer.abort():  # If the chunks cannot be removed now, the next backup removes them.

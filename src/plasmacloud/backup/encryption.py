@@ -16,6 +16,7 @@ The first half of the salt is random. The second is an HMAC of the first and of 
 import hmac
 import os
 import secrets
+from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -74,13 +75,23 @@ def read_key(path: Path) -> bytes:
 
 def seal(plain: BinaryIO, sealed: BinaryIO, key: bytes, label: bytes = b"") -> None:
     """Encrypt ``plain`` into ``sealed``."""
+    sealed.writelines(_seal_chunks(iter(lambda: plain.read(CHUNK_BYTES), b""), key, label))
+
+
+def seal_bytes(plain: bytes, key: bytes, label: bytes) -> bytes:
+    """Return what `seal` writes, with fewer copies."""
+    chunks = (memoryview(plain)[at : at + CHUNK_BYTES] for at in range(0, len(plain), CHUNK_BYTES))
+    return b"".join(_seal_chunks(chunks, key, label))
+
+
+def _seal_chunks(chunks: Iterator[bytes | memoryview], key: bytes, label: bytes) -> Iterator[bytes]:
     salt = _salt(secrets.token_bytes(_SALT_BYTES // 2), key, label)
-    sealed.write(_MAGIC + bytes([_VERSION]) + salt)
+    yield _MAGIC + bytes([_VERSION]) + salt
     cipher = _cipher(key, salt)
-    chunk, number = plain.read(CHUNK_BYTES), 0
+    chunk, number = next(chunks, b""), 0
     while True:
-        following = plain.read(CHUNK_BYTES) if len(chunk) == CHUNK_BYTES else b""
-        sealed.write(cipher.encrypt(_nonce(number, last=not following), chunk, None))
+        following = next(chunks, b"") if len(chunk) == CHUNK_BYTES else b""
+        yield cipher.encrypt(_nonce(number, last=not following), chunk, None)
         if not following:
             return
         chunk, number = following, number + 1

@@ -11,6 +11,7 @@ from plasmacloud.backup.chunks import references
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
 from plasmacloud.backup.chunks.damage import read_damage, record_damage
 from plasmacloud.backup.chunks.manifest import PAGED_LAYOUT
+from plasmacloud.backup.chunks.pages import VERIFY_EVERY_NS, has_turn
 from plasmacloud.backup.chunks.reader import ChunkReader
 from plasmacloud.backup.destinations import BackupDestination
 from plasmacloud.backup.encryption import OtherKey
@@ -30,7 +31,6 @@ from plasmacloud.client import Client
 OTHER_KEY: Final = "not checked beyond its checksum, because it needs another key"
 """The result for a backup that the given key does not open, and that shows no damage without its key."""
 _DAY_NS: Final = 86400 * 10**9
-_READ_ALL_EVERY_NS: Final = 7 * _DAY_NS
 _SCRUB_EVERY_NS: Final = 30 * _DAY_NS
 
 
@@ -46,7 +46,7 @@ async def verify_backup(
     try:
         if backup.layout:
             assert isinstance(subject, ChunkedSource)
-            recent = 0 <= time.time_ns() - backup.read_all_ns < _READ_ALL_EVERY_NS
+            recent = 0 <= time.time_ns() - backup.read_all_ns < VERIFY_EVERY_NS
             async with open_chunks(place, backup, key, subject.below) as reader:
                 used, now_ns = reader.manifest.used, time.time_ns()
                 shared = used - used.stored_by({backup.name, *reader.manifest.attempts}) if recent else ChunkSet()
@@ -69,12 +69,6 @@ async def verify_backup(
     trial = Trial(at_ns=time.time_ns(), took_s=round(time.monotonic() - began_s, 1), problem=problem)
     await update_metadata(place, verified := replace(backup, trial=trial, read_all_ns=read_all_ns))
     return verified
-
-
-def has_turn(since_ns: int, now_ns: int, region: int) -> bool:
-    """Return whether a region's time of the week lies in a period. The golden ratio spreads those times evenly."""
-    turn_ns = int((region + 1) * 0.6180339887 * _READ_ALL_EVERY_NS)
-    return (turn_ns - since_ns) % _READ_ALL_EVERY_NS < now_ns - since_ns
 
 
 def due_for_scrub(backups: Sequence[Backup], now_ns: int) -> list[Backup]:

@@ -76,6 +76,10 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     """Empty if the stored file holds the data. Otherwise that file is the manifest of an incremental backup."""
     data_bytes: int = 0
     read_bytes: int = 0
+    compared_bytes: int = 0
+    """The further data that a storage server has read, but has not sent because the previous backup has it."""
+    full_read: str = ""
+    """Why a backup that has a predecessor had to read all data of a disk, instead of only its changes."""
     skipped: int = 0
     """The number of objects that were left out because they are encrypted with a client's key."""
     read_all_ns: int = 0

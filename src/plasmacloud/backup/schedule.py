@@ -152,6 +152,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     keep: Mapping[str, int] = {}
     every_s: float = 0.0
     trial: bool = True
+    full: bool = False
     automatic: bool = False
     widen: bool = False
     job: JobRun | None = None
@@ -332,6 +333,8 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             reserve_bytes=space_to_reserve(run.listings.get("", ()), rules) if subject.below else 0,
             series=self.series,
             progress=progress,
+            full=self.full,
+            notice=lambda text: self.notice(f"{subject.below}: {text}"),
         )
 
     async def _prune_all(self, client: Client, top: BackupDestination, run: _Run) -> int:

@@ -5,6 +5,7 @@ import random
 
 import pytest
 from pool_rig import guest, replicated
+from replica_rig import flip
 
 from plasmacloud.backup.creation import take_backup
 from plasmacloud.backup.destinations import FolderDestination
@@ -15,7 +16,7 @@ SIZE, BLOCK = 16 << 20, 64 << 10
 
 
 @pytest.mark.extended
-def test_changing_one_percent_costs_at_most_two_percent_after_a_failover(store, tmp_path):
+def test_changing_one_percent_costs_at_most_two_percent_after_a_failover(store, tmp_path, monkeypatch):
     chance, place, key = random.Random(1), FolderDestination(tmp_path / "backups"), bytes(32)
     contents = {"": bytearray(SIZE), "data": bytearray(SIZE)}
 
@@ -26,7 +27,7 @@ def test_changing_one_percent_costs_at_most_two_percent_after_a_failover(store, 
                 await connection.fill(block * BLOCK // 512, data)
 
     async def main():
-        async with replicated(store, tmp_path, SIZE) as (first, _):
+        async with replicated(store, tmp_path, SIZE) as (first, second):
             source, settings = VmSource("web", None), {"machine": "n1", "key": key, "trial": True, "keep": 1}
             async with guest(first) as connections:
                 await write(connections, range(SIZE // BLOCK))
@@ -34,10 +35,16 @@ def test_changing_one_percent_costs_at_most_two_percent_after_a_failover(store, 
                 await write(connections, chance.sample(range(SIZE // BLOCK), SIZE // BLOCK // 100))
             first.process.kill()
             later = await take_backup(first.client, place, source, **settings)
+            # The weekly comparison meets a block that has gone bad, and of which only the backup has an intact copy.
+            monkeypatch.setattr("plasmacloud.backup.chunks.volume_writer.has_turn", lambda *_: True)
+            flip(second.disk("web"), 5 * BLOCK)
+            compared = await take_backup(first.client, place, source, **settings)
+        assert (compared.read_bytes, compared.compared_bytes) == (BLOCK, 2 * SIZE - BLOCK)
+        assert (compared.proven, compared.warning, compared.size_bytes < BLOCK) == (True, "", True)
         print(f"read {later.read_bytes / full.data_bytes:.2%}, stored {later.size_bytes / full.data_bytes:.2%}")
         assert (full.read_bytes, later.proven) == (2 * SIZE, True)
         assert 0 < later.read_bytes <= later.size_bytes <= 0.02 * 2 * SIZE
-        async with open_chunks(place, later, key, "vms/web") as reader:
+        async with open_chunks(place, compared, key, "vms/web") as reader:
             for volume, content in contents.items():
                 assert b"".join([piece async for piece in reader.read(volume)]) == content
 

@@ -27,10 +27,8 @@ def pack(data: bytes, sha256: bytes, key: bytes | None, *, framed: bool) -> tupl
     frames = [compressor.compress(memoryview(data)[at : at + step]) for at in range(0, len(data), step)]
     ends = itertools.accumulate(map(len, frames))
     index = b"".join(_FRAME.pack(end, it[-4:]) for end, it in zip(ends, frames, strict=True)) if frames[1:] else b""
-    if key is None:
-        return b"".join(frames), index
-    encryption.seal(io.BytesIO(b"".join(frames)), sealed := io.BytesIO(), key, label=sha256)
-    return sealed.getvalue(), index
+    packed = b"".join(frames)
+    return packed if key is None else encryption.seal_bytes(packed, key, sha256), index
 
 
 def unpack(chunk: Chunk, packed: bytes, key: bytes | None) -> bytes | None:

@@ -29,6 +29,11 @@ def overlay(base: Sequence[Extent], changed: Iterable[Range], written: Iterable[
     return sorted(result)
 
 
+def without(ranges: Iterable[Range], removed: Iterable[Range]) -> list[Range]:
+    """Return the parts of sorted ranges that lie outside other sorted ones."""
+    return [each[:2] for each in overlay([(*each, 0, 0) for each in ranges], removed, ())]
+
+
 def split(ranges: Iterable[Range], size: int) -> Iterator[Range]:
     """Split ranges so that none crosses a multiple of ``size``."""
     for offset, length in ranges:

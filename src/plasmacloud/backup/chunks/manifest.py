@@ -25,7 +25,10 @@ CHUNK_BYTES: Final = 4 << 20
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True):
-    """A stored chunk. ``name`` is ``BACKUP/NUMBER``; the digest and size are those of its plain content."""
+    """A stored chunk. ``name`` is ``BACKUP/NUMBER``; the digest and size are those of its plain content.
+
+    Decryption verifies an encrypted chunk and its label, so its digest may instead be a hash of its blocks' digests.
+    """
 
     name: Annotated[str, msgspec.Meta(pattern=r"^[\w-]+/\d+$")]
     sha256: bytes
@@ -34,10 +37,15 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Page(msgspec.Struct, frozen=True, array_like=True):
-    """Sorted extents, and the chunks to which they refer."""
+    """Sorted extents, and the chunks to which they refer.
+
+    ``digests`` has the first half of the SHA-256 of each block of 64 KiB that holds data, by its offset. Release 0.6.0
+    drops them from the pages that it changes, so some may be missing, but none is outdated.
+    """
 
     extents: list[Extent]
     chunks: list[Chunk]
+    digests: dict[int, bytes] = {}
 
     def by_chunk(self) -> dict[int, list[Extent]]:
         groups: dict[int, list[Extent]] = {}
@@ -115,6 +123,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     stored_bytes: int = 0
     bad_ranges: dict[str, list[tuple[int, int]]] = {}
     """By volume: the bad blocks of the disk, which this backup lacks and the next one reads again."""
+    compared_ns: int = 0
+    """The regions whose weekly turn had come by this time were compared with the disk. 0 means that none was yet."""
+    full_read: str = ""
+    """Why all data of a volume was read, instead of only its changes."""
 
     @property
     def used(self) -> ChunkSet:

@@ -1,4 +1,4 @@
-"""The pages that map a volume's regions to chunks, and the choice of the chunks to repack. No I/O."""
+"""The pages that map a volume's regions to chunks, and the choice of the data to repack or to verify. No I/O."""
 
 import collections
 from collections.abc import Iterable, Sequence, Set
@@ -15,11 +15,18 @@ _OBSOLETE_SHARE: Final = 0.5
 """How much obsolete data a region's chunks may hold, in proportion to its live data."""
 _REPACK_FACTOR: Final = 4
 """Repacking stops once it has read this multiple of the changes."""
+VERIFY_EVERY_NS = 7 * 86400 * 10**9
 
 
 def region_bytes_for(size_bytes: int) -> int:
     """Return the size of a new volume's regions: a power of two that keeps both the manifest and the pages small."""
     return min(max(1 << ((size_bytes - 1) // _REGIONS).bit_length(), SMALLEST_REGION_BYTES), _LARGEST_REGION_BYTES)
+
+
+def has_turn(since_ns: int, now_ns: int, region: int) -> bool:
+    """Return whether a region's time of the week lies in a period. The golden ratio spreads those times evenly."""
+    turn_ns = int((region + 1) * 0.6180339887 * VERIFY_EVERY_NS)
+    return (turn_ns - since_ns) % VERIFY_EVERY_NS < now_ns - since_ns
 
 
 def make_page(extents: Iterable[Extent], chunks: Sequence[Chunk]) -> Page:

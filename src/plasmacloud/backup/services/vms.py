@@ -171,7 +171,7 @@ async def save_volumes(disk: OpenDisk, writer: ChunkWriter, head: Manifest) -> d
         await disk.narrow(volume, disk.sizes[volume])
     parts = [VolumeWriter(disk, volume, writer) for volume in disk.sizes if volume not in head.excluded]
     for part in parts:
-        await part.narrow()
+        await part.prepare()
     # In this order, new progress is stored only once it includes all of the previous attempt's.
     for part in sorted(parts, key=lambda each: -each.tracked_share):
         files[part.volume] = await part.save(functools.partial(keep_progress, part.volume))

@@ -220,8 +220,9 @@ def backup() -> None:
 @click.argument("place")
 @_taking_options
 @option("--no-trial", is_flag=True, help="Skip the test restore.")
+@option("--full", is_flag=True, help="Read all data instead of only the changes. Unchanged data is not stored again.")
 @cluster_command
-def run(settings: Settings, place: str, *, no_trial: bool, **given: Any) -> None:
+def run(settings: Settings, place: str, *, no_trial: bool, full: bool = False, **given: Any) -> None:
     """Back up to PLACE now, and verify each backup with a test restore. The cluster keeps serving.
 
     Everything that is not excluded is backed up, unless you select sources. The store is always included. Without any
@@ -242,6 +243,7 @@ def run(settings: Settings, place: str, *, no_trial: bool, **given: Any) -> None
     schedule = replace(
         machine.schedule(selected, destination),
         trial=not no_trial,
+        full=full,
         progress=lambda source, read: progress(source.below, read),
     )
 

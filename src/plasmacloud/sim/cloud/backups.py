@@ -6,6 +6,7 @@ verified is read, and must hold the bytes of one moment of the attempt that fini
 
 import asyncio
 import contextlib
+import functools
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from pathlib import Path
@@ -155,13 +156,21 @@ class BackupCloud(DiskCloud):
 
     # Steps
 
-    async def _take(self, client: Client) -> None:
-        await take_backup(
-            client, self._place, self._source, machine="backup", key=self._key, trial=True, keep=self._keep
+    async def _take(self, client: Client, *, full: bool = False) -> None:
+        backup = await take_backup(
+            client, self._place, self._source, machine="backup", key=self._key, trial=True, keep=self._keep, full=full
         )
+        if backup.compared_bytes:
+            self.note("backup-compared")
+        if backup.warning and not self.oracles[_VM].damaged:  # The comparison must not hide a faulty change log.
+            raise Violation("backup-restores", f"{backup.name}: {backup.warning}")
 
     async def _take_backup(self, rng: random.Random) -> None:
         self._in_turn(lambda: self._persist(lambda interruption: self._run(self._take, interruption), rng))
+
+    async def _take_full_backup(self, rng: random.Random) -> None:
+        take = functools.partial(self._take, full=True)
+        self._in_turn(lambda: self._persist(lambda interruption: self._run(take, interruption), rng))
 
     async def _prune(self, rng: random.Random) -> None:
         rules = {BY_COMMAND: Retention(last=rng.choice((1, 2)))}
@@ -301,6 +310,7 @@ class BackupCloud(DiskCloud):
     steps: ClassVar[Mapping[str, tuple[float, Action]]] = {
         **{kind: (weight / 2, action) for kind, (weight, action) in DiskCloud.steps.items()},
         "take-backup": (6, _take_backup),
+        "full-backup": (1.5, _take_full_backup),
         "slow-backup": (2, _slow_destination),
         "prune": (1, _prune),
         "hold-backup": (2, _hold),

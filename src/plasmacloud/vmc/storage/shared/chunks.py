@@ -82,12 +82,12 @@ def marked(marks: bytearray | mmap.mmap, start: int = 0, end: int | None = None)
         start += 1
 
 
-def is_zero(data: bytes) -> bool:
+def is_zero(data: Buffer) -> bool:
     """Return whether a run of chunks holds only zeros."""
     return _ZEROS.startswith(data)
 
 
-def digest(data: bytes) -> bytes:
+def digest(data: Buffer) -> bytes:
     """Return a chunk's SHA-256, or nothing for zeros. A guest chooses the data, so a weaker hash would not do."""
     return b"" if is_zero(data) else hashlib.sha256(data).digest()
 

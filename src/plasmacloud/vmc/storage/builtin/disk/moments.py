@@ -91,7 +91,7 @@ class MomentSource:
         return list(await self.call("bad_chunks", volume, within))
 
     async def narrow(self, request: Narrow) -> None:
-        await self.call("narrow", request.volume, request.start, request.changed)
+        await self.call("narrow", request.volume, request.start, request.changed, request.kept)
 
     async def save(self, paths: Mapping[str, Path], progress: CopyProgress) -> None:
         """Write these volumes to durable files. Raises `OSError`, and `ImageRefused` if they do not fit.

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, Self
 import msgspec
 
 from plasmacloud.base.address import parse_address
-from plasmacloud.vmc.storage.shared.chunks import digest, intersection, joined, split_chunks
+from plasmacloud.vmc.storage.shared.chunks import chunk_range, digest, intersection, joined, split_chunks
 from plasmacloud.vmc.storage.shared.images.protocol import (
     LINE_BYTES,
     Answer,
@@ -197,22 +197,34 @@ class RemoteVolumes:
         """Return the joined bytes of some ranges, which must not exceed `READ_BYTES` in all."""
         if not self._batches:
             return b"".join([await self.read(volume, *each) for each in ranges])
-        return await self._read(volume, ranges)
+        return (await self._read(volume, ranges))[1]
 
-    async def _read(self, volume: str, ranges: Sequence[Extent]) -> bytes:
-        (offset, length), total = ranges[0], sum(count for _, count in ranges)
-        self.bytes_read += total
+    async def read_unknown(
+        self, volume: str, ranges: Sequence[Extent], known: Sequence[bytes]
+    ) -> tuple[Sequence[int], bytes]:
+        """Like `read_many`, but the server may leave out ``known`` chunks. Their indexes are returned first."""
+        if self.verifies and known:
+            return await self._read(volume, ranges, known)
+        return (), await self.read_many(volume, ranges)
+
+    async def _read(
+        self, volume: str, ranges: Sequence[Extent], known: Sequence[bytes] = ()
+    ) -> tuple[Sequence[int], bytes]:
+        (offset, length), further, total = ranges[0], (*ranges[1:],), sum(count for _, count in ranges)
         request = ReadRange(
-            volume=volume, offset=offset, length=length, further=(*ranges[1:],), skip_bad=self.skips_bad
+            volume=volume, offset=offset, length=length, known=(*known,), further=further, skip_bad=self.skips_bad
         )
         async with self._lock:
-            if bad := (await self._connection.ask(request)).extents:
-                self.bad_ranges[volume] = joined(sorted([*self.bad_ranges.get(volume, ()), *bad]))
-            return await self._connection.read(total)
+            answer = await self._connection.ask(request)
+            if answer.extents:
+                self.bad_ranges[volume] = joined(sorted([*self.bad_ranges.get(volume, ()), *answer.extents]))
+            total -= sum(chunk_range(index, total)[1] for index in answer.omitted)
+            self.bytes_read += total
+            return answer.omitted, await self._connection.read(total)
 
     async def read(self, volume: str, offset: int, length: int) -> bytes:
         """Read a range that lies within the volume."""
-        return b"".join([await self._read(volume, [each]) for each in split_extents([(offset, length)])])
+        return b"".join([(await self._read(volume, [each]))[1] for each in split_extents([(offset, length)])])
 
     async def read_like(self, volume: str, offset: int, similar: bytes) -> bytes:
         """Return the data of `read_blocks`. A bad block is an error."""
@@ -233,11 +245,11 @@ class RemoteVolumes:
                     self.bytes_read += len(chunk)
         return b"".join(chunks), answer.crcs
 
-    async def narrow(self, volume: str, start: int = 0, *, changed: bool = False) -> None:
+    async def narrow(self, volume: str, start: int = 0, *, changed: bool = False, kept: Sequence[Extent] = ()) -> None:
         """Tell the server which data will not be read any more; see `Narrow`."""
         if self._narrows:
             async with self._lock:
-                await self._connection.ask(Narrow(volume=volume, start=start, changed=changed))
+                await self._connection.ask(Narrow(volume=volume, start=start, changed=changed, kept=(*kept,)))
 
 
 @contextlib.asynccontextmanager

@@ -225,8 +225,8 @@ class ListExtents(msgspec.Struct, frozen=True, kw_only=True, tag="extents"):
 class ReadRange(msgspec.Struct, frozen=True, kw_only=True, tag="read"):
     """Ask for bytes of an open volume.
 
-    ``known`` has a `chunks.digest` for each chunk of the range, of the data that the client already has. The server may
-    leave out the chunks that match, and then lists their indexes in `Answer.omitted`.
+    ``known`` has a `chunks.digest`, or its first half, for each chunk of the data that the client already has. The
+    server may leave out the chunks that match, and then lists their indexes in `Answer.omitted`.
     """
 
     volume: str
@@ -250,6 +250,8 @@ class Narrow(msgspec.Struct, frozen=True, kw_only=True, tag="narrow"):
     volume: str
     start: int = 0
     changed: bool = False
+    kept: tuple[Extent, ...] = ()
+    """With `Answer.verifies`, these ranges may be read although they have not changed."""
 
 
 UPLOAD: Final = "the upload"
@@ -296,7 +298,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     holes: bool = False  # the parts of this import may be holes
     narrows: bool = False  # the server accepts `Narrow` for the open volumes
     batches: bool = False  # it also accepts `ListExtents.within` and `ReadRange.further`
-    verifies: bool = False  # it also accepts `ListExtents.bad`
+    verifies: bool = False  # it also accepts `ListExtents.bad`, `Narrow.kept`, and half digests in `ReadRange.known`
     damaged: tuple[str, ...] = ()  # the open volumes that are known to have lost data
     omitted: tuple[int, ...] = ()  # see `ReadRange`
     bad_blocks: BadBlocks | None = None

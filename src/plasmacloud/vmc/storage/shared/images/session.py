@@ -181,5 +181,6 @@ async def _read_around(source: VolumeSource, volume: str, ranges: Sequence[Exten
 
 def _omit_known(data: bytes, known: tuple[bytes, ...]) -> tuple[tuple[int, ...], bytes]:
     chunks = split_chunks(data)
-    omitted = tuple(index for index, chunk in enumerate(chunks[: len(known)]) if digest(chunk) == known[index])
+    digests = enumerate(map(digest, chunks[: len(known)]))
+    omitted = tuple(index for index, found in digests if known[index] in (found, found[: len(found) // 2]))
     return omitted, b"".join(chunk for index, chunk in enumerate(chunks) if index not in omitted)

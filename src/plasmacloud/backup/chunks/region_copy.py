@@ -1,0 +1,112 @@
+"""Compares blocks of a disk with the digests of its previous backup, and stores those that differ."""
+
+import asyncio
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from plasmacloud.backup.chunks.extents import Extent, Range, batches, split, without
+from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, Page
+from plasmacloud.backup.chunks.reader import CHUNKS_AT_ONCE, ChunkReader
+from plasmacloud.backup.chunks.writer import BLOCK_BYTES, ChunkWriter, Packer
+from plasmacloud.base.tasks import overlapped
+from plasmacloud.vmc.storage.shared.chunks import digest, intersection, joined
+from plasmacloud.vmc.storage.shared.images.connection import RemoteVolumes
+
+_DIGEST_BYTES: Final = 16
+_UNKNOWN: Final = bytes(_DIGEST_BYTES)
+"""The digest of a stored block that could not be read back. It matches no data."""
+
+
+class RegionCopy:
+    """The blocks of one region. ``digests`` are those of its page, and a block without one is taken for zeros."""
+
+    def __init__(
+        self, disk: RemoteVolumes, volume: str, writer: ChunkWriter, packer: Packer, digests: Mapping[int, bytes]
+    ) -> None:
+        self._disk, self._volume, self._writer, self._packer, self._old = disk, volume, writer, packer, digests
+        self._new: dict[int, bytes] = {}
+        self.extents: list[Extent] = []
+        self.unchanged: list[Range] = []
+        """The stored blocks that the disk still has."""
+
+    async def read(self, ranges: list[Range], unlisted: list[Range], *, aligned: bool, is_coarse: bool) -> None:
+        """Store the differing blocks of these ranges. The pool has not listed the ``unlisted`` ones as changed.
+
+        Chunks that are ``aligned`` end at fixed offsets, so that equal ones are found. If the ranges are ``is_coarse``,
+        many of their blocks are unchanged, so the storage server compares them instead of sending them.
+        """
+        steps = batches(ranges, max(CHUNK_BYTES, BLOCK_BYTES), aligned=aligned)
+        async with overlapped((self._fetch(each, unlisted, is_coarse) for each in steps), CHUNKS_AT_ONCE) as results:
+            async for unchanged, runs in results:
+                self.unchanged += unchanged
+                for offset, data in runs:
+                    digests = b"".join([self._new[at] for at in range(offset, offset + len(data), BLOCK_BYTES)])
+                    self.extents += await self._packer.add(offset, data, digests)
+                if aligned:
+                    await self._packer.end_chunk()
+
+    async def _fetch(
+        self, batch: list[Range], unlisted: list[Range], is_coarse: bool
+    ) -> tuple[list[Range], list[tuple[int, bytes]]]:
+        """Return the unchanged blocks of a batch, and the offset and data of each run of the others."""
+        blocks = list(split(batch, BLOCK_BYTES))
+        known = [self._old.get(offset, b"") for offset, _ in blocks] if is_coarse and (self._old or unlisted) else []
+        omitted, data = await self._disk.read_unknown(self._volume, batch, known)
+        self._writer.count_read(len(data), sum(blocks[index][1] for index in omitted))
+        received = [each for index, each in enumerate(blocks) if index not in omitted]
+        parts = [(index * BLOCK_BYTES, length) for index, (_, length) in enumerate(received)]
+        positions = {offset: at for (offset, _), (at, _) in zip(received, parts, strict=True)}
+        digests, spared = await asyncio.to_thread(_digests, data, parts), self._spare(batch, unlisted)
+        new = {
+            offset: found
+            for offset, found in zip(positions, digests, strict=True)
+            if found != self._old.get(offset) and offset not in spared
+        }
+        self._new |= new
+        runs = joined(each for each in received if new.get(each[0]))
+        unchanged = [each for each in blocks if each[0] in self._old and each[0] not in new]
+        return unchanged, [(offset, data[positions[offset] : positions[offset] + length]) for offset, length in runs]
+
+    def _spare(self, batch: list[Range], unlisted: list[Range]) -> set[int]:
+        """Return the blocks that have gone bad on the disk without being written. The backup keeps its intact copy."""
+        bad = self._disk.bad_ranges.pop(self._volume, [])
+        spared = list(intersection(list(intersection(bad, batch)), unlisted))
+        if lacking := without(bad, spared):
+            self._disk.bad_ranges[self._volume] = lacking
+        return {offset - offset % BLOCK_BYTES for offset, _ in split(spared, BLOCK_BYTES)}
+
+    def digests_after(self, replaced: list[Range], unlisted: list[Range]) -> dict[int, bytes]:
+        """Return the digests of the new page, and count the ``unlisted`` blocks that have changed."""
+        digests = dict(self._old)
+        for offset, _ in split(replaced, BLOCK_BYTES) if digests else ():
+            digests.pop(offset, None)
+        digests |= {offset: found for offset, found in self._new.items() if found}
+        for offset, length in split(intersection(replaced, unlisted), BLOCK_BYTES):
+            if self._old.get(offset) not in (digests.get(offset), _UNKNOWN):
+                self._writer.missed_bytes += length
+        return digests
+
+
+async def complete_digests(reader: ChunkReader, page: Page, size_bytes: int) -> dict[int, bytes]:
+    """Return the digests of all blocks of a page. Those that release 0.6.0 has stored must be read back for this."""
+    digests = dict(page.digests)
+    for index, extents in page.by_chunk().items():
+        missing = {
+            offset: (position + offset - start, length)
+            for start, count, _, position in extents
+            for offset, length in split([(start, count)], BLOCK_BYTES)
+            if offset - offset % BLOCK_BYTES not in digests
+        }
+        digests |= {offset - offset % BLOCK_BYTES: _UNKNOWN for offset in missing}
+        whole = {
+            at: part
+            for at, part in missing.items()
+            if not at % BLOCK_BYTES and part[1] == min(BLOCK_BYTES, size_bytes - at)
+        }
+        if whole and (data := await reader.try_chunk(page.chunks[index])) is not None:
+            digests |= zip(whole, await asyncio.to_thread(_digests, data, whole.values()), strict=True)
+    return digests
+
+
+def _digests(data: bytes, parts: Iterable[Range]) -> Sequence[bytes]:
+    return [digest(memoryview(data)[at : at + length])[:_DIGEST_BYTES] for at, length in parts]
