@@ -1,5 +1,6 @@
 """On a machine of a cluster `plasma` talks to that cluster, unless it is told otherwise."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -77,3 +78,12 @@ def test_plasma_up_is_suggested_only_without_endpoints(
     for hint in (*hints, hint_of(plasma, *get)):
         assert "PLASMA_ENDPOINTS" in hint
         assert "plasma up" not in hint
+
+
+@pytest.mark.parametrize("closed", ["server.toml", "n1.key"])
+def test_a_user_without_root_is_told_to_use_sudo_or_to_log_in(plasma, machine, default_endpoint, monkeypatch, closed):
+    machine.write_text(machine.read_text().replace("[store]", f'pki = "{machine.parent}"\n[store]'))
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(machine.parent))
+    monkeypatch.setattr(os, "access", lambda path, _mode: Path(path).name != closed)
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    assert "with `sudo`, or log in with `plasma login`" in plasma("status").output

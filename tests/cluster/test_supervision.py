@@ -4,7 +4,16 @@ import pytest
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.restart_policy import BACKOFF_MAX_S
-from plasmacloud.cluster.supervisor.policy import REFUSED_S, START_WAIT_S, Kill, RoleState, Start, Stop, Supervision
+from plasmacloud.cluster.supervisor.policy import (
+    EARLY_WAIT_S,
+    REFUSED_S,
+    START_WAIT_S,
+    Kill,
+    RoleState,
+    Start,
+    Stop,
+    Supervision,
+)
 
 
 def three(*ready: str, now: float = 0.0) -> Supervision:
@@ -36,6 +45,15 @@ def test_a_role_that_never_becomes_ready_does_not_block_later_roles() -> None:
     assert machine.next_step(START_WAIT_S - 1) is None
     assert machine.next_step(START_WAIT_S) == Start("pool")
     assert not machine.ready
+
+
+def test_only_the_machine_api_starts_early_while_the_store_is_not_ready() -> None:
+    machine = Supervision({"store": 10.0, "cluster": 10.0, "pool": 10.0})
+    machine.started("store", 0.0)
+    assert [machine.next_step(now) for now in (EARLY_WAIT_S - 1, EARLY_WAIT_S)] == [None, Start("cluster")]
+    machine.started("cluster", EARLY_WAIT_S)
+    machine.tested("cluster", "")
+    assert [machine.next_step(now) for now in (START_WAIT_S - 1, START_WAIT_S)] == [None, Start("pool")]
 
 
 def test_an_exited_role_restarts_alone_with_growing_backoff() -> None:

@@ -12,6 +12,9 @@ from plasmacloud.cluster.checks.self_report import NOT_RUNNING, SelfReport
 from plasmacloud.cluster.checks.survey import Contact, Survey, SurveyedMachine
 from plasmacloud.cluster.links.model import Fault, LinkFault, LinkReport, Network
 from plasmacloud.cluster.records import ALIVE, MachineStatus
+from plasmacloud.console.web.layout import document
+from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.console.web.pages import draw
 from plasmacloud.control.conditions import Condition
 from plasmacloud.operations.api.status import cluster_report
 from plasmacloud.operations.health.diagnosis import diagnose, needs_survey, without_store
@@ -98,6 +101,15 @@ def test_an_unplugged_machine_counts_its_own_guests_and_calls_the_rest_unknown()
     assert {"  VMs up: at least 1 of 3", "? h2: no answer; guests: unknown"} <= set(screen(now))
 
 
+def test_the_console_shows_the_cause_and_the_machines_instead_of_outdated_hosts():
+    story = running()
+    for now in (ask_h1(votes, *CASES["own cable"][1]) for votes in (0, 1)):
+        scene = PageContext(snapshot=story.snapshot(), overview=now)
+        pages = {path: document(draw(path, scene), scene) for path in ("/", "/hosts", "/vms", "/incidents")}
+        assert all(text in pages["/"] for text in ("no carrier on eno1", "no answer; guests: unknown"))
+        assert "must not die" not in pages["/"]
+
+
 def test_a_peer_that_others_reach_is_not_called_unreachable():
     story = running()
     story.health = store(2)
@@ -136,7 +148,7 @@ def test_a_roll_call_names_the_one_command_for_all_waiting_vms():
     ("progress", "error", "expected"),
     [
         (None, "", "no resync reports progress yet"),
-        (None, "Input/output error", "the last resync failed (Input/output error), and is retried"),
+        (None, "Input/output error", "the last resync failed (Input/output error)"),
         (ResyncProgress(to="s2", done_bytes=1, total_bytes=4), "", "syncing a replica to s2 (25% of 4 B)"),
         (ResyncProgress(to="s2", stalled=True), "", "syncing a replica to s2 (no progress for over a minute)"),
     ],

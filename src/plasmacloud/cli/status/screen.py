@@ -61,7 +61,8 @@ def _verdict(now: Overview) -> Iterator[str]:
     verdict = now.verdict
     colour = _COLOURS[verdict.level]
     said = f"{verdict.level.sign} {safe(verdict.sentence(now.now_ns))}"
-    for line in _wrapped(said, indent="  "):
+    is_said = any(f"{it.machine} {it.says}".startswith(verdict.headline) for it in now.causes[:_LEADING_CAUSES])
+    for line in () if is_said else _wrapped(said, indent="  "):
         yield _styled(line, colour, bold=True)
     running = next((incident for incident in now.incidents if incident.under_way), None)
     if running is not None and verdict.is_current:
@@ -69,7 +70,7 @@ def _verdict(now: Overview) -> Iterator[str]:
             sign = "✓" if step.done else "…" if step.running else " "
             took = format_elapsed(step.took_ns) if step.took_ns is not None else ""
             yield f"  {sign} {step.name:<7} {took:>6}  {safe(step.says)}".rstrip()
-    yield ""
+    yield from [""] * (not is_said)
     yield f"  VMs up: {verdict.count}"
     for figure in verdict.figures:
         lines = _wrapped(f"{safe(figure.says)}: {figure.value}", indent="", columns=COLUMNS - 2)

@@ -24,9 +24,9 @@ from plasmacloud.cluster.supervisor.policy import UNRESPONSIVE, RoleState
 from plasmacloud.common.network_model.interfaces import address_on
 from plasmacloud.control.conditions import Condition
 
-_START: Final = "systemctl start plasma"
+_STOPPED: Final = "is up, but its service `plasma server` is not running"
 ROUTE: Final = "/v1/self-report"
-NOT_RUNNING: Final = Condition(kind="server", message="is up, but does not run PlasmaCloud", command=_START, down=True)
+NOT_RUNNING: Final = Condition(kind="server", message=_STOPPED, command="systemctl start plasma", down=True)
 _KEEPER_S: Final = 1.0
 
 

@@ -17,6 +17,8 @@ from plasmacloud.base.restart_policy import Ending, Restarts
 
 STABLE_S = 86_400.0
 START_WAIT_S = 60.0
+EARLY_WAIT_S, _STARTS_EARLY = 10.0, "cluster"
+"""The machine API waits less, because it tells the other machines why this one cannot start."""
 REFUSED_S = 15.0
 _STOPS_FIRST = "host"
 UNRESPONSIVE = "it is not responding"
@@ -177,7 +179,9 @@ class Supervision:
             if not role.running and now >= role.start_at:
                 return Start(name)
             if not (role.passed or (role.first_at is not None and now >= role.first_at + START_WAIT_S)):
-                return None
+                early, since = self._roles.get(_STARTS_EARLY), now if role.first_at is None else role.first_at
+                is_due = early is not None and not early.running and now >= max(early.start_at, since + EARLY_WAIT_S)
+                return Start(_STARTS_EARLY) if is_due else None
         return None
 
     def _next_stop(self, now: float) -> Stop | Kill | None:

@@ -42,15 +42,16 @@ _RULES: Final = {
     "drive": ("drive", "failing-disk", "Check the drive and the kernel log on that machine"),
     "slow-drive": ("slow-drive", _CONDITION, "Check the drive's load and health on that machine"),
     "uplink": ("link", _CONDITION, _CABLE),
-    "server": ("role", _ABSENCE, "Start it on that machine"),
+    "server": ("role", _ABSENCE, "Unless it has just booted, start the service there"),
     "halt": ("role", "cluster-shut-down", ""),
     "role": ("role", _CONDITION, "It is restarted automatically; if that fails, read `journalctl -u plasma` there"),
     "agent": ("role", _CONDITION, ""),
     "roll-call": ("roll-call", "no-usable-disk", "Start it. Only if it is permanently lost, continue without it"),
     "disconnected": ("unreachable", _ABSENCE, "Unless it is just starting, check its firewall and its log"),
-    "unreachable": ("unreachable", _ABSENCE, "Check its power and its cable; if it is on, run `plasma status` there"),
+    "unreachable": ("unreachable", _ABSENCE, "Check its power, cable and switch port, or run `plasma status` on it"),
 }
 """By the kind of a condition: the kind of its cause, its runbook and its remedy. An entry can explain later ones."""
+_LAST_RESORTS: Final = {"isolated", "disconnected", "unreachable"}
 _CUTS_OFF: Final = {"carrier", "clock", "certificate", "isolated", "server"}
 _SYMPTOMS: Final = {*_CUTS_OFF, "link", "uplink", "role", "agent"}
 """The conditions that say nothing new about a machine that is cut off."""
@@ -88,7 +89,7 @@ def explain(faults: Iterable[Condition], advice: Iterable[Advice]) -> tuple[tupl
     shown: dict[tuple[str, str, str], Condition] = {}
     for fault in faults:
         root = roots.setdefault(fault.machine, fault)
-        is_symptom = _RULES[fault.kind][0] == "unreachable" or (root.kind in _CUTS_OFF and fault.kind in _SYMPTOMS)
+        is_symptom = fault.kind in _LAST_RESORTS or (root.kind in _CUTS_OFF and fault.kind in _SYMPTOMS)
         if fault is root or not is_symptom:
             shown.setdefault((fault.machine, fault.kind, fault.subject), fault)
 

@@ -34,7 +34,7 @@ def diagnose(overview: Overview, survey: Survey) -> Overview:
         return overview
     verdict, advice = overview.verdict, overview.advice
     peers = [it for it in survey.machines if it.name != survey.asker]
-    faults = [*_wrong_clocks(survey), *_reported(survey)]
+    faults = [*_wrong_clocks(survey), *overview.faults, *_reported(survey)]
     is_alone = not verdict.is_current and bool(peers) and all(it.contact is Contact.SILENT for it in peers)
     if is_alone:  # A machine that has lost all its peers suspects itself.
         message = f"has a network link, but reaches no other machine ({join_names([it.name for it in peers])})"
@@ -43,7 +43,7 @@ def diagnose(overview: Overview, survey: Survey) -> Overview:
     else:
         suspects = [it for it in survey.machines if not verdict.is_current or it.name in _suspects(overview)]
         faults += _absences(survey, suspects, overview)
-    causes, advice = explain((*faults, *overview.faults), advice)
+    causes, advice = explain(faults, advice)
     overview = replace(overview, causes=causes, advice=advice)
     if verdict.is_current:
         return overview

@@ -106,7 +106,7 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
         resync, primary = self.resync(copies), self.servers.get(copies.server)
         error = primary.resync_errors.get(copies.disk) if primary else None
         parts = [f"syncing a replica to {resync.to}{format_progress(resync)}"] if resync else []
-        return "; ".join([*parts, f"the last resync failed ({error}), and is retried"] if error else parts)
+        return "; ".join([*parts, f"the last resync failed ({error})"] if error else parts)
 
     def say(self, copies: Copies, *, progress: bool = True) -> str:
         """Describe a disk's replication status, with the command that it needs from an operator, if any."""
