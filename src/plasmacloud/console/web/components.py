@@ -135,7 +135,8 @@ def verdict(scene: PageContext, running: Incident | None) -> Markup:
 def vms_up(found: Verdict, total: int) -> Child:
     """Render how many of the VMs that should run do, and how many of the ``total`` are not meant to run."""
     others = el("span", f"and {total - found.wanted:,} turned off") if total > found.wanted else None
-    return [f"{found.count} ", el("small", "VMs up"), others]
+    label = el("small", "VMs up")
+    return [label, " unknown", others] if found.count == "unknown" else [f"{found.count} ", label, others]
 
 
 def _sentence_case(text: str) -> str:

@@ -137,7 +137,7 @@ def steps(incident: Incident, now_ns: int) -> tuple[Step, ...]:
     targets = ", ".join(hosts) if len(hosts) <= _NAMED_HOSTS else f"{len(hosts)} hosts"
     says = {
         "place": f"{_vms(len(moving))} to {targets}" if hosts else "waiting for the host to return, or for capacity",
-        "fence": "proof: the host is fenced from the disks" if fenced else "fencing the host from the disks",
+        "fence": "proof: the host is fenced from the disks" if fenced else "waiting for the pool to fence the host",
         "boot": f"{incident.back} of {len(moving)} running",
     }
     word = f"confirmed dead by {incident.confirmed}" if incident.confirmed else "its lease expired"
