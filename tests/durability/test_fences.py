@@ -16,6 +16,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
     Attach,
     CloseIncoming,
+    Condition,
     Detach,
     MirrorState,
     OpenIncoming,
@@ -155,7 +156,7 @@ def test_a_secondary_whose_last_sync_fails_does_not_take_over(run):
         with failing("fdatasync", secondary):
             await secondary.do(Adopt(FIRST, 2))
         state = secondary.disk.replica_state()
-        assert (state.failed, state.was_secondary, state.epoch) == (True, True, 1)
+        assert (state.condition, state.was_secondary, state.epoch) == (Condition.FAILED, True, 1)
 
     run(test)
 

@@ -16,6 +16,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
     Attach,
     CloseIncoming,
+    Condition,
     Detach,
     MirrorState,
     OpenIncoming,
@@ -140,7 +141,7 @@ async def test_a_restart_reopens_no_export_after_a_fence_or_for_distrusted_files
         await server.disk.reopen()
         state = server.disk.replica_state()
         assert not server.pool.exports
-        assert state.suspect == state.failed == (event == "older files")
+        assert state.condition is (Condition.SUSPECT if event == "older files" else Condition.SOUND)
 
 
 @pytest.mark.parametrize("doubt", ["copied", "suspect"])

@@ -12,6 +12,8 @@ from plasmacloud.vmc.model.records import VMS, Copies, Owner, Phase, VmSpec, Vol
 from plasmacloud.vmc.model.site_roles import JOURNAL, Role, SiteLink
 from plasmacloud.vmc.sites import standbys
 from plasmacloud.vmc.sites.records import SiteError
+from plasmacloud.vmc.storage.builtin.decisions.state import Condition, MirrorState, MirrorView, ReplicaState
+from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.server import site_sessions
 from plasmacloud.vmc.storage.shared.images import rounds
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ReceiveRounds, SendRounds
@@ -78,16 +80,22 @@ def test_a_connection_is_refused_during_a_rollback():
     assert not is_admitted(RECEIVE, copies=replace(COPIES, restoring="1:snapshot"))
 
 
-def opens_standby(*, term=2, own_term=2, was_secondary=False, ready="b", guest=0, host="", usable=True, settles=True):
-    disk = mock.Mock(may_settle=settles)
+def opens_standby(
+    *, term=2, own_term=2, was_secondary=False, ready="b", guest=0, host="", condition=Condition.SOUND, settles=True
+):
+    disk = mock.Mock(may_settle=settles, is_primary_in=lambda term: Disk.is_primary_in(disk, term))
     disk.pool.term_of, disk.replica.use_again = mock.AsyncMock(return_value=term), mock.AsyncMock()
     disk.state.return_value.open = guest
-    disk.replica_state.return_value = SimpleNamespace(
-        term=own_term, was_secondary=was_secondary, shared=True, mirrors_in=lambda _: {ready}
+    disk.replica_state.return_value = disk.replica.state.return_value = ReplicaState(
+        term=own_term,
+        was_secondary=was_secondary,
+        shared=True,
+        mirrors={ready: MirrorView(2, MirrorState.READY)},
+        condition=condition,
     )
     copies = SimpleNamespace(term=2, size_bytes=4096, volumes=COPIES.volumes, synced=("b",))
     records = site_sessions._Records(SPEC, LINK, replace(OWNER, host=host), copies)
-    with mock.patch.multiple(site_sessions, Standby=mock.DEFAULT, is_usable=lambda *_: usable):
+    with mock.patch.multiple(site_sessions, Standby=mock.DEFAULT):
         try:
             asyncio.run(site_sessions._open(disk, "key", records))
         except ImageRefused:
@@ -105,7 +113,7 @@ def opens_standby(*, term=2, own_term=2, was_secondary=False, ready="b", guest=0
         {"ready": "c"},
         {"guest": 1},
         {"host": "h1"},
-        {"usable": False},
+        *({"condition": it} for it in (Condition.UNVERIFIED, Condition.SUSPECT, Condition.PARTIAL)),
         {"settles": False},
     ],
     ids=str,

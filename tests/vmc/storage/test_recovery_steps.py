@@ -372,7 +372,9 @@ def test_the_largest_metadata_fits_in_one_sector(tmp_path):
     flags = dict.fromkeys(("unopened", "copied", "shared", "failed", "partial", "tracked", "suspect"), False)
     numbers = dict.fromkeys(("generation", "epoch", "serial"), 10**9)
     marks = (("b" * 8, 10**9),) * 2
-    metadata = DiskMetadata(vm="v" * 119, uuid="u" * 36, unflushed=("b" * 36, 10**9), marks=marks, **flags, **numbers)
+    metadata = DiskMetadata(
+        vm="v" * 119, uuid="u" * 36, unflushed=("b" * 36, 10**9), marks=marks, crcs="kept", **flags, **numbers
+    )
     directory = PoolDirectory(tmp_path)
     directory.write_metadata("disk", metadata)
     assert directory.read_metadata() == {"disk": metadata}

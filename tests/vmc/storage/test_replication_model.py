@@ -15,7 +15,8 @@ from plasmacloud.sim.vms.pool_mutants import (
 from plasmacloud.sim.vms.replication import ROLLBACK, VOLUME, Decide, World, first_world
 from plasmacloud.sim.vms.restored_store import RestoredStore
 from plasmacloud.sim.vms.verdicts import Verdict
-from plasmacloud.sim.vms.walks import walk_with_restore, walk_with_verdicts
+from plasmacloud.sim.vms.walks import walk_with_lost_checksums, walk_with_restore, walk_with_verdicts
+from plasmacloud.vmc.storage.builtin.decisions.state import Condition
 from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
 
 NEED_TWO_FAULTS = {
@@ -144,6 +145,29 @@ def test_the_walks_vary_every_input_of_the_decisions():
         if not (constant := {name for name, seen in values.items() if len(seen) < 2} - {"pool", "tls"}):
             break
     assert not constant
+
+
+def test_the_walks_reach_every_condition_of_a_replica():
+    seen = set()
+
+    def recording(vm, disk, replica, server):
+        seen.add(replica.condition)
+        return next_step(vm, disk, replica, server)
+
+    for seed in range(100):
+        walk = walk_with_lost_checksums(seed, recording)
+        assert not walk.problem, f"seed {seed}: {walk.problem}: {' > '.join(walk.steps)}"
+    assert seen == set(Condition)
+
+
+@pytest.mark.parametrize(
+    ("faults", "losses"), [(0, 2), pytest.param(1, 2, marks=pytest.mark.release("scenarios"))], ids=str
+)
+def test_only_the_last_copy_derives_lost_checksums(faults, losses):
+    first = first_world(faults=faults, moves=0)._replace(written=1, saves_at_once=True, checksum_losses=losses)
+    worlds, problem, steps = search(first)
+    assert not problem, f"{problem}: {' > '.join(steps)}"
+    assert worlds > 100
 
 
 def test_no_combination_of_verdicts_loses_a_write():

@@ -8,7 +8,10 @@ from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec, 
 from plasmacloud.vmc.model.site_roles import JOURNAL, Role, SiteLink
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
+    CloseIncoming,
     Commit,
+    Condition,
+    DeriveChecksums,
     MirrorState,
     MirrorView,
     PoolView,
@@ -168,7 +171,7 @@ def test_a_primary_in_trouble_hands_over_only_to_a_healthy_secondary_unless_it_h
     assert step(*as_primary(), **peer, failing=frozenset({ME})).copies.server == OTHER
     assert not isinstance(step(*as_primary(ailing=True), **peer, failing=frozenset({OTHER})), Commit)
     assert step(*as_primary(ailing=True, mirror=MirrorState.BROKEN), **peer).copies.complete == (ME,)
-    assert step(*as_primary(failed=True, mirror=MirrorState.BROKEN)).copies.complete == (OTHER,)
+    assert step(*as_primary(condition=Condition.FAILED, mirror=MirrorState.BROKEN)).copies.complete == (OTHER,)
 
 
 def test_a_secondary_on_a_failing_disk_leaves_only_a_healthy_primary():
@@ -289,9 +292,7 @@ def test_a_volume_is_deleted_only_on_request_of_its_own_vm():
 @pytest.mark.parametrize(
     "fault",
     [
-        {"partial": True},
-        {"suspect": True},
-        {"failed": True},
+        *({"condition": each} for each in Condition if each >= Condition.FAILED),
         {"epoch": 4},
         {"was_secondary": False},
         {"sizes": {"": 1, "data": 512}},
@@ -307,13 +308,35 @@ def test_a_secondary_that_may_lack_data_leaves_instead_of_taking_over(fault):
     assert step(copies, replace(copy, **fault)).copies.complete == (OTHER,)
 
 
+def test_a_primary_without_checksums_yields_to_a_secondary_that_responds_and_else_derives_them():
+    copies, lost = as_primary(condition=Condition.UNVERIFIED)
+    assert serving(copies, lost).copies.complete == (OTHER,)
+    assert serving(*as_primary(condition=Condition.UNVERIFIED, mirror=MirrorState.BROKEN)).copies.complete == (OTHER,)
+    assert serving(copies, lost, linked=frozenset(), unprobed={OTHER}) is None
+    assert serving(copies, replace(lost, ahead=True)).copies.complete == (ME,)
+    alone = serving(copies, lost, linked=frozenset()).copies
+    assert alone.complete == (ME,)
+    for condition in (Condition.UNVERIFIED, Condition.FAILED_UNVERIFIED):
+        last = replace(lost, mirrors={}, condition=condition)
+        assert serving(alone, last, order=(ME, "s3")) == DeriveChecksums()
+        assert serving(alone, replace(last, pausing=True), order=(ME, "s3")).copies.joining == "s3"
+
+
+def test_a_secondary_without_checksums_refuses_its_mirror_and_takes_over_if_it_is_the_last_copy():
+    lost = ReplicaState(epoch=5, was_secondary=True, condition=Condition.UNVERIFIED)
+    assert step(COPIES, replace(lost, incoming=frozenset({5})), alive={OTHER: "a:1"}) == CloseIncoming(frozenset({5}))
+    assert nothing(replace(COPIES, term=6, epoch=6, joined={ME: 5}), lost, alive={OTHER: "a:1"})
+    assert nothing(COPIES, lost, settled=False)
+    assert step(COPIES, lost).copies.complete == (ME,)
+
+
 def test_an_operator_cannot_promote_a_half_copied_replica():
     promoted, copy = (
         replace(COPIES, server=ME, replica="", in_sync=False, forced=True),
         ReplicaState(was_secondary=True),
     )
     assert step(promoted, copy).lost_generation == 3
-    assert step(promoted, replace(copy, partial=True)).export.data_missing
+    assert step(promoted, replace(copy, condition=Condition.PARTIAL)).export.data_missing
 
 
 @pytest.mark.parametrize("change", [{"before": ME}, {"newcomer": "s4"}], ids=str)

@@ -7,6 +7,7 @@ import itertools
 import os
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 from unittest.mock import AsyncMock, MagicMock, Mock, patch
 
 import pytest
@@ -72,6 +73,30 @@ def test_a_scrub_reports_verified_copies_that_differ_and_overwrites_neither(tmp_
         file.scrub(range(2))
     assert [list(each.unrepaired) for each in with_peer.damage.values()] == [[0]]
     assert path.read_bytes() == DATA
+
+
+def test_a_peer_that_has_timed_out_rests_during_comparisons_but_is_asked_for_a_repair(tmp_path, with_peer, monkeypatch):
+    path, ask, now = snapshot(tmp_path / "a"), stored_file.ask_option, [0.0]
+    snapshot(tmp_path / "b")
+
+    def hang_once(*arguments):
+        if not now[0]:
+            now[0] = 30.0
+            raise TimeoutError
+        return ask(*arguments)
+
+    monkeypatch.setattr(stored_file, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr(stored_file, "ask_option", asked := mock.Mock(side_effect=hang_once))
+    with with_peer.open(path) as file:
+        for now[0], count in ((0.0, 1), (60.0, 1)):
+            file.scrub(range(2))
+            assert asked.call_count == count
+        flip(path, 0)
+        file.scrub(range(2))
+        assert path.read_bytes() == DATA
+        now[0], before = 400.0, asked.call_count
+        file.scrub(range(2))
+        assert asked.call_count == before + 1
 
 
 def without_checksums(directory, *, is_damaged=True, converts=False):

@@ -35,7 +35,8 @@ from plasmacloud.vmc.storage.builtin.engine import moment, volume_checksums, vol
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.link import Answer, Link, dial
 from plasmacloud.vmc.storage.builtin.engine.volume import Fault
-from plasmacloud.vmc.storage.builtin.files import damage_log, sharing_copy
+from plasmacloud.vmc.storage.builtin.engine.volume_repair import share_findings
+from plasmacloud.vmc.storage.builtin.files import crc_file, damage_log, sharing_copy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.integrity import stored_file
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
@@ -277,7 +278,7 @@ def test_an_error_of_the_checksum_file_is_one_of_the_replica_and_approves_no_dam
     flip(replicas.paths[0], CHUNK_BYTES)
     with mock.patch.object(os, "pwrite", lambda file, *rest: (fail if file == descriptor else pwrite)(file, *rest)):
         assert write(replicas.group, 0, DATA[:BLOCK]) == code
-    assert replicas.faults == [Fault.READ] * (code == errno.EIO) + [Fault.WRITE]
+    assert replicas.faults == [Fault.CHECKSUMS] * (code == errno.EIO) + [Fault.WRITE]
     replicas.link(1)
     assert replicas.primary.read(0, SIZE) == DATA
 
@@ -285,11 +286,38 @@ def test_an_error_of_the_checksum_file_is_one_of_the_replica_and_approves_no_dam
 def test_a_replica_whose_checksums_are_unreadable_fails_and_is_resynced(replicas, monkeypatch):
     volume, sectors, punch = replicas.volumes[1], BadSectors(monkeypatch), chunks.punch_hole
     monkeypatch.setattr(chunks, "punch_hole", lambda *extent: (sectors.blocks.clear(), punch(*extent)))
+    monkeypatch.setattr(crc_file, "read_uncached", chunks.read_at)
     sectors.add(volume.checksums.path, volume.checksums.path.stat().st_size - 1)
-    assert (volume.read_intact(0, 1), replicas.faults) == (None, [Fault.READ])
+    assert (volume.read_intact(0, 1), replicas.faults) == (None, [Fault.CHECKSUMS])
+    volume.discard_unreadable_checksums()
     volume.reset()
     replicas.resync(1)
     assert volume.read_intact(0, SIZE) == DATA
+
+
+@pytest.mark.parametrize("crcs", ["", "kept"], ids=["earlier release", "lost"])
+def test_missing_checksums_are_recorded_before_any_is_derived_and_leave_a_note_on_later_replicas(replicas, crcs):
+    files, volume = replicas.files[0], replicas.primary
+    files.write_metadata(crcs=crcs, shared=True)
+    replicas.group.close()
+    volume.checksums.path.unlink()
+    assert files.open_volumes() == (not crcs)
+    assert files.directory.read_metadata()[files.name].crcs == ("lost" if crcs else "kept")
+    if crcs:
+        files.derive_checksums()
+    share_findings(volume, replicas.link(1))
+    replicas.restart()
+    assert [bool(each.read(0, 1) and each.damage.unverified_blocks) for each in replicas.volumes] == [bool(crcs)] * 2
+    assert replicas.files[0].metadata.crcs == "kept"
+
+
+def test_an_outage_of_the_whole_drive_discards_no_checksum(replicas, monkeypatch):
+    with mock.patch.object(os, "pread", side_effect=OSError(errno.EIO, "injected")) as failing:
+        monkeypatch.setattr(crc_file, "read_uncached", failing)
+        with pytest.raises(OSError, match="cannot read the volume either"):
+            replicas.primary.discard_unreadable_checksums()
+    flip(replicas.paths[0], 0)
+    assert replicas.primary.read_intact(0, BLOCK) is None
 
 
 def test_a_hole_in_the_checksums_and_an_empty_replica_do_not_erase_intact_data(replicas):

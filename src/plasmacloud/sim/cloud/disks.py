@@ -201,9 +201,9 @@ class DiskCloud(ServerCloud):
         "flip-crc": (0.5, lambda cloud, rng: cloud._inflict(FLIPPED_CRC, rng)),
         "flip-change-log": (0.1, lambda cloud, rng: cloud._damage_side_file(".changes", rng)),
         "break-change-log": (0.5, lambda cloud, rng: cloud._damage_side_file(".changes", rng, is_unreadable=True)),
-        "break-checksums": (0.1, lambda cloud, rng: cloud._damage_side_file(".crc", rng, is_unreadable=True)),
+        "break-checksums": (0.5, lambda cloud, rng: cloud._damage_side_file(".crc", rng, is_unreadable=True)),
         "lose-change-logs": (1, lambda cloud, rng: cloud._lose_side_files(".changes", rng)),
-        "lose-checksums": (0.1, lambda cloud, rng: cloud._lose_side_files(".crc", rng)),
+        "lose-checksums": (0.5, lambda cloud, rng: cloud._lose_side_files(".crc", rng)),
         "resolve-bad-blocks": (0.3, _resolve_bad_blocks),
         "scrub": (0.5, _scrub),
     }

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     Attach,
     Commit,
+    Condition,
     Detach,
     MirrorState,
     MirrorView,
@@ -78,7 +79,8 @@ def relies_on_a_copy_after_a_power_cut(vm: Vm, disk: DiskState, replica: Replica
 
 
 def trusts_a_failed_disk(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
-    return next_step(vm, disk, replace(replica, failed=replica.failed and not replica.was_secondary), server)
+    is_hidden = replica.was_secondary and replica.condition is Condition.FAILED
+    return next_step(vm, disk, replace(replica, condition=Condition.SOUND) if is_hidden else replica, server)
 
 
 def stays_on_a_hung_disk(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:

@@ -22,6 +22,8 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     Attach,
     CloseIncoming,
     Commit,
+    Condition,
+    DeriveChecksums,
     Detach,
     MirrorState,
     MirrorView,
@@ -125,7 +127,8 @@ class Server(_State, frozen=True):
     incoming: frozenset[int] = NOTHING
     mirrors: tuple[Mirror, ...] = ()
     record: bytes = b""  # stored on disk: the record that has this replica's history
-    suspect: bool = False  # stored on disk
+    suspect: bool = False  # this field and the next are stored on disk
+    unverified: bool = False
     incarnation: int = 0
     task: int = 0
     done: frozenset[int] = NOTHING  # the tasks that this process has finished as the primary
@@ -146,6 +149,7 @@ class World(_State, frozen=True):
     drains: int = 0  # how often the primary may still be drained
     forwards_flushes: bool = True  # a primary of release 0.2.0 does not
     claims_durable: bool = True  # nor does it set `durable` in the record
+    checksum_losses: int = 0  # how often a replica may still lose its checksums
     verdicts: int = 0  # how many steps may still follow from `verdicts`
     requests: frozenset[int] = NOTHING  # the tasks that the user may ask for
     saves_at_once: bool = False  # nothing interrupts a server that is about to save its history; this shrinks a search
@@ -278,7 +282,8 @@ def _mirror_acts(world: World, number: int, mirror: Mirror) -> Iterator[tuple[st
         )
         yield f"{name} is complete", _with_mirror(copied, number, mirror._replace(state=MirrorState.READY, strict=True))
     will_connect = mirror.state is MirrorState.CONNECTING and _reaches(world, number, mirror.peer)
-    looks_fine = (connected and not peer.failed) or (will_connect and peer.epoch < mirror.epoch)
+    will_open = peer.epoch < mirror.epoch and not (mirror.strict and peer.unverified)
+    looks_fine = (connected and not peer.failed) or (will_connect and will_open)
     if mirror.state is not MirrorState.BROKEN and (world.faults or not looks_fine):
         less = world._replace(faults=world.faults - looks_fine)  # A slow peer is mistaken for a dead one.
         yield f"{name} breaks", _with_mirror(less, number, mirror._replace(state=MirrorState.BROKEN))
@@ -327,16 +332,19 @@ def _decided(
         epoch=server.epoch,
         was_secondary=server.copied,
         intact=server.intact,
-        failed=server.failed,
+        condition=Condition.of(
+            unverified=server.unverified,
+            failed=server.failed,
+            suspect=server.suspect,
+            partial=server.exists and not server.usable,
+        ),
         ailing=server.ailing,
         shared=server.shared,
         term=server.term,
         mirrors={NAMES[each.peer]: MirrorView(each.epoch, each.state) for each in server.mirrors},
         fresh=dict(server.fresh),
         record=record,
-        suspect=server.suspect,
         history=record.history if record else (),
-        partial=server.exists and not server.usable,
     )
     members = (*copies.complete, copies.joining, *NAMES)
     order = sorted((name, *alive), key=lambda each: (each == seen.drained, members.index(each)))
@@ -396,6 +404,9 @@ def apply_step(world: World, number: int, step: Step) -> Iterator[tuple[str, Wor
             )
         case Share(shared):
             yield name, with_server(world, number, shared=shared)
+        case DeriveChecksums():
+            refused = f"{name}, although another replica is in sync" * bool(world.store.copies.synced)
+            yield name, with_server(world, number, unverified=False)._replace(refused=refused)
         case CloseIncoming(epochs):
             yield name, with_server(world, number, incoming=server.incoming - epochs, staged=False)
         case SaveHistory(record):
@@ -412,9 +423,13 @@ def apply_step(world: World, number: int, step: Step) -> Iterator[tuple[str, Wor
                 world, number, epoch=epoch, copied=True, failed=False, ailing=False, exists=True, shared=True
             )
             staged = in_sync or (keep_usable and server.usable)
-            suspect = server.suspect or server.failed
-            noted = with_server(noted, number, intact=server.intact or not in_sync, staged=staged, suspect=suspect)
+            suspect = server.suspect or server.failed or server.unverified
+            noted = with_server(
+                noted, number, intact=server.intact or not in_sync, staged=staged, suspect=suspect, unverified=False
+            )
             yield f"{name} {epoch}", with_server(noted, number, incoming=server.incoming | {epoch}, term=None, fresh=())
+        case Attach(in_sync=True) if server.unverified:
+            yield name, world._replace(refused=f"{name}, which overwrites a replica that has its checksums")
         case Attach(epoch, replica, _, in_sync):
             fresh = tuple(each for each in server.fresh if each[0] != replica)
             begun = with_server(world, number, fresh=fresh, ailing=server.ailing and bool(server.mirrors))
@@ -450,6 +465,9 @@ def _commit(world: World, number: int, copies: Copies, takes_over: bool) -> Iter
 def _fate(world: World, number: int) -> Iterator[tuple[str, World]]:
     """Yield the faults and recoveries of one server."""
     server, name, copies = world.servers[number], NAMES[number], world.store.copies
+    if world.checksum_losses and server.exists and not server.unverified:
+        fewer = world._replace(checksum_losses=world.checksum_losses - 1)
+        yield f"{name} loses its checksums", with_server(fewer, number, unverified=True)
     if server.up and server.lease and not world.faults:
         return
     less = world._replace(faults=world.faults - 1)
@@ -601,4 +619,6 @@ def missing_at_rest(world: World, decide: Decide = next_step) -> str:
         return "the disk has not left a server that is drained"
     if world.servers[at].ailing or world.servers[at].failed:
         return "the disk stays on a primary that is in trouble"
+    if any(world.servers[NAMES.index(name)].unverified for name in copies.complete):
+        return "an in-sync replica has no checksums"
     return "" if len(copies.complete) == world.wanted else "the disk does not have its number of in-sync replicas"

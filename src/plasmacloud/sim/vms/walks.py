@@ -55,11 +55,16 @@ def walks(seed: int, mutant: str = "") -> Iterable[Walk]:
         for forwards_flushes in (False, True):  # the primaries of release 0.2.0, and today's
             yield _of_replication(random.Random(seed), _OF_POOLS.get(mutant, next_step), forwards_flushes)
     if not mutant:
+        yield walk_with_lost_checksums(seed)
         yield walk_with_restore(seed)
         yield walk_with_verdicts(seed)
         if seed % _LAYOUT_EVERY == 0:
             layout = LayoutWalk(random.Random(seed))
             yield Walk(layout.steps, layout.run())
+
+
+def _budget(world: W) -> object:
+    return world.faults, getattr(world, "checksum_losses", 0)
 
 
 class _Scheduler:
@@ -77,7 +82,7 @@ class _Scheduler:
             return world
         weights = [
             self._speeds.setdefault(name, self._rng.choice((1.0, 1.0, 0.03)))
-            * (1.0 if after.faults == world.faults else 0.02)
+            * (1.0 if _budget(after) == _budget(world) else 0.02)
             for name, after in options
         ]
         name, after = self._rng.choices(options, weights)[0]
@@ -105,12 +110,12 @@ def _of_ownership(rng: random.Random, mutant: Callable[[], Reconciler] | None) -
     return Walk([*scheduler.steps, end], ownership.Calm(deciding, dead).ends_in(world))
 
 
-def _of_replication(rng: random.Random, decide: replication.Decide, forwards_flushes: bool) -> Walk:
+def _of_replication(rng: random.Random, decide: replication.Decide, forwards_flushes: bool, losses: int = 0) -> Walk:
     faults, drains = rng.randint(2, 8), rng.choice((0, 2))
     servers, replicas = rng.choice(((2, 2), (3, 2), (3, 3))) if forwards_flushes else (2, 2)
     world = replication.first_world(
         faults=faults, moves=1, drains=drains, forwards_flushes=forwards_flushes, servers=servers, replicas=replicas
-    )
+    )._replace(checksum_losses=losses)
     scheduler, writes_from = _Scheduler(rng), rng.randrange(60)  # Early writes would reach every replica.
     for step in range(_CALM_STEPS):
         before, options = world, list(replication.successors(world, decide))
@@ -121,6 +126,10 @@ def _of_replication(rng: random.Random, decide: replication.Decide, forwards_flu
         if problem := replication.wrong(before, scheduler.steps[-1], world):
             return Walk(scheduler.steps, problem)
     return Walk(scheduler.steps, "the replicas never converge")
+
+
+def walk_with_lost_checksums(seed: int, decide: replication.Decide = next_step) -> Walk:
+    return _of_replication(random.Random(seed), decide, True, losses=1 + seed % 4)
 
 
 def walk_with_restore(seed: int, decide: replication.Decide = next_step) -> Walk:

@@ -14,14 +14,7 @@ class KnownFailure(NamedTuple):
     cause: str  # a state of `Cloud.note`, or empty if the rule alone identifies the defect
 
 
-KNOWN_FAILURES: dict[str, KnownFailure] = {
-    # The replica derives new checksums from its damaged data, and prevails over an intact replica.
-    "lost-checksums-approve-damage": KnownFailure(
-        ("damage-detected", "damage-repaired", "backup-restores"), "lost.crc"
-    ),
-    # A bad sector in the checksums of the only in-sync replica fails its reads, its writes and every resync.
-    "unreadable-checksums-block-disk": KnownFailure(("disk-usable", "redundancy-returns"), "unreadable.crc"),
-}
+KNOWN_FAILURES: dict[str, KnownFailure] = {}
 
 
 def known_failure(rule: str, states: Collection[str]) -> str:

@@ -10,7 +10,7 @@ import msgspec
 
 from plasmacloud.vmc.model.records import Copies, Owner
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.storage.builtin.decisions.state import PoolView, ReplicaState
+from plasmacloud.vmc.storage.builtin.decisions.state import Condition, PoolView, ReplicaState
 from plasmacloud.vmc.storage.builtin.decisions.volume_steps import is_usable
 from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Vm
 
@@ -36,6 +36,7 @@ class Health(Enum):
 
     HEALTHY = "no fault is known"
     AILING = "its drive hangs or cannot write, but has lost nothing"
+    UNVERIFIED = "it has lost checksums, but no data"
     FAILED = "it is a whole disk, but may lack writes that its role requires"
     UNUSABLE = "its files are incomplete, or have gone back in time"
     ABSENT = "it has no root volume"
@@ -62,17 +63,17 @@ class Phase(Enum):
 TABLE: Final[dict[tuple[Role, Health], Phase]] = {
     (role, health): phase
     for role, phases in {
-        # The columns are HEALTHY, AILING, FAILED, UNUSABLE and ABSENT.
-        Role.PRIMARY: [Phase.SERVING, Phase.YIELDING, Phase.YIELDING, Phase.UNAVAILABLE, Phase.YIELDING],
-        Role.SUCCESSOR: [Phase.TAKING_OVER, Phase.TAKING_OVER, Phase.DECLINING, Phase.DECLINING, Phase.DECLINING],
-        Role.SECONDARY: [Phase.FOLLOWING, Phase.LEAVING, Phase.LEAVING, Phase.LEAVING, Phase.LEAVING],
-        Role.JOINING: [Phase.FOLLOWING] * 5,
-        Role.DROPPED: [Phase.IDLE] * 5,
-        Role.DEPOSED: [Phase.STEPPING_DOWN] * 5,
-        Role.PROMOTED: [Phase.ACCEPTING] * 5,
-        Role.DELETED: [Phase.DELETING] * 5,
-        Role.REPLACED: [Phase.WAITING] * 5,
-        Role.FORGOTTEN: [Phase.RECLAIMING] * 5,
+        # The columns are HEALTHY, AILING, UNVERIFIED, FAILED, UNUSABLE and ABSENT.
+        Role.PRIMARY: [Phase.SERVING, *[Phase.YIELDING] * 3, Phase.UNAVAILABLE, Phase.YIELDING],
+        Role.SUCCESSOR: [Phase.TAKING_OVER] * 3 + [Phase.DECLINING] * 3,
+        Role.SECONDARY: [Phase.FOLLOWING] + [Phase.LEAVING] * 5,
+        Role.JOINING: [Phase.FOLLOWING] * 6,
+        Role.DROPPED: [Phase.IDLE] * 6,
+        Role.DEPOSED: [Phase.STEPPING_DOWN] * 6,
+        Role.PROMOTED: [Phase.ACCEPTING] * 6,
+        Role.DELETED: [Phase.DELETING] * 6,
+        Role.REPLACED: [Phase.WAITING] * 6,
+        Role.FORGOTTEN: [Phase.RECLAIMING] * 6,
     }.items()
     for health, phase in zip(Health, phases, strict=True)
 }
@@ -105,8 +106,10 @@ def assess(vm: Vm, owner: Owner, copies: Copies, disk: DiskState, replica: Repli
     role = _primary_role(copies, replica) if is_primary else _other_role(copies, disk, replica, server.name)
     if not disk.exists:
         health = Health.UNUSABLE if ROOT in replica.sizes else Health.ABSENT
-    elif replica.failed or _is_behind(role, vm, copies, disk, replica, server.name):
+    elif replica.condition >= Condition.FAILED or _is_behind(role, vm, copies, disk, replica, server.name):
         health = Health.FAILED
+    elif replica.condition is Condition.UNVERIFIED:
+        health = Health.UNVERIFIED
     elif server.peer(server.name).failing or (is_primary and replica.ailing):  # A primary drops an ailing secondary.
         health = Health.AILING
     else:

@@ -13,6 +13,8 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     Attach,
     CloseIncoming,
     Commit,
+    Condition,
+    DeriveChecksums,
     Detach,
     MirrorState,
     PoolView,
@@ -58,7 +60,21 @@ def serve(now: Situation) -> Step | None:
 
 
 def yield_or_serve(now: Situation) -> Step | None:
-    return _hand_over(now) or serve(now)
+    """Hand a faulty primary's role to a secondary, or else serve the disk.
+
+    A replica without checksums must never resync an in-sync secondary, which would overwrite intact data with damage.
+    So it drops the secondaries that cannot take over, and derives its checksums before another replica joins.
+    """
+    copies, replica = now.copies, now.replica
+    handover = _hand_over(now)
+    if handover or replica.condition not in (Condition.UNVERIFIED, Condition.FAILED_UNVERIFIED):
+        return handover or serve(now)
+    if copies.synced:
+        is_undecided = _awaits_secondaries(now) or any(now.server.peer(it).answers is None for it in copies.synced)
+        return None if is_undecided else Commit(membership.without(copies, copies.synced))
+    step = serve(now)
+    is_due = step is None or (isinstance(step, Commit) and step.copies.joining not in ("", copies.joining))
+    return DeriveChecksums() if is_due and not replica.pausing else step
 
 
 def yield_or_report(now: Situation) -> Step | None:
@@ -69,7 +85,7 @@ def yield_or_report(now: Situation) -> Step | None:
     if handover := _hand_over(now):
         return handover
     if now.disk.open:
-        return StepDown(now.disk.open) if now.replica.suspect else serve(now)
+        return StepDown(now.disk.open) if now.replica.condition >= Condition.SUSPECT else serve(now)
     return _report_partial_loss(now)
 
 
@@ -97,7 +113,7 @@ def decline(now: Situation) -> Step | None:
     if now.copies.before:
         back = membership.in_new_term(now.copies, now.copies.before, now.copies.synced)
         return Commit(replace(back, before=""), takes_over=True)
-    if ROOT in now.replica.sizes and not now.replica.partial:
+    if ROOT in now.replica.sizes and now.replica.condition < Condition.PARTIAL:
         return _report_partial_loss(now)
     return _report_total_loss(now, f"the replica on {now.server.name} has lost data;")
 
@@ -105,11 +121,11 @@ def decline(now: Situation) -> Step | None:
 def accept_promotion(now: Situation) -> Step | None:
     """Carry out an operator's promotion. The guest restarts, because it has seen newer data."""
     copies, replica = now.copies, now.replica
-    if replica.partial or not now.disk.exists:
+    if replica.condition >= Condition.PARTIAL or not now.disk.exists:
         return _report_total_loss(now, f"the replica on {now.server.name} is incomplete;")
     if now.disk.open or replica.mirrors:
         return StepDown(now.disk.open)
-    if replica.was_secondary or replica.suspect or replica.epoch != copies.epoch:
+    if replica.was_secondary or replica.condition is Condition.SUSPECT or replica.epoch != copies.epoch:
         return None if replica.pausing else Adopt(replica.incoming, copies.epoch, 0, now.owner.generation, forced=True)
     is_newer = now.server.name in copies.diverged
     accepted = with_volumes_of(replica, copies, now.vm.spec) if is_newer else with_volumes_left_on(replica, copies)
@@ -214,9 +230,9 @@ def _report_progress(now: Situation) -> Step | None:
 
 
 def _report_partial_loss(now: Situation) -> Step | None:
-    if now.replica.suspect:
+    if now.replica.condition is Condition.SUSPECT:
         problem = f"the replica on {now.server.name} is an older copy, or its metadata is unreadable;"
-    elif now.replica.failed:
+    elif now.replica.condition >= Condition.FAILED:
         problem = f"the replica on {now.server.name} has lost data;"
     else:
         problem = f"a volume's file is missing or truncated on {now.server.name}; put it back,"
@@ -242,13 +258,15 @@ def _promote(now: Situation) -> str:
 def _hand_over(now: Situation) -> Commit | None:
     """Return the commit that hands a faulty replica's primary role to an in-sync secondary, if any.
 
-    An ailing replica yields only to a healthy secondary. A replica in a worse state yields to any.
+    A replica that has lost no data yields only to a healthy secondary. A replica in a worse state yields to any.
     """
-    if now.health is Health.HEALTHY:
+    copies, server = now.copies, now.server
+    if now.health is Health.HEALTHY or (now.health is Health.UNVERIFIED and now.replica.ahead):
         return None
-    copies, server, broken = now.copies, now.server, now.replica.mirrors_in(MirrorState.BROKEN)
-    healthy = [name for name in copies.synced if server.peer(name).is_healthy and name not in broken]
-    for name in _best_first(healthy if healthy or now.health is Health.AILING else list(copies.synced), server):
+    healthy = [name for name in copies.synced if server.peer(name).is_healthy]
+    linked = [name for name in healthy if name not in now.replica.mirrors_in(MirrorState.BROKEN)]
+    others = {Health.AILING: [], Health.UNVERIFIED: healthy}.get(now.health, list(copies.synced))
+    for name in _best_first(linked or others, server):
         handed = membership.handed_to(copies, name)
         return Commit(replace(handed, before=copies.before) if now.role is Role.SUCCESSOR else handed, takes_over=True)
     return None

@@ -1,7 +1,7 @@
 """The inputs and the results of `plasmacloud.vmc.storage.builtin.decisions.steps`."""
 
 from collections.abc import Iterable, Mapping
-from enum import Enum
+from enum import Enum, IntEnum
 from typing import Final, Self
 
 import msgspec
@@ -25,6 +25,26 @@ class MirrorState(Enum):
 class MirrorView(msgspec.Struct, frozen=True):
     epoch: int
     state: MirrorState
+
+
+class Condition(IntEnum):
+    """What is wrong with the data of a replica, from nothing to the worst. A resync restores `SOUND`."""
+
+    SOUND = 0
+    UNVERIFIED = 1  # It has all writes, but checksums are missing or unreadable, so damage would go unnoticed.
+    FAILED = 2  # A read or a sync has failed, so data may be missing.
+    FAILED_UNVERIFIED = 3
+    SUSPECT = 4  # Acknowledged writes may be missing, whatever the history says. See `DiskMetadata.suspect`.
+    PARTIAL = 5  # An unfinished resync has written to an otherwise sound replica, which is not a usable disk.
+    PARTIAL_SUSPECT = 6
+
+    @classmethod
+    def of(cls, *, unverified: bool, failed: bool, suspect: bool, partial: bool) -> "Condition":
+        if partial:
+            return cls.PARTIAL_SUSPECT if unverified or failed or suspect else cls.PARTIAL
+        if suspect:
+            return cls.SUSPECT
+        return ((cls.SOUND, cls.UNVERIFIED), (cls.FAILED, cls.FAILED_UNVERIFIED))[failed][unverified]
 
 
 class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,10 +71,7 @@ class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the replica was opened as a secondary in ``epoch``, so that it may hold unsynced writes."""
     intact: bool = True
     """Whether the machine has stayed up since ``epoch`` began. A reboot would have lost unflushed writes."""
-    failed: bool = False
-    """A read or a sync has failed since the last resync, so data may be missing here."""
-    partial: bool = False
-    """An unfinished resync has written to the volumes, so they are not a usable disk."""
+    condition: Condition = Condition.SOUND
     ailing: bool = False
     """The local disk hangs or cannot write, but has lost nothing."""
     shared: bool = False
@@ -72,8 +89,6 @@ class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
     """The history of the local data. It is empty until the replica has been in sync under 0.4.0 or later."""
     record: Copies | None = None
     """The record from which ``history`` was saved, which describes the local volumes."""
-    suspect: bool = False
-    """Acknowledged writes may be missing, whatever the history says. See `DiskMetadata.suspect`."""
     ahead: bool = False
     """Whether only this replica has an isolated guest's acknowledged writes. `Share` and a resync clear it."""
 
@@ -213,6 +228,10 @@ class Share(msgspec.Struct, frozen=True):
     shared: bool
 
 
+class DeriveChecksums(msgspec.Struct, frozen=True):
+    """Let the last copy compute its missing checksums from its data, and count those blocks as unverified."""
+
+
 class Attach(msgspec.Struct, frozen=True):
     """Make a mirror to this secondary. If it is ``in_sync`` already, requests wait for it from the start."""
 
@@ -236,6 +255,6 @@ class StepDown(msgspec.Struct, frozen=True):
     """Whether this server stays the primary, and begins a new term as after a restart."""
 
 
-ReplicaStep = OpenIncoming | CloseIncoming | Adopt | SaveHistory | Share | Attach | Detach
+ReplicaStep = OpenIncoming | CloseIncoming | Adopt | SaveHistory | Share | DeriveChecksums | Attach | Detach
 VolumeStep = MakeVolume | Grow | RemoveVolume | Restore
 Step = steps.Step | Commit | AmendSpec | StepDown | ReplicaStep | VolumeStep | Violation

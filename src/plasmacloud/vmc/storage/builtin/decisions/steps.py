@@ -18,6 +18,8 @@ disagree, one fails. The order of the steps ensures that no acknowledged write i
   secondary that did not.
 - **Disk faults:** a server whose disk fails, hangs or is full gives up its replica, whichever role it has, but only to
   another one that is in sync. The replica comes back through a resync.
+- **Lost checksums** are such a fault, but cost no data. So that replica takes over if its primary is lost, and derives
+  new checksums from its data once no other in-sync replica responds.
 - **Interruptions:** a primary whose mirror broke in a network fault takes no step until the fault has ended or has been
   located. To reconnect, it disconnects its hosts and continues as after a restart, so the secondary stays in sync.
 - **Network faults:** a primary that is poorly connected, or that the VM's host cannot reach, hands over.
@@ -146,9 +148,13 @@ def _follow(now: Situation) -> Step | None:
 
 
 def _leave(now: Situation) -> Step | None:
-    """Leave the in-sync set. An ailing secondary has lost nothing, so it stays unless the primary is healthy."""
+    """Leave the in-sync set. A secondary that has lost no data stays unless the primary can do without it."""
     if now.health is Health.AILING and not now.server.peer(now.copies.server).is_healthy:
         return _follow(now)
+    if now.health is Health.UNVERIFIED:  # Without its mirror, the primary drops it, or else hands the disk to it.
+        if now.replica.incoming:
+            return CloseIncoming(now.replica.incoming)
+        return _follow(now) if _is_lost(now.copies, now.server) else None
     return Commit(membership.without(now.copies, [now.server.name]))
 
 

@@ -13,7 +13,7 @@ from plasmacloud.vmc.model.records import Copies, VmSpec, Volume
 from plasmacloud.vmc.model.site_roles import JOURNAL
 from plasmacloud.vmc.model.snapshots import is_rollback_pending, rollback_number
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.storage.builtin.decisions.state import Commit, MirrorState, ReplicaState, Step
+from plasmacloud.vmc.storage.builtin.decisions.state import Commit, Condition, MirrorState, ReplicaState, Step
 from plasmacloud.vmc.storage.shared.disks.steps import DiskState
 from plasmacloud.vmc.storage.shared.disks.volume_changes import (
     AmendSpec,
@@ -32,7 +32,7 @@ def recorded_sizes(copies: Copies) -> dict[str, int]:
 
 def is_usable(copies: Copies | None, disk: DiskState, replica: ReplicaState) -> bool:
     """Return whether the replica has all of the record's volumes, as the source of a resync must."""
-    if not disk.exists or replica.partial or replica.suspect:
+    if not disk.exists or replica.condition >= Condition.SUSPECT:
         return False
     if copies is None:
         return True

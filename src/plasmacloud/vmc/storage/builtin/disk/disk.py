@@ -22,12 +22,14 @@ from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
     Commit,
+    Condition,
     MirrorState,
     OpenIncoming,
     ReplicaState,
     Step,
     StepDown,
 )
+from plasmacloud.vmc.storage.builtin.decisions.volume_steps import is_usable
 from plasmacloud.vmc.storage.builtin.disk.disk_files import FileStatus
 from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
@@ -126,6 +128,16 @@ class Disk:
     def may_settle(self) -> bool:
         """Whether all in-sync secondaries are linked, so that reads may resolve blocks left doubtful by a crash."""
         return any(not export.closed for export in self._exports.values()) or not self.replica.awaits_comparison
+
+    def is_primary_in(self, term: int | None) -> bool:
+        """Return whether anyone but a guest may use this replica as the primary. Any thread may ask.
+
+        ``term`` is what `Pool.term_of` has just read. This is the one gate of snapshots, backups, sites and repairs.
+        """
+        replica = self.replica.state()
+        may_be_outranked = replica.shared and (replica.term != term or replica.condition is Condition.UNVERIFIED)
+        is_primary = term is not None and not (replica.was_secondary or may_be_outranked)
+        return is_primary and is_usable(replica.record, self.state(), replica) and self.may_settle
 
     def volumes(self) -> dict[str, Path]:
         """Return the files of the volumes by name."""
@@ -263,7 +275,7 @@ class Disk:
         """
         refusal = PlasmaError(f"the disk {self.name} is not served by this server now", hint="try again")
         term, state = await self.pool.term_of(self.name), self.replica_state()
-        if term is None or state.was_secondary or state.suspect or state.task or ROOT not in state.sizes:
+        if state.task or not self.is_primary_in(term):
             raise refusal
         try:
             await self._files.update_metadata()
@@ -279,9 +291,8 @@ class Disk:
             raise PlasmaError(f"cannot capture the disk {self.name}: {error}") from error
         with contextlib.ExitStack() as unless_confirmed:
             unless_confirmed.callback(moment.close)
-            if await self.pool.term_of(self.name) != term:  # A replaced primary has outdated data.
-                raise refusal
-            if not self.may_settle:
+            # A replaced primary has outdated data, and opening the volumes may have revealed a fault.
+            if await self.pool.term_of(self.name) != term or not self.is_primary_in(term):
                 raise refusal
             unless_confirmed.pop_all()
         return moment
@@ -327,8 +338,8 @@ class Disk:
         await self.replica.use_again()  # This guest starts from what the files hold now.
         # A shared directory is write-through, because another server may take it over.
         shared = self.pool.files.shared
-        await in_thread(self._prepare, None if shared else (boot_id(), generation))
-        if ROOT not in self._files.group.volumes:
+        is_prepared = await in_thread(self._prepare, None if shared else (boot_id(), generation))
+        if not is_prepared or ROOT not in self._files.group.volumes:
             return
         export = DiskExport(
             export_name(self._vm, self._uuid, generation), self._files.group, write_through=shared, guest=self._uuid
@@ -337,11 +348,10 @@ class Disk:
         self._opened_ns = time.time_ns()
         self._problem = ""
 
-    def _prepare(self, unflushed: tuple[str, int] | None) -> None:
+    def _prepare(self, unflushed: tuple[str, int] | None) -> bool:
         self._files.write_metadata(unflushed=unflushed, unopened=False)
         self._files.notice_missing()
-        for volume in self._files.group.volumes.values():
-            volume.file()
+        return self._files.open_volumes()
 
     async def _close(self, generations: frozenset[int]) -> None:
         """Close these exports, and wait until none of their writes is in flight, for as long as the disk hangs."""

@@ -22,6 +22,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.durable_file import write_durably
+from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.disk_history import spliced
 from plasmacloud.vmc.model.records import Copies, disk_name
 from plasmacloud.vmc.model.storage_records import ROOT
@@ -32,12 +33,16 @@ from plasmacloud.vmc.storage.builtin.engine.volume import Fault, Volume
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.builtin.files.links import Draft, data_path, remove_sidecars
 from plasmacloud.vmc.storage.builtin.replication.staged_resync import StagedResync
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, REGION_BYTES
+from plasmacloud.vmc.storage.shared.reserve import allocated_bytes
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _MARKS_IN_METADATA = 2
 _LOCK_S = 1.0
 _SERIAL = "serial"
 _LOST_BOOT = "lost"
+
+log = get_logger("pool")
 
 
 class FileStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,7 +79,8 @@ class DiskFiles:
         self._drives = directory.drives
         self._locating = threading.Lock()
         self._stamping = threading.Lock()
-        self.group = VolumeGroup(on_fault)
+        self._on_fault = on_fault
+        self.group = VolumeGroup(self._note_fault)
         self.staged = StagedResync(self.group, directory.path(self.name).with_suffix(".staged"))
         self.record = directory.read_beside(self.name, ".history", Copies) if metadata.marks else None
         """The last record with which this replica was in sync."""
@@ -111,6 +117,43 @@ class DiskFiles:
             if metadata != self.metadata:
                 self.group.activity.call(self.directory.write_metadata, self.name, metadata)
                 self.metadata = metadata
+
+    def _note_fault(self, fault: Fault, error: OSError) -> None:
+        """Pass a fault on. Lost checksums are recorded first, because nothing reveals their loss later."""
+        if fault is Fault.CHECKSUMS:
+            if error.errno == errno.ENODATA and not self.metadata.crcs:
+                return
+            try:
+                self.write_metadata(crcs="lost")
+            except OSError:
+                self._on_fault(Fault.READ, error)
+                raise
+        self._on_fault(fault, error)
+
+    def open_volumes(self) -> bool:
+        """Open the volumes, and return False if that reveals lost checksums while another replica may have them."""
+        before = self.metadata.crcs
+        for volume in self.group.volumes.values():
+            volume.file()
+        if not self.metadata.crcs:
+            with contextlib.suppress(OSError):  # A full drive must still serve its disks.
+                for volume in self.group.volumes.values():
+                    volume.sync_checksums()
+                with self._writing:
+                    self.write_metadata(crcs=self.metadata.crcs or "kept")
+        return not (self.metadata.shared and self.metadata.crcs == "lost" != before)
+
+    def derive_checksums(self) -> None:
+        """Accept the data for which the checksums were lost. Those blocks count as unverified from now on."""
+        for volume in self.group.volumes.values():
+            volume.discard_unreadable_checksums()
+            if size_bytes := min(
+                len(volume.checksums.unconverted) * REGION_BYTES, allocated_bytes(volume.file().fileno())
+            ):
+                volume.damage.unverified_blocks += size_bytes // BLOCK_BYTES
+                volume.sync_checksums()
+                log.error("the last copy of a volume has lost checksums; computing them", file=volume.path.name)
+        self.write_metadata(crcs="kept")
 
     def write_serial(self, serial: int) -> None:
         """Record a serial number on each drive of the replica, because each may go back in time by itself."""

@@ -21,6 +21,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
     Attach,
     CloseIncoming,
+    DeriveChecksums,
     Detach,
     MirrorState,
     MirrorView,
@@ -86,6 +87,7 @@ class Replica:
     def state(self) -> ReplicaState:
         """Return the state on which `steps.next_step` decides, without the fields that `VolumeTasks` adds."""
         metadata, now = self.files.metadata, time.monotonic()
+        mirrors, failures = self.mirrors.copy(), self._failures.copy()  # Any thread may ask.
         return ReplicaState(
             sizes=self.files.sizes,
             has_unavailable_volumes=bool(self.files.unavailable),
@@ -93,18 +95,16 @@ class Replica:
             epoch=metadata.epoch,
             was_secondary=metadata.copied,
             intact=metadata.boot_id in ("", boot_id()),
-            failed=self._failed,
-            partial=metadata.partial,
+            condition=replace(metadata, failed=self._failed).condition,
             ailing=self._cannot_write or self._hangs,
             shared=metadata.shared,
             term=self._term,
-            mirrors={name: MirrorView(mirror.to.epoch, mirror.state) for name, mirror in self.mirrors.items()},
+            mirrors={name: MirrorView(mirror.to.epoch, mirror.state) for name, mirror in mirrors.items()},
             fresh=self._fresh,
-            avoided=frozenset(name for name, (_, retry_at) in self._failures.items() if now < retry_at),
+            avoided=frozenset(name for name, (_, retry_at) in failures.items() if now < retry_at),
             pausing=now < self._retry_at,
             history=self.files.history,
             record=self.files.record,
-            suspect=metadata.suspect,
             ahead=metadata.ahead,
         )
 
@@ -230,11 +230,13 @@ class Replica:
     def _on_fault(self, fault: Fault, error: OSError) -> None:
         """Note a fault of the local disk. This runs in the thread that met it, before a client learns of it."""
         is_new = not self._cannot_write if fault is Fault.WRITE else not self._failed
-        if is_new:
+        if is_new and fault is not Fault.CHECKSUMS:
             problem = f"{fault.value}: {error.strerror or error}"
             log.error("the local replica of a disk has failed", disk=self.files.name, error=problem)
         if fault is Fault.WRITE:
             self._cannot_write = True
+        elif fault is Fault.CHECKSUMS:
+            self._log_problem("checksums of the local replica of a disk are missing or unreadable", error)
         elif is_new or (fault is Fault.SYNC and not self.lost_writes):
             self._failed = True
             self.lost_writes |= fault is Fault.SYNC
@@ -286,9 +288,12 @@ class Replica:
                     mirror.break_off(f"cannot write the disk's metadata: {error}")
             if isinstance(step, Adopt | SaveHistory):
                 self._cannot_write = True
-            if str(error) != self._problem:
-                self._problem, name = str(error), type(step).__name__
-                log.warning("a replication step failed; retrying", disk=self.files.name, step=name, problem=str(error))
+            self._log_problem("a replication step failed; retrying", error, step=type(step).__name__)
+
+    def _log_problem(self, event: str, error: Exception, **facts: str) -> None:
+        if str(error) != self._problem:
+            self._problem = str(error)
+            log.warning(event, disk=self.files.name, **facts, problem=self._problem)
 
     def _do(self, step: ReplicaStep) -> Awaitable[None]:
         match step:
@@ -296,6 +301,8 @@ class Replica:
                 return self.files.update_metadata(shared=shared, ahead=False)
             case SaveHistory(record):
                 return in_thread(self.files.write_history, record)
+            case DeriveChecksums():
+                return in_thread(self.files.derive_checksums)
             case OpenIncoming():
                 return self._open_incoming(step)
             case CloseIncoming(epochs):
@@ -342,11 +349,14 @@ class Replica:
             await self.files.update_metadata(boot_id="")
 
     async def _attach(self, step: Attach) -> None:
-        self._fresh = {name: epoch for name, epoch in self._fresh.items() if name != step.replica}
+        fresh, self._fresh = self._fresh, {name: epoch for name, epoch in self._fresh.items() if name != step.replica}
         await self.files.update_metadata()  # discards the change logs that release 0.2.0 has made invalid
         if not self.mirrors:
             self._cannot_write = False  # Nothing has diverged, and the next write will tell.
             await self.use_again()
+        if not await in_thread(self.files.open_volumes):
+            self._fresh = fresh
+            return
         pool, unflushed = self._pool, self.files.metadata.unflushed
         self.mirrors[step.replica] = Mirror(
             self.files.name,
@@ -391,6 +401,10 @@ class Replica:
             self.files.write_metadata(partial=True)  # The resync can be completed on only some of the volumes.
         with contextlib.suppress(OSError):
             self.files.group.sync()
+            self.files.open_volumes()
+        for volume in self.files.group.volumes.values() if self.files.metadata.crcs == "lost" else ():
+            with contextlib.suppress(OSError):  # A resync or a stage could not write to these pages.
+                volume.discard_unreadable_checksums()
         if not self._failed:
             self.files.staged.recover(keeps=keeps_stages)
 
@@ -417,11 +431,12 @@ class Replica:
         if files.linked and not step.in_sync:
             await in_thread(files.prepare_rebuild)
         await in_thread(self._check, keeps_stages=True)
-        if step.in_sync and (self._failed or ROOT not in files.sizes or files.unavailable - unavailable):
+        is_faulty = self._failed or files.metadata.crcs == "lost"
+        if step.in_sync and (is_faulty or ROOT not in files.sizes or files.unavailable - unavailable):
             return  # It now leaves the in-sync set.
         metadata, exists = files.metadata, ROOT in files.sizes and not files.unavailable
         intact = metadata.boot_id in ("", boot_id())
-        if self._failed:
+        if is_faulty:
             await in_thread(files.group.reset)
             await in_thread(files.staged.recover)
         staged = step.keep_usable and exists and not metadata.partial
@@ -435,7 +450,8 @@ class Replica:
             shared=True,
             unflushed=None,
             failed=False,
-            suspect=metadata.suspect or self._failed,
+            suspect=metadata.suspect or is_faulty,
+            crcs=files.metadata.crcs and "kept",
             partial=not (step.in_sync or staged),
         )
         self.forget_faults()

@@ -79,9 +79,10 @@ class RecordDamage(msgspec.Struct, frozen=True, tag=True):
 
 
 class RecordDoubts(msgspec.Struct, frozen=True, tag=True):
-    """Tell a secondary which blocks are doubtful, and their old CRCs."""
+    """Tell a secondary which blocks are doubtful, their old CRCs, and how many were accepted unverified."""
 
     doubts: dict[int, tuple[Doubt, bytes]]
+    unverified_blocks: int = 0
 
 
 class MeasureSpace(msgspec.Struct, frozen=True, tag=True):
@@ -133,7 +134,8 @@ def respond(volume: Volume, payload: bytes, *, is_current: bool, has_flushed: bo
                 volume.primary_bytes = allocated_bytes
             case RecordDamage(chunk, conflicts):
                 record_damage(volume, chunk, conflicts)
-            case RecordDoubts(doubts):
+            case RecordDoubts(doubts, unverified_blocks):
+                volume.damage.unverified_blocks = max(volume.damage.unverified_blocks, unverified_blocks)
                 volume.adopt_doubts(doubts)
             case MeasureSpace():
                 return measure_space(volume)

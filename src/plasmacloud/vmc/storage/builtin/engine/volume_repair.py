@@ -94,15 +94,15 @@ def share_findings(volume: Volume, link: Link) -> None:
         ask_replica(volume, link)
         if not is_complete:
             raise OSError(errno.EIO, "the primary's drive has failed to read too many blocks")
-    blocks = sorted(volume.damage.doubts)
-    for start in range(0, len(blocks), _DOUBTS_PER_MESSAGE):
+    blocks, unverified = sorted(volume.damage.doubts), volume.damage.unverified_blocks
+    for start in range(0, len(blocks) or bool(unverified), _DOUBTS_PER_MESSAGE):
         with volume.lock:
             doubts = {
                 block: (doubt, volume.checksums.expected(block * BLOCK_BYTES, BLOCK_BYTES)[0])
                 for block in blocks[start : start + _DOUBTS_PER_MESSAGE]
                 if (doubt := volume.damage.doubts.get(block))
             }
-            queries.send(link, queries.RecordDoubts(doubts)).result(_ANSWER_S)
+            queries.send(link, queries.RecordDoubts(doubts, unverified)).result(_ANSWER_S)
 
 
 def reconcile_chunk(volume: Volume, links: Sequence[Link], chunk: int) -> None:

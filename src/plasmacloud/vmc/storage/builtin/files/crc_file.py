@@ -10,6 +10,7 @@ A CRC is computed when its block arrives in the pool, and is then copied with th
 from its CRC, so a copy of a bad block is bad too.
 """
 
+import itertools
 import os
 import struct
 import zlib
@@ -21,7 +22,7 @@ import msgspec
 from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, CRC_BYTES, split
 from plasmacloud.vmc.storage.builtin.files.damage_log import Doubt
-from plasmacloud.vmc.storage.builtin.files.drive_reads import read_blocks
+from plasmacloud.vmc.storage.builtin.files.drive_reads import read_blocks, read_uncached
 from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, allocated_units, read_at
@@ -45,10 +46,11 @@ def read_record(descriptor: int, offset: int, slot_bytes: int, kind: type[T]) ->
         return None
 
 
-def write_record(file: SharedFile, offset: int, slot_bytes: int, record: msgspec.Struct) -> None:
+def write_record(file: SharedFile, offset: int, slot_bytes: int, record: msgspec.Struct, unit_bytes: int = 1) -> None:
     body = msgspec.msgpack.encode(record)
     assert _PREFIX.size + len(body) <= slot_bytes
-    file.write(offset, _PREFIX.size + len(body), _PREFIX.pack(zlib.crc32(body), len(body)) + body)
+    data = _PREFIX.pack(zlib.crc32(body), len(body)) + body + bytes(-(_PREFIX.size + len(body)) % unit_bytes)
+    file.write(offset, len(data), data)
 
 
 class Header(msgspec.Struct, frozen=True, array_like=True):
@@ -114,9 +116,12 @@ class CrcFile(SharedFile):
         return max(headers, key=lambda each: each.sequence)
 
     def write_header(self, header: Header) -> Header:
-        """Write a header with the next sequence number, without syncing it, and return it."""
+        """Write a header with the next sequence number, without syncing it, and return it.
+
+        It fills whole pages, because a write to a part of a page fails if the drive cannot read the rest.
+        """
         following = msgspec.structs.replace(header, sequence=header.sequence + 1)
-        write_record(self, header.sequence % 2 * _SLOT_BYTES, _SLOT_BYTES, following)
+        write_record(self, header.sequence % 2 * _SLOT_BYTES, _SLOT_BYTES, following, BLOCK_BYTES)
         return following
 
     def progress(self, token: int = 0) -> int:
@@ -168,16 +173,16 @@ class CrcFile(SharedFile):
         if os.fstat(self.fileno()).st_size < crc_position(size_bytes):
             self.truncate(crc_position(size_bytes))
 
-    def discard_unreadable(self) -> None:
-        """Forget the cached pages, and turn those that the drive cannot read into holes, which can be written again."""
-        os.posix_fadvise(self.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    def unreadable_pages(self) -> dict[int, int]:
+        """Return the position of each page that the drive cannot read, with its region (below 0 in a header)."""
+        pages: list[int] = []
         for offset, length in self.data_ranges(os.fstat(self.fileno()).st_size):
             try:
-                read_at(self.fileno(), offset, length)
+                read_uncached(self.fileno(), offset, length)
             except OSError:
-                for index, page in enumerate(read_blocks(self.fileno(), offset, length)):
-                    if page is None:
-                        self.write(offset + index * BLOCK_BYTES, BLOCK_BYTES, None)
+                blocks = zip(itertools.count(offset, BLOCK_BYTES), read_blocks(self.fileno(), offset, length))
+                pages += [at for at, page in blocks if page is None]
+        return {at: (at - _CRCS_AT) // BLOCK_BYTES * _PAGE_SPAN // REGION_BYTES for at in pages}
 
     def regions(self, size_bytes: int) -> set[int]:
         """Return the regions that hold data according to their CRCs."""

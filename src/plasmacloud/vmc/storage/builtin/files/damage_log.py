@@ -37,7 +37,7 @@ class DamageLog:
         self.rewritten: dict[int, tuple[int, bytes]] = {}
         """For bad blocks: a bit for each sector that the guest has rewritten, and the CRC of the resulting content."""
         self.unverified_blocks = 0
-        """The number of doubtful blocks that a guest has used before their witnesses could be asked."""
+        """The number of blocks that got a new CRC because they were doubtful and used, or had lost theirs."""
         self.version = 0
         """The number of changes to ``blocks``, ``doubts`` and ``rewritten``."""
         self._path = path

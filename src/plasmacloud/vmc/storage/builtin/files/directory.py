@@ -30,7 +30,7 @@ import secrets
 import socket
 import time
 from pathlib import Path
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 import msgspec
 
@@ -39,6 +39,7 @@ from plasmacloud.base.files.durable_file import create_directory_durably, sync_d
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.disk_history import History
 from plasmacloud.vmc.model.storage_records import Copies
+from plasmacloud.vmc.storage.builtin.decisions.state import Condition
 from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet
 from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.shared.images.volume_io import write_draft
@@ -90,6 +91,13 @@ class DiskMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the replica has gone back in time, lost its metadata or failed, and no resync has ended since."""
     ahead: bool = False
     """Whether only this replica has an isolated guest's acknowledged writes, while others still count as in sync."""
+    crcs: Literal["", "kept", "lost"] = ""
+    """Whether checksums were lost. This is empty until all volumes have had some, as old releases kept none."""
+
+    @property
+    def condition(self) -> Condition:
+        unverified = self.crcs == "lost"
+        return Condition.of(unverified=unverified, failed=self.failed, suspect=self.suspect, partial=self.partial)
 
     @classmethod
     def replacement(cls, vm: str, uuid: str, history: History = ()) -> "DiskMetadata":

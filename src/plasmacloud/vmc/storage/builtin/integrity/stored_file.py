@@ -13,6 +13,7 @@ import contextlib
 import errno
 import functools
 import os
+import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final
@@ -132,6 +133,7 @@ class StoredFile:
             self._is_lost = not (self._open_crcs() or self._is_derived)  # A conversion may have ended meanwhile.
         self._peers, self._tls = peers, tls
         self._without_copy: set[str] = set()
+        self._retry_at: dict[str, float] = {}  # by peer that has failed to answer
         self._damage, self._is_taken = damage, functools.partial(is_taken, path)
 
     def _open_crcs(self) -> bool:
@@ -347,16 +349,24 @@ class StoredFile:
         return correct_block(block, crc, others, others if self._is_derived else originals)
 
     def _ask_peers(self, *, chunk: int = 0, extent: Range | None = None) -> list[Reply]:
-        """Return the answers of the servers that respond and have the same file."""
+        """Return the answers of the servers that respond and have the same file.
+
+        After a timeout, a peer rests for ten times as long, except for a question that no other server can answer.
+        """
         question = msgspec.structs.replace(self._identity, chunk=chunk, extent=extent)
         answers: list[Reply] = []
-        for peer in sorted(set(self._peers()) - self._without_copy):
+        for peer in sorted(set(self._peers()) - self._without_copy, key=lambda it: (self._retry_at.get(it, 0), it)):
+            is_needed = not ((extent and self._crcs) or any(all(answer.blocks) for answer in answers))
+            if (began := time.monotonic()) < self._retry_at.get(peer, 0) and not is_needed:
+                continue
             try:
                 address, is_secure = parse_server(peer)
                 context = self._tls.context() if is_secure else None
                 reply = ask_option(address, context, wire.OPT_STORED_FILE, wire.encode(question), _ANSWER_S)
                 answers.append(msgspec.msgpack.decode(reply, type=Reply))
-            except (OSError, ConfigError, msgspec.MsgspecError):
+            except OSError:
+                self._retry_at[peer] = began + 11 * (time.monotonic() - began)
+            except (ConfigError, msgspec.MsgspecError):
                 self._without_copy.add(peer)
             if len(answers) == _MAX_OTHER_COPIES:
                 break

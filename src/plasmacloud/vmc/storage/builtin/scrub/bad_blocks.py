@@ -63,7 +63,7 @@ def _ranges(name: str, volume: Volume) -> list[BadRange]:
 def check_connected(disk: Disk, copies: Copies, volume: Volume) -> dict[str, Link]:
     """Return the links by server. Raises `ImageRefused` unless a write would reach all in-sync replicas."""
     links = {link.server: link for link in disk.replica.files.group.links(volume) if link.strict}
-    if disk.replica.files.metadata.copied or copies.awaited or not links.keys() >= set(copies.synced):
+    if not disk.is_primary_in(None if copies.awaited else copies.term) or not links.keys() >= set(copies.synced):
         raise ImageRefused(NOT_HERE, hint="its replicas are not connected")
     return links
 

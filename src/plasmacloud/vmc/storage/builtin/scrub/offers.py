@@ -11,6 +11,7 @@ import msgspec
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.model.records import Copies
+from plasmacloud.vmc.storage.builtin.decisions.state import Condition
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy
@@ -71,13 +72,9 @@ async def use_offer(disk: DiskHandle, copies: Copies, server: str, session: Sess
 
 
 async def _read(disk: Disk, name: str, chunk: int) -> ChunkCopy:
-    metadata, volume = disk.replica.files.metadata, disk.replica.files.group.volumes.get(name)
     with contextlib.suppress(OSError):
-        if volume is not None:
-            copy = await in_thread(read_local, volume, chunk)
-            return msgspec.structs.replace(
-                copy, has_flushed=not (metadata.failed or metadata.suspect or metadata.partial)
-            )
+        copy = await in_thread(read_local, find_volume(disk, name), chunk)
+        return msgspec.structs.replace(copy, has_flushed=disk.replica_state().condition is Condition.SOUND)
     return ChunkCopy([])
 
 

@@ -31,7 +31,7 @@ from plasmacloud.vmc.model.storage_records import REPLICA_HOLD, STORAGE_STOPS
 from plasmacloud.vmc.model.store_identity import ROLLBACK_MARK, RollbackMarker, StoreIdentity, mark_of
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.builtin.decisions.primary_steps import hand_over_unloaded
-from plasmacloud.vmc.storage.builtin.decisions.state import Commit, PoolView, Step, StepDown
+from plasmacloud.vmc.storage.builtin.decisions.state import Commit, Condition, PoolView, Step, StepDown
 from plasmacloud.vmc.storage.builtin.decisions.steps import is_surplus, judged, next_step
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle, read_states
@@ -456,9 +456,8 @@ class PoolServer:
         wanted = self._placement.wanted(vm.name)
         serves = copies is not None and copies.server == self._server
         is_short = copies is not None and len(copies.complete) < wanted
-        needs_order = copies is None or (
-            serves and (is_short or vm.disk in self._moving or replica.ailing or replica.failed)
-        )
+        is_faulty = replica.ailing or replica.condition is not Condition.SOUND
+        needs_order = copies is None or (serves and (is_short or vm.disk in self._moving or is_faulty))
         view = msgspec.structs.replace(
             view.with_peers(self._drives.failing_servers(disk), failing=True),
             wanted=wanted,
