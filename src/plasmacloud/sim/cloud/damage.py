@@ -115,6 +115,12 @@ class Damage:
                 if self._has_doubtful_witness(oracle, defects[0]):
                     oracle.lost.add(block)
                 is_sole = {it.server for it in defects}.issuperset(servers)
+                if (
+                    len(servers) == 1
+                    and servers[0].has_lost_checksums(disk)
+                    and any(it.is_on(servers[0]) for it in defects)
+                ):
+                    oracle.lost.add(block)  # The last copy can only derive them from its data.
                 if is_sole and oracle.was_written(block, defects[0].at_s, now_s):
                     oracle.ruined.add(block)  # It stays bad even if the write has replaced just the damaged sector.
                 if all(any(it.is_on(server) for it in defects) for server in servers):

@@ -144,11 +144,9 @@ class DiskCloud(ServerCloud):
         if server.process is not None:
             server.process.terminate()
         await asyncio.sleep(0.8)
-        for (disk, _, servers), volume in itertools.product(() if server.is_running else replicas(self), VOLUMES):
+        for (disk, _, _), volume in itertools.product(() if server.is_running else replicas(self), VOLUMES):
             if place := server.sidecar(disk, volume, suffix):
                 self.note(f"lost{suffix}")
-                if suffix == ".crc" and servers == [server]:  # The last copy can only derive them from its data.
-                    server.crashed_s = self.kernel.world.now_s
                 place[0].drive.set_entries((*place, None))
                 place[0].durable_entries.pop(place[1], None)
         return server.name

@@ -82,6 +82,10 @@ class StorageServer:
             directory = find(str(Path(link.target).parent))
         return (directory, name) if directory and name in directory.entries else None
 
+    def has_lost_checksums(self, disk: str) -> bool:
+        place = self.sidecar(disk, ROOT, ".json")
+        return place is not None and b'"crcs":"lost"' in place[0].entries[place[1]].cached.read(0, 512)
+
     def contents(self, disk: str, areas: Iterable[tuple[int, int]] = AREAS[ROOT]) -> dict[int, bytes]:
         """Return what a power cut would certainly leave in these areas. Missing data counts as zeros."""
         contents = {}
