@@ -57,6 +57,13 @@ def test_commands_succeed_in_a_healthy_cloud(run, profile, effects):
     assert set(effects.values()) <= outcome.states.keys(), report(outcome)
 
 
+@pytest.mark.parametrize("choice", [0, 1], ids=["bad sector", "flipped bit"])
+def test_a_snapshot_and_a_clone_report_a_bad_block_and_are_repaired_with_their_disk(run, choice):
+    outcome = run(Plan("disks", 2, (Step("copy-bad-block", 12.0, choice),)))
+    assert not outcome.rule, report(outcome)
+    assert "copies-whole" in outcome.states, report(outcome)
+
+
 def test_a_seed_replays_exactly_in_another_process_that_records_its_coverage(run):
     with workers(covers=True) as other:
         for plan in (plan_of_seed(profile, 1) for profile in ("backups", "hosts", "sites")):

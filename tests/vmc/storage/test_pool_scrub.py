@@ -64,6 +64,9 @@ async def check_bad_block_handling(first, second, tmp_path):
     (place := tmp_path / "backups").mkdir()
     for _ in range(2):  # The incremental backup lacks the block too.
         assert await run("backup", "run", place, "--vms", "web") == (ExitCode.STORAGE, True)
+    assert await run("vm", "snapshot", "create", "web", "two") == (ExitCode.STORAGE, True)
+    assert "damaged" in (await asyncio.to_thread(first.cli, "vm", "snapshot", "list", "web")).stdout
+    assert await run("vm", "clone", "web", "copy", "--stopped", "--snapshot=two") == (ExitCode.STORAGE, True)
     listing = await asyncio.to_thread(first.cli, "pool", "bad-blocks", "-o", "json")
     (found,) = json.loads(listing.stdout)["vms"]["web"]["ranges"]
     assert (listing.exit_code, found["disk"], found["offset"]) == (ExitCode.STORAGE, "data", BAD_AT)

@@ -72,6 +72,12 @@ def check_exported(file: Path, bad: Sequence[tuple[int, int]]) -> None:
         raise StorageError(f"{file} was written with zeros in place of bad blocks", hint="see `plasma pool bad-blocks`")
 
 
+def incomplete_copy(copy: str, vm: str) -> StorageError:
+    """Return the error of a command that has created a snapshot or a clone with bad blocks."""
+    hint = f"start any offline storage server, which may repair them; see `plasma pool bad-blocks {safe(vm)}`"
+    return StorageError(f"{copy} was created, but its bad blocks cannot be read", hint=hint)
+
+
 def _find_damage(settings: CloudSettings) -> tuple[list[str], list[str]]:
     """Return the VMs that have bad blocks, and the descriptions of the damaged snapshots and images."""
     from plasmacloud.vmc.model.replica_status import replica_status_in

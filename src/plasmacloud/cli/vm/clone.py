@@ -14,7 +14,7 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import print_result
 from plasmacloud.cli.common.settings import duration_option
-from plasmacloud.cli.storage.bad_blocks import check_exported
+from plasmacloud.cli.storage.bad_blocks import check_exported, incomplete_copy
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm.options import vm_argument
 from plasmacloud.cli.vm.progress import follow_start
@@ -42,12 +42,19 @@ def clone(settings: CloudSettings, vm: str, name: str, snapshot: str, stopped: b
     """Create a VM called NAME as a copy of VM, which may keep running, and start it.
 
     The clone has the same settings and data, but its own MAC addresses and cloud-init instance ID. It does not depend
-    on the original or on the snapshot, and has no snapshots of its own.
+    on the original or on the snapshot, and has no snapshots of its own. Bad blocks are listed, and the exit code is
+    then 7.
     """
-    name = settings.qualify(name, beside=vm)
+    from plasmacloud.vmc.model.bad_blocks import INCOMPLETE_CLONE
+
+    name, warnings = settings.qualify(name, beside=vm), list[str]()
+
+    def warn(message: str) -> None:
+        warnings.append(message)
+        errors.say(message)
 
     async def work(cloud: "Cloud") -> str | None:
-        ordered = await cloud.clone(vm, name, snapshot, errors.say, TransferProgress().tell, running=not stopped)
+        ordered = await cloud.clone(vm, name, snapshot, warn, TransferProgress().tell, running=not stopped)
         return None if stopped or not wait else await follow_start(cloud, name, ordered, within)
 
     began_s = time.monotonic()
@@ -55,6 +62,8 @@ def clone(settings: CloudSettings, vm: str, name: str, snapshot: str, stopped: b
     took_s, state = time.monotonic() - began_s, "running" if host else "stopped" if stopped else "requested"
     text = f"{name} is {state}{f' on {host}' if host else ''} after {format_duration(took_s)}"
     print_result({"name": name, "state": state, "host": host, "seconds": round(took_s, 3)}, settings.output, text)
+    if any(INCOMPLETE_CLONE in each for each in warnings):
+        raise incomplete_copy(name, vm)
 
 
 @click.command(

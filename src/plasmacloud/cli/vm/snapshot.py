@@ -16,6 +16,7 @@ from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import Columns, format_time, print_listing, print_result, safe
 from plasmacloud.cli.common.settings import duration_option
+from plasmacloud.cli.storage.bad_blocks import incomplete_copy
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm import losses
 from plasmacloud.cli.vm.options import vm_argument
@@ -49,9 +50,10 @@ def create(settings: CloudSettings, vm: str, name: str, description: str) -> Non
 
     A guest with the QEMU guest agent has its file systems frozen for a moment. On XFS and Btrfs pools no data is
     copied. Elsewhere it is, while the guest keeps running; with direct access to the store, Ctrl-C then discards the
-    snapshot.
+    snapshot. Bad blocks are listed, and the exit code is then 7.
     """
     from plasmacloud.cli.common.cloud.transport import COPY_S
+    from plasmacloud.vmc.model.bad_blocks import describe_bad_ranges
     from plasmacloud.vmc.service.snapshots.operations import SnapshotStatus
 
     began_s, tell = time.monotonic(), TransferProgress().tell
@@ -63,6 +65,10 @@ def create(settings: CloudSettings, vm: str, name: str, description: str) -> Non
     where = safe(", ".join(done.servers))
     text = f"{vm}: took the snapshot {name} ({_consistency(done.quiesced)}) on {where} in {format_duration(took_s)}"
     print_result(msgspec.to_builtins(done) | {"seconds": round(took_s, 3)}, settings.output, text)
+    for each in done.bad_ranges.items():
+        errors.say(safe(describe_bad_ranges(*each)))
+    if done.bad_ranges:
+        raise incomplete_copy(f"the snapshot {name}", vm)
 
 
 @snapshot.command("list", epilog=examples("plasma vm snapshot list web1", "plasma vm snapshot list web1 -o json"))
@@ -73,7 +79,7 @@ def list_snapshots(settings: CloudSettings, vm: str) -> None:
     columns: Columns[SnapshotStatus] = {
         "NAME": lambda it: safe(it.name),
         "CREATED": lambda it: format_time(it.created_ns / 1e9),
-        "STATE": lambda it: it.state,
+        "STATE": lambda it: "damaged" if it.bad_ranges else it.state,
         "DISK SIZE": lambda it: format_size(sum(it.disks.values())),
         "CONSISTENCY": lambda it: _consistency(it.quiesced),
         "COPIES": lambda it: len(it.servers),

@@ -3,12 +3,14 @@
 import asyncio
 import contextlib
 import itertools
+import math
 import random
 from collections.abc import Mapping
 from typing import ClassVar
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.sim.cloud.cloud import Action
+from plasmacloud.sim.cloud.copied_damage import copy_bad_block
 from plasmacloud.sim.cloud.damage import BAD_SECTOR, FLIPPED_BIT, FLIPPED_CRC
 from plasmacloud.sim.cloud.guest import Guest
 from plasmacloud.sim.cloud.oracle import VOLUMES
@@ -151,6 +153,24 @@ class DiskCloud(ServerCloud):
                 place[0].durable_entries.pop(place[1], None)
         return server.name
 
+    async def _copy_bad_block(self, rng: random.Random) -> None:
+        await self._recover()
+        (primary, *others), vm = next(replicas(self))[2], self.vms[0]
+        for guest in self.guests():
+            guest.is_quiet = True
+        await asyncio.sleep(15)
+        for server in self.servers:
+            if server is not primary and server.process is not None:
+                self._down_until_s[server] = math.inf
+                server.process.terminate()
+        await asyncio.sleep(15)
+        before = set(vm.oracle.damaged)
+        self._damage.inflict(rng.choice((FLIPPED_BIT, BAD_SECTOR)), rng)
+        for block in vm.oracle.damaged - before if others else ():
+            with contextlib.suppress(PlasmaError):
+                await copy_bad_block(self, self._client, vm.spec, block, self._recover)
+        await self._recover()
+
     async def _resolve_bad_blocks(self, rng: random.Random) -> str:
         vm, action = rng.choice(self.vms), rng.choice((Resolution(action="zero"), Resolution(action="accept")))
         await self._read_all(rng)
@@ -202,6 +222,7 @@ class DiskCloud(ServerCloud):
         "break-checksums": (0.5, lambda cloud, rng: cloud._damage_side_file(".crc", rng, is_unreadable=True)),
         "lose-change-logs": (1, lambda cloud, rng: cloud._lose_side_files(".changes", rng)),
         "lose-checksums": (0.5, lambda cloud, rng: cloud._lose_side_files(".crc", rng)),
+        "copy-bad-block": (0.2, _copy_bad_block),
         "resolve-bad-blocks": (0.3, _resolve_bad_blocks),
         "scrub": (0.5, _scrub),
     }

@@ -65,6 +65,12 @@ class VmAnswer(msgspec.Struct, frozen=True, kw_only=True):
     status: VmStatus
 
 
+class CloneAnswer(VmAnswer, frozen=True, kw_only=True):
+    """A new clone. The ``warnings`` name the ranges that it lacks, because they were bad in the original."""
+
+    warnings: list[str]
+
+
 class CdRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A request to put an ISO image of the VM's pool into its CD drive."""
 

@@ -9,6 +9,8 @@ from plasmacloud.vmc.model.devices import ROOT_DISK
 
 DOUBTFUL: Final = "doubtful"
 DISK_BYTES_HEADER: Final = "Plasma-Disk-Bytes"
+INCOMPLETE_CLONE: Final = "the clone is incomplete"
+"""Begins the warning from which the CLI derives its exit code."""
 _DESCRIBED_RANGES: Final = 10
 
 

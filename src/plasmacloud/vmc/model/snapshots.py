@@ -41,6 +41,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     holders: tuple[str, ...] = ()  # the servers that have all of it
     deleted: bool = False  # the files go once no clone or rollback needs them; the last server removes the record
     created_ns: int = 0
+    bad_ranges: dict[str, list[tuple[int, int]]] = {}  # by volume: the first offsets and lengths that it lacks
 
     @property
     def key(self) -> str:

@@ -14,7 +14,7 @@ from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.client.errors import after_commit
 from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.common.tasks.recorder import recording
-from plasmacloud.vmc.model.bad_blocks import describe_bad_ranges
+from plasmacloud.vmc.model.bad_blocks import INCOMPLETE_CLONE, describe_bad_ranges
 from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.devices import CD_PREFIX, ROOT_DISK, Devices
 from plasmacloud.vmc.model.origins import with_origins
@@ -115,7 +115,7 @@ async def clone_vm(
         template = with_origins(clone_template(spec, source), spec)
         if not snapshot:
             template = with_pending_changes(template, spec)
-        return await vms.create_like(
+        clone = await vms.create_like(
             client,
             template,
             name,
@@ -126,6 +126,11 @@ async def clone_vm(
             warn=warn,
             groups=groups,
         )
+        for each in source.bad_ranges.items():
+            task.fail(problem := f"{INCOMPLETE_CLONE}: {describe_bad_ranges(*each)}")
+            if warn is not None:
+                warn(problem)
+        return clone
 
 
 async def save_image(

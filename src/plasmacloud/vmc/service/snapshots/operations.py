@@ -15,6 +15,7 @@ from plasmacloud.client import Txn, mod_revision, put
 from plasmacloud.client.errors import after_commit
 from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.control.record_rewrite import rewrite, swap_record
+from plasmacloud.vmc.model.bad_blocks import describe_bad_ranges
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import COPIES, VMS, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, new_snapshot_id, parse_snapshot_image
@@ -65,6 +66,8 @@ class SnapshotStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The size of each volume in bytes."""
     servers: tuple[str, ...]
     """The storage servers that have it."""
+    bad_ranges: dict[str, list[tuple[int, int]]] = {}
+    """By disk, the offsets and lengths of up to 100 ranges that were bad when it was taken, and are not repaired."""
 
 
 def no_progress(_done_bytes: int, _total_bytes: int) -> None:
@@ -106,6 +109,7 @@ async def status_of(client: "Client", spec: VmSpec, snapshot: Snapshot) -> Snaps
         quiesced=snapshot.quiesced,
         disks={volume or ROOT_DISK: size_bytes for volume, size_bytes in snapshot.sizes.items()},
         servers=snapshot.holders,
+        bad_ranges={volume or ROOT_DISK: ranges for volume, ranges in snapshot.bad_ranges.items()},
     )
 
 
@@ -153,8 +157,10 @@ async def create_snapshot(
     began_s = time.monotonic()
     async with recording(client, "snapshot", vm, uuid=spec.uuid) as task:
         task.log(f"taking the snapshot {name}")
-        await _take(client, spec, name, description, tls, task.tee_bytes(progress), counted=True)
+        taken = await _take(client, spec, name, description, tls, task.tee_bytes(progress), counted=True)
         task.result = f"took the snapshot {name}"
+        for each in taken.bad_ranges.items():
+            task.fail(f"the snapshot {name} is incomplete: {describe_bad_ranges(*each)}")
     deadline = time.monotonic() + (time.monotonic() - began_s) + _SECONDARIES_S
     with after_commit():
         async with watching(client, f"{SNAPSHOTS}{spec.uuid}/", COPIES + spec.disk) as changed:

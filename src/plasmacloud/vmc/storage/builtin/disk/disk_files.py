@@ -135,7 +135,7 @@ class DiskFiles:
         before = self.metadata.crcs
         for volume in self.group.volumes.values():
             volume.file()
-        if not self.metadata.crcs:
+        if not before:
             with contextlib.suppress(OSError):  # A full drive must still serve its disks.
                 for volume in self.group.volumes.values():
                     volume.sync_checksums()

@@ -221,6 +221,9 @@ def _apply_locally(
 ) -> None:
     """Give the local blocks these contents and their CRCs, and list those that stay bad or doubtful."""
     first, bad, repaired = chunk * CHUNK_BLOCKS, {}, Trust.VERIFIED
+    for number, block in enumerate(blocks, first):
+        if block:
+            volume.damage.record_recovery(number, block)
     if repairs := {index: block for index, block in enumerate(blocks) if block and block != local.blocks[index]}:
         volume.rewrite({(first + index) * BLOCK_BYTES: block for index, block in repairs.items()})
     for index, block in enumerate(blocks):

@@ -9,6 +9,7 @@ from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 
 _MAX_LOGGED: Final = 100
+_MAX_RECOVERED: Final = 1000
 _MAX_REMEMBERED: Final = 100_000
 
 log = get_logger("pool")
@@ -38,6 +39,8 @@ class DamageLog:
         """For bad blocks: a bit for each sector that the guest has rewritten, and the CRC of the resulting content."""
         self.unverified_blocks = 0
         """The number of blocks that got a new CRC because they were doubtful and used, or had lost theirs."""
+        self.recovered: dict[int, bytes] = {}
+        """The contents of the blocks that were listed as bad and then repaired, for the copies made meanwhile."""
         self.version = 0
         """The number of changes to ``blocks``, ``doubts`` and ``rewritten``."""
         self._path = path
@@ -83,6 +86,12 @@ class DamageLog:
             if self.blocks.pop(block, None) and self.blocks.keys().isdisjoint(range(first, first + CHUNK_BLOCKS)):
                 self.record_state(block // CHUNK_BLOCKS, None)
             self.version += 1
+
+    def record_recovery(self, block: int, data: bytes) -> None:
+        if block in self.blocks:
+            self.recovered[block] = data
+            if len(self.recovered) > _MAX_RECOVERED:
+                del self.recovered[next(iter(self.recovered))]
 
     def record_unverified(self, block: int) -> None:
         self.unverified_blocks += 1

@@ -14,7 +14,7 @@ import errno
 import functools
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -61,6 +61,7 @@ from plasmacloud.vmc.storage.shared.tls import PoolTls, parse_server
 
 _ANSWER_S: Final = 30.0
 _MAX_OTHER_COPIES: Final = 3
+_MAX_CHECKED_CHUNKS: Final = 1000
 _CHUNK_CRC_BYTES: Final = CHUNK_BLOCKS * CRC_BYTES
 _READ_BEFORE_CLONE_BYTES: Final = 4 << 30
 """A file with less data is read before it is cloned, because other servers can then still repair it."""
@@ -283,6 +284,22 @@ class StoredFile:
         copy.finish(size_bytes)
         cache.close()
 
+    def find_bad_blocks(self) -> dict[int, bytes]:
+        """Check the first chunks that were copied or found bad, and return their bad blocks by number."""
+        listed = {block // CHUNK_BLOCKS for block in (self._crcs.header().damage if self._crcs else ())}
+        bad = {}
+        for chunk in sorted(listed.union(self._damage.unrepaired.copy()))[:_MAX_CHECKED_CHUNKS]:
+            for number, (block, crc) in enumerate(self._read_chunk(chunk, self._own_crcs), chunk * CHUNK_BLOCKS):
+                if not block or block_crcs(block) != crc:
+                    bad[number] = block or b""
+                    self._damage.record_state(chunk, Problem.CHECKSUM if block else Problem.UNREADABLE)
+        return bad
+
+    def repair_from(self, originals: dict[int, bytes]) -> None:
+        """Repair the first chunks that are known to be damaged. These blocks count as one more copy."""
+        for chunk in sorted(self._damage.unrepaired.copy())[:_MAX_CHECKED_CHUNKS]:
+            self._repair(chunk, originals)
+
     def convert(self) -> Iterator[int]:
         """Replace old or missing checksums, and yield the bytes of each step. An interrupted step is repeated."""
         if self._crcs is None:
@@ -316,13 +333,14 @@ class StoredFile:
         extent = chunk_range(chunk, self.size_bytes)
         return list(zip(read_blocks(self._descriptor, *extent), split(crcs(*extent)), strict=True))
 
-    def _repair(self, chunk: int) -> tuple[bytes, bytes]:
+    def _repair(self, chunk: int, originals: Mapping[int, bytes] = {}) -> tuple[bytes, bytes]:
         """Repair a chunk as far as possible, and return its data and CRCs."""
         pairs = self._read_chunk(chunk, self.crcs)
         replies = [it for it in self._ask_peers(chunk=chunk) if len(it.blocks) == len(pairs)]
         repairs, repaired, remaining = {}, Problem.CHECKSUM, None
         for index, (block, crc) in enumerate(pairs):
-            correct = self._choose(block, crc, index, replies)
+            offered = originals.get(chunk * CHUNK_BLOCKS + index, b"")
+            correct = self._choose(block, crc, index, replies) or correct_block(None, crc, [offered], []) or None
             problem = Problem.CONFLICT if block_crcs(block or b"") == crc else Problem.CHECKSUM
             problem = problem if block else Problem.UNREADABLE
             if correct is None:

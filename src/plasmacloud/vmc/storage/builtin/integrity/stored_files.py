@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import errno
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
 import msgspec
@@ -24,7 +24,7 @@ from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, volume_of_file
 from plasmacloud.vmc.storage.builtin.files.upload_link import is_taken
 from plasmacloud.vmc.storage.builtin.integrity.stored_file import Question, StoredFile, acceptance_path
-from plasmacloud.vmc.storage.shared.chunks import Range, read_at
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, Range, joined, read_at
 from plasmacloud.vmc.storage.shared.images.image_files import STORED, image_at, stored_images
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress
 from plasmacloud.vmc.storage.shared.nbd import wire
@@ -131,6 +131,18 @@ class StoredFiles:
     def convert(self, subject: ScrubSubject) -> Iterator[int]:
         with self.open(self.path(subject)) as file:
             yield from file.convert()
+            file.find_bad_blocks()  # This lists them again after a restart.
+
+    def find_bad_blocks(self, path: Path) -> dict[int, bytes]:
+        with self.open(path) as file:
+            return file.find_bad_blocks()
+
+    def bad_ranges(self, paths: Mapping[str, Path]) -> dict[str, list[Range]]:
+        """Return the value of `Snapshot.bad_ranges` for these volumes."""
+        blocks = {name: self.find_bad_blocks(path) for name, path in paths.items()}
+        return {
+            name: joined((it * BLOCK_BYTES, BLOCK_BYTES) for it in bad)[:100] for name, bad in blocks.items() if bad
+        }
 
     def extents(self, path: Path) -> Iterator[Range]:
         """Yield the ranges of a file that are allocated, or that hold data according to its checksums."""

@@ -18,7 +18,7 @@ import msgspec
 
 from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.base.logging import get_logger
-from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client, ClientError, KeyValue
 from plasmacloud.vmc.model.records import COPIES, Copies, DiskServer, decode_record
@@ -39,7 +39,7 @@ from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.builtin.engine.pacing import pause_s
 from plasmacloud.vmc.storage.builtin.images.peers import Peers
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
-from plasmacloud.vmc.storage.builtin.scrub import bad_blocks, disk_scrub
+from plasmacloud.vmc.storage.builtin.scrub import bad_blocks, disk_scrub, origins
 from plasmacloud.vmc.storage.builtin.scrub.disk_scrub import follow_walk
 from plasmacloud.vmc.storage.builtin.scrub.offers import Offers, use_offer
 from plasmacloud.vmc.storage.builtin.scrub.state import load_state
@@ -52,6 +52,7 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     Answer,
     ImageRefused,
     IntegrityRequest,
+    ListBadBlocks,
     OfferReplica,
     ScrubVolume,
 )
@@ -84,6 +85,7 @@ class Scrubber:
         tls: PoolTls,
     ) -> None:
         self._peers = Peers(client, server.pool, server.name, tls)
+        self.origins = origins.OriginRepairs(client, server, disks, stored, tls)
         self.offers = Offers(server.name, self._peers)
         self._client = client
         self._server = server
@@ -128,7 +130,7 @@ class Scrubber:
         """Run requested and scheduled scrubs until cancelled."""
         try:
             await self._save()
-            await self._follow_requests()
+            await run_until_first_ends(self._follow_requests(), self._repair_copies())
         finally:
             await self._interrupt()
 
@@ -144,6 +146,8 @@ class Scrubber:
                     await session.respond(Answer(step=step._replace(damage=None)))  # This server reports the damage.
                     await session.receive(ScrubVolume)
             return Answer()
+        if isinstance(request, ListBadBlocks) and request.lacking:
+            return Answer(originals=await self._disks[request.disk].run(origins.find_originals, request))
         if isinstance(request, OfferReplica):
             await use_offer(self._disks[request.disk], copies, request.server, session)
         choice = None if isinstance(request, OfferReplica) else request.resolution
@@ -154,6 +158,12 @@ class Scrubber:
         ] + damage
         await self._save()
         return Answer(bad_blocks=report)
+
+    async def _repair_copies(self) -> None:
+        while True:
+            await asyncio.sleep(_SETTLE_S)
+            for subject in await self.origins.repair():
+                self._set_damage(subject, None)
 
     async def _follow_requests(self) -> None:
         while True:
@@ -198,6 +208,7 @@ class Scrubber:
         state = self._state
         try:
             if state.pending is None:
+                await self.origins.repair()
                 state.pending = await self._plan(run)
                 log.info("starting a scrub", files=len(state.pending), size=format_size(run.total_bytes))
             while state.pending:

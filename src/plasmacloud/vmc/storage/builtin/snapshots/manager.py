@@ -131,9 +131,11 @@ class SnapshotManager:
             async with self.follower.writing(request.id, request.disk):
                 paths = await self._allocate(request.id, request.disk, source.sizes)
                 await session.reporting(source.save(paths, progress), progress)
+        saved = {volume: self._files.path(request.id, volume) for volume in source.sizes}
+        bad = await asyncio.to_thread(self._verifier.bad_ranges, saved) if self._verifier else {}
         session.check_connected()
         if not await self._amend(
-            snapshot, sizes=dict(source.sizes), checkpoint=source.checkpoint, holders=(self._server,)
+            snapshot, sizes=dict(source.sizes), checkpoint=source.checkpoint, holders=(self._server,), bad_ranges=bad
         ):
             raise ImageRefused(f"the snapshot {request.name} was deleted while it was being taken")
         log.info("took a snapshot", disk=request.disk, snapshot=request.name, copied_bytes=progress.done_bytes)

@@ -194,6 +194,9 @@ class ListBadBlocks(msgspec.Struct, frozen=True, kw_only=True, tag="bad-blocks")
 
     disk: str
     resolution: Resolution | None = None
+    volume: str = ""
+    lacking: dict[int, bytes] = {}
+    """The bad blocks of a snapshot or a clone of ``volume``, by number. The response then has only ``originals``."""
 
 
 class OfferReplica(msgspec.Struct, frozen=True, kw_only=True, tag="offer-replica"):
@@ -302,6 +305,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     damaged: tuple[str, ...] = ()  # the open volumes that are known to have lost data
     omitted: tuple[int, ...] = ()  # see `ReadRange`
     bad_blocks: BadBlocks | None = None
+    originals: dict[int, bytes] = {}
     wanted: tuple[str, int] | None = None  # a volume and a chunk; see `OfferReplica`
     step: WalkProgress | None = None
     crcs: bytes = b""  # see `ReadRange`

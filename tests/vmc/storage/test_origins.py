@@ -1,0 +1,48 @@
+"""A disk supplies a block to its snapshots and clones only if that is provably the version that they lack."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+from awscrt.checksums import crc32c
+from replica_rig import BLOCK, Replicas, checksum, flip, write
+
+from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
+from plasmacloud.vmc.storage.builtin.scrub.origins import find_originals
+from plasmacloud.vmc.storage.shared.images.protocol import ListBadBlocks
+
+
+def version(letter):
+    """Return a block that ends in its own CRC32C, so that all versions have the same CRC."""
+    body = letter * (BLOCK - 4)
+    return body + crc32c(body).to_bytes(4, "little")
+
+
+@pytest.fixture
+def replicas(tmp_path):
+    with Replicas(tmp_path, 2) as rig:
+        checksum(*rig.volumes)
+        for volume in rig.volumes:
+            volume.write(0, BLOCK, version(b"a"))
+        yield rig
+
+
+def offered(replicas, damaged):
+    disk = SimpleNamespace(replica=SimpleNamespace(files=replicas.files[0]), volumes=lambda: [""])
+    return asyncio.run(find_originals(disk, ListBadBlocks(disk="", lacking={0: damaged}))).get(0)
+
+
+def test_a_later_version_with_the_same_crc_is_not_offered(replicas):
+    flipped = b"c" + version(b"a")[1:]
+    assert offered(replicas, flipped) == version(b"a")
+    assert block_crcs(version(b"a")) == block_crcs(version(b"b"))
+    assert not write(replicas.group, 0, version(b"b"))
+    assert offered(replicas, flipped) is offered(replicas, bytes(BLOCK)) is None
+
+
+def test_a_recovered_block_is_offered_even_after_the_guest_has_overwritten_it(replicas):
+    flip(replicas.paths[0], 0)
+    replicas.primary.read_blocks(0, BLOCK)
+    replicas.resync(1)
+    assert not write(replicas.group, 0, version(b"b"))
+    assert offered(replicas, bytes(BLOCK)) == version(b"a")
