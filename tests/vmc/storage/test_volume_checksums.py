@@ -311,6 +311,20 @@ def test_missing_checksums_are_recorded_before_any_is_derived_and_leave_a_note_o
     assert replicas.files[0].metadata.crcs == "kept"
 
 
+@pytest.mark.parametrize("failures", [6, 10**6], ids=["intermittent errors", "outage"])
+def test_a_partial_write_does_not_erase_a_block_that_is_unreadable_only_for_a_while(replicas, failures):
+    inode, pread, left = replicas.paths[0].stat().st_ino, os.pread, iter(range(failures))
+
+    def failing(descriptor, length, offset):
+        if os.fstat(descriptor).st_ino == inode and (failures > 6 or not offset) and next(left, None) is not None:
+            raise OSError(errno.EIO, "injected")
+        return pread(descriptor, length, offset)
+
+    with mock.patch.object(os, "pread", failing):
+        write(replicas.group, 0, DATA[:SECTOR])
+    assert replicas.primary.read(0, SIZE) == DATA
+
+
 def test_an_outage_of_the_whole_drive_discards_no_checksum(replicas, monkeypatch):
     with mock.patch.object(os, "pread", side_effect=OSError(errno.EIO, "injected")) as failing:
         monkeypatch.setattr(crc_file, "read_uncached", failing)
