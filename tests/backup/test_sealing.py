@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from plasmacloud.backup.encryption import CHUNK_BYTES, SealBroken, make_key, read_key, seal, unseal
+from plasmacloud.backup.encryption import CHUNK_BYTES, SealBroken, make_key, read_key, seal, unseal, unseal_bytes
 from plasmacloud.base.errors import ConfigError
 
 KEY, OTHER = b"k" * 32, b"o" * 32
@@ -71,3 +71,14 @@ def test_a_key_file_is_private_validated_and_never_overwritten(tmp_path) -> None
     path.write_text("not a key")
     with pytest.raises(ConfigError, match="is not a valid key file"):
         read_key(path)
+
+
+@pytest.mark.parametrize("size_bytes", [1, CHUNK_BYTES, 2 * CHUNK_BYTES + 1])
+def test_unseal_bytes_returns_the_data_and_rejects_truncation_and_another_header(size_bytes):
+    seal(io.BytesIO(b"x" * size_bytes), output := io.BytesIO(), KEY)
+    sealed, first = output.getvalue(), HEAD + WHOLE
+    assert unseal_bytes(sealed, KEY) == b"x" * size_bytes
+    cuts = {0, HEAD, first, first + 1, first + 16, len(sealed) - 1}
+    for altered in (*(sealed[:cut] for cut in cuts if cut < len(sealed)), b"X" + sealed[1:], sealed + bytes(16)):
+        with pytest.raises(SealBroken):
+            unseal_bytes(altered, KEY)

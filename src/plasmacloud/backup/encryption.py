@@ -120,13 +120,22 @@ def unseal(sealed: BinaryIO, plain: BinaryIO, key: bytes) -> None:
         chunk, number = following, number + 1
 
 
+def unseal_bytes(sealed: bytes, key: bytes) -> bytes:
+    """Return what `unseal` writes, with fewer copies."""
+    head, body = sealed[:HEAD_BYTES], memoryview(sealed)[HEAD_BYTES:]
+    if not (body and head.startswith(_MAGIC + bytes([_VERSION]))):
+        raise SealBroken("the file was altered")
+    total = len(body) - -(-len(body) // _SEALED_BYTES) * _TAG_BYTES
+    return unseal_span(head, body, key, 0, total, total)
+
+
 def sealed_span(start: int, end: int) -> tuple[int, int]:
     """Return the offset and the length of the part of an encrypted file that holds these plain bytes."""
     first, stop = start // CHUNK_BYTES, -(-end // CHUNK_BYTES)
     return HEAD_BYTES + first * _SEALED_BYTES, (stop - first) * _SEALED_BYTES
 
 
-def unseal_span(head: bytes, span: bytes, key: bytes, start: int, end: int, total: int) -> bytes:
+def unseal_span(head: bytes, span: bytes | memoryview, key: bytes, start: int, end: int, total: int) -> bytes:
     """Decrypt the `sealed_span` of a file that begins with ``head`` and has ``total`` plain bytes."""
     cipher, last = _cipher(key, head[-_SALT_BYTES:]), (total - 1) // CHUNK_BYTES
     try:

@@ -61,6 +61,9 @@ def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
                 await take_backup(pool.client, folder, source, machine="n1", key=None, trial=True, keep=1)
                 await data.write(SECTOR, b"Tuesday")
                 await root.write(SECTOR, b"update")
+            hold = ("backup", "hold", place, (await folder.backups())[0].name, "--of", "vms/web")
+            assert "is held: operator until" in pool.cli.ok(*hold, "--for", "30d")
+            assert "is not held" in pool.cli.ok(*hold, "--release")
             in_place = ("backup", "restore-vm", place, "web", "--in-place", "--yes")
             assert "has not been stopped" in pool.cli.fails(*in_place)
 

@@ -5,7 +5,6 @@ A framed chunk is a series of Zstandard frames, so that a few blocks can be rest
 """
 
 import hashlib
-import io
 import itertools
 import struct
 from collections.abc import Iterable
@@ -33,11 +32,8 @@ def pack(data: bytes, sha256: bytes, key: bytes | None, *, framed: bool) -> tupl
 
 def unpack(chunk: Chunk, packed: bytes, key: bytes | None) -> bytes | None:
     """Return a chunk's data, or None if it is corrupt. Decryption proves the digest that is its label, at less cost."""
-    source = io.BytesIO(packed)
     try:
-        if key is not None:
-            encryption.unseal(source, source := io.BytesIO(), key)
-        data = _decompress(source.getvalue(), chunk.size_bytes)
+        data = _decompress(packed if key is None else encryption.unseal_bytes(packed, key), chunk.size_bytes)
     except (encryption.SealBroken, zstandard.ZstdError):
         return None
     is_proven = key is not None and encryption.has_label(packed, key, chunk.sha256) and len(data) == chunk.size_bytes

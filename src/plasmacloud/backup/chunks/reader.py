@@ -144,8 +144,9 @@ class ChunkReader:
                 if frames := await read_frames(self._blobs, chunk, numbers, self._key):
                     return ranges, b"".join(frames[number][at : at + size] for number, at, size in pieces)
         with _reporting(lost, ranges):
-            whole = await self._chunk(chunk)
-            data = b"".join([whole[at : at + size] for at, size in parts])
+            data = await self._chunk(chunk)
+            if [size for _, size in parts] != [len(data)]:
+                data = b"".join([memoryview(data)[at : at + size] for at, size in parts])
         return ranges, data
 
     async def verify(self, trusted: Set[str] = frozenset(), is_due: Callable[[int], bool] = lambda _: False) -> None:

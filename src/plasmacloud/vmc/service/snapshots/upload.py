@@ -78,7 +78,7 @@ async def upload_snapshot(target: ImageEndpoint, spec: VmSpec, content: Snapshot
     async with Connection(target) as connection:
         accepted = await connection.ask(request)
         async for write, data in content.writes(accepted.done_bytes) if callable(content.writes) else content.writes:
-            await connection.send(msgspec.json.encode(write) + b"\n" + data)
+            await connection.send(msgspec.json.encode(write) + b"\n", data)
         await connection.ask(WriteExtents())
         yield Snapshot(
             id=request.id,

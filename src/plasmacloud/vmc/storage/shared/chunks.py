@@ -176,9 +176,10 @@ def _erase(descriptor: int, offset: int, length: int) -> None:
 
 def sparse_parts(offset: int, data: bytes) -> Iterator[tuple[int, int, bytes | None]]:
     """Split a run of chunks into arguments for `write_at` that leave its chunks of zeros unallocated."""
-    start, empty = 0, is_zero(data[:CHUNK_BYTES])
+    view = memoryview(data)
+    start, empty = 0, is_zero(view[:CHUNK_BYTES])
     for at in range(CHUNK_BYTES, len(data), CHUNK_BYTES):
-        if is_zero(data[at : at + CHUNK_BYTES]) != empty:
+        if is_zero(view[at : at + CHUNK_BYTES]) != empty:
             yield offset + start, at - start, None if empty else data[start:at]
             start, empty = at, not empty
     yield offset + start, len(data) - start, None if empty else data[start:]

@@ -29,6 +29,8 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
 )
 from plasmacloud.vmc.storage.shared.images.volume_io import split_extents
 
+_PIECE_BYTES: Final = 256 << 10
+"""The socket usually takes this much at once, so that the transport need not copy it."""
 _CONNECT_S: Final = 5.0
 _ANSWER_S: Final = 120.0
 """The response timeout. It is long because an import is acknowledged only once the image is on stable storage."""
@@ -87,11 +89,14 @@ class Connection:
             answer = await self.send(b"")
         return answer
 
-    async def send(self, message: bytes) -> Answer:
-        """Send a message and return the next response."""
+    async def send(self, message: bytes, data: bytes = b"") -> Answer:
+        """Send a message followed by ``data``, and return the next response."""
         async with self._within(_ANSWER_S):
             if message:
                 self._writer.write(message)
+            for start in range(0, len(data), _PIECE_BYTES):
+                await self._writer.drain()
+                self._writer.write(memoryview(data)[start : start + _PIECE_BYTES])
             answer = await read_line(self._reader, Answer)
         assert isinstance(answer, Answer)
         if self._answered is not None:

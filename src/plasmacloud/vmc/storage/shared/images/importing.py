@@ -9,12 +9,12 @@ An import is refused unless every online server has space for the image's data.
 import asyncio
 import functools
 import hashlib
-import io
 from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
 from typing import Final
 
 from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.storage.shared.block_set import pieces
 from plasmacloud.vmc.storage.shared.images.allowance import ImageAllowance
 from plasmacloud.vmc.storage.shared.images.boot_check import UnbootableImageError, check_bootable
 from plasmacloud.vmc.storage.shared.images.formats import Image, ImageError, recognise
@@ -29,6 +29,8 @@ from plasmacloud.vmc.storage.shared.images.volume_io import (
     write_sparse,
 )
 
+_PIECE_BYTES: Final = 512 << 10
+"""Larger reads make the stream grow and copy its buffer repeatedly."""
 UPLOAD_IDLE_S: Final = 600.0
 """A restore may wait for its backup destination between two writes."""
 
@@ -83,8 +85,8 @@ async def receive_writes(
         total, size_bytes = sum(length for _, length in write.extents), sizes.get(write.volume, 0)
         if total > READ_BYTES or not all(0 <= at < at + length <= size_bytes for at, length in write.extents):
             raise ImageRefused("a write is too large, or lies outside its volume")
-        data = io.BytesIO(await session.receive_bytes(total))
-        yield write.volume, [(offset, data.read(length)) for offset, length in write.extents], total
+        parts = pieces(write.extents, _PIECE_BYTES)
+        yield write.volume, [(offset, await session.receive_bytes(length)) for offset, length in parts], total
         await session.respond(Answer())
 
 
