@@ -145,10 +145,10 @@ async def _measure(cloud: LocalCloud, client: Client, http: aiohttp.ClientSessio
         costs = []
         for _ in range(_REQUESTS):
             await before()
-            began = _cpu_s(cloud)
+            began = cpu_seconds(cloud)
             async with http.get(f"https://{address}:{port}{path}") as answer:
                 await answer.read()
-            ended = _cpu_s(cloud)
+            ended = cpu_seconds(cloud)
             costs.append(sum(ended[role] - began[role] for role in ("n1 store", "n2 api", "n2 cluster")))
         return 1000 * statistics.median(costs)
 
@@ -157,9 +157,9 @@ async def _measure(cloud: LocalCloud, client: Client, http: aiohttp.ClientSessio
         await asyncio.sleep(0.5)
 
     await asyncio.sleep(_SETTLE_S)
-    began = _cpu_s(cloud)
+    began = cpu_seconds(cloud)
     await asyncio.sleep(_IDLE_S)
-    shares = {name: 100 * (cpu_s - began[name]) / _IDLE_S for name, cpu_s in _cpu_s(cloud).items()}
+    shares = {name: 100 * (cpu_s - began[name]) / _IDLE_S for name, cpu_s in cpu_seconds(cloud).items()}
     print("idle:", "; ".join(f"{name} {share:.1f} %" for name, share in shares.items()), file=sys.stderr)
     idle = {f"idle {name} (% of a core)": shares[name] for name in cloud.servers}
     return {
@@ -178,7 +178,7 @@ async def _status_cpu_s(cloud: LocalCloud) -> float:
     return sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - began_s
 
 
-def _cpu_s(cloud: LocalCloud) -> dict[str, float]:
+def cpu_seconds(cloud: LocalCloud) -> dict[str, float]:
     """Return the CPU time of each machine, and of each of its roles."""
     times = {}
     for name, server in cloud.servers.items():

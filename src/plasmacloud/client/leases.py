@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client.calls import Caller
 from plasmacloud.client.endpoints import Endpoint
 from plasmacloud.client.errors import ClientError, LeaseNotFound
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
     from plasmacloud.client.client import Client
 
 RENEWALS_PER_TTL: Final = 6
+_EARLY_S: Final = 0.002
+"""A timer may fire this much too early."""
 _ANSWER_WITHIN: Final = 1 / 3
 """The timeout of one renewal, as a fraction of the TTL. After it, the connection counts as unresponsive."""
 
@@ -126,18 +129,19 @@ class Lease:
             await asyncio.wait({working, losing})
 
     async def _keep_alive(self, sent_s: float) -> None:
-        """Send renewals until the lease is lost."""
+        """Send renewals until the lease is lost. A machine's renewals leave together, so the store batches them."""
+        due_s = min(sent_s + self._renew_every_s, boottime_s() + until_tick_s(self._renew_every_s))
         while not self.lost.is_set():
             now_s = boottime_s()
             if now_s >= self._valid_until_s:
                 self._ended = True
                 self.give_up("no lease renewal was answered in time")
                 return
-            if now_s >= sent_s + self._renew_every_s or self._failed.is_set():
+            if now_s >= due_s - _EARLY_S or self._failed.is_set():
                 self._failed.clear()
-                sent_s = now_s
+                due_s = now_s + min(self._renew_every_s + _EARLY_S, until_tick_s(self._renew_every_s))
                 self._spawn(self._renew(self._next_endpoint(), now_s))
-            wait_s = min(sent_s + self._renew_every_s, self._valid_until_s) - boottime_s()
+            wait_s = min(due_s, self._valid_until_s) - boottime_s()
             try:
                 async with asyncio.timeout(max(0.0, wait_s)):
                     await self._failed.wait()

@@ -17,6 +17,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.file_worker import FileWorker
 from plasmacloud.base.process_info import command_line
 from plasmacloud.base.tls import TlsFiles
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import Client, ClientError
 from plasmacloud.client.leases import boottime_s
 from plasmacloud.cluster import encryption
@@ -177,7 +178,7 @@ class MachineChecks:
                 self._local += problems
                 if machine.links is not None:
                     machine.links.announce_certificate(invalid=bool(problems))
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(until_tick_s(_POLL_S))
 
     async def _compare_clocks(self) -> None:
         """Ask a few peers rarely, but promptly after the local clock was set, and often while it is wrong."""
@@ -192,6 +193,6 @@ class MachineChecks:
                 if not self._clock and (offsets_s or not peers):
                     polls = _CLOCK_POLLS
             for _ in range(polls):
-                await asyncio.sleep(_POLL_S)
+                await asyncio.sleep(until_tick_s(_POLL_S))
                 if abs(time.time() - boottime_s() - boot_s) > CLOCK_TOLERANCE_S / 2:
                     break

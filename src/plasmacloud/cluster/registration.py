@@ -20,6 +20,7 @@ from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL, encode_registration
 from plasmacloud.base.tls import TlsFiles
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import Client, ClientError
 from plasmacloud.client.leases import Lease
 from plasmacloud.cluster import records
@@ -136,7 +137,7 @@ async def _tell(client: Client, machine: Machine, lease: Lease) -> None:
             await client.put(records.ALIVE + machine.name, status, lease=lease.id)
             told = status
         try:
-            async with asyncio.timeout(_LOOK_S):
+            async with asyncio.timeout(until_tick_s(_LOOK_S)):
                 await lease.lost.wait()
         except TimeoutError:
             pass
@@ -227,4 +228,4 @@ async def _persist(trouble: str, once: Callable[[], Awaitable[None]], every_s: f
             else:
                 log.info("recovered from an earlier error", before=trouble)
             said = problem
-        await asyncio.sleep(min(every_s, 60.0) if problem else every_s)
+        await asyncio.sleep(every_s if every_s > 60 and not problem else until_tick_s(min(every_s, 60.0)))

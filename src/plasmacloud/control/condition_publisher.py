@@ -6,6 +6,7 @@ from typing import Final
 
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import Client, ClientError
 from plasmacloud.control.conditions import Condition, encode_report, report_key
 
@@ -38,7 +39,7 @@ async def publish_while_present(client: Client, key: str, current: Callable[[], 
                 await _publish_until_empty(client, key, current, poll_s)
         except ClientError as error:
             log.debug("cannot publish a report; retrying", key=key, error=str(error))
-        await asyncio.sleep(poll_s)
+        await asyncio.sleep(until_tick_s(poll_s))
 
 
 async def _publish_until_empty(client: Client, key: str, current: Callable[[], bytes], poll_s: float) -> None:

@@ -13,6 +13,7 @@ import msgspec
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.chainfire.replica.replica import Replica
 from plasmacloud.chainfire.state.state_machine import Checkpoint
 from plasmacloud.raft.membership import ConfState
@@ -66,7 +67,7 @@ class Checkpointer:
         """Write a checkpoint whenever one is due, then truncate the log."""
         due = self._loop.time() + self._interval_s
         while True:
-            idle_s = min(due - self._loop.time(), _IDLE_POLL_S)
+            idle_s = min(due - self._loop.time(), until_tick_s(_IDLE_POLL_S))
             await asyncio.sleep(_POLL_S if self._replica.machine.unsaved_bytes else max(_POLL_S, idle_s))
             if self._loop.time() < due and self._replica.machine.unsaved_bytes < self._tuning.unsaved_bytes:
                 continue

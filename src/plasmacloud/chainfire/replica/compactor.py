@@ -10,6 +10,7 @@ load.
 import asyncio
 from typing import Final
 
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.chainfire.mvcc.store import MvccStore
 
 SLICE: Final = 6_000  # minimum budget of a slice: about half a millisecond
@@ -31,7 +32,7 @@ class Compactor:
         while True:
             is_idle = self._store.compaction is None and self._added == self._store.records.added_count
             more = self.step()
-            await asyncio.sleep(0 if more else _IDLE_POLL_S if is_idle else _POLL_S)
+            await asyncio.sleep(0 if more else until_tick_s(_IDLE_POLL_S) if is_idle else _POLL_S)
 
     def step(self) -> bool:
         """Run one slice and return whether more can be removed immediately."""

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.chainfire.mvcc.hashing import StateHash
 from plasmacloud.chainfire.replica import frames
 from plasmacloud.chainfire.replica.hash_votes import HashReport, HashVotes, decode_report
@@ -123,7 +124,7 @@ class CorruptionCheck:
     async def run(self) -> None:
         """Hash, exchange digests and act on the results, until cancelled."""
         while True:
-            await asyncio.sleep(_LOOK_S if self._records is None else _PAUSE_S)
+            await asyncio.sleep(until_tick_s(_LOOK_S) if self._records is None else _PAUSE_S)
             now = self._loop.time()
             if self._records is not None:
                 self._continue_hash(*self._records, now)

@@ -12,6 +12,7 @@ import random
 from functools import partial
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.chainfire.replica.replica import Replica
 from plasmacloud.chainfire.replica.waiters import NO_LEADER
 from plasmacloud.chainfire.services.auth_check import Access
@@ -29,6 +30,7 @@ LEAVING = "chainfire: the member is shutting down or restarting; continue at ano
 UNREADABLE = "chainfire: this member cannot read its history; continue at another member"
 _BUDGET_S = 0.002
 _POLL_S = 0.1
+_IDLE_POLL_S = 0.5
 _LEADERLESS_TIMEOUTS = 3
 
 log = get_logger("chainfire")
@@ -172,10 +174,11 @@ class WatchService:
         if not self._streams:
             self._polling = False
             return
-        self._loop.call_later(_POLL_S, self._poll)
         now = self._loop.time()
+        is_idle = self._replica.leader_id and now + 2 * _IDLE_POLL_S < self._progress_at
+        self._loop.call_later(wait_s := until_tick_s(_IDLE_POLL_S) if is_idle else _POLL_S, self._poll)
         if self._replica.leader_id:
-            self._led_at = now
+            self._led_at = now + max(0.0, wait_s - _POLL_S)  # The leader may last until the next look.
         elif now - self._led_at > _LEADERLESS_TIMEOUTS * self._replica.config.election_timeout_s:
             for stream in [stream for stream in self._streams if stream.needs_leader]:
                 stream.end(RpcError(StatusCode.UNAVAILABLE, NO_LEADER))

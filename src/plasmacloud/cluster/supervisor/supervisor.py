@@ -22,7 +22,7 @@ from plasmacloud.base.restart_policy import describe_ending
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_duration
-from plasmacloud.base.waiting import until_tick_s
+from plasmacloud.base.waiting import until_tick_s, wait_for_event
 from plasmacloud.cluster.supervisor import liveness
 from plasmacloud.cluster.supervisor.halt import Stage, read_halt
 from plasmacloud.cluster.supervisor.log_files import last_error, rotate_log
@@ -127,6 +127,7 @@ class Supervisor:
         self._supervision = Supervision({})
         self._tests: list[asyncio.Task[None]] = []
         self._wake = asyncio.Event()
+        self._started: dict[str, asyncio.Event] = {}  # by role: set when it gets a new process
         self._release = Release()  # the release that the roles are running
         self._ending = False
         self._stop_extended = False
@@ -322,6 +323,7 @@ class Supervisor:
             log.error("cannot start role", role=name, reason=str(error), again_in=format_duration(wait_s))
             return
         self._protect(name)
+        self._started.pop(name, asyncio.Event()).set()
         log.info("started", role=name, process=process.pid)
 
     def _protect(self, name: str) -> None:
@@ -371,7 +373,7 @@ class Supervisor:
             if not self._supervision.runs(role.name):
                 await asyncio.sleep(_TEST_S)
                 continue
-            pid = process.pid
+            pid, started = process.pid, self._started.setdefault(role.name, asyncio.Event())
             problem = await role.test()
             if pid == process.pid:  # ignore a result for a previous process
                 self._supervision.tested(role.name, problem)
@@ -382,9 +384,7 @@ class Supervisor:
                 elif problem and pid == was_ready:
                     log.warning("role is no longer ready", role=role.name, reason=problem)
                     was_ready = 0
-            again_at = _now() + (_TEST_S if problem else _TEST_READY_S)
-            while _now() < again_at and pid == process.pid:  # noqa: ASYNC110 - a new process is probed at once
-                await asyncio.sleep(_TEST_S if problem else until_tick_s(_IDLE_LOOK_S))
+            await wait_for_event(started, _TEST_S if problem else _TEST_READY_S)
 
     async def _restart_when_hung(self, role: Role) -> None:
         """Kill the role whenever it has hung. It is then restarted as after a crash."""

@@ -17,6 +17,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
 
 from plasmacloud.base.tls import TlsFiles
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.common.http_api.authentication import CLIENT_CERTIFICATE_SCOPE_KEY, PEER_SCOPE_KEY
 from plasmacloud.common.http_api.listener import bind
 from plasmacloud.common.http_api.server_tls import HttpServerTls
@@ -103,7 +104,7 @@ class HttpServer(uvicorn.Server):
         """Renew the Date header every second. Uvicorn's own loop would wake an idle server ten times as often."""
         while not await self.on_tick(0):
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(1):
+                async with asyncio.timeout(until_tick_s(1)):
                     await self._stopped.wait()
 
     def stop(self) -> None:

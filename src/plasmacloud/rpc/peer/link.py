@@ -301,11 +301,13 @@ class IncomingLink(PeerLink):
         self.greeted = False  # its HELLO has arrived; admission may still be pending
         self._max_data_bytes = max_data_bytes
         self._heard = False  # data has arrived since our last response
+        self._was_pinged = False  # since the last call of `send_keepalive`
 
     def send_keepalive(self) -> None:
         """Send an unsolicited PONG, for a sender whose pings are stuck behind a large frame."""
-        if self.open and self._heard:
+        if self.open and self._heard and not self._was_pinged:
             self._answer(_ALIVE)
+        self._was_pinged = False
 
     def _receive(self, data: bytes) -> None:
         self._heard = True
@@ -320,6 +322,7 @@ class IncomingLink(PeerLink):
                     got_frames = True
                     deliver(member_id, payload)
                 elif kind == FrameType.PING:
+                    self._was_pinged = True
                     self._answer(encode_stamp(FrameType.PONG, decode_stamp(payload)))
                 elif kind == FrameType.HELLO:
                     self._greeted(decode_hello(payload))

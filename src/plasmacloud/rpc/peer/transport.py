@@ -21,6 +21,7 @@ import msgspec
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import ClientTls, ServerTls
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.rpc.peer.admission import PeerAdmission, PeerValidator
 from plasmacloud.rpc.peer.frames import PeerProtocolError
 from plasmacloud.rpc.peer.link import IncomingLink, OutgoingLink, PeerLink, format_address
@@ -515,7 +516,7 @@ class PeerTransport:
         assert self._loop is not None
         now = self._loop.time()
         interval_s = self.options.keepalive_s
-        self._ticker = self._loop.call_later(interval_s, self._tick)
+        self._ticker = self._loop.call_later(until_tick_s(interval_s), self._tick)
         # After this process was paused, every peer looks silent although its data is waiting to be read.
         we_were_stopped = now - self._ticked_at > 2 * interval_s + 0.1
         self._ticked_at = now

@@ -13,6 +13,7 @@ import msgspec
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import ServerTls
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.rpc.deadlines import DeadlineWheel
 from plasmacloud.rpc.limits import Limits
 from plasmacloud.rpc.peer.log_filter import OncePerReason
@@ -181,7 +182,7 @@ class Server:
         loop = asyncio.get_running_loop()
         closely = self.held_bytes > self.limits.max_held_bytes // 2
         self._check_timer = loop.call_later(
-            _FAST_CHECK_INTERVAL_S if closely else _CHECK_INTERVAL_S, self._check_connections
+            _FAST_CHECK_INTERVAL_S if closely else until_tick_s(_CHECK_INTERVAL_S), self._check_connections
         )
         now_s = loop.time()
         paused = now_s - self._checked_s > _PAUSED_S

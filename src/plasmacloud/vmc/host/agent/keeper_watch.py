@@ -8,6 +8,7 @@ the keeper responds again.
 import asyncio
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, KeeperTimeout
 from plasmacloud.vmc.host.data_dir import DataDir, run_stem
 from plasmacloud.vmc.host.protocol import GetView, GuestState, GuestView
@@ -40,7 +41,7 @@ class KeeperWatch:
                     running = [guest for guest in self._keeper.guests.values() if guest.state is GuestState.RUNNING]
                     await asyncio.gather(*map(self._pause, running), return_exceptions=True)
                 silent = True
-            await asyncio.sleep(min(ttl_s / 4, 1.0))  # The keeper kills an agent that is silent for long.
+            await asyncio.sleep(until_tick_s(min(ttl_s / 4, 1.0)))  # The keeper kills an agent that is silent for long.
 
     async def _pause(self, guest: GuestView) -> None:
         path = self._data_dir.socket_path(f"vms/{run_stem(guest.vm, guest.uuid, guest.generation)}.qmp")

@@ -4,6 +4,7 @@ import asyncio
 from typing import Final
 
 from plasmacloud.base.failure_timeouts import failure_timeout_s
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import Client
 from plasmacloud.client.errors import LeaseNotFound
 from plasmacloud.control.condition_publisher import LEASE_S
@@ -34,7 +35,7 @@ class Heartbeat:
             try:
                 for _ in range(_RENEWALS_PER_READ):
                     await self._client.lease_keep_alive(self._lease, timeout=_RENEW_EVERY_S)
-                    await asyncio.sleep(_RENEW_EVERY_S)
+                    await asyncio.sleep(until_tick_s(_RENEW_EVERY_S))
                 # A delayed write of an earlier attempt or agent may have moved the key to an abandoned lease.
                 stored = (await self._client.get(self._key, timeout=_RENEW_EVERY_S)).first
             except LeaseNotFound:

@@ -12,6 +12,7 @@ from typing import Final
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.common.network_model.nics import INTEGRATION_BRIDGE
 from plasmacloud.control.condition_publisher import publish_conditions
 from plasmacloud.control.conditions import Condition
@@ -66,7 +67,7 @@ class HostChecks:
                 view = self._keeper.view
                 self._note_guests()
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_REFRESH_S):
+                    async with asyncio.timeout(until_tick_s(_REFRESH_S)):
                         await self._keeper.wait_for_new_view(view)
                 if self._keeper.gone.is_set():
                     return
@@ -97,6 +98,6 @@ class HostChecks:
                         log.warning("a health check fails", kind=condition.kind, problem=condition.message)
                     for condition in set(before) - set(self._conditions):
                         log.info("a condition has ended", kind=condition.kind, problem=condition.message)
-                    await asyncio.sleep(_POLL_S)
+                    await asyncio.sleep(until_tick_s(_POLL_S))
             finally:
                 await cancel_all(publisher)

@@ -13,6 +13,7 @@ from typing import Final
 from plasmacloud.base import netlink
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.network_links import Link, read_links
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import Client
 from plasmacloud.control.working_links import WORKING_LINKS, decode_working_links
 from plasmacloud.vmc.host.checks.setup import bond_failover_s
@@ -50,7 +51,7 @@ class LinkWatch:
                     log.info("the host's working links have changed", nics=",".join(seen.nics))
                     self.links = seen
                     self._changed.set()
-                await asyncio.sleep(_POLL_S if seen == self.links else _CONFIRM_S)
+                await asyncio.sleep(until_tick_s(_POLL_S) if seen == self.links else _CONFIRM_S)
 
 
 def _read(addresses: Sequence[str]) -> HostLinks:

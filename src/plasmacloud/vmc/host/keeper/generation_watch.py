@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import Client, ClientError, KeyValue
 from plasmacloud.vmc.model.grants import Instance
 from plasmacloud.vmc.model.records import OWNERS, Owner, decode_record
@@ -38,7 +39,7 @@ class GenerationWatch:
                 log.debug("cannot read the owners of the guests; retrying", problem=str(error))
             except Exception:
                 log.error("internal error while following the owners of the guests", exc_info=True)
-            await asyncio.sleep(_IDLE_S)
+            await asyncio.sleep(until_tick_s(_IDLE_S))
 
     async def _follow(self, client: Client) -> None:
         async with client.mirror([OWNERS]) as mirror:

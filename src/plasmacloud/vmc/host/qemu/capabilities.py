@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.vmc.host.qemu.cpu_probe import CpuSupport, probe_cpu
 from plasmacloud.vmc.host.qemu.hardware_probe import supported_hardware
 from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
@@ -37,7 +38,7 @@ class InstalledQemu:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await asyncio.sleep(until_tick_s(_LOOK_EVERY_S))
             await asyncio.to_thread(self.refresh)
 
     def refresh(self) -> None:

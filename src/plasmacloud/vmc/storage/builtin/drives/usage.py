@@ -12,6 +12,7 @@ import msgspec
 
 from plasmacloud.base.files.free_space import FREE_SHARES
 from plasmacloud.base.files.shared_blocks import Portion, apportion
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.vmc.model.drives import FileSystemUsage
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.builtin.files.drive import Drive
@@ -80,7 +81,7 @@ class UsageMeter:
         with contextlib.suppress(OSError, msgspec.MsgspecError):
             self._history = msgspec.json.decode(await in_thread(self._file.read_bytes), type=dict[str, Samples])
         while True:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(until_tick_s(_LOOK_S))
             with contextlib.suppress(OSError):  # `DriveHealth` reports a drive that fails or hangs.
                 async with asyncio.timeout(_HUNG_S):
                     await self.refresh()

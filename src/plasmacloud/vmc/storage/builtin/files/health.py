@@ -11,6 +11,7 @@ from typing import Final
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.files.free_space import Fullness, Space, measure, mount_point
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
@@ -61,7 +62,7 @@ class DriveHealth:
         try:
             while True:
                 await self.check()
-                await asyncio.sleep(_EVERY_S)
+                await asyncio.sleep(until_tick_s(_EVERY_S))
         finally:
             if self._checking is not None:
                 self._checking.cancel()

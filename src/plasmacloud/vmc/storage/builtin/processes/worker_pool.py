@@ -9,6 +9,7 @@ from typing import Final
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.engine.routing import ConnectionPipe, disk_of
@@ -79,7 +80,7 @@ class WorkerPool:
             for supervisor in self._supervisors:
                 tasks.create_task(supervisor.run())
             while True:
-                await asyncio.sleep(HEARTBEAT_S)
+                await asyncio.sleep(until_tick_s(HEARTBEAT_S))
                 self.share_view()
                 for supervisor in self._supervisors:
                     supervisor.find_stalled_disks()

@@ -5,7 +5,6 @@ A rebuild copies those blocks as they are, so the server that returns afterwards
 
 import asyncio
 import contextlib
-from typing import Final
 
 import msgspec
 
@@ -25,8 +24,6 @@ from plasmacloud.vmc.storage.shared.images.protocol import Answer, OfferReplica
 from plasmacloud.vmc.storage.shared.images.session import Session
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
-_LOOK_S: Final = 1.0
-
 
 class Offers:
     """Offers the surplus replicas on ``server`` to their primaries."""
@@ -35,16 +32,19 @@ class Offers:
         self._server, self._peers = server, peers
         self._due: dict[str, tuple[DiskHandle, Copies]] = {}
         self._offered: dict[str, int] = {}  # by disk: the epoch
+        self._wake = asyncio.Event()
 
     def has_offered(self, disk: DiskHandle, copies: Copies) -> bool:
         """Return whether a surplus replica was offered to its primary for repairs. If not, schedule the offer."""
         if not (is_done := self._offered.get(disk.name) == copies.epoch or not disk.volumes()):
             self._due[disk.name] = disk, copies
+            self._wake.set()
         return is_done
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(_LOOK_S)
+            await self._wake.wait()
+            self._wake.clear()
             for name in list(self._due):
                 with contextlib.suppress(PlasmaError, OSError):  # The next `has_offered` schedules it again.
                     await self._offer(*self._due[name])

@@ -20,6 +20,7 @@ from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.base.units import format_size
+from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import Client, ClientError, KeyValue
 from plasmacloud.vmc.model.records import COPIES, Copies, DiskServer, decode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
@@ -173,7 +174,7 @@ class Scrubber:
                         revision = mirror.revision
                         await self._decide(_decode_request(mirror.view.get(SCRUB_REQUESTS + self._server.pool)))
                         await self._label_damage()
-                        await mirror.changed(revision, _LOOK_S)
+                        await mirror.changed(revision, until_tick_s(_LOOK_S))
             await asyncio.sleep(_LOOK_S)
 
     async def _decide(self, request: ScrubRequest | None) -> None:
