@@ -96,7 +96,8 @@ class Recovery:
                         await unmark_lost(self._client, name)
         deadline_s = time.monotonic() + _FIRST_START_S
         for spec in self._created:
-            await finish_restore(self._client, spec, self._tls, deadline_s - time.monotonic())
+            if not await finish_restore(self._client, spec, self._tls, deadline_s - time.monotonic()) and spec.running:
+                self._say(f"warning: {spec.name} has not started yet; see `plasma vm show {spec.name}`")
 
     async def _newer_backups(self, kind: str, store: Backup) -> list[tuple[Backup, str]]:
         """Return the last backup and the folder of each source that was backed up after the store, newest first."""
