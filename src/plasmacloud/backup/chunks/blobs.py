@@ -98,6 +98,8 @@ class FolderBlobs:
     async def delete(self, name: str) -> None:
         def delete(path: Path) -> None:
             path.unlink(missing_ok=True)
+            if name.startswith("unfinished/"):  # If this marker returned, it could condemn a finished backup.
+                sync_directory(path.parent)
             if len(Path(name).parts) > 2:
                 with contextlib.suppress(OSError):  # it is not empty yet
                     path.parent.rmdir()

@@ -14,8 +14,12 @@ from plasmacloud.vmc.service.vms.reads import decode_or_none
 STALLED_S: Final = 120.0
 
 
+class NotStarted(NotConverging):
+    """A VM was restored, but does not run."""
+
+
 async def await_start(client: Client, spec: VmSpec, say: Callable[[str], None], within_s: float = STALLED_S) -> None:
-    """Raise `NotConverging` if the VM fails, or makes no progress for ``within_s``. ``say`` gets each new status."""
+    """Raise `NotStarted` if the VM fails, or makes no progress for ``within_s``. ``say`` gets each new status."""
     deadline, told, status = time.monotonic() + within_s, {""}, ""
     with after_commit():
         async with watching(client, OWNERS + spec.name, EXPORTS + spec.name) as changed:
@@ -36,7 +40,7 @@ async def await_start(client: Client, spec: VmSpec, say: Callable[[str], None], 
                     deadline = time.monotonic() + within_s
                     say(status)
                 await changed()
-    raise NotConverging(
+    raise NotStarted(
         f"{spec.name} was restored, but has not started" + (f": {status}" if status else ""),
         hint=f"do not repeat the restore; see `plasma vm show {spec.name}`",
     )

@@ -92,6 +92,7 @@ def restore(settings: CloudSettings, vm: str, name: str, new_name: str, dry_run:
     """Restore BACKUP, or the newest verified backup, as a new VM in the same project. Only --in-place overwrites."""
     from plasmacloud.backup.services.restore_plan import RestorePlan
     from plasmacloud.operations.api.backup_routes import RestoredVm
+    from plasmacloud.vmc.service.convergence import NotConverging
 
     body = {field: value for field, value in {"name": new_name, **given}.items() if value}
     if dry_run or given["in_place"]:
@@ -106,12 +107,13 @@ def restore(settings: CloudSettings, vm: str, name: str, new_name: str, dry_run:
     made = _call(settings, "POST", RestoredVm, vm, name, "restore", body=body)
     if settings.output != "table":
         emit(made, settings.output)
-        return
-    assert made.plan is not None
-    plan = made.plan
-    for remark in [] if given["in_place"] else [*plan.summary, *made.remarks]:
-        errors.say(remark)
-    show_result(plan, made.temporary_images, started=given["start"])
+    else:
+        assert made.plan is not None
+        for remark in [] if given["in_place"] else [*made.plan.summary, *made.remarks]:
+            errors.say(remark)
+        show_result(made.plan, made.temporary_images, started=given["start"])
+    if made.start_problem:
+        raise NotConverging(safe(made.start_problem), hint=f"see `plasma vm show {safe(made.name)}`")
 
 
 @backup.command(epilog=examples("plasma vm backup hold db1 vm-20261223T060000Z --for 90d --reason 'before the attack'"))

@@ -65,6 +65,7 @@ async function sendPlan(plan, file, options) {
   const result = await send({ ...plan.request, headers, body: file ?? plan.request.body }, options);
   document.dispatchEvent(new CustomEvent("request-done", { detail: plan.request.path }));
   const status = result.status?.state ? result.status : null, notes = [...result.warnings ?? [], ...result.remarks ?? []];
+  if (result.start_problem) throw new Error(sentence(result.start_problem));
   if (result.verified === false) throw new Error(sentence(`The backup ${result.name} failed its test restore: ${result.problem}`));
   if (status?.needs_restart?.length) notes.push(`Restart the VM to apply: ${status.needs_restart.join(", ")}`);
   if (status?.stayed && plan.request.path.includes("/migrate")) throw new Error(sentence(`${result.name} was not migrated: ${status.stayed}`));

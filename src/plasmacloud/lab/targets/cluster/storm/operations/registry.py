@@ -49,6 +49,10 @@ EXEMPT_ROUTES: Final = {
         ],
         "The storm's model does not cover the administration of S3 and FlareDB.",
     ),
+    **dict.fromkeys(
+        [f"{method} /v1/vms/{{name}}/backups/{{backup}}/hold" for method in ("PUT", "DELETE")],
+        "The simulator's profile `backups` holds and releases backups beside prunes.",
+    ),
     "DELETE /v1/pools/{name}": "It needs a Ceph pool without VMs.",
     "POST /v1/vm-checks": "It only validates specifications, and changes nothing.",
     "PATCH /v1/cluster/prompts": "It affects only commands that are typed at a terminal.",
