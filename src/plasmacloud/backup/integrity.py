@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from plasmacloud.backup.chunks import references
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
 from plasmacloud.backup.chunks.damage import read_damage, record_damage
-from plasmacloud.backup.chunks.manifest import PAGED_LAYOUT
-from plasmacloud.backup.chunks.pages import VERIFY_EVERY_NS, has_turn
+from plasmacloud.backup.chunks.manifest import PAGED_LAYOUT, VERIFY_EVERY_NS
+from plasmacloud.backup.chunks.pages import has_turn
 from plasmacloud.backup.chunks.reader import ChunkReader
 from plasmacloud.backup.destinations import BackupDestination
 from plasmacloud.backup.encryption import OtherKey

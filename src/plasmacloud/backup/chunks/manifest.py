@@ -22,6 +22,7 @@ VERSIONS_LAYOUT: Final = "chunks-2"
 PAGED_LAYOUT: Final = "chunks-3"
 """The same for a VM whose volumes have pages, since release 0.6.0."""
 CHUNK_BYTES: Final = 4 << 20
+VERIFY_EVERY_NS: Final = 7 * 86400 * 10**9
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True):

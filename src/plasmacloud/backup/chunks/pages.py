@@ -6,7 +6,7 @@ from typing import Final
 
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
 from plasmacloud.backup.chunks.extents import Extent, split
-from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, Chunk, Page, Paging
+from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, VERIFY_EVERY_NS, Chunk, Page, Paging
 
 SMALLEST_REGION_BYTES = 64 << 20
 _LARGEST_REGION_BYTES: Final = 1 << 30
@@ -15,7 +15,6 @@ _OBSOLETE_SHARE: Final = 0.5
 """How much obsolete data a region's chunks may hold, in proportion to its live data."""
 _REPACK_FACTOR: Final = 4
 """Repacking stops once it has read this multiple of the changes."""
-VERIFY_EVERY_NS = 7 * 86400 * 10**9
 
 
 def region_bytes_for(size_bytes: int) -> int:

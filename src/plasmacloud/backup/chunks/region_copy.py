@@ -1,7 +1,7 @@
 """Compares blocks of a disk with the digests of its previous backup, and stores those that differ."""
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping
 from typing import Final
 
 from plasmacloud.backup.chunks.extents import Extent, Range, batches, split, without
@@ -54,18 +54,13 @@ class RegionCopy:
         omitted, data = await self._disk.read_unknown(self._volume, batch, known)
         self._writer.count_read(len(data), sum(blocks[index][1] for index in omitted))
         received = [each for index, each in enumerate(blocks) if index not in omitted]
-        parts = [(index * BLOCK_BYTES, length) for index, (_, length) in enumerate(received)]
-        positions = {offset: at for (offset, _), (at, _) in zip(received, parts, strict=True)}
+        parts = {offset: (index * BLOCK_BYTES, length) for index, (offset, length) in enumerate(received)}
         digests, spared = await asyncio.to_thread(_digests, data, parts), self._spare(batch, unlisted)
-        new = {
-            offset: found
-            for offset, found in zip(positions, digests, strict=True)
-            if found != self._old.get(offset) and offset not in spared
-        }
+        new = {at: found for at, found in digests.items() if found != self._old.get(at) and at not in spared}
         self._new |= new
         runs = joined(each for each in received if new.get(each[0]))
         unchanged = [each for each in blocks if each[0] in self._old and each[0] not in new]
-        return unchanged, [(offset, data[positions[offset] : positions[offset] + length]) for offset, length in runs]
+        return unchanged, [(offset, data[parts[offset][0] : parts[offset][0] + length]) for offset, length in runs]
 
     def _spare(self, batch: list[Range], unlisted: list[Range]) -> set[int]:
         """Return the blocks that have gone bad on the disk without being written. The backup keeps its intact copy."""
@@ -98,15 +93,11 @@ async def complete_digests(reader: ChunkReader, page: Page, size_bytes: int) -> 
             if offset - offset % BLOCK_BYTES not in digests
         }
         digests |= {offset - offset % BLOCK_BYTES: _UNKNOWN for offset in missing}
-        whole = {
-            at: part
-            for at, part in missing.items()
-            if not at % BLOCK_BYTES and part[1] == min(BLOCK_BYTES, size_bytes - at)
-        }
+        whole = {at: it for at, it in missing.items() if it[1] == min(BLOCK_BYTES, size_bytes - at + at % BLOCK_BYTES)}
         if whole and (data := await reader.try_chunk(page.chunks[index])) is not None:
-            digests |= zip(whole, await asyncio.to_thread(_digests, data, whole.values()), strict=True)
+            digests |= await asyncio.to_thread(_digests, data, whole)
     return digests
 
 
-def _digests(data: bytes, parts: Iterable[Range]) -> Sequence[bytes]:
-    return [digest(memoryview(data)[at : at + length])[:_DIGEST_BYTES] for at, length in parts]
+def _digests(data: bytes, parts: Mapping[int, Range]) -> dict[int, bytes]:
+    return {offset: digest(memoryview(data)[at : at + size])[:_DIGEST_BYTES] for offset, (at, size) in parts.items()}

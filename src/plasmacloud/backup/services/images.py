@@ -40,9 +40,7 @@ class ImageSource:
         there = await list_everywhere(places)
         images = {each.name: each for listed in there.values() for each in listed if _is_kept(each)}
         # The directory may hold files that have never been usable images.
-        unusable = {each.name for listed in there.values() for each in listed} - set(
-            writer.base.files if writer.base else ()
-        )
+        unusable = {each.name for listed in there.values() for each in listed} - set(writer.previous.files)
         absent = (expected & await self._cataloged(client)) - images.keys() - unusable
         files, unreadable = {}, dict.fromkeys(sorted(absent), _UNREADABLE)
         for name, image in sorted(images.items()):

@@ -36,7 +36,7 @@ _CHOICES: dict[str, tuple[float | None, ...]] = {
     "backup.chunks.manifest.CHUNK_BYTES": (32 * _KIB, 128 * _KIB),
     "backup.chunks.codec.FRAME_BYTES": (4 * _KIB, 16 * _KIB),
     "backup.chunks.pages.SMALLEST_REGION_BYTES": (64 * _KIB, 64 * _KIB, _UNCHANGED),
-    "backup.chunks.pages.VERIFY_EVERY_NS": (20 * 10**9, _UNCHANGED, _UNCHANGED),
+    "backup.chunks.manifest.VERIFY_EVERY_NS": (20 * 10**9, _UNCHANGED, _UNCHANGED),
     "backup.chunks.reader.CHUNKS_AT_ONCE": (1, 4),  # The real value depends on the number of CPUs.
     "backup.chunks.volume_writer._LISTED_BYTES": (128 << 20, _UNCHANGED),  # It must be a multiple of a region.
     "backup.chunks.volume_writer._TRIM_BYTES": (64 * _KIB, _UNCHANGED),
