@@ -191,6 +191,9 @@ class BackupCloud(DiskCloud):
             if self._restorable:
                 oldest = self._restorable[-1].backup
                 await asyncio.gather(self._run(lambda client: hold(client, oldest), None), self._run(self._take, None))
+                await self._check_backups()
+            if self._restorable and "operator" not in self._held:  # The prune may have come first.
+                await self._run(lambda client: hold(client, self._restorable[-1].backup), None)
 
         delay_s = rng.choice((0.0, rng.uniform(0, 0.5)))
         self._in_turn(run)
