@@ -75,6 +75,8 @@ class Registration:
         while rollbacks == self._client.timeline.rollbacks:
             self._reach.changed.clear()
             record = self._record()
+            if record == said and not await self._is_stored(record):
+                said = None
             if record != said and await self._say(record):
                 said = record
                 self.done.set()
@@ -137,6 +139,11 @@ class Registration:
             stopping=self._is_stopping(),
             started_ns=self._started_ns,
         )
+
+    async def _is_stored(self, record: HostRecord) -> bool:
+        """Return whether the store has a record of this incarnation, which a restore may have taken from it."""
+        stored = (await self._client.get(HOSTS + record.name)).first
+        return stored is not None and decode_record(stored.value, HostRecord).incarnation == record.incarnation
 
     async def _say(self, record: HostRecord) -> bool:
         """Write the record only if this keeper holds the host's lease; until then the name may be another host's."""
