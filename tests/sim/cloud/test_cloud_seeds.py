@@ -46,8 +46,13 @@ def test_a_seed_has_no_new_failure(run, profile, seed):
                 "restore-as-new": "restored-as-new",
             },
         ),
-        ("hosts", {"migrate": "migration-completes", "lose-safe-host": "safe-host-lost"}),
+        ("hosts", {"hot-plug": "volume-plugged", "migrate": "migration-completes", "lose-safe-host": "safe-host-lost"}),
         ("sites", {"inspect-standby": "standby-read", "switch-over": "switchover", "promote": "promotion"}),
+        pytest.param(
+            "sites",
+            {"compare": "site-compare", "withdraw": "site-withdraw", "rebuild-site": "site-add"},
+            marks=pytest.mark.release("scenarios"),
+        ),
     ],
 )
 def test_commands_succeed_in_a_healthy_cloud(run, profile, effects):

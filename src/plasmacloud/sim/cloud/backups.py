@@ -5,7 +5,6 @@ verified is read, and must hold the bytes of one moment of the attempt that fini
 """
 
 import asyncio
-import contextlib
 import functools
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -82,18 +81,19 @@ class BackupCloud(DiskCloud):
         ended, succeeded = asyncio.Event(), list[bool]()
 
         async def main() -> None:
-            with contextlib.suppress(PlasmaError, ClientError):
+            try:
                 async with self.connect() as client:
                     await command(client)
                 succeeded.append(True)
+            except (PlasmaError, ClientError) as error:
+                self.kernel.trace.note("operator", f"the command has failed: {error}")
 
         process = self._machine.spawn("plasma", main)
         process.on_exit.append(lambda: self._loop.call_soon_threadsafe(ended.set))
         waits: list[asyncio.Task[object]] = [asyncio.create_task(ended.wait())]
         if rng is not None:
-            machine = rng.choice((self._machine, self._machine, *(server.machine for server in self.servers)))
-            count = int(100 ** rng.random() ** 0.5)
-            waits.append(asyncio.create_task(hang_in_sync(machine, count, 0.1)))
+            machines = [self._machine, *(server.machine for server in self.servers)]
+            waits.append(asyncio.create_task(hang_in_sync(machines, int(100 ** rng.random() ** 0.5), 0.1)))
         await asyncio.wait(waits, timeout=_COMMAND_S, return_when=asyncio.FIRST_COMPLETED)
         for wait in waits:
             wait.cancel()
@@ -151,8 +151,14 @@ class BackupCloud(DiskCloud):
         """Make up to two attempts that are interrupted, and then one that is not. The guests write in between."""
         for interruption in (*[rng] * rng.choice((0, 1, 1, 2)), None):
             await attempt(interruption)
+            await self._let_guests_write(rng)
+
+    async def _let_guests_write(self, rng: random.Random) -> None:
+        for _ in range(rng.randint(1, 3)):
             await self._burst(rng)
-            await asyncio.sleep(rng.uniform(0, 2))
+            if rng.random() < 0.5:
+                self.vms[0].guest.scatter()
+            await asyncio.sleep(rng.uniform(0, 1))
 
     # Steps
 
@@ -210,8 +216,7 @@ class BackupCloud(DiskCloud):
             if not self._restorable:
                 await self._run(self._take, None)
                 await self._check_backups()
-                await self._burst(rng)
-                await asyncio.sleep(rng.uniform(0, 5))
+                await self._let_guests_write(rng)
             if self._restorable:
                 chosen = rng.choice(self._restorable)
                 await self._persist(lambda interruption: restore(chosen, interruption), rng)
@@ -263,13 +268,15 @@ class BackupCloud(DiskCloud):
         return name
 
     async def _hide_metadata(self, rng: random.Random) -> None:
-        """Take a backup while the metadata of another one is missing, as in a folder that is still being copied."""
+        """Take backups while the metadata of another one is missing, as in a folder that is still being copied."""
 
         async def run() -> None:
             if self._restorable and (folder := self._machine.drive.find(_FOLDER)):
                 file = folder.entries[name := f"{rng.choice(self._restorable).backup.name}.json"]
                 file.drive.set_entries((folder, name, None))
-                await self._run(self._take, None)
+                for _ in range(rng.randint(1, 3)):
+                    await self._let_guests_write(rng)
+                    await self._run(self._take, None)
                 file.drive.install(f"{_FOLDER}/{name}", file.cached.read(0, file.cached.size_bytes))
 
         self._in_turn(run)
@@ -300,6 +307,8 @@ class BackupCloud(DiskCloud):
 
     async def finish(self) -> None:
         await super().finish()
+        for server in self.servers:  # After a crash, a backup may read whole regions, which would take too long.
+            server.machine.drive.straggler_share = 0.0
         async with self._turn:
             is_taken = await self._run(self._take, None) or await self._run(self._take, None)
             await self._check_backups()

@@ -41,11 +41,13 @@ class Cloud(ABC):
         self.servers: list[StorageServer] = []
         self.oracles: dict[str, DiskOracle] = {}
         self.store = MemoryStore(lambda: kernel.world.now_s)
-        self.store.on_change = lambda method, body: kernel.trace.received("store", method, body)
+        self.store.on_change = self._observe_change
         self.store.execute("Put", put(LEVEL_KEY, str(LEVEL)).message().SerializeToString())
         self.store_machine = kernel.add_machine(f"{prefix}store")
         self.store_delay_s = 0.001
         """The longest time that a message takes to or from the store."""
+        self.store_loss_share = 0.0
+        """The share of those messages that are lost at first, and arrive up to a second later."""
         self.tasks: list[asyncio.Task[object]] = []
 
     @abstractmethod
@@ -56,14 +58,18 @@ class Cloud(ABC):
     async def finish(self) -> None:
         """End all faults and make the final checks. Raises `Violation`."""
 
+    def _observe_change(self, method: str, body: bytes) -> None:
+        self.kernel.trace.received("store", method, body)
+
     def connect(self) -> Client:
         """Return a new store client for the calling process."""
         machine, kernel = current_process().machine, self.kernel
-        route = Route(
-            lambda: not kernel.network.is_cut(machine, self.store_machine),
-            lambda: kernel.rng.uniform(0.1, 1.0) * self.store_delay_s,
-        )
-        return StoreClient(self.store, route)
+
+        def delay_s() -> float:
+            is_lost = self.store_loss_share and kernel.rng.random() < self.store_loss_share
+            return kernel.rng.uniform(0.1, 1.0) * (1.0 if is_lost else self.store_delay_s)
+
+        return StoreClient(self.store, Route(lambda: not kernel.network.is_cut(machine, self.store_machine), delay_s))
 
     def records(self, prefix: str, kind: type[Record]) -> dict[str, Record]:
         """Return the store's records by the rest of their keys, whatever faults are in effect."""

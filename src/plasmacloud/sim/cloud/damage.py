@@ -8,6 +8,7 @@ A read may fail permanently only if the block is *ruined*, because no replica ca
 
 import math
 import random
+from collections.abc import Set
 from typing import NamedTuple
 
 from plasmacloud.sim.cloud.cloud import Cloud
@@ -110,8 +111,10 @@ class Damage:
         """Tell the oracles what has happened to the damaged blocks that no in-sync replica has intact."""
         now_s = self._cloud.kernel.world.now_s
         for disk, oracle, servers in replicas(self._cloud) if self._defects else ():
-            for block in sorted(oracle.damaged):
-                defects = self._defects[disk, block]
+            for block, defects in self._of(disk, oracle.damaged):
+                for it in (each for each in defects if each.kind == BAD_SECTOR):
+                    if oracle.was_written(block, max(it.at_s, now_s - _RECOVERY_S), now_s):
+                        it.server.crashed_s = now_s  # A write to a part of the block ends with an I/O error.
                 if self._has_doubtful_witness(oracle, defects[0]):
                     oracle.lost.add(block)
                 is_sole = {it.server for it in defects}.issuperset(servers)
@@ -127,6 +130,10 @@ class Damage:
                     self._observe_alone(oracle, defects, self._alone_since_s.setdefault((disk, block), now_s))
                 elif self._alone_since_s.pop((disk, block), None) and block in oracle.doubtful_until_s:
                     oracle.doubtful_until_s[block] = now_s
+
+    def _of(self, disk: str, blocks: Set[int]) -> list[tuple[int, list[_Defect]]]:
+        """Return the defects of these blocks. Another site may have inflicted some, because it shares the oracle."""
+        return [(block, self._defects[disk, block]) for block in sorted(blocks) if (disk, block) in self._defects]
 
     def _has_doubtful_witness(self, oracle: DiskOracle, defect: _Defect) -> bool:
         """Return whether a write to part of the block may have left its intact copies with stale checksums too."""
@@ -151,9 +158,9 @@ class Damage:
         damaged = (
             f"block {block} of {disk} has {defect.kind} on {server.name}"
             for disk, oracle, servers in replicas(self._cloud)
-            for block in sorted(oracle.damaged - oracle.lost - oracle.ruined - oracle.abandoned)
+            for block, defects in self._of(disk, oracle.damaged - oracle.lost - oracle.ruined - oracle.abandoned)
             if locate(block * BLOCK_BYTES)[0] in oracle.volumes
-            for defect in self._defects[disk, block]
+            for defect in defects
             for server in servers
             if defect.is_on(server)
         )

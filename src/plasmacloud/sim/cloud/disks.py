@@ -14,19 +14,22 @@ from plasmacloud.sim.cloud.copied_damage import copy_bad_block
 from plasmacloud.sim.cloud.damage import BAD_SECTOR, FLIPPED_BIT, FLIPPED_CRC
 from plasmacloud.sim.cloud.guest import Guest
 from plasmacloud.sim.cloud.oracle import VOLUMES
-from plasmacloud.sim.cloud.scripted_vm import ScriptedVm
-from plasmacloud.sim.cloud.server_cloud import RECOVERY_S, ServerCloud
+from plasmacloud.sim.cloud.scripted_vm import LOST_WRITES, ScriptedVm
+from plasmacloud.sim.cloud.server_cloud import OUTAGES, ServerCloud
 from plasmacloud.sim.cloud.storage_steps import (
     check_flushed_writes,
     choose_server,
     duration_s,
-    fail_drive,
+    hang_in_sync,
     replicas,
     stall,
 )
+from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.model.bad_blocks import Resolution
 from plasmacloud.vmc.service.bad_blocks import ask_primary
-from plasmacloud.vmc.service.requests.pool_requests import scrub_pool
+from plasmacloud.vmc.service.promotion import promote_replica
+
+_MASKED_WITHIN_S = 15.0
 
 
 class DiskCloud(ServerCloud):
@@ -130,11 +133,71 @@ class DiskCloud(ServerCloud):
         vm = rng.choice(self.vms)
         return f"{vm.name} {await vm.hot_plug()}"
 
-    # Damage
+    async def _settle(self) -> bool:
+        """End all faults, also those that are still to come, and return whether the disks are replicated."""
+        await asyncio.sleep(self._armed_until_s - self.kernel.world.now_s)
+        await self._recover()
+        return self._replicas > 1
 
-    async def _inflict(self, kind: str, rng: random.Random, *, on_all: bool = False) -> str:
-        blocks = [self._damage.inflict(kind, rng, on_all=on_all) for _ in range(rng.choice((1, 3, 6)))]
-        return ", ".join(dict.fromkeys(blocks))
+    async def outlast_fault(self, rng: random.Random, how: str = "", role: int = 0) -> str:
+        """Check that the same guests keep writing during one of the `OUTAGES`. The primary has the ``role`` 0."""
+        if not await self._settle():
+            return "there is only one replica"
+        guests, world, counts = self.guests(), self.kernel.world, self.kernel.trace.counts
+        server = next(replicas(self))[2][role] if how else choose_server(self, rng)
+        since_s, restarts = world.now_s, counts.get(LOST_WRITES)
+        outage = self._take_out(server, how or rng.choice(OUTAGES), _MASKED_WITHIN_S + 1, rng)
+
+        def stalled() -> str:
+            if counts.get(LOST_WRITES) != restarts:
+                raise Violation("no-needless-restart", f"a guest was restarted although only {outage}")
+            for guest in (each for each in self.guests() if each in guests):
+                guest.hurry(3)
+                if not any(since_s < it.began_s and it.flushed_s < math.inf for it in guest.oracle.recent):
+                    return f"{guest.oracle.name} cannot write while {outage}"
+            return ""
+
+        await self.eventually("disk-usable", stalled, _MASKED_WITHIN_S)
+        self.note("fault-masked")
+        return outage
+
+    async def _promote_outdated(self, rng: random.Random) -> str:
+        """Lose the only in-sync replica before or during the other's resync. That one must hold a past moment."""
+        (vm, *others), world = self.vms, self.kernel.world
+        if not await self._settle() or others or self._replicas > 2 or vm.is_busy:
+            return "not attempted"
+        (disk, oracle, (primary, outdated)), since_s = next(replicas(self)), world.now_s
+
+        async def keep_promoting() -> None:
+            while True:
+                await asyncio.sleep(1.0)
+                with contextlib.suppress(PlasmaError):
+                    await promote_replica(self._client, vm.name, outdated.name)
+                    self.note("outdated-replica-promoted")
+
+        async with vm.maintaining:
+            outage = self._take_out(outdated, rng.choice(("off", "stopped", "killed")), 5.0, rng)
+            for _ in range(5):
+                vm.guest.scatter()
+                await asyncio.sleep(1.0)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(hang_in_sync([outdated.machine], rng.randint(1, 30), 0.2), 5.0)
+            self._take_out(primary, "off", math.inf, rng)
+            self._cut_power_of([outdated] * rng.choice((0, 0, 1)), rng)
+            await asyncio.sleep(0.01)
+            oracle.allow_return_to(since_s)
+            oracle.abandon_damage()
+            lost_s, operator = world.now_s - 0.005, asyncio.create_task(keep_promoting())
+            await vm.restart(stopped=True)
+            await self._expect("outdated-replica-usable", lambda: "the disk is unavailable" * (not vm.is_fenced))
+            ((_, _, (successor, *_)),) = replicas(self)
+            oracle.check_copy("the promoted replica", areas := successor.contents(disk, oracle.areas), since_s, lost_s)
+            oracle.flush(oracle.begin_overwrite(areas))
+        await self._recover()  # The old primary has diverged, so the operator has to confirm the choice.
+        operator.cancel()
+        return outage
+
+    # Damage
 
     async def _damage_side_file(self, suffix: str, rng: random.Random, *, is_unreadable: bool = False) -> str:
         return self._damage.damage_side_file(suffix, rng, is_unreadable=is_unreadable)
@@ -180,27 +243,11 @@ class DiskCloud(ServerCloud):
             return f"{(await asyncio.wait_for(ask_primary(self._client, vm.name, None, action), 30)).resolved} blocks"
         return "refused"
 
-    async def _scrub(self, _rng: random.Random | None = None) -> None:
-        with contextlib.suppress(PlasmaError):
-            await scrub_pool(self._client, "default")
-
-    async def _keep_scrubbing(self) -> None:
-        while True:
-            await self._scrub()
-            await asyncio.sleep(RECOVERY_S / 4)
-
     async def _recover(self) -> None:
         for vm in self.vms:
             if vm.is_stopped:
                 await vm.restart()
         await super()._recover()
-
-    async def finish(self) -> None:
-        await self._recover()
-        if self._damage.unrepaired():
-            self.in_background(self._keep_scrubbing())
-            await self._expect("damage-repaired", self._damage.unrepaired)
-        self._check_replicas()
 
     operations: ClassVar[tuple[str, ...]] = (*ServerCloud.operations, "roll-back", "grow", "hot-plug", "fail-over")
     steps: ClassVar[Mapping[str, tuple[float, Action]]] = {
@@ -208,14 +255,12 @@ class DiskCloud(ServerCloud):
         "fail-over": (5, _fail_over),
         "isolate": (2, _isolate),
         "lose-primaries": (0.3, _lose_primaries),
+        "outlast-fault": (1.5, outlast_fault),
+        "promote-outdated": (0.7, _promote_outdated),
         "roll-back": (1, _roll_back),
         "grow": (0.5, _grow),
         "hot-plug": (1.5, _hot_plug),
         "stop-vm": (1, _stop_vm),
-        "fail-drive": (2, fail_drive),
-        "flip-bit": (2, lambda cloud, rng: cloud._inflict(FLIPPED_BIT, rng)),
-        "flip-all-copies": (1, lambda cloud, rng: cloud._inflict(FLIPPED_BIT, rng, on_all=True)),
-        "bad-sector": (1, lambda cloud, rng: cloud._inflict(BAD_SECTOR, rng, on_all=rng.random() < 0.2)),
         "flip-crc": (0.5, lambda cloud, rng: cloud._inflict(FLIPPED_CRC, rng)),
         "flip-change-log": (0.1, lambda cloud, rng: cloud._damage_side_file(".changes", rng)),
         "break-change-log": (0.5, lambda cloud, rng: cloud._damage_side_file(".changes", rng, is_unreadable=True)),
@@ -224,5 +269,4 @@ class DiskCloud(ServerCloud):
         "lose-checksums": (0.5, lambda cloud, rng: cloud._lose_side_files(".crc", rng)),
         "copy-bad-block": (0.2, _copy_bad_block),
         "resolve-bad-blocks": (0.3, _resolve_bad_blocks),
-        "scrub": (0.5, _scrub),
     }

@@ -63,6 +63,7 @@ class Guest:
         self.unread = oracle.areas if rng.random() < 0.5 else []
         self._rng, self._world = rng, oracle.world
         self._exports: dict[str, tuple[str, str]] = {}
+        self._plugged = {ROOT}
         self._connections: dict[str, asyncio.StreamWriter] = {}
         self._unreadable: set[int] = set()  # the ruined blocks of the reads that have failed
         self._is_paused = False
@@ -84,9 +85,17 @@ class Guest:
     def is_stalled(self) -> bool:
         return any(request.began_s + _STALL_S < self._world.now_s for request in self._pending.values())
 
+    @property
+    def has_read_all(self) -> bool:
+        return not any(self._has(locate(address)[0]) for address, _ in self.unread)
+
+    def _has(self, volume: str) -> bool:
+        return volume in self._plugged
+
     def attach(self, address: str, export: str, volume: str = ROOT) -> None:
         """Connect a volume to this export, and give up its present connection."""
         self._exports[volume] = address, export
+        self._plugged.add(volume)
         self._signal(self._attached[volume])
 
     def detach(self, volume: str = ROOT) -> None:
@@ -96,6 +105,8 @@ class Guest:
     def unplug(self, volume: str) -> None:
         """Disconnect a volume, and give up its requests."""
         self.detach(volume)
+        self._plugged.discard(volume)
+        self._unflushed = [it for it in self._unflushed if locate(it.extent[0])[0] != volume]
         self._pending = {handle: it for handle, it in self._pending.items() if locate(it.offset)[0] != volume}
         self.unread = [area for area in self.unread if area not in AREAS[volume]]
 
@@ -154,7 +165,7 @@ class Guest:
             self._connections[volume] = writer
             self._send(self._pending.values(), volume)
             self._due.set()
-            await self._receive(reader, writer)
+            await self._receive(volume, reader, writer)
         finally:
             self._connections.pop(volume, None)
             writer.transport.abort()
@@ -183,17 +194,17 @@ class Guest:
                 requests = [self._begin(_WRITE, *area) for area in self.oracle.areas[1:] if is_installing]
                 while self.is_quiet and self._unreadable:  # This is one of the manual's remedies for a bad block.
                     requests.append(self._begin(_WRITE, self._unreadable.pop() * BLOCK_BYTES, BLOCK_BYTES))
-                requests += [self._begin(_READ, *area) for area in self.unread or self._interrupted_writes()]
+                requests += [self._begin(_READ, *area) for area in self._due_reads()]
                 requests += self._begin_flushes() if self.is_quiet and any(requests) else []
                 requests += [self._choose() for _ in range(0 if self.is_quiet else rng.choice((1, 1, 1, 3)))]
                 self._send(requests)
             self._burst = max(0, self._burst - 1)
             await wait_for_event(self._due, rng.expovariate(1 / (0.001 if self._burst else self._think_s)))
 
-    def _interrupted_writes(self) -> list[tuple[int, int]]:
-        """Return what earlier guests were writing when they ended. It may be old or new, but must not change."""
-        if self.is_quiet or not self._recovery_reads:
-            return []
+    def _due_reads(self) -> list[tuple[int, int]]:
+        """Return the unread areas, or else what earlier guests were writing when they ended, which must not change."""
+        if self.is_quiet or not self._recovery_reads or not self.has_read_all:
+            return self.unread
         self._recovery_reads -= not self._burst
         return [it.extent for it in self.oracle.recent if it.guest is not self and it.acknowledged_s == math.inf]
 
@@ -229,7 +240,7 @@ class Guest:
         oracle, end, flags, data = self.oracle, offset + length, 0, b""
         volume, position = locate(offset)
         overlaps = length and any(it.offset < end and offset < it.offset + it.length for it in self._pending.values())
-        if overlaps or volume not in oracle.volumes or (volume != ROOT and volume not in self._exports):
+        if overlaps or volume not in oracle.volumes or not self._has(volume):
             return None
         request, handle = _Request(command, offset, length, self._world.now_s), next(self._handles)
         if command == _FLUSH:
@@ -246,7 +257,7 @@ class Guest:
         self._pending[handle] = request
         return request
 
-    async def _receive(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _receive(self, volume: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         def repeat(request: _Request) -> None:
             if not writer.is_closing():
                 writer.write(request.message)

@@ -105,6 +105,18 @@ class DiskOracle:
         """Record the writes of an operation such as a rollback, which either `flush` or `withdraw` concludes."""
         return list(filter(None, [self.begin_write(None, self.generation, *area) for area in areas.items()]))
 
+    def allow_return_to(self, since_s: float) -> None:
+        """Let each sector return to any content that it has had since then, because an operator accepts that loss."""
+        write = Write(None, self.world.now_s)
+        for history in self._history.values():
+            first = max(at for at, (each, _) in enumerate(history) if each.flushed_s <= since_s)
+            history += [(write, data) for _, data in history[first:-1]]
+
+    def abandon_damage(self) -> None:
+        """Stop judging the damaged blocks, because it is no longer known which of their copies count."""
+        self.abandoned |= self.damaged
+        self.ruined |= self.damaged
+
     def withdraw(self, writes: Iterable[Write]) -> None:
         """Forget writes that were certainly never requested."""
         for write in writes:

@@ -34,6 +34,7 @@ from plasmacloud.vmc.service.disk_reader import open_snapshot
 from plasmacloud.vmc.service.snapshots.operations import create_snapshot, find_snapshot, read_spec
 from plasmacloud.vmc.service.snapshots.rollback import request_rollback
 
+LOST_WRITES = "unflushed-writes-lost"
 _FENCE_S, _POLL_S = 10.0, 0.05
 _REQUEST_S, _DELIVERY_S = 30.0, 0.2
 _DATA_VOLUME = Volume(name=DATA, size_bytes=DATA_BYTES)
@@ -55,7 +56,7 @@ class ScriptedVm:
         self._process: Process | None = None
         self._export: Export | None = None
         self._attached: dict[str, tuple[str, str]] = {}  # by volume: the guest's address and export
-        self._assigning, self._maintaining = asyncio.Lock(), asyncio.Lock()
+        self._assigning, self.maintaining = asyncio.Lock(), asyncio.Lock()
         self._restoring: list[Write] = []  # what the pending rollback has to write
         self._erasing: list[Write] = []  # the zeros of a deleted volume, until it is plugged in again
         if not areas:
@@ -73,6 +74,15 @@ class ScriptedVm:
         """Whether the pool waits for the operator to repeat a restore."""
         return self._export is not None and self._export.rollback_fails
 
+    @property
+    def is_busy(self) -> bool:
+        return self.maintaining.locked() or bool(self._restoring)
+
+    @property
+    def is_fenced(self) -> bool:
+        """Whether the pool has closed the exports of all earlier guests."""
+        return self.oracle.generation >= self.guest.generation
+
     async def run(self) -> None:
         """Start the VM, and connect its guests to their exports until cancelled."""
         await self.restart()
@@ -87,7 +97,7 @@ class ScriptedVm:
         self._export = export
         self.oracle.fence(export.generation)
         if export.generation > self.guest.generation:
-            self._cloud.note("unflushed-writes-lost")
+            self._cloud.note(LOST_WRITES)
             await self.restart(stopped=self.is_stopped)
         async with self._assigning:
             if export.generation != self.guest.generation or not export.name:
@@ -122,9 +132,9 @@ class ScriptedVm:
 
     async def hot_plug(self) -> str:
         """Unplug and delete the second volume, or add a blank one of its name once the pool has deleted it."""
-        if self._maintaining.locked() or self._restoring:
+        if self.is_busy:
             return "is busy"
-        async with self._maintaining:
+        async with self.maintaining:
             if DATA in self.oracle.volumes:
                 self._wants_data = False
                 self.oracle.volumes.remove(DATA)
@@ -157,13 +167,13 @@ class ScriptedVm:
 
     async def overwrite(self, areas: Mapping[int, bytes], request: Callable[[], Awaitable[object]]) -> None:
         """Stop the VM, make a request that rolls it back to ``areas`` or has no effect, and start it again."""
-        if self._maintaining.locked() or (self._restoring and not self.rollback_fails):
+        if self.maintaining.locked() or (self._restoring and not self.rollback_fails):
             return
-        async with self._maintaining:
+        async with self.maintaining:
             await self.change(running=False)
             await self.restart(stopped=True)
             async for _ in Polling(_FENCE_S, _POLL_S):
-                if self.oracle.generation >= self.guest.generation or self.rollback_fails:
+                if self.is_fenced or self.rollback_fails:
                     writes, earlier = self.oracle.begin_overwrite(areas), self.spec.last_rollback
                     with contextlib.suppress(PlasmaError, ClientError, TimeoutError):
                         await asyncio.wait_for(request(), _REQUEST_S)

@@ -8,19 +8,23 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import ClassVar
 
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import Facts
 from plasmacloud.base.waiting import wait_for_event
 from plasmacloud.sim.cloud import storage_steps
 from plasmacloud.sim.cloud.cloud import Action, Cloud
-from plasmacloud.sim.cloud.damage import Damage
+from plasmacloud.sim.cloud.damage import BAD_SECTOR, FLIPPED_BIT, Damage
 from plasmacloud.sim.cloud.guest import Guest
 from plasmacloud.sim.cloud.storage import StorageServer
 from plasmacloud.sim.cloud.storage_steps import choose_server, duration_s
 from plasmacloud.sim.kernel import Kernel, Machine, Process
+from plasmacloud.vmc.model.records import COPIES
+from plasmacloud.vmc.service.requests.pool_requests import scrub_pool
 from plasmacloud.vmc.storage.builtin.settings import DriveSetting, PoolSettings
 
 RECOVERY_S = 180.0
 _OPERATION_S = 20.0
+OUTAGES = ("off", "stopped", "killed", "frozen", "cut off", "cut off from its peers", "hung", "full", "failing")
 _RATES = (256 << 10, 2 << 20, 100 << 20)
 """Low rates stretch a resync or a scrub of these small disks, so that writes and faults fall into it."""
 _BUSY_SHARE, _BUSY_IN_RESYNC_SHARE = 0.05, 0.6
@@ -44,6 +48,7 @@ class ServerCloud(Cloud):
         self._hosts: list[Machine] = []
         self._loop, self._logged, self._damage = asyncio.get_running_loop(), asyncio.Event(), Damage(self)
         self._down_until_s: dict[StorageServer, float] = {}
+        self._armed_until_s = 0.0  # A fault may still wait for its sync until then.
         self._client = self.connect()
         self.store_delay_s = kernel.rng.choice((0.001, 0.001, 0.05))
         kernel.on_log.append(self._observe)
@@ -76,13 +81,16 @@ class ServerCloud(Cloud):
     def _observe(self, _process: Process, event: str, _facts: Facts) -> None:
         if event in _LOGGED_STATES:
             self.note(_LOGGED_STATES[event])
-        if event == "the secondary replica is in sync":
-            self._loop.call_soon_threadsafe(self._check_replicas)
         if self.kernel.rng.random() < (_BUSY_IN_RESYNC_SHARE if event == "starting a replica resync" else _BUSY_SHARE):
             for guest in self.guests():
                 guest.hurry(10)
         self._damage.observe()
         self._loop.call_soon_threadsafe(self._logged.set)
+
+    def _observe_change(self, method: str, body: bytes) -> None:
+        super()._observe_change(method, body)
+        if COPIES.encode() in body:
+            self._loop.call_soon_threadsafe(self._check_replicas)
 
     async def _aim(self, rng: random.Random) -> None:
         """Wait for a moment at which a fault matters: while a server changes its state, or requests are in flight."""
@@ -125,21 +133,46 @@ class ServerCloud(Cloud):
         await self._aim(rng)
         return self._cut_power_of(self.servers, rng)
 
-    async def _cut_at_sync(self, rng: random.Random) -> str:
-        """Begin an operation, and cut a server's power in the middle of one of the syncs that follow."""
+    def _take_out(self, server: StorageServer, how: str, lasts_s: float, rng: random.Random) -> str:
+        """Begin one of the `OUTAGES`."""
+        process, network = server.process, self.kernel.network
+        if how == "off":
+            self._cut_power_of([server], rng)
+        elif how in ("stopped", "killed") and process is not None:
+            (process.kill if how == "killed" else process.terminate)()
+        elif how == "frozen" and process is not None:
+            process.pause()
+            self._loop.call_later(lasts_s, process.resume)
+        elif how == "hung":
+            storage_steps.stall(self, server, rng.choice(("all", "write", "sync")), lasts_s, rng)
+        elif how == "full":
+            storage_steps.fill(server, lasts_s, rng)
+        elif how == "failing":
+            storage_steps.inject_errors(self, server, lasts_s, rng)
+        elif how.startswith("cut off"):
+            for other in self.kernel.machines.values() if how == "cut off" else (it.machine for it in self.servers):
+                network.cut(server.machine, other)
+                self._loop.call_later(lasts_s, network.heal, server.machine, other)
+        if how in ("off", "stopped", "killed"):
+            self._down_until_s[server] = self.kernel.world.now_s + lasts_s
+        return f"{server.name} is {how} for {lasts_s} s"
+
+    async def _fail_at_sync(self, rng: random.Random, how: str) -> str:
+        """Begin an operation, and take a server out in the middle of one of the syncs that follow."""
         kind, server, count = rng.choice(self.operations), choose_server(self, rng), int(50 ** rng.random() ** 0.7)
         choice = await self.steps[kind][1](self, rng)
 
         async def cut() -> None:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(storage_steps.hang_in_sync(server.machine, count, 1.0), _OPERATION_S)
-                self.note("power-cut-in-sync")
-                self._cut_power_of([server], rng)
+                await asyncio.wait_for(storage_steps.hang_in_sync([server.machine], count, 0.2), _OPERATION_S)
+                self.note(f"{how}-in-sync")
+                self._take_out(server if how == "off" else choose_server(self, rng), how, duration_s(rng), rng)
 
         if kind.endswith("-server"):  # The resync begins when that server returns.
             await asyncio.sleep(min(_OPERATION_S, max(self._down_until_s.values()) - self.kernel.world.now_s))
+        self._armed_until_s = self.kernel.world.now_s + _OPERATION_S
         self.in_background(cut())
-        return f"sync {count} of {server.name} after {kind} {choice or ''}"
+        return f"{how} in sync {count} of {server.name} after {kind} {choice or ''}"
 
     async def _end_server(self, rng: random.Random, end: Callable[[Process], None]) -> str:
         await self._aim(rng)
@@ -174,20 +207,25 @@ class ServerCloud(Cloud):
         await self._aim(rng)
         server, lasts_s = choose_server(self, rng), round(20 * 12 ** rng.random() ** 2)
         how, until_s = rng.choice(("off", "stopped", "cut off")), self.kernel.world.now_s + lasts_s
-        others = [machine for machine in self.kernel.machines.values() if machine is not server.machine]
-        for other in others if how == "cut off" else ():
-            self.kernel.network.cut(server.machine, other)
-            self._loop.call_later(lasts_s, self.kernel.network.heal, server.machine, other)
-        if how == "off":
-            self._cut_power_of([server], rng)
-        elif how == "stopped" and server.process is not None:
-            server.process.terminate()
-        self._down_until_s[server] = until_s
+        outage = self._take_out(server, how, lasts_s, rng)
         while self.kernel.world.now_s < until_s:
             await asyncio.sleep(rng.uniform(2, 10))
             for guest in self.guests():
                 guest.hurry(2)
-        return f"{server.name} is {how} for {lasts_s} s"
+        return outage
+
+    async def _inflict(self, kind: str, rng: random.Random, *, on_all: bool = False) -> str:
+        blocks = [self._damage.inflict(kind, rng, on_all=on_all) for _ in range(rng.choice((1, 3, 6)))]
+        return ", ".join(dict.fromkeys(blocks))
+
+    async def _scrub(self, _rng: random.Random | None = None) -> None:
+        with contextlib.suppress(PlasmaError):
+            await scrub_pool(self._client, "default")
+
+    async def _keep_scrubbing(self) -> None:
+        while True:
+            await self._scrub()
+            await asyncio.sleep(RECOVERY_S / 4)
 
     async def _recover(self) -> None:
         """End all faults, and check that the disks become redundant, readable and equal on all replicas."""
@@ -209,11 +247,12 @@ class ServerCloud(Cloud):
             if not guest.is_quiet:
                 guest.is_quiet = True
                 guest.read_all()
-        waiting = (guest for guest in self.guests() if guest.unread or not guest.is_idle)
+        waiting = (guest for guest in self.guests() if not (guest.has_read_all and guest.is_idle))
         return next((f"the requests of {guest.oracle.name} fail or hang" for guest in waiting), "")
 
     def _check_replicas(self) -> None:
         storage_steps.check_flushed_writes(self)
+        storage_steps.check_volumes(self)
 
     async def _await_redundancy(self) -> None:
         await self._expect("redundancy-returns", lambda: storage_steps.missing_redundancy(self, self._replicas))
@@ -223,6 +262,9 @@ class ServerCloud(Cloud):
 
     async def finish(self) -> None:
         await self._recover()
+        if self._damage.unrepaired():
+            self.in_background(self._keep_scrubbing())
+            await self._expect("damage-repaired", self._damage.unrepaired)
         self._check_replicas()
 
     operations: ClassVar[tuple[str, ...]] = ("stop-server", "kill-server", "snapshot")
@@ -232,12 +274,17 @@ class ServerCloud(Cloud):
         "read-all": (1, _read_all),
         "power-cut": (3, _power_cut),
         "power-cut-all": (2, _power_cut_all),
-        "cut-at-sync": (3, _cut_at_sync),
+        "cut-at-sync": (3, lambda cloud, rng: cloud._fail_at_sync(rng, "off")),
+        "fail-at-sync": (4, lambda cloud, rng: cloud._fail_at_sync(rng, rng.choice(OUTAGES[2:]))),
         "kill-server": (2, lambda cloud, rng: cloud._end_server(rng, Process.kill)),
         "stop-server": (2, lambda cloud, rng: cloud._end_server(rng, Process.terminate)),
         "freeze-server": (1, _freeze_server),
         "partition": (3, _partition),
         "long-outage": (0.3, _long_outage),
         "recover": (2, lambda cloud, _: cloud._recover()),
+        "flip-bit": (2, lambda cloud, rng: cloud._inflict(FLIPPED_BIT, rng)),
+        "flip-all-copies": (1, lambda cloud, rng: cloud._inflict(FLIPPED_BIT, rng, on_all=True)),
+        "bad-sector": (1, lambda cloud, rng: cloud._inflict(BAD_SECTOR, rng, on_all=rng.random() < 0.2)),
+        "scrub": (0.5, _scrub),
         **storage_steps.STEPS,
     }

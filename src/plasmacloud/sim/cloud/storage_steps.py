@@ -11,6 +11,7 @@ from plasmacloud.sim.cloud.oracle import AREAS, BLOCK_BYTES, VOLUMES, DiskOracle
 from plasmacloud.sim.cloud.storage import StorageServer
 from plasmacloud.sim.kernel import Machine
 from plasmacloud.sim.kernel.drive import Drive, Inode
+from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.model.records import COPIES, Copies
 
 
@@ -72,13 +73,10 @@ def stall(cloud: Cloud, server: StorageServer, affected: str, lasts_s: float, rn
     return name
 
 
-async def hang_in_sync(machine: Machine, count: int, lasts_s: float) -> None:
-    """Return once a machine is in the middle of its ``count``-th sync from now, which then hangs for a while."""
-    loop, reached, earlier = (
-        asyncio.get_running_loop(),
-        asyncio.Event(),
-        {it: it.stall for it in machine.drives.values()},
-    )
+async def hang_in_sync(machines: Sequence[Machine], count: int, lasts_s: float) -> None:
+    """Return in the middle of the ``count``-th sync from now on these machines, which then hangs for a while."""
+    loop, reached = asyncio.get_running_loop(), asyncio.Event()
+    earlier = {drive: drive.stall for machine in machines for drive in machine.drives.values()}
 
     def stall_s(operation: str, inode: Inode) -> float:
         nonlocal count
@@ -96,8 +94,11 @@ async def hang_in_sync(machine: Machine, count: int, lasts_s: float) -> None:
 
 
 async def fail_drive(cloud: Cloud, rng: random.Random) -> str:
+    return inject_errors(cloud, choose_server(cloud, rng), duration_s(rng), rng)
+
+
+def inject_errors(cloud: Cloud, server: StorageServer, lasts_s: float, rng: random.Random) -> str:
     """Let all or some operations of one kind or of every kind end with I/O errors, on the volumes or on any file."""
-    server, lasts_s = choose_server(cloud, rng), duration_s(rng)
     affected, share = rng.choice(("all", "all", "read", "write", "sync")), rng.choice((1.0, 1.0, 0.3, 0.05))
     volumes = volume_files(cloud, server) if rng.random() < 0.4 else None
     name, drive = choose_drive(server, rng)
@@ -115,8 +116,11 @@ async def fail_drive(cloud: Cloud, rng: random.Random) -> str:
 
 
 async def fill_drive(cloud: Cloud, rng: random.Random) -> str:
+    return fill(choose_server(cloud, rng), duration_s(rng), rng)
+
+
+def fill(server: StorageServer, lasts_s: float, rng: random.Random) -> str:
     """Fill a drive completely, or to about the floor or the reserve."""
-    server, lasts_s = choose_server(cloud, rng), duration_s(rng)
     left_share, left_kib = rng.choice((0, 0, 0.01, 0.02, 0.04)), rng.choice((0, 16, 256))
     name, drive = choose_drive(server, rng)
     left_bytes = int(left_share * drive.capacity_bytes) + left_kib * 1024
@@ -125,17 +129,26 @@ async def fill_drive(cloud: Cloud, rng: random.Random) -> str:
     return f"{name} for {lasts_s} s, leaving {left_bytes} bytes"
 
 
+async def lose_store_packets(cloud: Cloud, rng: random.Random) -> str:
+    cloud.store_loss_share, lasts_s = rng.choice((0.05, 0.2)), 2 * duration_s(rng)
+    asyncio.get_running_loop().call_later(lasts_s, setattr, cloud, "store_loss_share", 0.0)
+    return f"{cloud.store_loss_share:.0%} for {lasts_s} s"
+
+
 STEPS: dict[str, tuple[float, Action]] = {
     "slow-drive": (1, slow_drive),
     "hang-drive": (2, hang_drive),
     "fill-drive": (1, fill_drive),
+    "fail-drive": (2, fail_drive),
+    "lose-store-packets": (2, lose_store_packets),
     "backup": (2, disk_copies.back_up),
     "snapshot": (1, disk_copies.take_snapshot),
 }
 
 
 def heal(cloud: Cloud) -> None:
-    """End the faults of all drives."""
+    """End the faults of all drives, and the loss of packets."""
+    cloud.store_loss_share = 0.0
     for server in cloud.servers:
         for drive in server.machine.drives.values():
             drive.heal()
@@ -151,6 +164,19 @@ def check_flushed_writes(cloud: Cloud, extents: Sequence[tuple[int, int]] = ()) 
         for server in servers:
             what = f"the synced data of the in-sync replica on {server.name}"
             oracle.check_replica(what, server.contents(disk, areas))
+
+
+def check_volumes(cloud: Cloud) -> None:
+    """Check that every replica which may take over has the volumes that the store offers to guests."""
+    for disk, copies in cloud.records(COPIES, Copies).items():
+        for server, (volume, size_bytes) in itertools.product(cloud.servers, copies.volumes.items()):
+            file = server.volume(disk, volume)
+            if (
+                server.name in copies.complete
+                and not copies.deleted
+                and (not file or file.cached.size_bytes < size_bytes)
+            ):
+                raise Violation("replicas-equal", f"the in-sync replica on {server.name} lacks {disk}/{volume}")
 
 
 def missing_redundancy(cloud: Cloud, wanted: int) -> str:

@@ -18,7 +18,7 @@ from plasmacloud.sim.cloud.guest import Guest
 from plasmacloud.sim.cloud.hosts import operators, room
 from plasmacloud.sim.cloud.hosts.guests import Guests
 from plasmacloud.sim.cloud.hosts.host import Host, install
-from plasmacloud.sim.cloud.server_cloud import ServerCloud
+from plasmacloud.sim.cloud.server_cloud import OUTAGES, ServerCloud
 from plasmacloud.sim.cloud.storage_steps import duration_s
 from plasmacloud.sim.cloud.store import Backup
 from plasmacloud.sim.kernel import Kernel, Process
@@ -63,7 +63,7 @@ class HostCloud(ServerCloud):
         self.add_machines(count, guests_per_host=rng.choice((1, 4, 4)))
         install(self.kernel, self.hosts)
         await self.launch(*("db", "web")[: rng.choice((1, 2))])
-        self.in_background(self._back_up_store())
+        self.begin_backups()
 
     def add_machines(self, count: int, guests_per_host: int) -> None:
         for number in range(1, count + 1):
@@ -72,17 +72,19 @@ class HostCloud(ServerCloud):
             self.hosts.append(Host(machine, self.connect, self.qemus, guests_per_host * operators.MEMORY_MIB))
         self.in_background(self._supervise_hosts())
 
-    async def launch(self, *names: str) -> None:
-        def unregistered() -> str:
-            is_up = self.store.records(records.POOLS) and len(self.store.records(records.HOSTS)) == len(self.hosts)
-            return "" if is_up else "a host or the pool has not registered"
+    def _unregistered(self) -> str:
+        leases, hosts = self.records(records.ALIVE, records.HostLease), self.records(records.HOSTS, records.HostRecord)
+        current = [name for name in leases.keys() & hosts.keys() if leases[name].incarnation == hosts[name].incarnation]
+        is_up = self.store.records(records.POOLS) and len(current) == len(self.hosts)
+        return "" if is_up else "a host or the pool has not registered"
 
+    async def launch(self, *names: str) -> None:
         def unreported() -> str:
             reports = self.records(records.REPORTS, records.Report)
             running = {name for name, report in reports.items() if report.state is records.RunState.RUNNING}
             return "" if running.issuperset(names) else "a host has not reported that its VM runs"
 
-        await self._expect("vm-runs", unregistered)
+        await self._expect("vm-runs", self._unregistered)
         for name in names:
             self.oracles[name] = self.qemus.oracle(name, (await operators.launch(self._client, name)).uuid)
         await self._expect("vm-runs", lambda: self.stopped_vm(names) or unreported())
@@ -126,10 +128,16 @@ class HostCloud(ServerCloud):
                     host.start()
             await asyncio.sleep(0.7)
 
+    def begin_backups(self) -> None:
+        """Back the store up from now on, and forget the earlier backups."""
+        if not self._backups:
+            self.in_background(self._back_up_store())
+        self._backups = [self.store.backup()]
+
     async def _back_up_store(self) -> None:
         while True:
-            self._backups.append(self.store.backup())
             await asyncio.sleep(5.0)
+            self._backups.append(self.store.backup())
 
     def _observe(self, process: Process, event: str, facts: Facts) -> None:
         super()._observe(process, event, facts)
@@ -144,11 +152,13 @@ class HostCloud(ServerCloud):
 
     async def _isolate_host(self, rng: random.Random) -> str:
         await self._aim(rng)
-        machine, lasts_s, is_total = self.choose_host(rng).machine, duration_s(rng), rng.random() < 0.6
-        for other in (self.store_machine, *(host.machine for host in self.hosts if is_total)):
+        machine, peers = self.choose_host(rng).machine, [host.machine for host in self.hosts]
+        others = rng.choice(([self.store_machine], peers, *[[self.store_machine, *peers]] * 2))
+        lasts_s = duration_s(rng) + 15 * (others is peers)
+        for other in others:
             self.kernel.network.cut(machine, other)
             self._loop.call_later(lasts_s, self.kernel.network.heal, machine, other)
-        return f"{machine.name} from {'all machines' if is_total else 'the store'} for {lasts_s} s"
+        return f"{machine.name} from {', '.join(other.name for other in others)} for {lasts_s} s"
 
     def _choose_process(self, rng: random.Random) -> Process | None:
         processes = self.choose_host(rng).processes()
@@ -245,14 +255,18 @@ class HostCloud(ServerCloud):
         self.note(state)
         self.has_old_records = True
         self.void_leases(math.inf)
+        for oracle in self.oracles.values():
+            oracle.abandon_damage()
         return self._backups[int(rng.random() ** 2 * len(self._backups))]
 
     async def _restore_store(self, rng: random.Random) -> str:
         """Restore the store with all machines stopped, as the manual says, or below running services."""
         self.store.restore(self._old_backup(rng, "store-restored"))
-        return (
-            f"power cuts of {self._cut_power_of(self.servers, rng)}" if rng.random() < 0.5 else "services keep running"
-        )
+        if rng.random() >= 0.6:
+            return "services keep running"
+        outages = self._cut_power_of(self.servers, rng)
+        self._down_until_s[late := storage_steps.choose_server(self, rng)] += (late_s := rng.choice((0, 15)))
+        return f"power cuts of {outages}; {late.name} is {late_s} s late"
 
     async def _restore_during_failover(self, rng: random.Random) -> str:
         """Restore the store just after it has recorded one of the steps with which a VM or its disk fails over."""
@@ -268,6 +282,17 @@ class HostCloud(ServerCloud):
                 self.note("store-restored-during-failover")
                 break
         return f"{kind} {choice}; {await self._restore_store(rng)}"
+
+    async def _restore_after_failover(self, rng: random.Random) -> str:
+        """Restore a store that has forgotten an outage of a server, during which the guests have written."""
+        outage = self._take_out(storage_steps.choose_server(self, rng), rng.choice(OUTAGES[:5]), 12.0, rng)
+        for _ in range(rng.randint(4, 11)):
+            await self._burst(rng)
+            await asyncio.sleep(1.0)
+        return f"{outage}; {await self._restore_store(rng)}"
+
+    async def _inflict(self, kind: str, rng: random.Random, *, on_all: bool = False) -> str:
+        return "not attempted" if self.has_old_records else await super()._inflict(kind, rng, on_all=on_all)
 
     async def _put_store_back(self, rng: random.Random) -> str:
         revision = self.store.mvcc.revision
@@ -325,14 +350,14 @@ class HostCloud(ServerCloud):
     async def _recover(self) -> None:
         self.end_faults_and_power_on()
         tidying = asyncio.create_task(operators.keep_undoing(self))
-        await self._expect("vm-runs", lambda: self.stopped_vm(self.oracles))
+        await self._expect("vm-runs", lambda: self.stopped_vm(self.oracles) or self._unregistered())
         await super()._recover()
         tidying.cancel()
 
     def _waiting_guest(self) -> str:
         return self.stopped_vm(self.oracles) or super()._waiting_guest()
 
-    operations = (*ServerCloud.operations, "migrate", "restart-vm", "drain")
+    operations = (*ServerCloud.operations, "migrate", "restart-vm", "drain", "hot-plug")
     step_counts = (5, 16)
     pauses_s = (0.01, 1.0, 3.0, 3.0, 8.0, 20.0)
     steps: ClassVar[Mapping[str, tuple[float, Action]]] = {
@@ -348,6 +373,7 @@ class HostCloud(ServerCloud):
         "slow-store": (1, _slow_store),
         "restore-store": (0.5, _restore_store),
         "restore-during-failover": (1, _restore_during_failover),
+        "restore-after-failover": (2, _restore_after_failover),
         "put-store-back": (0.3, _put_store_back),
         "lose-safe-host": (1, _lose_safe_host),
         **operators.STEPS,

@@ -16,20 +16,20 @@ if TYPE_CHECKING:
 
 
 class QemuGuest(Guest):
-    """A guest whose disk connection QEMU can flush, break and give up."""
+    """A guest whose disk connections QEMU can flush, break and give up."""
 
     def __init__(self, oracle: DiskOracle, generation: int, rng: random.Random) -> None:
         super().__init__(oracle, generation, rng)
         self.resumptions = 0
-        self.disconnected_s = self._world.now_s
-        """When the connection was lost, or infinity while there is one."""
+        self.disconnected_s: dict[str, float] = {}
+        """By volume: when its connection was lost, or infinity while there is one."""
 
-    async def _receive(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.disconnected_s = math.inf
+    async def _receive(self, volume: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.disconnected_s[volume] = math.inf
         try:
-            await super()._receive(reader, writer)
+            await super()._receive(volume, reader, writer)
         finally:
-            self.disconnected_s = self._world.now_s
+            self.disconnected_s[volume] = self._world.now_s
 
     def flush(self) -> None:
         self._send(self._begin_flushes())

@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.client import Client
 from plasmacloud.sim.cloud.cloud import Action
-from plasmacloud.sim.cloud.oracle import DISK_BYTES
+from plasmacloud.sim.cloud.oracle import DATA, DATA_BYTES, DISK_BYTES
 from plasmacloud.sim.cloud.storage import IMAGE_NAME
 from plasmacloud.sim.cloud.storage_steps import duration_s
 from plasmacloud.sim.cloud.store_client import StoreClient
+from plasmacloud.vmc.model.configuration import WantedDisk, disks_of
 from plasmacloud.vmc.model.records import (
     COPIES,
     DRAINS,
@@ -30,7 +31,7 @@ from plasmacloud.vmc.model.records import (
     Phase,
     VmSpec,
 )
-from plasmacloud.vmc.service import failover, hosts, vms
+from plasmacloud.vmc.service import failover, hosts, vm_devices, vms
 from plasmacloud.vmc.service.confirm_dead import confirm_dead
 from plasmacloud.vmc.service.promotion import promote_replica
 
@@ -72,6 +73,14 @@ async def _migrate(cloud: "HostCloud", rng: random.Random) -> str:
     with_disk = rng.random() < 0.3
     cloud.command(lambda client: vms.migrate(client, name, target, with_disk=with_disk))
     return f"{name} to {target or 'any host'}{' with its disk' * with_disk}"
+
+
+async def _hot_plug(client: Client, name: str, _rng: random.Random) -> object:
+    """Add the second volume, detach it, or attach it again with its data."""
+    spec = (await vm_devices.find_vm(client, name)).spec
+    if spec is None or not (disk := disks_of(spec).get(DATA)):
+        return await vm_devices.add_disk(client, name, DATA, WantedDisk(size_bytes=DATA_BYTES))
+    return await (vm_devices.detach_disk if disk.attached else vm_devices.attach_disk)(client, name, DATA)
 
 
 async def _confirm_dead(cloud: "HostCloud", rng: random.Random) -> str:
@@ -126,6 +135,9 @@ async def keep_undoing(cloud: "HostCloud") -> None:
                     failed += [
                         n for n, it in owners.items() if it.phase is Phase.STOPPED and "powered off" in it.reason
                     ]
+                    for copies in cloud.records(COPIES, Copies).values():
+                        if copies.server in copies.diverged:  # The backup has a mark that no replica ever saved.
+                            await promote_replica(client, copies.vm, copies.server)
                 for name, spec in cloud.records(VMS, VmSpec).items():
                     if name in cloud.oracles and (spec.paused or not spec.running or name in failed):
                         await vms.start(client, name)
@@ -139,6 +151,7 @@ STEPS: dict[str, tuple[float, Action]] = {
     "pause-vm": (0.5, _on_vm(lambda client, vm, _: vms.pause(client, vm))),
     "start-vm": (1, _on_vm(lambda client, vm, _: vms.start(client, vm))),
     "restart-vm": (1, _on_vm(lambda client, vm, _: vms.restart(client, vm))),
+    "hot-plug": (3, _on_vm(_hot_plug)),
     "reuse-name": (1, _reuse_name),
     "drain": (1, _on_host(lambda client, host, rng: hosts.drain(client, host, disks=rng.random() < 0.7))),
     "undrain": (0.5, _on_host(lambda client, host, _: hosts.undrain(client, host))),

@@ -1,4 +1,4 @@
-"""A model of QEMU with one disk. It reads the real command line, and speaks QMP to the real keeper and agent.
+"""A model of QEMU with virtio disks. It reads the real command line, and speaks QMP to the real keeper and agent.
 
 It has the habits that matter for failover. A pause and a change of the disk's node wait for requests in flight, and
 block all monitors except for out-of-band commands. A connection that stays broken stops the guest with an I/O error.
@@ -17,20 +17,22 @@ from typing import Any
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.sim.cloud.hosts.guests import Guests, QemuGuest
 from plasmacloud.sim.cloud.hosts.qemu_migration import Migration
-from plasmacloud.sim.cloud.oracle import DISK_BYTES
+from plasmacloud.sim.cloud.oracle import DATA, DATA_BYTES, DISK_BYTES, ROOT
 from plasmacloud.sim.kernel import current_process
 from plasmacloud.sim.violation import Violation
+from plasmacloud.vmc.host.qemu.device_options import volume_suffix
 from plasmacloud.vmc.storage.shared.nbd import handshake
 
 VERSION = (9, 2, 0)
 _VERSION = {"qemu": dict(zip(("major", "minor", "micro"), VERSION, strict=True)), "package": ""}
 _RETRY_S = 0.5
+_VOLUMES = {"disk0": ROOT, f"vol-{DATA}": DATA}  # by device ID
 _LAST_WRITE = struct.pack(">IHHQQI", 0x25609513, 1, 1, 0, 100 << 20, 4096)
 """The NBD header of an isolated guest's only write, with FUA. The oracle ignores it, but replicas must agree."""
 _CONSTANT_REPLIES: dict[str, object] = {
     "query-version": _VERSION,
     "human-monitor-command": "portw[0x0602] = 0x0120",  # The guest has enabled the power button.
-    **dict.fromkeys(("query-chardev", "query-block", "query-blockstats", "qom-list", "x-query-virtio"), ()),
+    **dict.fromkeys(("query-chardev", "query-block", "query-blockstats", "x-query-virtio"), ()),
     **{name: {} for name in ("qmp_capabilities", "migrate-set-capabilities", "migrate-set-parameters", "block_resize")},
     "set_link": {},
 }
@@ -62,7 +64,8 @@ class Qemu:
         self._is_isolated = False
         self.main_loop, self.tasks = asyncio.Lock(), asyncio.TaskGroup()
         self._nodes: dict[str, Json] = {node["node-name"]: node for node in map(json.loads, values("-blockdev"))}
-        self._drive = next(name for name, node in self._nodes.items() if node["driver"] == "raw")
+        devices = [dict(option.partition("=")[::2] for option in value.split(",")) for value in values("-device")]
+        self._drives = {it["id"]: it["drive"] for it in devices if it.get("id") in _VOLUMES}  # by device ID: its node
         paths = [value.split("path=")[1].split(",")[0] for value in values("-chardev") if "path=" in value]
         self._monitor_paths = [directory / path for path in paths if path.endswith((".qmp", ".ctl", ".mon"))]
         self._monitors: list[asyncio.StreamWriter] = []
@@ -78,7 +81,8 @@ class Qemu:
         self.guests.processes.append(self)
         self.process.on_exit.append(lambda: self.guests.processes.remove(self))
         await asyncio.sleep(self.rng.uniform(0.02, 0.3))
-        await _open(self._connection)
+        for device in self._drives:
+            await _open(self._connection(device))
         async with self.tasks:
             for path in self._monitor_paths:
                 await asyncio.start_unix_server(self._serve, path)
@@ -155,7 +159,8 @@ class Qemu:
         guest.resumptions = self.resumptions = self.resumptions + 1
         if self._io is None:
             guest.generation, self._io = self.serial, self.tasks.create_task(guest.run())
-            self._connect()
+            for device in self._drives:
+                self._connect(device)
         guest.resume()
         self.status = "running"
         self.emit("RESUME")
@@ -175,6 +180,9 @@ class Qemu:
     def qmp_system_powerdown(self, _: Json) -> None:
         async def shut_down() -> None:
             await asyncio.sleep(self.rng.uniform(*self.shutdown_s))
+            if self.guest is not None:  # It saves its state.
+                self.guest.scatter()
+                await asyncio.sleep(0.01)
             if self.status == "running" and self.guest is not None:
                 self.guest.pause()
                 if await (self._write_in_isolation() if self._is_isolated else self.flush()):
@@ -185,7 +193,7 @@ class Qemu:
 
     async def _write_in_isolation(self) -> bool:
         with contextlib.suppress(OSError, EOFError):
-            async with _connected(self._connection) as (reader, writer):
+            async with _connected(self._connection("disk0")) as (reader, writer):
                 writer.write(_LAST_WRITE + self.rng.randbytes(4096))
                 if (await reader.readexactly(16))[4:8] == bytes(4):
                     self.guests.note("isolated-guest-writes")
@@ -200,24 +208,27 @@ class Qemu:
         self.emit("SHUTDOWN", reason=reason)
         self.process.kill()
 
-    # The disk
+    # The disks
 
-    @property
-    def _connection(self) -> Json:
-        node = self._nodes[self._drive]
+    def _connection(self, device: str) -> Json:
+        node = self._nodes[self._drives[device]]
         return self._nodes[node["file"]] if node["driver"] == "raw" else node
 
-    def _connect(self) -> None:
+    def _connect(self, device: str) -> None:
         if self._io is not None and self.guest is not None:
-            node = self._connection
+            node, volume = self._connection(device), _VOLUMES[device]
             if node["driver"] != "nbd":
                 raise Violation("right-data", f"{self.process} runs on a placeholder instead of its disk")
-            self.guest.disconnected_s = self.process.kernel.world.now_s
-            self.guest.attach("{host}:{port}".format_map(node["server"]), node["export"])
+            if volume not in self.guest.oracle.volumes:
+                self.guests.note("volume-plugged")
+                self.guest.oracle.volumes.append(volume)
+            self.guest.disconnected_s[volume] = self.process.kernel.world.now_s
+            self.guest.attach("{host}:{port}".format_map(node["server"]), node["export"], volume)
 
     def _io_fails(self) -> bool:
-        since_s = self.process.kernel.world.now_s - self._connection.get("reconnect-delay", 0)
-        return self.guest is not None and not self._is_isolated and self.guest.disconnected_s < since_s
+        since_s = self.process.kernel.world.now_s - self._connection("disk0").get("reconnect-delay", 0)
+        lost_s = self.guest.disconnected_s if self.guest is not None and not self._is_isolated else {}
+        return any(lost_s.get(_VOLUMES[device], since_s) < since_s for device in self._drives)
 
     async def _drain(self) -> bool:
         """Wait until all requests have completed or failed. Return whether they have completed."""
@@ -239,7 +250,8 @@ class Qemu:
             await cancel_all(io)
 
     def qmp_query_named_block_nodes(self, _: Json) -> list[Json]:
-        return [{"node-name": name, "image": {"virtual-size": DISK_BYTES}} for name in self._nodes]
+        sizes = {name: DATA_BYTES if name.endswith(volume_suffix(DATA)) else DISK_BYTES for name in self._nodes}
+        return [{"node-name": name, "image": {"virtual-size": size}} for name, size in sizes.items()]
 
     async def qmp_blockdev_add(self, node: Json) -> None:
         if node["node-name"] in self._nodes:
@@ -249,20 +261,47 @@ class Qemu:
 
     def qmp_blockdev_del(self, arguments: Json) -> None:
         name = arguments["node-name"]
-        if name not in self._nodes or name in (self._drive, *(node.get("file") for node in self._nodes.values())):
+        if name not in self._nodes or name in (
+            *self._drives.values(),
+            *(node.get("file") for node in self._nodes.values()),
+        ):
             raise Refused(f"Node {name} is missing or in use")
         del self._nodes[name]
 
-    def qmp_qom_get(self, _: Json) -> str:
-        return self._drive
+    def qmp_qom_list(self, _: Json) -> list[Json]:
+        return [{"name": device} for device in self._drives]
+
+    def qmp_device_add(self, arguments: Json) -> None:
+        self._drives[arguments["id"]] = arguments["drive"]
+        self._connect(arguments["id"])
+
+    def qmp_device_del(self, arguments: Json) -> None:
+        async def release(device: str) -> None:
+            await asyncio.sleep(self.rng.uniform(0.0, 3.0))
+            if self.guest is not None and self.status == "running" and device in self._drives:
+                del self._drives[device]
+                self.guests.note("volume-unplugged")
+                self.guest.unplug(_VOLUMES[device])
+                self.emit("DEVICE_DELETED", device=device)
+
+        self.tasks.create_task(release(arguments["id"]))
+
+    def _device(self, arguments: Json) -> str:
+        if (device := str(arguments["path"].split("/")[3])) not in self._drives:
+            raise Refused(f"Device '{device}' not found")
+        return device
+
+    def qmp_qom_get(self, arguments: Json) -> str:
+        return self._drives[self._device(arguments)]
 
     async def qmp_qom_set(self, arguments: Json) -> None:
         if arguments["value"] not in self._nodes:
             raise Refused(f"Cannot find node {arguments['value']}")
         await self._drain()
-        previous, self._drive = self._connection, arguments["value"]
-        if self._connection is not previous:
-            self._connect()
+        device = self._device(arguments)
+        previous, self._drives[device] = self._connection(device), arguments["value"]
+        if self._connection(device) is not previous:
+            self._connect(device)
 
     def qmp_query_yank(self, _: Json) -> list[Json]:
         return [{"type": "block-node", "node-name": name} for name, node in self._nodes.items() if "server" in node]
@@ -271,8 +310,9 @@ class Qemu:
         for instance in arguments["instances"]:
             if instance["type"] == "migration":
                 self._migration.qmp_migrate_cancel({})
-            elif instance["node-name"] == self._connection["node-name"] and self._io and self.guest:
-                self.guest.detach()
+            for device in self._drives:
+                if instance.get("node-name") == self._connection(device)["node-name"] and self._io and self.guest:
+                    self.guest.detach(_VOLUMES[device])
 
 
 def _send(monitor: asyncio.StreamWriter, message: Json) -> None:

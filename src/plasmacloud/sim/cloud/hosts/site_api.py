@@ -28,10 +28,13 @@ _SILENCE_S = 20.0
 
 
 class _Frames:
+    delay_s = 0.0
+
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
 
     async def send(self, frame: bytes) -> None:
+        await asyncio.sleep(self.delay_s)
         await self._writer.drain()
         self._writer.write(len(frame).to_bytes(4) + frame)
 
@@ -101,6 +104,10 @@ async def _fetch(
             return SimpleNamespace(status=200, body=await frames.recv())
     except OSError as error:
         raise SiteError(f"the other site does not answer: {error}") from None
+
+
+def set_delay(kernel: Kernel, delay_s: float) -> None:
+    kernel.patch(_Frames, "delay_s", delay_s)
 
 
 def install(kernel: Kernel) -> None:

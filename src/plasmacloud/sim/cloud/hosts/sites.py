@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import math
 import random
-from collections.abc import Mapping, Set
+from collections.abc import Awaitable, Callable, Mapping, Set
 from typing import ClassVar
 
 from plasmacloud.base.errors import PlasmaError
@@ -20,13 +20,13 @@ from plasmacloud.sim.cloud.hosts import host, site_api
 from plasmacloud.sim.cloud.hosts.cluster import HostCloud
 from plasmacloud.sim.cloud.hosts.guests import Guests
 from plasmacloud.sim.cloud.hosts.qemu import Qemu
-from plasmacloud.sim.cloud.oracle import DiskOracle
+from plasmacloud.sim.cloud.oracle import AREAS, DiskOracle
 from plasmacloud.sim.cloud.storage_steps import duration_s
 from plasmacloud.sim.kernel import Kernel
 from plasmacloud.sim.kernel.drive import EPOCH_NS
 from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.model.records import VMS, VmSpec
-from plasmacloud.vmc.model.site_roles import Role
+from plasmacloud.vmc.model.site_roles import ACTIVE, Role, reported
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.snapshots.operations import no_progress, snapshot_or_now
 from plasmacloud.vmc.sites import operations, pairing
@@ -37,16 +37,22 @@ from plasmacloud.vmc.storage.shared.images.protocol import ReadSnapshot
 _VM = "db"
 _SELECTION = SiteSelection(vms=(_VM,))
 _RECOVERY_S = 180.0
+_LEASES_END_S = 10.0
 _MEASURED_WITHIN_S = 10.0
 """The status may show a lag as it was measured up to this long ago."""
+_LINK_DELAYS_S = (0.0, 0.025, 0.4)
+"""A slow link stretches a first copy or a round of the small disk, so that faults fall into it."""
 _ROUNDING_S = 0.05
 _LOCAL_STEPS = (
     *("burst", "power-cut", "power-cut-all", "kill-server", "stop-server", "partition", "slow-drive", "hang-drive"),
     *("fill-drive", "isolate-host", "stop-store", "migrate", "restart-vm", "start-vm", "cut-at-sync"),
+    *("fail-at-sync", "fail-drive", "flip-bit", "bad-sector", "hot-plug", "lose-store-packets", "slow-store"),
 )
 
 
 class _Site(HostCloud):
+    operations = tuple(kind for kind in HostCloud.operations if kind not in ("snapshot", "drain"))
+
     def __init__(self, kernel: Kernel, prefix: str, qemus: Guests) -> None:
         super().__init__(kernel, prefix, qemus)
         self.add_machines(2, guests_per_host=4)
@@ -55,7 +61,7 @@ class _Site(HostCloud):
     @property
     def role(self) -> Role | None:
         spec = self.records(VMS, VmSpec).get(_VM)
-        return spec.site.role if spec and spec.site else None
+        return reported(spec.site, self.store.store_id).role if spec and spec.site else None
 
     def _check_replicas(self) -> None:
         """Check nothing, because the replicas of a standby lag by design."""
@@ -71,11 +77,25 @@ class _Site(HostCloud):
         self._down_until_s.clear()
         self.api.machine.power_on()
 
+    @property
+    def has_guest(self) -> bool:
+        return any(qemu.process.machine.name.startswith(self.prefix) for qemu in self.qemus.processes)
+
+    async def request(self, operation: Callable[..., Awaitable[object]], **options: bool) -> bool:
+        """Run a command of ``plasma site`` for the VM, and return whether it was accepted."""
+        with contextlib.suppress(PlasmaError):
+            await operation(self.client, _SELECTION, **options)
+            self.note(f"site-{operation.__name__}")
+            return True
+        return False
+
     async def claimed_s(self) -> float:
         """Return the time up to which the standby has the data according to this site's status, or minus infinity."""
         view, now_s = await operations.read_view(self.client), self.kernel.world.now_s
         for spec, link in linked_vms(view.inventory):
-            if (lag_s := view.status(spec, link).lag_s) is not None:
+            if (status := view.status(spec, link)).differing_bytes and not self.oracles[_VM].damaged:
+                raise Violation("standby-current", f"a comparison has found {status.differing_bytes} differing bytes")
+            if (lag_s := status.lag_s) is not None:
                 observed = view.state.observed
                 progress = observed.progress if link.role is Role.STANDBY else observed.peer.progress
                 return max((progress.at_ns - EPOCH_NS) / 1e9, now_s - _MEASURED_WITHIN_S) - lag_s - _ROUNDING_S
@@ -105,19 +125,39 @@ class SiteCloud(Cloud):
 
     async def start(self) -> None:
         kernel, self._qemus = self.kernel, Guests(self.note)
-        first, second = self._sites = [_Site(kernel, prefix, self._qemus) for prefix in ("a-", "b-")]
-        host.install(kernel, [*first.hosts, *second.hosts])
+        self._hosts: list[host.Host] = []
+        first, second = self._sites = [self._add_site(), self._add_site()]
+        host.install(kernel, self._hosts)
         site_api.install(kernel)
         self.in_background(self._supervise())
         await first.launch(_VM)
-        await second.launch()
-        second.oracles = self.oracles = first.oracles
+        await self._pair(first, second)
+        site_api.set_delay(kernel, delay_s := kernel.rng.choice(_LINK_DELAYS_S))
+        await operations.add(first.client, _SELECTION)
+        await asyncio.sleep(0 if delay_s > 0.1 else kernel.rng.choice((0, 5, 5)))
+
+    def _add_site(self) -> _Site:
+        site = _Site(self.kernel, f"{chr(ord('a') + len(self._hosts) // 2)}-", self._qemus)
+        self._hosts += site.hosts
+        return site
+
+    async def _pair(self, first: _Site, second: _Site) -> None:
+        if not second.oracles:
+            await second.launch()
+            second.oracles = self.oracles = first.oracles
+        for site in (first, second):
+            site.api.start()
         token = await pairing.invite(first.client, first.api.address)
         await second.api.machine.processes[0].call(
             lambda: pairing.pair(second.connect(), token, second.api.address, {}, {})
         )
-        await operations.add(first.client, _SELECTION)
-        await asyncio.sleep(kernel.rng.choice((0, 10, 10)))
+        for site in (first, second):
+            site.begin_backups()
+
+    def _end_faults(self) -> None:
+        self.kernel.network.heal_all()
+        for site in self._sites:
+            site.repair()
 
     async def _supervise(self) -> None:
         while True:
@@ -159,18 +199,21 @@ class SiteCloud(Cloud):
             process.kill()
         return f"at the {site.role or 'empty'} site"
 
-    async def _switch_over(self, _rng: random.Random) -> str:
-        with contextlib.suppress(PlasmaError):
-            await operations.switch_over(self.by_role()[0].client, _SELECTION, dry_run=False)
-            self.note("switchover")
-            return "accepted"
-        return "refused"
+    async def _switch_over(self, rng: random.Random) -> str:
+        """Begin a switchover, which a fault of the primary site may meet."""
+        if not await (site := self.by_role()[0]).request(operations.switch_over, dry_run=False):
+            return "refused"
+        self.note("switchover")
+        kind = rng.choice(("burst", "burst", "slow-drive", "slow-store", "lose-store-packets", "partition"))
+        return f"accepted; {kind} {await site.steps[kind][1](site, rng)}"
+
+    async def _compare(self, rng: random.Random) -> None:
+        self.in_background(rng.choice(self.by_role()).request(operations.compare, repair=rng.random() < 0.5))
 
     async def _demote(self, rng: random.Random) -> None:
         """Demote a site by mistake. No flushed write may be lost, because no other site has taken over."""
         if not self._unsettled():
-            with contextlib.suppress(PlasmaError):
-                await operations.demote(rng.choice(self.by_role()).client, _SELECTION, dry_run=False)
+            await rng.choice(self.by_role()).request(operations.demote, dry_run=False)
 
     async def _inspect_standby(self, rng: random.Random) -> str:
         claimed_s = await self._read_standby(rng.choice(self.by_role()))
@@ -187,8 +230,8 @@ class SiteCloud(Cloud):
                 return claimed_s
         return -math.inf
 
-    async def _promote(self, rng: random.Random) -> str:
-        """Promote the standby after a disaster, or by mistake beside a running primary. Then demote the old primary."""
+    async def _promote(self, rng: random.Random, *, withdraws: bool = False) -> str:
+        """Promote the standby after a disaster or by mistake. Then withdraw that, or demote the old primary."""
         (old, new), is_mistaken = self.by_role(), rng.random() < 0.3
         if self._unsettled():
             return self._unsettled()
@@ -207,8 +250,12 @@ class SiteCloud(Cloud):
                 return old_oracle
             if self.oracles[_VM] is old_oracle:
                 ((disk, _, servers),) = storage_steps.replicas(new)
-                self._judge("the promoted disk", areas := servers[0].contents(disk), claimed_s)
-                self.oracles[_VM] = self._qemus.oracles[qemu.uuid] = DiskOracle(_VM, areas)
+                old_oracle.abandon_damage()
+                areas = servers[0].contents(disk, [area for each in AREAS.values() for area in each])
+                self._judge("the promoted disk", areas, claimed_s)
+                oracle = self.oracles[_VM] = self._qemus.oracles[qemu.uuid] = DiskOracle(_VM, areas)
+                oracle.damaged |= old_oracle.damaged
+                oracle.abandon_damage()
             return self.oracles[_VM]
 
         self._qemus.oracle_of, self._qemus.may_overlap_until_s = fork_at_boot, math.inf if is_mistaken else 0.0
@@ -219,6 +266,12 @@ class SiteCloud(Cloud):
             "vm-runs", lambda: "the promoted VM has not started" * (self.oracles[_VM] is old_oracle), _RECOVERY_S
         )
         operator.cancel()
+        if withdraws and await new.request(operations.withdraw, dry_run=False):
+            await self.eventually("one-instance", lambda: "the withdrawn VM runs" * new.has_guest, _RECOVERY_S)
+            self.oracles[_VM] = self._qemus.oracles[new.records(VMS, VmSpec)[_VM].uuid] = old_oracle
+            self._qemus.oracle_of, self._qemus.may_overlap_until_s = oracle_of, 0.0
+            await self._put_in_charge(old)
+            return "and withdrawn"
         old.repair()
         await self._cut_link(rng)
         await self._give_up(old)
@@ -229,29 +282,87 @@ class SiteCloud(Cloud):
     async def _give_up(self, site: _Site) -> None:
         async def keep_demoting() -> None:
             while site.role is not Role.STANDBY:
-                with contextlib.suppress(PlasmaError):
-                    await operations.demote(site.client, _SELECTION, dry_run=False)
+                await site.request(operations.demote, dry_run=False)
                 await asyncio.sleep(1.0)
 
         def unfenced() -> str:
-            runs = any(qemu.process.machine.name.startswith(site.prefix) for qemu in self._qemus.processes)
-            return "the old primary is not fenced" if runs or site.role is not Role.FENCED else ""
+            return "the old primary is not fenced" if site.has_guest or site.role is not Role.FENCED else ""
 
         await self.eventually("one-instance", unfenced, _RECOVERY_S)
         await asyncio.wait([asyncio.create_task(keep_demoting())], timeout=_RECOVERY_S)
         await self.eventually("standby-returns", self._unsettled, 0.0)
 
+    async def _put_in_charge(self, site: _Site) -> None:
+        """End all faults, and give the commands that make this site the primary, because it has the newest data."""
+        self._end_faults()
+        (other,), deadline_s = {*self._sites} - {site}, self.kernel.world.now_s + _RECOVERY_S
+        while self.kernel.world.now_s < deadline_s:
+            await asyncio.sleep(4.0)
+            if not self._unsettled() and site.role is Role.PRIMARY and site.has_guest:
+                return
+            await site.request(operations.add)
+            await site.request(operations.resume if site.role in ACTIVE else operations.promote, dry_run=False)
+            if other.role is not Role.STANDBY:
+                await other.request(operations.demote, dry_run=False)
+        await self.eventually("standby-returns", self._unsettled, 0.0)
+
+    async def _healthy_pair(self) -> list[_Site]:
+        """End all faults, and return the primary site and the standby site if the VM runs."""
+        await asyncio.sleep(max(site._armed_until_s for site in self._sites) - self.kernel.world.now_s)
+        self._end_faults()
+        await asyncio.sleep(2.0)
+        return self.by_role() if not self._unsettled() and self.by_role()[0].has_guest else []
+
+    async def _restore_site(self, rng: random.Random) -> str:
+        """Restore the store of a site, which may thereby forget a switchover or a promotion."""
+        if not (sites := await self._healthy_pair()):
+            return "not attempted"
+        choice = await (site := rng.choice(sites))._restore_store(rng)
+        await asyncio.sleep(rng.uniform(0, 12))
+        await self._put_in_charge(sites[0])
+        return f"{site.prefix}store; {choice}"
+
+    async def _rebuild_site(self, rng: random.Random) -> str:
+        """Replace the standby site. A primary that was away cannot know of a promotion, and must not start."""
+        if not (sites := await self._healthy_pair()):
+            return "not attempted"
+        (primary, lost), is_away = sites, rng.random() < 0.5
+        for site in sites[not is_away :]:
+            site.black_out(rng)
+        for task in lost.tasks:
+            task.cancel()
+        primary.repair()
+        await asyncio.sleep(_LEASES_END_S * is_away)
+        self._sites = [primary, self._add_site()]
+        await self._pair(*self._sites)
+        await asyncio.sleep(10.0 * is_away)
+        if is_away and self._qemus.executing(_VM):
+            raise Violation("one-instance", "the VM has started by itself, although the lost site may have run it")
+        await self._put_in_charge(primary)
+        return "while the primary site is off" * is_away
+
+    async def _suspend_replication(self, rng: random.Random) -> str:
+        """Stop replicating the VM or unpair the sites, and undo that after a while."""
+        if not (sites := await self._healthy_pair()):
+            return "not attempted"
+        unpairs = rng.random() < 0.5
+        await (pairing.unpair(rng.choice(sites).client) if unpairs else sites[0].request(operations.remove))
+        await sites[0]._burst(rng)
+        await asyncio.sleep(rng.uniform(0, 8))
+        if unpairs:
+            await self._pair(*sites)
+        await self._put_in_charge(sites[0])
+        return "unpair" if unpairs else "remove"
+
     async def _resume_without_standby(self) -> None:
         """After an outage, a primary needs the operator's word if the other site has no record of it yet."""
         while self._sites[1].role is None:
-            with contextlib.suppress(PlasmaError):
-                await operations.resume(self._sites[0].client, _SELECTION, dry_run=False)
+            await self._sites[0].request(operations.resume, dry_run=False)
             await asyncio.sleep(10.0)
 
     async def finish(self) -> None:
-        self.kernel.network.heal_all()
-        for site in self._sites:
-            site.repair()
+        self._end_faults()
+        site_api.set_delay(self.kernel, 0.0)
         self.in_background(self._resume_without_standby())
         await self.eventually("standby-returns", self._unsettled, _RECOVERY_S)
         for site in self.by_role():
@@ -267,10 +378,15 @@ class SiteCloud(Cloud):
         **{kind: _at_one_site(kind) for kind in _LOCAL_STEPS},
         "cut-link": (3, _cut_link),
         "kill-api": (2, _kill_api),
-        "switch-over": (2, _switch_over),
+        "switch-over": (4, _switch_over),
         "inspect-standby": (4, _inspect_standby),
         "promote": (1, _promote),
+        "withdraw": (0.5, lambda cloud, rng: cloud._promote(rng, withdraws=True)),
         "demote": (0.3, _demote),
+        "compare": (1, _compare),
+        "restore-site": (1.5, _restore_site),
+        "rebuild-site": (1, _rebuild_site),
+        "suspend-replication": (0.5, _suspend_replication),
     }
 
 

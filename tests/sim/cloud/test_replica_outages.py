@@ -1,0 +1,67 @@
+"""Real storage servers on simulated machines: the guest keeps writing when one replica dies, hangs or is full."""
+
+import asyncio
+import random
+
+import pytest
+
+from plasmacloud.sim.cloud.disks import DiskCloud
+from plasmacloud.sim.cloud.scripted_vm import ScriptedVm
+from plasmacloud.sim.cloud.storage_steps import replicas, stall
+from plasmacloud.sim.kernel import Kernel
+
+PRIMARY, SECONDARY = 0, 1
+
+
+def run(scenario):
+    """Run a scenario on two servers and let them recover. Return the states and the kinds of resync."""
+    kernel, resyncs = Kernel(1), []
+
+    async def main():
+        cloud = DiskCloud(kernel)
+        cloud._hosts, cloud.vms = [kernel.add_machine("h1")], []
+        for name in ("s1", "s2"):
+            cloud._add_server(kernel.add_machine(name))
+        cloud._add_vm(ScriptedVm(cloud, cloud._client, "db", cloud._hosts))
+        await cloud._await_redundancy()
+        kernel.on_log.append(
+            lambda _, event, facts: "starting a replica resync" in event and resyncs.append(facts["what"])
+        )
+        await scenario(cloud, next(replicas(cloud))[2])
+        await cloud.finish()
+
+    kernel.run(main)
+    return kernel.trace.counts, resyncs
+
+
+@pytest.mark.parametrize("role", [PRIMARY, SECONDARY], ids=["primary", "secondary"])
+@pytest.mark.parametrize("outage", ["killed", "cut off", "hung", "full"])
+def test_a_replica_is_left_behind_and_returns_with_only_the_changes(outage, role):
+    async def scenario(cloud, servers):
+        await cloud.outlast_fault(random.Random(1), outage, role)
+        if outage == "full":  # Only a write that needs new space fails, and the server's own check comes later.
+            cloud.vms[0].guest.scatter()
+            await asyncio.sleep(10)
+        assert next(replicas(cloud))[2] == [servers[1 - role]]
+
+    _, resyncs = run(scenario)
+    assert resyncs
+    assert outage == "full" or set(resyncs) == {"changes"}
+
+
+def test_no_replica_is_dropped_while_all_drives_are_slow():
+    async def scenario(cloud, servers):
+        for server in servers:
+            stall(cloud, server, "sync", 8.0, random.Random(1))
+        for _ in range(14):
+            cloud.vms[0].guest.scatter()
+            await asyncio.sleep(0.5)
+        assert cloud.vms[0].guest.is_stalled
+
+    assert run(scenario)[1] == []
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_an_outdated_replica_holds_a_moment_of_the_past_when_its_primary_is_lost(seed):
+    states, _ = run(lambda cloud, _: cloud._promote_outdated(random.Random(seed)))
+    assert "outdated-replica-promoted" in states
