@@ -165,13 +165,11 @@ async def serving(store: str, directory: Path) -> AsyncIterator[Pool]:
 
 
 class Wire:
-    """A TCP proxy from ``address`` to ``target``. While ``whole`` is cleared, it holds all traffic back."""
+    """A TCP proxy from ``address`` to ``target``."""
 
     def __init__(self) -> None:
         self.address = f"127.0.0.1:{free_ports(1)[0]}"
         self.target = ""
-        self.whole = asyncio.Event()
-        self.whole.set()
         self._passing: set[asyncio.Task[None]] = set()
         self._writers: list[asyncio.StreamWriter] = []
 
@@ -194,7 +192,6 @@ class Wire:
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._writers.append(writer)
         self._passing.add(asyncio.current_task())
-        await self.whole.wait()
         try:
             far_reader, far_writer = await asyncio.open_connection(*self.target.split(":"))
         except OSError:
@@ -209,13 +206,11 @@ class Wire:
     async def _pass_on(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             while data := await reader.read(1 << 16):
-                await self.whole.wait()
                 writer.write(data)
                 await writer.drain()
         except ConnectionError:
             pass
         finally:
-            await self.whole.wait()  # The end of the connection is held back too.
             writer.close()
 
 

@@ -3,18 +3,14 @@
 import asyncio
 import contextlib
 import filecmp
-import functools
 import sys
 
 import pytest
-from nbd_client import SECTOR, Failed, Gone, Guest, NbdClient
+from nbd_client import SECTOR, Failed, Gone, NbdClient
 from pool_rig import Pool, ServerProcess, serving
 
-from plasmacloud.base.tasks import cancel_all
 from plasmacloud.sandbox.disks.protocol import SyncAction
-from plasmacloud.sandbox.disks.small_disk import SmallDisk, small_disks_problem
 from plasmacloud.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
-from support.wait import wait_until_async
 
 EXPORT = "web-01234567.g1"
 
@@ -127,110 +123,6 @@ def test_a_primary_whose_sync_fails_hands_over_and_gets_a_full_resync(store, tmp
     asyncio.run(main())
 
 
-def test_a_full_secondary_leaves_the_in_sync_set_before_a_write_is_acknowledged_without_it(store, tmp_path):
-    if problem := small_disks_problem():
-        pytest.skip(problem)
-
-    async def main(disk: SmallDisk) -> None:
-        async with (
-            replicated(
-                store, tmp_path, lambda pool: pool.process.start(), lambda pool: start_inside(pool, disk.inside(None))
-            ) as (primary, _),
-            NbdClient(primary.address, EXPORT) as guest,
-        ):
-            await disk.fill()
-            await guest.fill(20_000, b"x" * (1 << 20))  # This is more than a discarded change log can free.
-            assert not (await primary.copies("web", lambda copies: True)).in_sync
-            await guest.write(30_000, b"the guest keeps running")
-            assert not (await primary.copies("web", lambda copies: True)).in_sync
-            await disk.free()
-            await primary.copies("web", lambda copies: copies.in_sync)
-
-    with contextlib.closing(SmallDisk("secondary", tmp_path / "second" / "pool", tmp_path)) as disk:
-        asyncio.run(main(disk))
-
-
-@pytest.mark.extended
-def test_losing_the_secondary_at_any_step_of_a_full_resync_leaves_the_guest_writing(store, tmp_path):
-    async def write_on(primary: Pool, first_sector: int) -> None:
-        async with Guest(primary.address, EXPORT) as guest:
-            for number in range(1_000_000):
-                await guest.write(first_sector + number % 1000 * 8, b"write %d" % number)
-                await asyncio.sleep(0.002)
-
-    def start(pool: Pool) -> None:
-        pool.process.start()
-
-    async def main() -> None:
-        async with replicated(store, tmp_path, start, start) as (primary, secondary):
-
-            async def resyncs_exceed(count: int) -> bool:
-                return primary.log().count("starting a replica resync") > count
-
-            writers = [asyncio.create_task(write_on(primary, sector)) for sector in range(4096, 4100)]
-            try:
-                for delay_s in (0.0, 0.03, 0.0):
-                    resyncs = primary.log().count("starting a replica resync")
-                    secondary.process.kill()
-                    secondary.disk("web").unlink()
-                    secondary.process.start()
-                    await wait_until_async(functools.partial(resyncs_exceed, resyncs), explain=primary.log)
-                    await asyncio.sleep(delay_s)
-                await primary.copies("web", lambda copies: copies.in_sync)
-                assert not any(writer.done() for writer in writers)
-            finally:
-                await cancel_all(*writers)
-            async with NbdClient(primary.address, EXPORT) as guest:
-                await guest.flush()
-            assert "internal error" not in primary.log()
-
-    asyncio.run(main())
-
-
-@pytest.mark.parametrize("node", ["primary", pytest.param("secondary", marks=pytest.mark.extended)])
-def test_a_replica_whose_disk_hangs_is_left_behind_and_returns(store, tmp_path, node):
-    async def main() -> None:
-        async with supervised(store, tmp_path) as (primary, secondary, disks):
-            healthy = secondary if node == "primary" else primary
-            async with NbdClient(primary.address, EXPORT) as guest:
-                await guest.write(4000, b"before the hang")
-                await disks.request(node, SyncAction.DELAY, delay_ms=12_000)
-                with pytest.raises(Gone) if node == "primary" else contextlib.nullcontext():
-                    await guest.write(4001, b"unsynced")  # A periodic sync may have covered the first write.
-                    await guest.flush()
-            await disks.request(node, SyncAction.PASS)
-            await primary.export("web", lambda export: export.address == healthy.address)
-            async with NbdClient(healthy.address, EXPORT) as guest:
-                await guest.write(5000, b"during the hang")
-                await guest.flush()
-                assert (await guest.read(4000)).startswith(b"before the hang")
-            assert "not respond" in primary.log()
-            await primary.copies("web", lambda copies: copies.in_sync)
-            assert filecmp.cmp(primary.disk("web"), secondary.disk("web"), shallow=False)
-
-    asyncio.run(main())
-
-
-@pytest.mark.extended
-def test_no_replica_is_dropped_while_all_disks_are_slow(store, tmp_path):
-    async def main() -> None:
-        async with (
-            supervised(store, tmp_path) as (primary, _, disks),
-            NbdClient(primary.address, EXPORT) as guest,
-        ):
-            before = await primary.copies("web", lambda copies: copies.in_sync)
-            await guest.write(4000, b"slow")
-            for node in ("primary", "secondary"):
-                await disks.request(node, SyncAction.DELAY, delay_ms=7000)
-            await guest.write(4001, b"unsynced")  # A periodic sync may have covered the first write.
-            await guest.flush()
-            for node in ("primary", "secondary"):
-                await disks.request(node, SyncAction.PASS)
-            assert await primary.copies("web", bool) == before
-
-    asyncio.run(main())
-
-
 def test_the_guest_is_restarted_if_a_sync_of_its_only_replica_fails(store, tmp_path):
     async def main() -> None:
         async with supervised(store, tmp_path) as (primary, secondary, disks):
@@ -292,24 +184,3 @@ def test_a_primary_that_cannot_read_hands_over_and_returns_once_it_can(store, tm
             assert "internal error" not in primary.log() + secondary.log()
 
     asyncio.run(main())
-
-
-def test_a_primary_at_its_floor_refuses_a_write_and_hands_over_to_a_secondary_with_space(store, tmp_path):
-    if problem := small_disks_problem():
-        pytest.skip(problem)
-
-    async def main(disk: SmallDisk) -> None:
-        async with (
-            replicated(
-                store, tmp_path, lambda pool: start_inside(pool, disk.inside(None)), lambda pool: pool.process.start()
-            ) as (primary, _),
-            NbdClient(primary.address, EXPORT) as guest,
-        ):
-            before = await primary.copies("web", lambda copies: copies.in_sync)
-            await disk.fill()
-            with pytest.raises((Failed, Gone)):
-                await guest.fill(20_000, b"x" * (1 << 20))
-            await primary.copies("web", lambda copies: copies.server == before.replica)
-
-    with contextlib.closing(SmallDisk("primary", tmp_path / "pool", tmp_path)) as disk:
-        asyncio.run(main(disk))

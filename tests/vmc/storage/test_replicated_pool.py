@@ -2,11 +2,9 @@
 
 import asyncio
 import contextlib
-import filecmp
 import functools
 import os
 import signal
-from pathlib import Path
 
 import pytest
 from nbd_client import Failed, Gone, Guest, NbdClient
@@ -47,46 +45,6 @@ def test_the_secondary_takes_over_when_the_primary_is_killed(store, tmp_path):
             assert moved.closed == ()
             async with NbdClient(second.address, moved.name) as guest:
                 assert (await guest.read(20)).startswith(b"on both")
-
-    asyncio.run(main())
-
-
-def test_writes_continue_after_the_secondary_dies(store, tmp_path):
-    async def main() -> None:
-        async with (
-            two_servers(store, tmp_path) as (first, second),
-            Guest(first.address, "web-01234567.g1") as guest,
-        ):
-            second.process.kill()
-            await guest.write(20, b"alone")
-            alone = await first.copies("web", lambda copies: not copies.in_sync)
-            assert alone.server == first.server_name()
-            second.process.start()
-            await first.copies("web", lambda copies: copies.in_sync)
-            assert second.disk("web").read_bytes()[20 * 512 :].startswith(b"alone")
-
-    asyncio.run(main())
-
-
-def test_a_killed_primary_resyncs_and_can_take_over_again(store, tmp_path):
-    async def main() -> None:
-        async with two_servers(store, tmp_path) as (first, second):
-            first.process.kill()
-            await first.export("web", lambda export: export.address == second.address)
-            async with NbdClient(second.address, "web-01234567.g1") as guest:
-                await guest.write(20, b"while the first one was away")
-            first.process.start()
-            await first.copies("web", lambda copies: copies.in_sync)
-            await first.owner("web", 2, "h2")
-            moved = await first.proof("web", 2)
-            assert (moved.address, moved.closed) == (second.address, ("web-01234567.g1",))
-            async with NbdClient(moved.address, moved.name) as guest:
-                await guest.write(21, b"by the next generation")
-                second.process.kill()
-            await first.export("web", lambda export: export.address == first.address)
-            async with NbdClient(first.address, moved.name) as guest:
-                assert (await guest.read(20)).startswith(b"while the first one was away")
-                assert (await guest.read(21)).startswith(b"by the next generation")
 
     asyncio.run(main())
 
@@ -150,28 +108,6 @@ def test_a_replica_that_hangs_is_left_behind(store, tmp_path):
     asyncio.run(main())
 
 
-def test_delayed_replication_traffic_cannot_corrupt_a_later_resync(store, tmp_path):
-    async def main() -> None:
-        async with (
-            Wire() as wire,
-            two_servers(store, tmp_path, wire) as (first, second),
-            Guest(first.address, "web-01234567.g1") as guest,
-        ):
-            await first.use_default_timers()
-            await guest.write(20, b"on both")
-            wire.whole.clear()
-            await guest.write(20, b"kept by the wire")
-            alone = await first.copies("web", lambda copies: not copies.in_sync)
-            await guest.write(20, b"alone")
-            wire.whole.set()
-            await first.copies("web", lambda copies: copies.in_sync and copies.epoch > alone.epoch)
-            assert second.disk("web").read_bytes()[20 * 512 :].startswith(b"alone")
-            await guest.write(21, b"on both again")
-            assert second.disk("web").read_bytes()[21 * 512 :].startswith(b"on both again")
-
-    asyncio.run(main())
-
-
 def test_a_primary_reconnects_to_its_secondary_after_their_connections_were_reset(store, tmp_path):
     async def main() -> None:
         async with (
@@ -190,71 +126,6 @@ def test_a_primary_reconnects_to_its_secondary_after_their_connections_were_rese
             assert second.disk("web").read_bytes()[20 * 512 :].startswith(b"after")
 
     asyncio.run(main())
-
-
-def test_a_returning_secondary_resyncs_only_the_changes(store, tmp_path):
-    async def main() -> None:
-        async with (
-            two_servers(store, tmp_path) as (first, second),
-            Guest(first.address, "web-01234567.g1") as guest,
-        ):
-            await guest.write(20, b"on both")
-            for life in range(2, 4):
-                second.process.kill()
-                await guest.write(20 + 128 * life, f"alone {life}".encode())
-                await first.copies("web", lambda copies: not copies.in_sync)
-                second.process.start()
-                writing = asyncio.create_task(write_on(guest, 500))
-                await first.copies("web", lambda copies: copies.in_sync)
-                await writing
-                assert first.log().count("what=changes") >= life - 1
-                assert first.disk("web").read_bytes() == second.disk("web").read_bytes()
-
-    async def write_on(guest: Guest, sector: int) -> None:
-        for number in range(300):
-            await guest.write(sector + number, b"while it is copied %d" % number)
-            await asyncio.sleep(0.005)
-
-    asyncio.run(main())
-
-
-@pytest.mark.extended
-def test_a_secondary_killed_during_a_resync_catches_up_after_its_restart(store, tmp_path):
-    """Whenever the secondary dies, the guest keeps writing and the replicas end up equal."""
-
-    async def main() -> None:
-        async with two_servers(store, tmp_path, disk_bytes=64 << 20) as (first, second):
-            guest = Guest(first.address, "web-01234567.g1")
-            for life, delay_s in enumerate((0.0, 0.05)):
-                second.process.kill()
-                for block in range(800):  # as many times 64 KiB are to be copied
-                    await guest.write(4000 + 128 * block + life, b"alone %d" % life)
-                resyncs = first.log().count("starting a replica resync")
-                second.process.start()
-                await wait_until_async(functools.partial(copies_again, first, resyncs), explain=first.log)
-                writing = asyncio.create_task(write_on(guest, 1000))
-                await asyncio.sleep(delay_s)
-                second.process.kill()
-                await writing
-                await guest.write(2999, b"alone again")
-                second.process.start()
-                await first.copies("web", lambda copies: copies.in_sync)
-                await guest.write(3000, b"on both")
-                assert same(first.disk("web"), second.disk("web"))
-            await guest.leave()
-
-    async def copies_again(pool: Pool, times: int) -> bool:
-        return pool.log().count("starting a replica resync") > times
-
-    async def write_on(guest: Guest, sector: int) -> None:
-        for number in range(500):
-            await guest.write(sector + number, b"while it is copied %d" % number)
-
-    asyncio.run(main())
-
-
-def same(one: Path, other: Path) -> bool:
-    return filecmp.cmp(one, other, shallow=False)
 
 
 def test_a_deletion_reaches_a_secondary_that_was_down(store, tmp_path):

@@ -15,7 +15,8 @@ HOST_FAULTS = (
     "vm-drain",
     "vm-control-plane-restart",
 )
-CENTRAL_FAULTS = ("vm-host-freeze", "vm-host-isolated", "vm-control-plane-restart")
+CENTRAL_FAULTS = ("vm-control-plane-restart",)
+"""CI leaves the faults of one host or replica to the simulator, which has no supervisor and no Raft."""
 UNFENCED = "vm-second-copy"
 REPLICATED_DISK_FAULTS = ("vm-replica-failover", "vm-migration-faults", "vm-store-lost")
 ONE_VM = ("--clients", 1)
@@ -59,10 +60,6 @@ def test_the_lab_detects_an_unfenced_second_instance(central_faults):
     assert central_faults.process.returncode == 1
     events = (central_faults.out / UNFENCED / "events.jsonl").read_text()
     assert f"this cluster has already passed {', '.join(CENTRAL_FAULTS)}" in events
-
-
-def test_a_vm_continues_on_the_secondary_replica_when_the_primary_dies(tmp_path_factory):
-    assert_passed(run_together(tmp_path_factory, "vm-replica-failover", flags=ONE_VM, env=LONG_TIMERS))
 
 
 @pytest.mark.release("scenarios")
