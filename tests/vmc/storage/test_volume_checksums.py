@@ -325,6 +325,17 @@ def test_a_partial_write_does_not_erase_a_block_that_is_unreadable_only_for_a_wh
     assert replicas.primary.read(0, SIZE) == DATA
 
 
+def test_the_last_copy_can_save_its_checksums_again_after_a_failed_sync(replicas):
+    with mock.patch.object(crc_file.CrcFile, "write_header", side_effect=OSError(errno.EIO, "injected")):
+        replicas.primary.checksums.flag(0, 1)
+        with pytest.raises(OSError, match="injected"):
+            replicas.primary.sync_checksums()
+    assert replicas.primary.checksums.has_failed_sync
+    replicas.files[0].derive_checksums()
+    replicas.primary.sync_checksums()
+    assert (replicas.primary.read(0, SIZE), replicas.primary.damage.unverified_blocks) == (DATA, 0)
+
+
 def test_an_outage_of_the_whole_drive_discards_no_checksum(replicas, monkeypatch):
     with mock.patch.object(os, "pread", side_effect=OSError(errno.EIO, "injected")) as failing:
         monkeypatch.setattr(crc_file, "read_uncached", failing)

@@ -121,7 +121,7 @@ class Damage:
                 if (
                     len(servers) == 1
                     and servers[0].has_lost_checksums(disk)
-                    and any(it.is_on(servers[0]) for it in defects)
+                    and (block in oracle.ruined or any(it.is_on(servers[0]) for it in defects))
                 ):
                     oracle.lost.add(block)  # The last copy can only derive them from its data.
                 if is_sole and oracle.was_written(block, defects[0].at_s, now_s):

@@ -146,6 +146,11 @@ class DiskFiles:
     def derive_checksums(self) -> None:
         """Accept the data for which the checksums were lost. Those blocks count as unverified from now on."""
         for volume in self.group.volumes.values():
+            if volume.checksums.has_failed_sync:  # They are loaded again, and all count as uncertain.
+                with self.group.lock:
+                    volume.sync()
+                    volume.reset()
+                    volume.file()
             volume.discard_unreadable_checksums()
             if size_bytes := min(
                 len(volume.checksums.unconverted) * REGION_BYTES, allocated_bytes(volume.file().fileno())

@@ -88,6 +88,8 @@ class Replica:
         """Return the state on which `steps.next_step` decides, without the fields that `VolumeTasks` adds."""
         metadata, now = self.files.metadata, time.monotonic()
         mirrors, failures = self.mirrors.copy(), self._failures.copy()  # Any thread may ask.
+        if any(volume.checksums.has_failed_sync for volume in self.files.group.volumes.values()):
+            metadata = replace(metadata, crcs="lost")
         return ReplicaState(
             sizes=self.files.sizes,
             has_unavailable_volumes=bool(self.files.unavailable),
