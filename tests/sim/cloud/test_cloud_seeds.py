@@ -36,7 +36,8 @@ def test_a_seed_has_no_new_failure(run, profile, seed):
 @pytest.mark.parametrize(
     ("profile", "effects"),
     [
-        ("drives", {"roll-back": "rollback", "drain-drive": "volume-moved"}),
+        # The last step gives the move time to end.
+        ("drives", {"roll-back": "rollback", "drain-drive": "volume-moved", "read-all": "volume-moved"}),
         (
             "backups",
             {
