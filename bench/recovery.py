@@ -2,14 +2,17 @@
 
 Both programs encrypt, and restic reads its first backup again, as `plasma backup run` does. Our times include a backup
 and a test restore of the store, so a small --size favours restic. A restore in place is compared with restic's full
-restore. Every command ends with a sync, and the restored disks are compared with the original.
+restore. Every command ends with a sync, and the restored disks are compared with the original. Live restores are timed
+until a real guest runs, on three machines with two replicas.
 """
 
 import argparse
+import asyncio
 import shutil
 from pathlib import Path
 
 from bench._filled_disk import PAGE_BYTES, filled_disk, measure
+from bench._live_restore import show_live_restores
 from bench.harness import BenchError, busy_machine
 
 
@@ -21,13 +24,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--size", type=int, default=2048, metavar="MIB", help="the size of the disk, which is full")
     parser.add_argument("--directory", type=Path, help="where to put the data; it needs six times its size")
+    parser.add_argument("--only-live", action="store_true", help="measure only the live restores")
     arguments = parser.parse_args()
-    if arguments.size < 4:
-        parser.error("--size must be at least 4 MiB")
-    if not shutil.which("restic"):
+    if arguments.size < 10:
+        parser.error("--size must be at least 10 MiB")
+    if not arguments.only_live and not shutil.which("restic"):
         raise BenchError("restic is not installed")
     if warning := busy_machine():
         print(warning)
+    asyncio.run(show_live_restores(arguments.directory, arguments.size))
+    if arguments.only_live:
+        return
     with filled_disk(arguments.directory, arguments.size) as disk:
 
         def restic(*words: object) -> float:

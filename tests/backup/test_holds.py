@@ -6,6 +6,7 @@ import os
 import time
 
 import pytest
+from msgspec.structs import replace
 
 from plasmacloud.backup import holds
 from plasmacloud.backup.chunks import blobs
@@ -17,6 +18,8 @@ from plasmacloud.backup.pruning import prune_source
 from plasmacloud.backup.records import BY_COMMAND
 from plasmacloud.backup.schedule import Schedule
 from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.vmc.model.live_restores import ARRIVALS
+from plasmacloud.vmc.model.records import COPIES, VMS, Copies, VmSpec, encode_record
 from support.memory_store import MemoryClient, asynchronous
 
 
@@ -65,13 +68,17 @@ async def test_held_backup_survives_backups_and_prunes_until_it_is_released(vm):
 
 
 @asynchronous
-async def test_hold_ends_with_its_time_or_with_its_key(vm):
+async def test_hold_ends_with_its_time_or_with_its_live_restore(vm):
     first, second, _ = [await vm.back_up() for _ in range(3)]
     await vm.client.txn(Hold(holder="x", until_ns=time.time_ns() - 1).stored_for(first))
-    await vm.client.txn(Hold(holder="x", while_key="/work").stored_for(second))
-    await vm.client.put("/work")
+    await vm.client.txn(Hold(holder="x", while_restoring=("a", "a-u")).stored_for(second))
+    await vm.client.put(VMS + "a", encode_record(VmSpec(name="a", uuid="u", image="", rollback="1:backup:b:a:::nas")))
     assert await vm.prune() == 1
-    await vm.client.delete("/work")
+    copies = Copies(vm="a", uuid="u", pool="default", epoch=1, server="s1")
+    await vm.client.put(COPIES + "a-u", encode_record(replace(copies, volumes={ARRIVALS: 1})))
+    await vm.client.put(VMS + "a", encode_record(VmSpec(name="a", uuid="u", image="")))
+    assert await vm.prune() == 0
+    await vm.client.put(COPIES + "a-u", encode_record(copies))
     assert await vm.prune() == 1
     assert not (await vm.client.get(holds._HOLDS, prefix=True)).kvs
 

@@ -27,6 +27,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "jumbo-frames": 7,
     "icmp-type-and-esp-rules": 7,
     "isolated-shutdown": 7,
+    "live-restores": 7,
     "restart-delay": 7,
     "stored-images": 7,
 }

@@ -11,7 +11,15 @@ from plasmacloud.sim.cloud.search.workers import workers
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1800)]
 
-SEEDS = {"disks": 14, "drives": 3, "backups": 5, "hosts": 8, "sites": 3, "ups": 0}  # see test_ups_orders.py
+SEEDS = {
+    "disks": 14,
+    "drives": 3,
+    "backups": 5,
+    "restores": 6,
+    "hosts": 8,
+    "sites": 3,
+    "ups": 0,
+}  # see test_ups_orders.py
 CASES = Path(__file__).parent
 SCHEDULES = 30
 """Any change of the product shifts the schedule, so a known failure may need its steps under another seed."""
@@ -47,6 +55,7 @@ def test_a_seed_has_no_new_failure(run, profile, seed):
                 "restore-as-new": "restored-as-new",
             },
         ),
+        ("restores", {"recover": "live-restore-finished"}),
         ("hosts", {"hot-plug": "volume-plugged", "migrate": "migration-completes", "lose-safe-host": "safe-host-lost"}),
         ("sites", {"inspect-standby": "standby-read", "switch-over": "switchover", "promote": "promotion"}),
         pytest.param(

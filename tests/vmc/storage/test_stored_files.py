@@ -386,7 +386,10 @@ def test_a_fetch_survives_a_restart_sends_each_range_once_and_carries_a_bad_bloc
 
 @in_virtual_time
 async def test_a_server_sends_an_image_to_two_servers_at_once_and_to_any_number_of_clients():
-    handler, request = ImageRequestHandler(MagicMock(), None, None, None, None), ReadImage(name="a", can_wait=True)
+    handler, request = (
+        ImageRequestHandler(MagicMock(), None, None, None, None, None),
+        ReadImage(name="a", can_wait=True),
+    )
     slow = Mock(serve_volumes=lambda _: asyncio.sleep(60))
     async with running(handler.answer(request, slow)), running(handler.answer(request, slow)):
         await asyncio.sleep(1)

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from plasmacloud.backup.catalog.index import needs_rescan, rescan
-from plasmacloud.backup.catalog.registry import NoSuchDestination, read_destinations
+from plasmacloud.backup.catalog.registry import Destinations, NoSuchDestination, read_destinations
 from plasmacloud.backup.coverage import vms_with_disks
 from plasmacloud.backup.destinations import BackupDestination
 from plasmacloud.backup.inventory import read_coverage
@@ -26,6 +26,7 @@ from plasmacloud.backup.jobs.sharing import DEFAULT_PARALLEL, INVITATIONS, Invit
 from plasmacloud.backup.jobs.store import DESTINATIONS, NoSuchJob, list_jobs, origin_of_run, update_job
 from plasmacloud.backup.records import REPORTS
 from plasmacloud.backup.schedule import JobRun, Schedule, log_backup
+from plasmacloud.backup.services.feeder import Feeder
 from plasmacloud.backup.services.vms import VmSource
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
@@ -81,11 +82,13 @@ class JobRunner:
 
     async def run(self) -> None:
         """Run jobs until cancelled. Neither the table's long runs nor a scan delay the other jobs."""
+        destinations = self._table.destinations if self._table else Destinations()
         await run_until_first_ends(
             repeat_overlapping("running backup jobs", self.step),
             repeat_overlapping("running the job of [backup]", self.step_table),
             repeat_overlapping("sharing the backups of another machine", self.step_invitations),
             repeat("scanning a backup destination", self.step_catalog, _POLL_S),
+            Feeder(self._client, self._schedule.machine, self._schedule.tls, destinations).run(),
         )
 
     async def step_table(self) -> None:

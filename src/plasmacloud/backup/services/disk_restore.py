@@ -5,6 +5,7 @@ from typing import Final
 
 from plasmacloud.backup.services.differences import find_differences
 from plasmacloud.backup.services.first_start import await_start
+from plasmacloud.backup.services.live_restore import LiveSource
 from plasmacloud.backup.services.vms import SavedVm
 from plasmacloud.backup.services.volume_upload import VolumeUpload
 from plasmacloud.base.errors import ConfigError
@@ -23,9 +24,16 @@ _STALLED_S: Final = 600.0
 
 
 async def restore_in_place(
-    upload: VolumeUpload, vm: str, say: Callable[[str], None], *, start: bool, disk: str = "", verify: bool = True
+    upload: VolumeUpload,
+    vm: str,
+    say: Callable[[str], None],
+    *,
+    start: bool,
+    disk: str = "",
+    verify: bool = True,
+    live: LiveSource | None = None,
 ) -> None:
-    """Overwrite a stopped VM's disks, or one. They are not touched before all their data has been read and checked."""
+    """Overwrite a stopped VM's disks, or one. Unless that is ``live``, all their data is read and checked first."""
     client, saved = upload.client, SavedVm.of(upload.reader.manifest).spec
     spec, _ = await read_spec(client, vm)
     if spec.uuid != saved.uuid and spec.instance_id != (saved.instance_id or saved.uuid):
@@ -41,14 +49,18 @@ async def restore_in_place(
     async with recording(client, "restore", vm, uuid=spec.uuid) as task:
         upload.report_to(task)
         task.result, say = f"restored {f'the disk {disk}' if disk else 'its disks'} in place", task.tee(say)
-        differences = await find_differences(client, upload.tls, spec, upload.reader, volumes, verify, say)
-        try:
-            async with upload.as_snapshot_of(spec, {volume: volume for volume in volumes}, differences) as snapshot:
-                requested = await request_rollback(client, vm, snapshot.name, upload.tls, start=start)
-        except ImageRefused as error:
-            if str(error).startswith(f"{UPLOAD} needs"):
-                error.hint = f"nothing was overwritten; free some space, or delete {vm} and restore it as a new VM"
-            raise
+        if live is not None:
+            task.result = "began a live restore in place"
+            requested = await live.overwrite(spec, upload.reader.manifest, volumes)
+        else:
+            differences = await find_differences(client, upload.tls, spec, upload.reader, volumes, verify, say)
+            try:
+                async with upload.as_snapshot_of(spec, {volume: volume for volume in volumes}, differences) as snapshot:
+                    requested = await request_rollback(client, vm, snapshot.name, upload.tls, start=start)
+            except ImageRefused as error:
+                if str(error).startswith(f"{UPLOAD} needs"):
+                    error.hint = f"nothing was overwritten; free some space, or delete {vm} and restore it as a new VM"
+                raise
         for kept in sorted(disks_of(spec).keys() - upload.sizes.keys()):
             say(f"the disk {kept} is not in the backup, and keeps its data")
         await await_rollback(client, requested, _STALLED_S, say)

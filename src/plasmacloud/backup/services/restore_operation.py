@@ -9,6 +9,7 @@ from plasmacloud.backup.holds import holding
 from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.services.disk_restore import attach_disk, restore_in_place
 from plasmacloud.backup.services.first_start import await_start
+from plasmacloud.backup.services.live_restore import LiveSource
 from plasmacloud.backup.services.old_formats import restore_images_of
 from plasmacloud.backup.services.restore_plan import (
     LATEST,
@@ -59,11 +60,14 @@ class Restore:
     ) -> list[str]:
         """Restore the backup, and return the temporary images that a new VM needs until its first start."""
         request, vm = self._request, self._history.vm
-        target = request.target(vm)
+        target, start = request.target(vm), request.start or request.live
+        live = LiveSource(client, self.chosen.backup, self.chosen.destination.label, say) if request.live else None
         if request.mode == "new-vm":
-            job = VmRestore(client, tls, say, progress, pool=request.pool or None, lost=self._lost, known_as=vm)
-            spec = await job.run(*self._source, self.chosen.taken_as, target, start=request.start)
-            if request.start:
+            job = VmRestore(
+                client, tls, say, progress, pool=request.pool or None, lost=self._lost, known_as=vm, live=live
+            )
+            spec = await job.run(*self._source, self.chosen.taken_as, target, start=start)
+            if start:
                 await await_start(client, spec, say)
             with after_commit():
                 return [] if await finish_restore(client, spec, tls, 0) else restore_images_of(spec)
@@ -74,7 +78,7 @@ class Restore:
             upload = VolumeUpload(client, reader, tls, progress, self._lost)
             if request.in_place:
                 await restore_in_place(
-                    upload, target, say, start=request.start, disk=request.disk, verify=not request.trust_disk
+                    upload, target, say, start=start, disk=request.disk, verify=not request.trust_disk, live=live
                 )
             else:
                 await attach_disk(upload, request.disk, target, request.disk_name, say)

@@ -31,6 +31,7 @@ class RestoreRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     ``in_place`` overwrites the stopped VM's disks instead, or only ``disk``. Without ``in_place``, a copy of ``disk``
     is added to the existing VM ``name`` as ``disk_name``. ``destination`` admits only the backups there. With
     ``trust_disk``, a restore in place does not read the unchanged blocks to find damage.
+    With ``live``, the VM starts at once, and its data follows in the background.
     """
 
     name: str = ""
@@ -41,6 +42,7 @@ class RestoreRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     disk_name: str = "restored"
     destination: str = ""
     trust_disk: bool = False
+    live: bool = False
 
     @property
     def mode(self) -> Mode:
@@ -50,7 +52,7 @@ class RestoreRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         """Return the VM that is created or changed. Raises `PlasmaError` if the request contradicts itself."""
         if self.in_place and (self.name or self.pool):
             raise ConfigError("a restore in place keeps the VM's name and pool")
-        if self.mode == "new-disk" and (self.pool or self.start):
+        if self.mode == "new-disk" and (self.pool or self.start or self.live):
             raise ConfigError("adding a disk neither starts the VM nor changes its pool")
         return check_name(qualify(self.name, project_of(vm)) or vm)
 
@@ -123,7 +125,10 @@ def make_plan(history: VmBackups, chosen: Located, request: RestoreRequest, volu
         creates={"new-vm": disks, "new-disk": [request.disk_name]}.get(mode, []),
         blank=list(backup.excluded) if mode == "new-vm" else [],
     )
-    return msgspec.structs.replace(plan, summary=list(_summary(plan, history, chosen)))
+    if request.live and not backup.layout:
+        raise ConfigError(f"{backup.name} has the format of release 0.2.0", hint="restore it without --live")
+    live = [f"starts {plan.target} at once; it depends on the backup until all its data has arrived"] * request.live
+    return msgspec.structs.replace(plan, summary=[*_summary(plan, history, chosen), *live])
 
 
 def skipped_backups(history: VmBackups, chosen: Located) -> Iterator[str]:

@@ -13,6 +13,7 @@ from plasmacloud.backup.holds import holding
 from plasmacloud.backup.reading import fetched, open_chunks
 from plasmacloud.backup.records import Backup
 from plasmacloud.backup.services.ec2_records import restoring_ec2_records
+from plasmacloud.backup.services.live_restore import LiveSource
 from plasmacloud.backup.services.old_formats import delete_images, image_name, import_disk, take_settings
 from plasmacloud.backup.services.vms import SavedVm
 from plasmacloud.backup.services.volume_upload import Lost, VolumeUpload, warning_of_loss
@@ -66,8 +67,9 @@ class VmRestore:
         lost: Lost = None,
         known_as: str = "",
         site: SiteLink | None = None,
+        live: LiveSource | None = None,
     ) -> None:
-        self._known_as, self._site = known_as, site
+        self._known_as, self._site, self._live = known_as, site, live
         self._lost = lost
         self._exempt = exempt
         self._recovering = recovering
@@ -86,7 +88,7 @@ class VmRestore:
             holding(self._client, place, backup, f"restore of {name}", resumable=True),
         ):
             task.log(f"reading {backup.name}")
-            task.result = f"restored from {backup.name}"
+            task.result = f"{'began a live restore' if self._live else 'restored'} from {backup.name}"
             job = copy.copy(self)
             job._say, job._progress = task.tee(self._say), task.tee_bytes(self._progress)
             job._lost = warning_of_loss(task, self._lost)
@@ -97,7 +99,7 @@ class VmRestore:
     async def _restore(
         self, place: BackupDestination, backup: Backup, key: bytes | None, vm: str, name: str, *, start: bool | None
     ) -> VmSpec:
-        if backup.layout:
+        if backup.layout or self._live:
             async with open_chunks(place, backup, key, f"vms/{vm}") as reader:
                 saved = SavedVm.of(reader.manifest)
                 spec = await self._new_spec(saved, name, start=start)
@@ -105,6 +107,8 @@ class VmRestore:
                 for volume in spec.volumes:
                     if not volume.deleted and volume.name not in reader.manifest.files:
                         self._say(f"the backup has no data of the disk {volume.name}, so it is created as a new disk")
+                if self._live is not None:
+                    return await self._create(saved, *await self._live.for_new_vm(spec, reader.manifest))
                 upload = VolumeUpload(self._client, reader, self._tls, self._progress, self._lost)
                 async with upload.for_new_vm(spec, self._say) as (spec, record):
                     return await self._create(saved, spec, record)

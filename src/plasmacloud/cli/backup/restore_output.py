@@ -35,8 +35,11 @@ def confirm_overwrite(plan: "RestorePlan") -> None:
     confirm(safe(f"Everything written to the replaced disks since {plan.backup} will be lost. Continue?"))
 
 
-def show_result(plan: "RestorePlan", temporary_images: Sequence[str], *, started: bool) -> None:
+def show_result(plan: "RestorePlan", temporary_images: Sequence[str], *, started: bool, live: bool = False) -> None:
     target, backup = safe(plan.target), safe(plan.backup)
+    if live:
+        click.echo(f"restoring {target} live from {backup}; follow it with: plasma vm show {target}")
+        return
     if plan.mode == "new-disk":
         click.echo(f"added the disk {safe(plan.creates[0])} to {target} from {backup}")
         errors.say(f"it is ready when `plasma vm disk list {target}` shows it as attached")

@@ -81,6 +81,7 @@ def create(settings: CloudSettings, vm: str) -> int:
 )
 @click.option("--pool", default="", help="Pool for the new VM's disks.  [default: the original pool]")
 @click.option("--start", is_flag=True, help="Start the VM after restoring it.")
+@click.option("--live", is_flag=True, help="Start the VM at once, while its data follows in the background.")
 @click.option("--in-place", is_flag=True, help="Overwrite the disks of the stopped VM, and keep its settings.")
 @click.option("--disk", default="", help="Restore only this disk: in place, or else as the further disk `restored`.")
 @TRUST_DISK
@@ -96,7 +97,9 @@ def restore(settings: CloudSettings, vm: str, name: str, new_name: str, dry_run:
 
     body = {field: value for field, value in {"name": new_name, **given}.items() if value}
     if dry_run or given["in_place"]:
-        query = {"target": new_name} | {key: body[key] for key in body.keys() & {"in_place", "disk", "destination"}}
+        query = {"target": new_name} | {
+            key: body[key] for key in body.keys() & {"in_place", "disk", "destination", "live"}
+        }
         plan = _call(settings, "GET", RestorePlan, vm, name, "plan", query=query)
         show_plan(plan, settings.output, dry_run=dry_run)
         if dry_run:
@@ -109,9 +112,11 @@ def restore(settings: CloudSettings, vm: str, name: str, new_name: str, dry_run:
         emit(made, settings.output)
     else:
         assert made.plan is not None
-        for remark in [] if given["in_place"] else [*made.plan.summary, *made.remarks]:
+        for remark in (
+            (made.remarks if given["live"] else []) if given["in_place"] else [*made.plan.summary, *made.remarks]
+        ):
             errors.say(remark)
-        show_result(made.plan, made.temporary_images, started=given["start"])
+        show_result(made.plan, made.temporary_images, started=given["start"], live=given["live"])
     if made.start_problem:
         raise NotConverging(safe(made.start_problem), hint=f"see `plasma vm show {safe(made.name)}`")
 

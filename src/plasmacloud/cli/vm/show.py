@@ -65,6 +65,8 @@ def show(settings: CloudSettings, name: str) -> None:
     facts = _facts(vm, protections, moves)
     if copies is not None:
         facts.append(("replicas", safe(copies["says"])))
+        if restore := copies.get("restore"):
+            facts.append(("live restore", safe(restore["says"])))
     for label, value in facts:
         click.echo(f"{label:<11} {value}")
     if moves:

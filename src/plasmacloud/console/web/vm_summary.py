@@ -56,6 +56,8 @@ def _failover(scene: PageContext, vm: Vm, spec: VmSpec) -> Markup:
     rows["pool"] = components.check(f"{spec.pool} is {'online' if is_online else 'not online'}", holds=is_online)
     if (copies := now.disks.copies.get(spec.disk)) is not None:
         rows["disk replicas"] = components.check(now.disks.say(copies), holds=now.disks.is_safe(copies))
+        if restore := now.disks.restore(copies):
+            rows["live restore"] = components.check(now.disks.describe_restore(copies), holds=not restore.problem)
     if starts := [move for move in now.moves.get(vm.name, ()) if move.running_ns and move.detected_ns]:
         rows["last start"] = (
             f"took {format_elapsed(starts[-1].running_ns - starts[-1].detected_ns)} ({starts[-1].cause})"

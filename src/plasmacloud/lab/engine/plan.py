@@ -192,6 +192,7 @@ FULL = Preset(
         "vm-resync-interrupted",
         "vm-disk-unmounted",
         "vm-disk-trim",
+        "vm-live-restore",
         "vm-disk-placement",
         "vm-disk-storm",
         "service-restart",
@@ -319,7 +320,7 @@ COMPLETE = Preset(
         **dict.fromkeys(FULL.suites, 3),
         **QUICK.trials,
         **dict.fromkeys(("vm-disk-full", "vm-disk-unmounted", "vm-disk-trim", "vm-store-lost"), 2),
-        **dict.fromkeys(("vm-disk-placement", "vm-storage-lost", "val13"), 1),
+        **dict.fromkeys(("vm-disk-placement", "vm-live-restore", "vm-storage-lost", "val13"), 1),
         **dict.fromkeys(("cluster-shutdown", "disaster-recovery", "cluster-upgrade"), 1),
         # These inject a different fault in each trial.
         **dict.fromkeys(("vm-disk-error", "vm-disk-hang", "vm-power-cut-all"), 4),

@@ -296,6 +296,11 @@ def _of_storage(snapshot: Snapshot) -> Iterator[Advice]:
     for copies in [it for it in disks.copies.values() if it.diverged and not it.awaited][:_SAID]:
         says, command = "has diverged replicas: choose the one to keep", f"plasma vm show {quote(copies.vm)}"
         yield Advice(subject=copies.vm, says=says, command=command, runbook="no-usable-disk")
+    for copies, restore in [(it, restore) for it in disks.copies.values() if (restore := disks.restore(it))][:_SAID]:
+        says, command = f"is {disks.describe_restore(copies)}", f"plasma vm show {quote(copies.vm)}"
+        yield Advice(
+            subject=copies.vm, says=says, command=command, runbook="live-restore", optional=not restore.problem
+        )
     full = [pool for pool in snapshot.inventory.pools if disks.is_full(pool)]
     for pool in full:
         yield Advice(

@@ -23,6 +23,7 @@ from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.records import BY_COMMAND, Backup
 from plasmacloud.backup.retention import Retention
 from plasmacloud.backup.services.disk_restore import restore_in_place
+from plasmacloud.backup.services.live_restore import LiveSource
 from plasmacloud.backup.services.vm_restore import VmRestore
 from plasmacloud.backup.services.vms import VmSource
 from plasmacloud.backup.services.volume_upload import VolumeUpload
@@ -38,13 +39,13 @@ from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.model.records import VMS
 
 _VM, _RESTORED = "db", "restored"
-_FOLDER = f"/backups/vms/{_VM}"
+FOLDER = f"/backups/vms/{_VM}"
 _COMMAND_S = 25.0
 """The operator interrupts a command that takes longer."""
 _Command = Callable[[Client], Awaitable[object]]
 
 
-class _Restorable(NamedTuple):
+class Restorable(NamedTuple):
     backup: Backup
     areas: dict[int, bytes]
 
@@ -66,9 +67,9 @@ class _TimedSource(VmSource):
 class BackupCloud(DiskCloud):
     async def start(self) -> None:
         rng = self.kernel.rng_for("backups")
-        self._machine, self._place = self.kernel.add_machine("backup"), FolderDestination(Path(_FOLDER))
+        self._machine, self._place = self.kernel.add_machine("backup"), FolderDestination(Path(FOLDER))
         self._source, self._key, self._keep = _TimedSource(), rng.choice((None, bytes(32))), rng.choice((1, 2, 4))
-        self._restorable: list[_Restorable] = []  # newest first
+        self._restorable: list[Restorable] = []  # newest first
         self._damaged_chunks: set[str] = set()
         self._held: dict[str, Backup] = {}  # by holder
         self._turn = asyncio.Lock()
@@ -122,7 +123,7 @@ class BackupCloud(DiskCloud):
         self._machine.drive.heal()
         await self._run(read_all, None)
 
-    async def _read(self, backup: Backup) -> _Restorable | None:
+    async def _read(self, backup: Backup) -> Restorable | None:
         areas: dict[int, bytes] = {}
         async with open_chunks(self._place, backup, self._key, self._source.below) as reader:
             try:
@@ -137,7 +138,7 @@ class BackupCloud(DiskCloud):
         except Violation as violation:
             raise Violation("backup-restores", str(violation)) from None
         self.note("verified-backup-read")
-        return _Restorable(backup, areas)
+        return Restorable(backup, areas)
 
     def _in_turn(self, work: Callable[[], Awaitable[object]]) -> None:
         async def run() -> None:
@@ -211,7 +212,7 @@ class BackupCloud(DiskCloud):
 
         self._in_turn(lambda: self._run(verify, rng))
 
-    def _with_backup(self, restore: Callable[[_Restorable, random.Random | None], Awaitable[None]], seed: int) -> None:
+    def _with_backup(self, restore: Callable[[Restorable, random.Random | None], Awaitable[None]], seed: int) -> None:
         async def run(rng: random.Random) -> None:
             if not self._restorable:
                 await self._run(self._take, None)
@@ -223,7 +224,10 @@ class BackupCloud(DiskCloud):
 
         self._in_turn(lambda: run(random.Random(seed)))
 
-    async def _overwrite(self, chosen: _Restorable, interruption: random.Random | None) -> None:
+    def _live_source(self, client: Client, chosen: Restorable) -> LiveSource | None:
+        return None
+
+    async def _overwrite(self, chosen: Restorable, interruption: random.Random | None) -> None:
         async def command(client: Client) -> None:
             async with (
                 holding(client, self._place, chosen.backup, "restore", resumable=True),
@@ -231,7 +235,8 @@ class BackupCloud(DiskCloud):
             ):
                 self._held["restore"] = chosen.backup  # This stays only if the process is killed.
                 try:
-                    await restore_in_place(VolumeUpload(client, reader, None), _VM, lambda _: None, start=False)
+                    upload, live = VolumeUpload(client, reader, None), self._live_source(client, chosen)
+                    await restore_in_place(upload, _VM, lambda _: None, start=False, live=live)
                 except (PlasmaError, ClientError):
                     del self._held["restore"]
                     raise
@@ -244,9 +249,9 @@ class BackupCloud(DiskCloud):
         self._with_backup(self._overwrite, rng.getrandbits(24))
 
     async def _restore_as_new(self, rng: random.Random) -> None:
-        async def restore(chosen: _Restorable, interruption: random.Random | None) -> None:
+        async def restore(chosen: Restorable, interruption: random.Random | None) -> None:
             def command(client: Client) -> Awaitable[object]:
-                job = VmRestore(client, None, lambda _: None)
+                job = VmRestore(client, None, lambda _: None, live=self._live_source(client, chosen))
                 return job.run(self._place, chosen.backup, self._key, _VM, _RESTORED, start=True)
 
             if _RESTORED not in self.oracles:
@@ -259,7 +264,7 @@ class BackupCloud(DiskCloud):
         self._with_backup(restore, rng.getrandbits(24))
 
     async def _damage_chunk(self, rng: random.Random) -> str:
-        folders = folder.entries if (folder := self._machine.drive.find(f"{_FOLDER}/chunks")) else {}
+        folders = folder.entries if (folder := self._machine.drive.find(f"{FOLDER}/chunks")) else {}
         chunks = {f"{name}/{it}": file for name, each in folders.items() for it, file in each.entries.items()}
         if not (names := [name for name, file in chunks.items() if file.cached.size_bytes]):
             return "there is none"
@@ -271,13 +276,13 @@ class BackupCloud(DiskCloud):
         """Take backups while the metadata of another one is missing, as in a folder that is still being copied."""
 
         async def run() -> None:
-            if self._restorable and (folder := self._machine.drive.find(_FOLDER)):
+            if self._restorable and (folder := self._machine.drive.find(FOLDER)):
                 file = folder.entries[name := f"{rng.choice(self._restorable).backup.name}.json"]
                 file.drive.set_entries((folder, name, None))
                 for _ in range(rng.randint(1, 3)):
                     await self._let_guests_write(rng)
                     await self._run(self._take, None)
-                file.drive.install(f"{_FOLDER}/{name}", file.cached.read(0, file.cached.size_bytes))
+                file.drive.install(f"{FOLDER}/{name}", file.cached.read(0, file.cached.size_bytes))
 
         self._in_turn(run)
 
@@ -317,8 +322,8 @@ class BackupCloud(DiskCloud):
 
     step_counts = (6, 16)
     pauses_s = (0.01, 0.1, 1.0, 3.0, 8.0)
-    operations = ("take-backup", "restore-in-place", "restore-as-new")
-    essential = ("take-backup",)
+    operations: ClassVar[tuple[str, ...]] = ("take-backup", "restore-in-place", "restore-as-new")
+    essential: ClassVar[tuple[str, ...]] = ("take-backup",)
     steps: ClassVar[Mapping[str, tuple[float, Action]]] = {
         **{kind: (weight / 2, action) for kind, (weight, action) in DiskCloud.steps.items()},
         "take-backup": (6, _take_backup),

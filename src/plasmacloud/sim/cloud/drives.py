@@ -49,4 +49,4 @@ class DriveCloud(DiskCloud):
 
     operations = ("drain-drive", "drain-drive", *DiskCloud.operations)
     steps: ClassVar[Mapping[str, tuple[float, Action]]] = {**DiskCloud.steps, "drain-drive": (15, _drain_drive)}
-    essential = ("drain-drive",)
+    essential: ClassVar[tuple[str, ...]] = ("drain-drive",)

@@ -33,6 +33,7 @@ _CHOICES: dict[str, tuple[float | None, ...]] = {
     "vmc.storage.shared.images.rounds.PAGE_CHUNKS": (2, 4),
     "vmc.storage.shared.images.session._EXTENTS_PER_ANSWER": (2, _UNCHANGED),
     "vmc.storage.shared.images.volume_io.SYNC_BYTES": (16 * _KIB, 64 * _KIB),
+    "backup.services.feeder._AHEAD_BYTES": (4 * _KIB, 4 * _KIB, 32 * _KIB, _UNCHANGED),
     "backup.chunks.manifest.CHUNK_BYTES": (32 * _KIB, 128 * _KIB),
     "backup.chunks.codec.FRAME_BYTES": (4 * _KIB, 16 * _KIB),
     "backup.chunks.pages.SMALLEST_REGION_BYTES": (64 * _KIB, 64 * _KIB, _UNCHANGED),

@@ -32,6 +32,7 @@ _BUSY_SHARE, _BUSY_IN_RESYNC_SHARE = 0.05, 0.6
 _LOGGED_STATES = {
     "taking over as the primary of a disk": "takeover",
     "handing the primary role of a disk to another server": "handover",
+    "finished a live restore": "live-restore-finished",
     "moved a volume to another drive": "volume-moved",
     "repaired damaged data from another copy": "damage-repaired",
     "no space to stage a resync; overwriting the outdated replica in place": "resync-in-place",

@@ -37,6 +37,8 @@ class StorageServer:
         self.process: Process | None = None
         self.crashed_s = -math.inf
         """When a crash or an I/O error has last left checksums in doubt."""
+        self.overlay: Callable[[str, int, bytes], bytes] = lambda _disk, _address, data: data
+        """Adds to the data at a disk's address what a live restore has yet to deliver."""
         self._connect = connect
         self._config = main.make_config(
             name="default",
@@ -92,7 +94,8 @@ class StorageServer:
         for address, length in areas:
             volume, offset = locate(address)
             file = self.volume(disk, volume)
-            contents[address] = (file.durable.read(offset, length) if file else b"").ljust(length, b"\0")
+            data = (file.durable.read(offset, length) if file else b"").ljust(length, b"\0")
+            contents[address] = self.overlay(disk, address, data)
         return contents
 
 

@@ -12,7 +12,8 @@ from plasmacloud.sim.cloud.storage import StorageServer
 from plasmacloud.sim.kernel import Machine
 from plasmacloud.sim.kernel.drive import Drive, Inode
 from plasmacloud.sim.violation import Violation
-from plasmacloud.vmc.model.records import COPIES, Copies
+from plasmacloud.vmc.model.live_restores import parse_live_restore
+from plasmacloud.vmc.model.records import COPIES, VMS, Copies, VmSpec
 
 
 def duration_s(rng: random.Random) -> float:
@@ -159,7 +160,13 @@ def check_flushed_writes(cloud: Cloud, extents: Sequence[tuple[int, int]] = ()) 
 
     Only these ``extents`` are checked, if any are given. The store must not have gone back in time.
     """
+    records, specs = cloud.records(COPIES, Copies), cloud.records(VMS, VmSpec)
     for disk, oracle, servers in replicas(cloud):
+        copies = records[disk]
+        if parse_live_restore(copies.restoring) or (
+            not copies.restored and parse_live_restore(specs[copies.vm].rollback)
+        ):
+            continue  # No guest can start before the map has been written.
         areas = sorted(area for area in extents or oracle.areas if locate(area[0])[0] in oracle.volumes)
         for server in servers:
             what = f"the synced data of the in-sync replica on {server.name}"

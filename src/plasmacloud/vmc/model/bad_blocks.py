@@ -17,6 +17,7 @@ _DESCRIBED_RANGES: Final = 10
 class BadRange(msgspec.Struct, frozen=True, kw_only=True):
     """Adjacent blocks in one state: ``checksum mismatch``, ``unreadable``, ``copies differ`` or ``doubtful``.
 
+    During a live restore, blocks may also be ``damaged in the backup``.
     A doubtful block can be read, but the servers in ``waits_for`` have yet to verify it after a crash.
     """
 

@@ -395,7 +395,10 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     notes: str = ""
     deletion_protection: bool = False
     rollback: str = ""
-    """``NUMBER:SNAPSHOT-ID``. Whenever it changes, the pool restores that snapshot before the next start."""
+    """``NUMBER:SNAPSHOT-ID``. Whenever it changes, the pool restores that snapshot before the next start.
+
+    A `live_restores.LiveRestore` may take the place of the ID.
+    """
     last_rollback: str = ""
     """The latest ``rollback`` or promotion of a standby. It is never cleared, and the generation ID depends on it."""
     original_name: str = ""

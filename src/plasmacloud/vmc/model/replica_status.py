@@ -9,6 +9,7 @@ import msgspec
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.units import format_size
 from plasmacloud.client import KeyValue, RangeResult, Txn, get
+from plasmacloud.vmc.model.live_restores import ARRIVALS, RestoreProgress, parse_live_restore
 from plasmacloud.vmc.model.records import COPIES, PREFIX, SERVERS, VMS, Copies, DiskServer, VmSpec, disk_name
 from plasmacloud.vmc.model.storage_records import ResyncProgress
 
@@ -130,6 +131,25 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
             return f"{status}; to continue from an older replica: {promote} --server {outdated[0]} --accept-data-loss"
         return status
 
+    def restore(self, copies: Copies) -> RestoreProgress | None:
+        """Return the state of the disk's live restore, if it depends on one."""
+        if ARRIVALS not in copies.volumes:
+            return None
+        if (primary := self.servers.get(copies.server)) is None:
+            return RestoreProgress(rollback=copies.restored, problem="its primary replica is offline")
+        return primary.restores.get(copies.disk) or RestoreProgress(rollback=copies.restoring or copies.restored)
+
+    def describe_restore(self, copies: Copies) -> str:
+        """Describe the disk's live restore, or return an empty string."""
+        if (restore := self.restore(copies)) is None:
+            return ""
+        backup = f" {source.backup_name}" if (source := parse_live_restore(restore.rollback)) else ""
+        progress = format_progress(
+            ResyncProgress(to="", done_bytes=restore.done_bytes, total_bytes=restore.total_bytes)
+        )
+        problem = restore.problem and f"; it is held up: {restore.problem}"
+        return f"restoring from the backup{backup}{progress}, on which it still depends{problem}"
+
     def choices(self, copies: Copies) -> list[str]:
         """Return the servers between whose diverged replicas an operator can choose."""
         return list(dict.fromkeys((copies.server, *copies.diverged)))
@@ -176,6 +196,8 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
             "diverged": list(copies.diverged),
             "resync": msgspec.to_builtins(self.resync(copies)),
             "says": self.say(copies),
+            "restore": (restore := self.restore(copies))
+            and {**msgspec.to_builtins(restore), "says": self.describe_restore(copies)},
         }
 
 

@@ -10,6 +10,7 @@ import msgspec
 
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model.adopted_images import ADOPTED
+from plasmacloud.vmc.model.live_restores import parse_live_restore
 from plasmacloud.vmc.model.records import VmSpec
 
 SNAPSHOTS: Final = "/plasmacloud/vmc/snapshots/v1/"
@@ -124,8 +125,8 @@ def is_rollback_pending(requested: str, restored: str) -> bool:
 
 
 def is_copy(spec: VmSpec) -> bool:
-    """Return whether a VM needs its disk before its first start: for a snapshot, an adopted image or a second site."""
-    if spec.image.startswith(ADOPTED) or spec.site is not None:
+    """Return whether a VM needs its disk before its first start: for a snapshot, backup, adopted image or site."""
+    if spec.image.startswith(ADOPTED) or spec.site is not None or parse_live_restore(spec.rollback):
         return True
     return any(map(parse_snapshot_image, (spec.image, *(it.image for it in spec.volumes if not it.deleted))))
 

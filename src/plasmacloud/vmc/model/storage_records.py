@@ -10,6 +10,7 @@ import msgspec
 
 from plasmacloud.vmc.model.disk_history import UNTRACKED, History
 from plasmacloud.vmc.model.drives import DriveStatus, FileSystemUsage, VolumeMove
+from plasmacloud.vmc.model.live_restores import RestoreProgress
 from plasmacloud.vmc.model.scrubs import ScrubStatus
 
 DIRECTORIES = "/plasmacloud/vmc/directories/v1/"
@@ -80,6 +81,7 @@ class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
     problem: str = ""  # why its disk is failing; it then gives up every replica that has an in-sync peer
     resyncs: dict[str, ResyncProgress] = {}  # by disk: the resyncs that it is sending
     resync_errors: dict[str, str] = {}  # by disk: why its last resync failed, until one succeeds
+    restores: dict[str, RestoreProgress] = {}  # by disk: the live restores whose data it awaits
     images: tuple[str, ...] = ()  # the images that it has
     scrub: ScrubStatus | None = None
     links: dict[str, str] = {}  # by probed server: a `storage_links.LinkState`; empty while all its links work

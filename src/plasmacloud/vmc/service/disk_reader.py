@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.waiting import Polling, wait_for_event
 from plasmacloud.client import ClientError
+from plasmacloud.vmc.model.live_restores import ARRIVALS, STILL_RESTORING
 from plasmacloud.vmc.model.records import COPIES, SERVERS, Copies, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import Snapshot, is_rollback_pending
 from plasmacloud.vmc.service.freeze import while_frozen
@@ -94,10 +95,14 @@ async def find_copies(client: "Client", spec: VmSpec) -> tuple[str, Copies]:
 
 
 async def refuse_during_rollback(client: "Client", spec: VmSpec) -> None:
-    """Raise `ImageRefused` while a VM's volumes may be a mixture of their last state and a snapshot."""
+    """Raise `ImageRefused` while a VM's volumes may be a mixture of their last state and an earlier one."""
     _, copies = await find_copies(client, spec)
     if copies.restoring or is_rollback_pending(spec.rollback, copies.restored):
         raise ImageRefused(f"{spec.name} is being rolled back to a snapshot", hint="try again when that has finished")
+    if ARRIVALS in copies.volumes:
+        raise ImageRefused(
+            f"{spec.name} {STILL_RESTORING}", hint=f"wait until `plasma vm show {spec.name}` no longer says so"
+        )
 
 
 async def wait_for_volume_changes(client: "Client", spec: VmSpec) -> None:

@@ -191,6 +191,7 @@ def _visible_server(
     return msgspec.structs.replace(
         server,
         images=tuple(filter(_image_filter(actor, project), server.images)),
+        restores={disk: it for disk, it in server.restores.items() if sees_disk(disk)},
         resyncs={disk: it for disk, it in server.resyncs.items() if sees_disk(disk)},
         resync_errors={disk: it for disk, it in server.resync_errors.items() if sees_disk(disk)},
         drives=tuple(

@@ -370,7 +370,7 @@ _BACKUPS: Final = (
         action="backup.restore",
         route="POST /v1/vms/{vm}/backups/{backup}/restore",
         preview="/v1/vms/{vm}/backups/{backup}/plan"
-        "?target={name}&in_place={in_place}&disk={disk}&destination={destination}",
+        "?target={name}&in_place={in_place}&disk={disk}&destination={destination}&live={live}",
         fields=(
             Field("vm", "VM that was backed up", option=ARGUMENT, required=True, in_project=True),
             _BACKUP,
@@ -387,6 +387,7 @@ _BACKUPS: Final = (
             Field("name", "New VM, or VM that gets the disk", option="--as", body="name", empty="the original name"),
             Field("pool", "Pool", Kind.CHOICE, "--pool", body="pool", choices=choices.pools, empty="the original pool"),
             Field("start", "Start it", Kind.CHECKBOX, "--start", body="start"),
+            Field("live", "Live: start it at once, while its data follows", Kind.CHECKBOX, "--live", body="live"),
         ),
         done="Restored the backup {backup} of {vm}",
     ),

@@ -33,6 +33,7 @@ DISK_FULL = "disk-full"
 DISK_UNMOUNTED = "disk-unmounted"
 RESYNC_INTERRUPTED = "restart-storage-server"
 TRIM = "trim"
+LIVE_RESTORE = "live-restore"
 MANY_DISKS = "many-disks"
 RESTART_CONTROL = "restart-control-plane"
 

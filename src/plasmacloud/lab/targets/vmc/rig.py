@@ -172,6 +172,10 @@ class VmRig(BaseRig):
         copies = self._copies(vm)
         return "".join(self._hosts_of(copies.newcomer if copies.in_sync else copies.replica)) if copies else ""
 
+    def is_restoring(self, vm: str) -> bool:
+        """Return whether a VM's disk still has the hidden volume of a live restore."""
+        return (copies := self._copies(vm)) is not None and "0-arrivals" in copies.volumes
+
     def _copies(self, vm: str) -> CopiesSeen | None:
         every = (self.store.newest("copies", disk, CopiesSeen) for disk in self.store.names("copies"))
         return next((each for each in every if each is not None and each.vm == vm), None)

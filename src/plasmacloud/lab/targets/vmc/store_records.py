@@ -97,6 +97,7 @@ class CopiesSeen(msgspec.Struct, frozen=True):
     in_sync: bool = False
     others: tuple[str, ...] = ()
     newcomer: str = ""
+    volumes: dict[str, int] = {}
 
 
 class ServerSeen(msgspec.Struct, frozen=True):

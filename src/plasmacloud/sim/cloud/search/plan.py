@@ -19,11 +19,13 @@ from plasmacloud.sim.cloud.drives import DriveCloud
 from plasmacloud.sim.cloud.hosts.cluster import HostCloud
 from plasmacloud.sim.cloud.hosts.sites import SiteCloud
 from plasmacloud.sim.cloud.hosts.ups import UpsCloud
+from plasmacloud.sim.cloud.restores import RestoreCloud
 
 PROFILES: Mapping[str, type[Cloud]] = {
     "disks": DiskCloud,
     "drives": DriveCloud,
     "backups": BackupCloud,
+    "restores": RestoreCloud,
     "hosts": HostCloud,
     "sites": SiteCloud,
     "ups": UpsCloud,

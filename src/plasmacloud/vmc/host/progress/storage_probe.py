@@ -4,6 +4,7 @@ import asyncio
 from typing import Final
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.vmc.model.live_restores import ARRIVALS
 from plasmacloud.vmc.model.records import DiskServer, Export
 from plasmacloud.vmc.model.storage_records import ROOT, volume_export_name
 from plasmacloud.vmc.storage.shared.nbd import handshake, wire
@@ -22,7 +23,7 @@ async def storage_works(export: Export, tls: PoolTls) -> bool:
     address = address_of(DiskServer(name="", pool="", address=export.address, tls=export.tls))
     try:
         async with asyncio.timeout(_TIMEOUT_S):
-            for volume in export.volumes or (ROOT,):
+            for volume in sorted(export.volumes.keys() - {ARRIVALS}) or (ROOT,):
                 await _read_and_flush(address, volume_export_name(export.name, volume), tls)
     except (OSError, EOFError, PlasmaError):
         return False

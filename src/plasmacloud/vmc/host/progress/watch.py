@@ -19,6 +19,7 @@ from plasmacloud.vmc.host.progress.virtio_queues import busy_queues
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError
 from plasmacloud.vmc.model.devices import Nic
+from plasmacloud.vmc.model.live_restores import ARRIVALS
 from plasmacloud.vmc.model.network_names import bridge_of, tap_name
 from plasmacloud.vmc.model.records import DISK_STALL, QEMU_STALL, Export
 from plasmacloud.vmc.network.tap_repair import repair_tap
@@ -90,7 +91,8 @@ class ProgressWatch:
             self._changed.set()
         if guest.silent_since_s:
             activity = read_activity(guest.pid)
-            works = not activity.is_stopped and await storage_works(running.export, self._tls)
+            may_wait = activity.is_stopped or ARRIVALS in running.export.volumes  # No probe covers the missing blocks.
+            works = not may_wait and await storage_works(running.export, self._tls)
             tracker.observe_silence(time.monotonic(), activity, storage_works=works)
         elif tracker.needs_queues or running.export.rbd:
             queues: frozenset[object] = frozenset()
@@ -105,6 +107,8 @@ class ProgressWatch:
         if tracker.stall == DISK_STALL:
             storage = "Ceph" if running.export.rbd else f"the storage server {running.export.address}"
             message = f"gets no reply from {storage}, so {guest.vm} is stalled"
+            if ARRIVALS in running.export.volumes:
+                message += "; it may be waiting for data from its backup"
             return Condition(
                 kind="guest-stalled", subject=guest.vm, message=message, down=True, command="plasma doctor"
             )

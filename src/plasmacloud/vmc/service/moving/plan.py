@@ -19,6 +19,7 @@ from plasmacloud.common.authorization.projects import qualify, short_name
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.admission import BLANK
 from plasmacloud.vmc.model.inventory import Inventory, View, Vm
+from plasmacloud.vmc.model.live_restores import ARRIVALS, STILL_RESTORING
 from plasmacloud.vmc.model.records import (
     COPIES,
     EXPORTS,
@@ -96,6 +97,8 @@ def check_movable(view: View, placement: Placement, vm: Vm, pool: str) -> None:
         raise vms.VmError(f"{name} has snapshots, which cannot move to another pool: {kept}", hint=hint)
     if (copies := placement.copies_of(name)) is not None and copies.diverged:
         raise vms.VmError(f"{name} has a diverged replica, which a move would delete", hint=f"plasma vm show {name}")
+    if copies is not None and ARRIVALS in copies.volumes:
+        raise vms.VmError(f"{name} {STILL_RESTORING}", hint=f"see `plasma vm show {name}`")
     unsupported = inventory.pools[pool].unsupported if pool in inventory.pools else ()
     if vm.spec.site is not None and any(it.pool == pool and it.backend for it in placement.places.servers.values()):
         hint = f"first run `plasma site replicate {name} --stop`, and mirror that pool with rbd-mirror"

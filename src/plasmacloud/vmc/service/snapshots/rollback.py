@@ -16,6 +16,7 @@ from plasmacloud.client import Txn, mod_revision, put
 from plasmacloud.client.errors import after_commit
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.devices import CD_PREFIX, ROOT_DISK, TPM_VOLUME, VARIABLES_VOLUMES
+from plasmacloud.vmc.model.live_restores import LiveRestore
 from plasmacloud.vmc.model.records import (
     COPIES,
     EXPORTS,
@@ -77,29 +78,42 @@ async def request_rollback(
         return await _request_once_stopped(client, spec, snapshot, start=start)
 
 
-async def _request_once_stopped(client: "Client", spec: VmSpec, snapshot: Snapshot, *, start: bool) -> VmSpec:
-    vm, name = spec.name, snapshot.name
+async def request_live_restore(client: "Client", spec: VmSpec, source: LiveRestore, also: Txn) -> VmSpec:
+    """Request a stopped VM's rollback to a backup and its start, together with ``also``. Raises `PlasmaError`."""
+    return await _request_once_stopped(client, spec, source, start=True, also=also)
+
+
+async def _request_once_stopped(
+    client: "Client", spec: VmSpec, source: Snapshot | LiveRestore, *, start: bool, also: Txn | None = None
+) -> VmSpec:
+    vm, snapshot = spec.name, source if isinstance(source, Snapshot) else None
+    name, source_id = (source.name, source.id) if isinstance(source, Snapshot) else (source.backup_name, str(source))
     deadline = time.monotonic() + _STOP_S
     async with watching(client, VMS + vm, OWNERS + vm) as changed:
         while time.monotonic() < deadline:
             now, revision = await read_spec(client, vm)
             was_used = (now.starts, now.last_rollback) != (spec.starts, spec.last_rollback)
-            if now.uuid != spec.uuid or now.running or (snapshot.is_patch and (was_used or spec.running)):
+            if now.uuid != spec.uuid or now.running or (snapshot and snapshot.is_patch and (was_used or spec.running)):
                 raise vms.Busy(f"{vm} was started or replaced meanwhile, and has not been rolled back")
             refuse_if_protected(now)
             if await _is_stopped(client, vm):
                 _, copies = await find_copies(client, now)
                 latest = max(now.rollback, copies.restoring, copies.restored, key=rollback_number)
-                rollback = next_rollback(latest, snapshot.id, time.time_ns() // 10**6)
+                rollback = next_rollback(latest, source_id, time.time_ns() // 10**6)
                 check_writable(now)
                 wanted = msgspec.structs.replace(now, rollback=rollback, last_rollback=rollback)
                 if start:
                     wanted = msgspec.structs.replace(
                         wanted, running=True, force=False, paused=False, starts=now.starts + 1
                     )
-                await find_snapshot(client, spec, name)
+                if snapshot is not None:
+                    await find_snapshot(client, spec, name)
                 stored = (await client.get(VMS + vm)).first
-                txn = Txn().when(mod_revision(VMS + vm) == revision).then(put(VMS + vm, rewrite(stored, wanted)))
+                txn = (
+                    (also or Txn())
+                    .when(mod_revision(VMS + vm) == revision)
+                    .then(put(VMS + vm, rewrite(stored, wanted)))
+                )
                 if (await client.txn(txn)).succeeded:
                     return await record_vm_request(client, "rollback", wanted, f"rollback to {name} requested")
             await changed()

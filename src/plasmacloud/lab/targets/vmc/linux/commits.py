@@ -62,6 +62,7 @@ class Commits(GuestLoad):
         if path is None:
             return []
         position = self._positions.get(path, 0)
+        position = position if position <= path.stat().st_size else 0  # A restored VM has a new log of the same name.
         with path.open("rb") as log:
             log.seek(position)
             data = log.read()

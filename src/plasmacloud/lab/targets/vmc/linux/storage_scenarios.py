@@ -14,9 +14,10 @@ from plasmacloud.lab.targets.vmc.failovers import failovers, read_optional_lines
 from plasmacloud.lab.targets.vmc.host_faults import HostFault
 from plasmacloud.lab.targets.vmc.linux import checks, expectations, scenarios
 from plasmacloud.lab.targets.vmc.linux.disk_faults import BrokenDisk, DiskStorm, FullDisk, TwoBrokenDisks
+from plasmacloud.lab.targets.vmc.linux.live_restore import InterruptedLiveRestore
 from plasmacloud.lab.targets.vmc.linux.observations import load_observations
 from plasmacloud.lab.targets.vmc.linux.pool_faults import InterruptedResync, ManyDisks, Trim, UnmountedDisk
-from plasmacloud.lab.targets.vmc.linux.reference.rig import DISCARDS_REPLICAS
+from plasmacloud.lab.targets.vmc.linux.reference.rig import DISCARDS_REPLICAS, ReferenceRig
 from plasmacloud.lab.targets.vmc.steps import LASTS_S
 from plasmacloud.sandbox.disks.protocol import SyncAction
 from plasmacloud.sandbox.disks.syncs import syncs_problem
@@ -161,6 +162,31 @@ class VmDiskTrim(VmDiskError):
         return Trim()
 
 
+class _RestoredRig(ReferenceRig):
+    async def finish_trial(self) -> None:
+        """Do nothing: the snapshot was deleted with the VM, and the restored disk has new replicas."""
+
+
+class VmLiveRestore(VmDiskError):
+    """Boots the guest from a throttled backup, and cuts the power of its host and primary during the restore."""
+
+    name = "vm-live-restore"
+    must_hold = "a VM that is being restored live loses its host and primary: the restore ends, and no write is lost"
+    default_trials = 1
+    thresholds: ClassVar[dict[str, float]] = dict.fromkeys(("gap_max_ms", "client_p50_ms", "client_max_ms"), 300_000)
+    all_roles = True
+    may_restart = True
+
+    def fault(self) -> HostFault:
+        return InterruptedLiveRestore()
+
+    def rig_class(self, plan: ScenarioPlan) -> type[ReferenceRig]:
+        return _RestoredRig
+
+    def judge(self, case: Case, directory: Path) -> list[Check]:
+        return [check for check in super().judge(case, directory) if check.name not in ("snapshot", "resync")]
+
+
 class VmDiskPlacement(VmDiskError):
     """Launches five more VMs at once."""
 
@@ -204,6 +230,7 @@ STORAGE_SUITES: Final = (
     VmResyncInterrupted(),
     VmDiskUnmounted(),
     VmDiskTrim(),
+    VmLiveRestore(),
     VmDiskPlacement(),
     VmDiskStorm(),
 )

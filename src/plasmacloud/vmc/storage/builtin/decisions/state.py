@@ -63,6 +63,8 @@ class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
     task_may_retry: bool = True
     restored: str = ""
     """The rollback that this server has carried out since it became the primary."""
+    live_restore: str | None = None
+    """None until `OpenArrivals`. It is then empty if no block is missing; see `Arrivals.state`."""
     incoming: frozenset[int] = frozenset()
     """The epochs whose export for the primary's writes is open."""
     epoch: int = 0
@@ -255,6 +257,10 @@ class StepDown(msgspec.Struct, frozen=True):
     """Whether this server stays the primary, and begins a new term as after a restart."""
 
 
+class OpenArrivals(msgspec.Struct, frozen=True):
+    """Start to load the map of a live restore, so that its missing blocks can be delivered."""
+
+
 ReplicaStep = OpenIncoming | CloseIncoming | Adopt | SaveHistory | Share | DeriveChecksums | Attach | Detach
 VolumeStep = MakeVolume | Grow | RemoveVolume | Restore
-Step = steps.Step | Commit | AmendSpec | StepDown | ReplicaStep | VolumeStep | Violation
+Step = steps.Step | Commit | AmendSpec | StepDown | OpenArrivals | ReplicaStep | VolumeStep | Violation

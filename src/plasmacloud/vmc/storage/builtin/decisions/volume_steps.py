@@ -9,11 +9,19 @@ A rollback is recorded before its first write, so that whichever replica is used
 from msgspec.structs import replace
 
 from plasmacloud.vmc.model.devices import CD_PREFIX
+from plasmacloud.vmc.model.live_restores import ARRIVALS, parse_live_restore
 from plasmacloud.vmc.model.records import Copies, VmSpec, Volume
 from plasmacloud.vmc.model.site_roles import JOURNAL
 from plasmacloud.vmc.model.snapshots import is_rollback_pending, rollback_number
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.storage.builtin.decisions.state import Commit, Condition, MirrorState, ReplicaState, Step
+from plasmacloud.vmc.storage.builtin.decisions.state import (
+    Commit,
+    Condition,
+    MirrorState,
+    OpenArrivals,
+    ReplicaState,
+    Step,
+)
 from plasmacloud.vmc.storage.shared.disks.steps import DiskState
 from plasmacloud.vmc.storage.shared.disks.volume_changes import (
     AmendSpec,
@@ -23,6 +31,8 @@ from plasmacloud.vmc.storage.shared.disks.volume_changes import (
     Restore,
     after_deletion_of,
 )
+
+_NEW_MAP_BYTES = 1 << 20
 
 
 def recorded_sizes(copies: Copies) -> dict[str, int]:
@@ -75,7 +85,11 @@ def with_volumes_left_on(replica: ReplicaState, copies: Copies) -> Copies:
     own = replica.record or copies
     same = {name for name in own.volumes if copies.volume_ids.get(name) in (None, own.volume_ids.get(name))}
     volumes = {name: size for name, size in replica.sizes.items() if name in copies.volumes and name in same}
-    return replace(copies, size_bytes=replica.sizes[ROOT], volumes=volumes, restoring=own.restoring)
+    # Without a map of its own for the latest live restore, the replica cannot tell what it lacks, so it starts again.
+    has_map = ARRIVALS in replica.sizes and own.restored == copies.restored
+    repeats = parse_live_restore(copies.restored) and ARRIVALS in {*copies.volumes, *replica.sizes} and not has_map
+    restoring = copies.restored if repeats else own.restoring
+    return replace(copies, size_bytes=replica.sizes[ROOT], volumes=volumes, restoring=restoring)
 
 
 def needs_rollback(spec: VmSpec | None, copies: Copies) -> bool:
@@ -90,7 +104,7 @@ def _wanted_rollback(spec: VmSpec | None, copies: Copies) -> str:
 def _list_recovered(spec: VmSpec, copies: Copies) -> Step:
     """Add the recovered volumes to the spec as detached disks. A CD is only a copy of an image, so it is deleted."""
     volumes = {volume.name: volume for volume in spec.volumes}
-    for name in sorted((copies.volumes.keys() & copies.recovered) - {JOURNAL}):
+    for name in sorted((copies.volumes.keys() & copies.recovered) - {JOURNAL, ARRIVALS}):
         if name not in volumes or volumes[name].deleted:
             volumes[name] = Volume(name=name, size_bytes=copies.volumes[name], deleted=name.startswith(CD_PREFIX))
     amended = replace(spec, volumes=tuple(volumes.values()))
@@ -106,27 +120,30 @@ def is_unfinished(spec: VmSpec | None, copies: Copies, replica: ReplicaState) ->
 
 def next_volume_step(spec: VmSpec | None, copies: Copies, replica: ReplicaState, *, guest_has_run: bool) -> Step | None:
     """Return the next step. ``guest_has_run`` says that the VM's current generation may have used the disk."""
+    if ARRIVALS in replica.sizes and replica.live_restore is None and not replica.task:
+        return OpenArrivals()
     if spec is None or replica.task:
         return None
     if copies.recovered:
         return _list_recovered(spec, copies)
     gone = {volume.name for volume in spec.volumes if volume.deleted} - {ROOT}
     settled = replica.mirrors_in(MirrorState.READY).issuperset(copies.synced)
-    sizes = recorded_sizes(copies)
-    if settled:
-        sizes |= {name: replica.sizes[name] for name in replica.sizes.keys() & {*sizes, *replica.made}}
+    sizes, rollback = recorded_sizes(copies), _wanted_rollback(spec, copies)
+    is_live = parse_live_restore(rollback) is not None
+    if replica.live_restore == "" and not is_live and (settled or ARRIVALS not in sizes):
+        gone.add(ARRIVALS)
+    if settled:  # Only its content decides whether a map is needed, so it is recorded wherever it is found.
+        sizes |= {name: replica.sizes[name] for name in replica.sizes.keys() & {*sizes, *replica.made, ARRIVALS}}
     sizes = {name: size for name, size in sizes.items() if name not in gone}
     if sizes != recorded_sizes(copies):
         return Commit(replace(copies, size_bytes=sizes.pop(ROOT), volumes=sizes))
-    rollback = _wanted_rollback(spec, copies)
     if rollback and replica.restored == rollback:
         restored = max(rollback, copies.restored, key=rollback_number)
         return Commit(replace(copies, restored=restored, restoring=""))
     if not replica.task_may_retry:
         return None
-    if rollback and not guest_has_run:
-        is_recorded = copies.restoring == rollback
-        return Restore(rollback) if is_recorded else Commit(replace(copies, restoring=rollback))
+    if rollback and not guest_has_run and not is_live:
+        return _roll_back(copies, rollback)
     for name in sorted(gone & replica.sizes.keys()):
         return RemoveVolume(name)
     wanted = {volume.name: volume for volume in spec.volumes if volume.name not in {ROOT, *gone}}
@@ -136,4 +153,14 @@ def next_volume_step(spec: VmSpec | None, copies: Copies, replica: ReplicaState,
     for name, volume in wanted.items():
         if name not in sizes and name not in replica.made:
             return MakeVolume(name, volume.image, volume.size_bytes)
+    if (
+        is_live and not guest_has_run
+    ):  # It begins once every in-sync replica has the map and the volumes that it covers.
+        if ARRIVALS not in replica.sizes:
+            return MakeVolume(ARRIVALS, "", _NEW_MAP_BYTES)
+        return _roll_back(copies, rollback) if sizes.keys() >= {*wanted, ARRIVALS} else None
     return None
+
+
+def _roll_back(copies: Copies, rollback: str) -> Step:
+    return Restore(rollback) if copies.restoring == rollback else Commit(replace(copies, restoring=rollback))

@@ -16,6 +16,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.model.grants import Ending
 from plasmacloud.vmc.model.invariants import Violation
+from plasmacloud.vmc.model.live_restores import ARRIVALS, STILL_RESTORING
 from plasmacloud.vmc.model.records import Copies, export_name
 from plasmacloud.vmc.model.scrubs import DataDamage, ScrubSubject
 from plasmacloud.vmc.model.storage_records import ROOT
@@ -24,6 +25,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     Commit,
     Condition,
     MirrorState,
+    OpenArrivals,
     OpenIncoming,
     ReplicaState,
     Step,
@@ -222,6 +224,8 @@ class Disk:
                     await self._step_down(generations, reconnects=reconnects)
                 case MakeVolume() | Grow() | RemoveVolume() | Restore():
                     await self._tasks.start(step)
+                case OpenArrivals():
+                    self.replica.open_arrivals()
                 case Adopt():
                     await self._tasks.abandon()
                     await self.replica.do(step)
@@ -242,6 +246,9 @@ class Disk:
         async with self.lock:
             metadata = self._files.metadata
             was_open = metadata.generation and not metadata.unopened
+            expected = {*(self._files.record.volumes if self._files.record else ()), *self._files.unavailable}
+            if ARRIVALS in expected - self._files.sizes.keys():
+                return  # Without the map of its live restore, the guest would read blocks that have not arrived.
             if was_open and not metadata.shared and not self._lost_generation() and self.state().exists:
                 try:
                     await self._open(metadata.generation)
@@ -277,6 +284,8 @@ class Disk:
         term, state = await self.pool.term_of(self.name), self.replica_state()
         if state.task or not self.is_primary_in(term):
             raise refusal
+        if ARRIVALS in state.sizes:
+            raise PlasmaError(f"the disk {self.name} {STILL_RESTORING}", hint="try again when that has finished")
         try:
             await self._files.update_metadata()
             moment = await in_thread(
@@ -337,12 +346,16 @@ class Disk:
             self.replace_site_end()
         await self.replica.use_again()  # This guest starts from what the files hold now.
         # A shared directory is write-through, because another server may take it over.
-        shared = self.pool.files.shared
+        shared, has_map = self.pool.files.shared, ARRIVALS in self._files.sizes
         is_prepared = await in_thread(self._prepare, None if shared else (boot_id(), generation))
-        if not is_prepared or ROOT not in self._files.group.volumes:
+        if not is_prepared or ROOT not in self._files.group.volumes or (has_map and ARRIVALS not in self._files.sizes):
             return
         export = DiskExport(
-            export_name(self._vm, self._uuid, generation), self._files.group, write_through=shared, guest=self._uuid
+            export_name(self._vm, self._uuid, generation),
+            self._files.group,
+            write_through=shared,
+            guest=self._uuid,
+            arrivals=self.replica.open_arrivals(),
         )
         self._exports[generation] = self.pool.exports[export.name] = export
         self._opened_ns = time.time_ns()

@@ -15,6 +15,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.waiting import backoff_s
+from plasmacloud.vmc.model.live_restores import ARRIVALS
 from plasmacloud.vmc.model.records import Copies, copy_name
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.decisions.state import (
@@ -35,6 +36,7 @@ from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
 from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.disk.receiver import Receiver
+from plasmacloud.vmc.storage.builtin.engine.arrivals import Arrivals
 from plasmacloud.vmc.storage.builtin.engine.moment import Moment
 from plasmacloud.vmc.storage.builtin.engine.recent_writes import Knowledge, history_tag, new_point
 from plasmacloud.vmc.storage.builtin.engine.volume import Fault, Volume
@@ -63,6 +65,7 @@ class Replica:
         self.mirrors: dict[str, Mirror] = {}
         self.resync_error = ""
         """Why the last resync from this primary failed, until a further secondary is in sync."""
+        self.arrivals: Arrivals | None = None
         self.lost_writes = False
         """A sync has failed, so writes that a guest has not flushed may be gone."""
         self._pool = pool
@@ -93,6 +96,7 @@ class Replica:
         return ReplicaState(
             sizes=self.files.sizes,
             has_unavailable_volumes=bool(self.files.unavailable),
+            live_restore=None if self.arrivals is None else self.arrivals.state,
             incoming=frozenset(self._incoming),
             epoch=metadata.epoch,
             was_secondary=metadata.copied,
@@ -135,6 +139,22 @@ class Replica:
         new = (name for name in secondaries(copies) if before is None or copies.link_epoch(name) > before.epoch)
         fresh = self._fresh | {name: copies.link_epoch(name) for name in new}
         self._fresh = {name: epoch for name, epoch in fresh.items() if name in secondaries(copies)}
+
+    def open_arrivals(self) -> Arrivals | None:
+        """Return the map of a live restore, if the disk has one. All in-sync secondaries must be linked."""
+
+        def changed() -> None:
+            with contextlib.suppress(RuntimeError):  # The event loop has ended.
+                self._loop.call_soon_threadsafe(self._changed)
+
+        if self.arrivals is None and ARRIVALS in self.files.sizes:
+            self.arrivals = Arrivals(self.files.group, changed)
+            spawn(self.arrivals.load)
+        return self.arrivals
+
+    def close_arrivals(self) -> None:
+        if self.arrivals is not None:
+            self.arrivals.closed, self.arrivals = True, None
 
     # -- faults -----------------------------------------------------------------------------------------------------
 
@@ -273,6 +293,7 @@ class Replica:
     async def use_again(self) -> None:
         """Let a new guest start from what the files hold after a failed sync. Raises ``OSError``."""
         if self.lost_writes:
+            self.close_arrivals()
             await in_thread(self.files.group.reset)
             self.lost_writes = False
 
@@ -339,6 +360,7 @@ class Replica:
     async def remove_mirrors(self) -> None:
         """Stop being the primary. The hosts must have been disconnected, because held writes are released."""
         self._term, self._fresh = None, {}
+        self.close_arrivals()
         while self.mirrors:
             await self.mirrors.popitem()[1].close()
 
@@ -411,6 +433,7 @@ class Replica:
             self.files.staged.recover(keeps=keeps_stages)
 
     async def _adopt(self, step: Adopt) -> None:
+        self.close_arrivals()
         await self._close_incoming(step.epochs)
         await in_thread(self._check)
         if step.forced and self._failed:
@@ -428,6 +451,7 @@ class Replica:
         self._cannot_write = False
 
     async def _open_incoming(self, step: OpenIncoming) -> None:
+        self.close_arrivals()
         files = self.files
         unavailable = files.unavailable  # An in-sync replica does not need these, or it would have left.
         if files.linked and not step.in_sync:

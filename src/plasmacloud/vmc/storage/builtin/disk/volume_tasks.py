@@ -12,12 +12,15 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
+from plasmacloud.vmc.model.devices import ROOT_DISK
+from plasmacloud.vmc.model.live_restores import ARRIVALS, STILL_RESTORING, parse_live_restore
 from plasmacloud.vmc.model.site_roles import JOURNAL
 from plasmacloud.vmc.model.snapshots import MASK_PREFIX
 from plasmacloud.vmc.storage.builtin.decisions.state import ReplicaState, VolumeStep
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.disk.replica import Replica
 from plasmacloud.vmc.storage.builtin.disk.rollback import read_mask, restore_volume
+from plasmacloud.vmc.storage.builtin.engine.arrivals import begin_restore
 from plasmacloud.vmc.storage.builtin.engine.moment import parse_checkpoint
 from plasmacloud.vmc.storage.builtin.sites.journal import Journal
 from plasmacloud.vmc.storage.shared.disks.volume_changes import Grow, MakeVolume, RemoveVolume, Restore
@@ -88,9 +91,15 @@ class VolumeTasks:
                 case RemoveVolume(name):
                     if name == JOURNAL:  # A restored store may have forgotten that this disk was a standby.
                         await in_thread(Journal(group, run).recover)
+                    await self._replace(name)
                     await in_thread(self._files.remove_volume, name, run)
+                    if name == ARRIVALS:
+                        self._replica.arrivals = None  # Requests that still use it need not fail.
+                        log.info("finished a live restore", disk=self._files.name)
                     self._made -= {name}
                     log.info("deleted a volume", disk=self._files.name, volume=name)
+                case Restore(rollback) if source := parse_live_restore(rollback):
+                    await self._restore_live(rollback, source.volumes, run)
                 case Restore(rollback):
                     await self._restore(rollback, run)
             self._problem = ""
@@ -105,6 +114,7 @@ class VolumeTasks:
                 mirror.volumes_changed()
 
     async def _make(self, step: MakeVolume, run: _Run) -> None:
+        await self._replace(step.name)
         # A file of this name is from a primary that did not finish it, unless the store was restored meanwhile.
         await in_thread(self._files.remove_volume, step.name, run, keep_aside=True)
         progress = functools.partial(self._report, run)
@@ -126,11 +136,27 @@ class VolumeTasks:
             if volume is not None and (await in_thread(source.stat)).st_size <= volume.size_bytes:
                 mask, known = sources.get(MASK_PREFIX + name), fingerprints.get(name, "")
                 changes = since if mask is None else await in_thread(read_mask, volume, mask, since, stored, known)
-                targets[volume] = source, changes
-        for volume, (source, changes) in targets.items():
-            await in_thread(restore_volume, group, run, volume, source, changes, progress, stored)
+                targets[name] = functools.partial(restore_volume, group, run, volume, source, changes, progress, stored)
+        for name, overwrite in targets.items():
+            await self._replace(name, overwrite)
         self._restored = rollback
         log.info("rolled a disk back to a snapshot", disk=self._files.name, rollback=rollback)
+
+    async def _replace(self, name: str, overwrite: Callable[[], object] = bool) -> None:
+        """Give a volume other data, or prepare its deletion. This ends its live restore, if it has one."""
+        arrivals = self._replica.open_arrivals()
+        await in_thread(overwrite if arrivals is None else functools.partial(arrivals.forget, name, overwrite))
+
+    async def _restore_live(self, rollback: str, names: tuple[str, ...], run: _Run) -> None:
+        earlier = self._replica.open_arrivals()
+        for name in sorted(self._files.sizes.keys() - {ARRIVALS, *names}):
+            if earlier is not None and await in_thread(earlier.awaits, name):
+                raise PlasmaError(f"the disk {name or ROOT_DISK} {STILL_RESTORING}")
+        await self._replica.use_again()
+        self._replica.close_arrivals()
+        await in_thread(begin_restore, self._files.group, run, rollback, names)
+        self._restored = rollback
+        log.info("began a live restore", disk=self._files.name, rollback=rollback)
 
     def _report(self, run: _Run, progress: str) -> None:
         if not run.closed and progress != self._progress:

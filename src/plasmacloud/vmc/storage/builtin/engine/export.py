@@ -8,8 +8,10 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Protocol
 
+from plasmacloud.vmc.model.live_restores import ARRIVALS
 from plasmacloud.vmc.model.storage_records import volume_export_name
 from plasmacloud.vmc.storage.builtin.engine.activity import Writer
+from plasmacloud.vmc.storage.builtin.engine.arrivals import Arrivals
 from plasmacloud.vmc.storage.builtin.engine.floor import Floor
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
@@ -29,7 +31,7 @@ class DiskExport:
     """The export of one generation to a host. Its volumes are NBD exports whose names begin with ``name``.
 
     With ``write_through``, every write is synced before it is acknowledged. ``guest`` is the UUID of the VM whose QEMU
-    may open the export; otherwise only machines may.
+    may open the export; otherwise only machines may. During a live restore, ``arrivals`` knows the missing blocks.
     """
 
     floor_share = 1.0
@@ -41,10 +43,12 @@ class DiskExport:
         *,
         write_through: bool = False,
         guest: str | None = None,
+        arrivals: Arrivals | None = None,
     ) -> None:
         self.name = name
         self.guest = guest
         self.group = group
+        self.arrivals = arrivals
         self.write_through = write_through
         self.closed = False
         self.connections: set[Client] = set()
@@ -67,7 +71,8 @@ class DiskExport:
 
     def find(self, volume: str) -> Volume | None:
         """Return the volume that a client asks for. Raises ``OSError``."""
-        return self.group.volumes.get(volume)
+        # A guest that could write the map of a live restore could ask for another VM's backup.
+        return None if volume == ARRIVALS else self.group.volumes.get(volume)
 
     def control(self, connection: Client, payload: bytes) -> Callable[[], object]:
         """Begin a control message, and return the rest of its work, which runs in another thread."""
@@ -104,4 +109,5 @@ def guest_volumes(exports: Iterable[DiskExport]) -> dict[str, str]:
         for export in exports
         if export.guest is not None and not export.closed
         for volume in export.group.volumes
+        if volume != ARRIVALS
     }

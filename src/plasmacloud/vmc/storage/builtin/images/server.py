@@ -20,6 +20,7 @@ from plasmacloud.vmc.storage.shared.images.importing import receive_file
 from plasmacloud.vmc.storage.shared.images.protocol import (
     Answer,
     DeleteImage,
+    FeedDisk,
     ImageInfo,
     ImageRefused,
     ImportImage,
@@ -64,7 +65,9 @@ class ImageRequestHandler:
         snapshots: SnapshotHandler,
         sites: SiteHandler,
         integrity: IntegrityHandler,
+        feeders: Callable[[FeedDisk, Session], Awaitable[None]],
     ) -> None:
+        self._feeders = feeders
         self._integrity = integrity
         self._sites = sites
         self._catalog = catalog
@@ -95,6 +98,8 @@ class ImageRequestHandler:
                 return await self._integrity(request, session)
             case SendRounds() | ReceiveRounds():
                 await self._sites(request, session)
+            case FeedDisk():
+                await self._feeders(request, session)
             case _:
                 await self._snapshots(request, session)
         return Answer()

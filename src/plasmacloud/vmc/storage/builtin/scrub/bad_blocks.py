@@ -7,9 +7,11 @@ from typing import Final
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.bad_blocks import DOUBTFUL, BadBlocks, BadRange, Resolution
 from plasmacloud.vmc.model.devices import ROOT_DISK
+from plasmacloud.vmc.model.live_restores import ARRIVALS
 from plasmacloud.vmc.model.records import Copies
 from plasmacloud.vmc.model.scrubs import DataDamage
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
+from plasmacloud.vmc.storage.builtin.engine.arrivals import Arrivals
 from plasmacloud.vmc.storage.builtin.engine.link import Link
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.engine.volume_repair import read_local, read_secondaries
@@ -31,22 +33,47 @@ async def examine(disk: Disk, copies: Copies, choice: Resolution | None) -> tupl
     if choice and choice.server not in ("", *copies.complete):
         raise ImageRefused(f"{choice.server} has no in-sync replica", hint=f"choose {' or '.join(copies.complete)}")
     for name, volume in volumes.items():
-        if choice and (chosen := list(filter(choice.covers, await in_thread(_ranges, name, volume)))):
+        # Any other content of a live restore's map would let the backup overwrite the guest's writes.
+        if (
+            choice
+            and name != ARRIVALS
+            and (chosen := list(filter(choice.covers, await in_thread(_ranges, name, volume))))
+        ):
             for offset in (at for each in chosen for at in range(each.offset, each.offset + each.length, BLOCK_BYTES)):
                 resolved += await in_thread(_resolve, disk, copies, volume, offset, choice)
             await in_thread(group.flush_and_wait, volume)
             log.warning("an operator has resolved bad blocks", file=str(volume.path), action=choice.action)
         ranges += await in_thread(_ranges, name, volume)
+    lost = await in_thread(_resolve_lost, arrivals, choice) if (arrivals := disk.replica.arrivals) else ([], 0)
+    ranges, resolved = ranges + lost[0], resolved + lost[1]
     await close_if_unused(disk)
     report = BadBlocks(
         ranges=sorted(ranges, key=lambda each: (each.state == DOUBTFUL, each.disk, each.offset))[:_MAX_LISTED],
         servers=copies.complete,
-        bad=sum(len(volume.damage.blocks) for volume in volumes.values()),
+        bad=sum(len(volume.damage.blocks) for volume in volumes.values()) + sum(map(_blocks_in, lost[0])),
         doubtful=sum(len(volume.damage.doubts) for volume in volumes.values()),
         unverified=sum(volume.damage.unverified_blocks for volume in volumes.values()),
         resolved=resolved,
     )
     return report, disk.damage()
+
+
+def _resolve_lost(arrivals: Arrivals, choice: Resolution | None) -> tuple[list[BadRange], int]:
+    """Zero the chosen blocks that a live restore cannot deliver. Return the other ones, and the number zeroed."""
+    left, resolved = list[BadRange](), 0
+    for name, ranges in arrivals.lost.items():
+        for offset, length in arrivals.still_missing(name, ranges):
+            lost = BadRange(disk=name or ROOT_DISK, offset=offset, length=length, state="damaged in the backup")
+            if choice and choice.action == "zero" and choice.covers(lost):
+                arrivals.fill(name, [(offset, length)], None)
+                resolved += _blocks_in(lost)
+            else:
+                left.append(lost)
+    return left, resolved
+
+
+def _blocks_in(bad: BadRange) -> int:
+    return -(-bad.length // BLOCK_BYTES)
 
 
 def _ranges(name: str, volume: Volume) -> list[BadRange]:

@@ -23,9 +23,18 @@ def _without_figures(server: DiskServer) -> object:
     scrub, usages = server.scrub, server.file_systems
     return (
         replace(
-            server, free_bytes=0, resyncs={}, resync_errors={}, moving=None, scrub=None, drives=(), file_systems=()
+            server,
+            free_bytes=0,
+            resyncs={},
+            restores={},
+            resync_errors={},
+            moving=None,
+            scrub=None,
+            drives=(),
+            file_systems=(),
         ),
         {disk: resync.to for disk, resync in server.resyncs.items()},
+        {disk: replace(restore, done_bytes=0) for disk, restore in server.restores.items()},
         server.moving and replace(server.moving, percent=0),
         scrub and (replace(scrub, running=None), scrub.running and scrub.running.started_ns),
         [replace(drive, free_bytes=0) for drive in server.drives],

@@ -168,7 +168,12 @@ async def _serve(config: PoolConfig, client: Client, qemu: Qemu, spawner: Spawne
         peers = Peers(client, own.pool, own.name, tls)
         catalog = ImageCatalog(client, own.pool, files.images, peers, server.stored, server.snapshots.follower.limit)
         handler = ImageRequestHandler(
-            catalog, qemu, server.snapshots.handle, SiteSessions(client, server.disks).serve, server.scrubber.answer
+            catalog,
+            qemu,
+            server.snapshots.handle,
+            SiteSessions(client, server.disks).serve,
+            server.scrubber.answer,
+            server.feeders.serve,
         )
         record = ImageServer(pool=own.pool, address="", server=own.name)
         async with serving_requests(

@@ -53,6 +53,7 @@ from plasmacloud.vmc.storage.builtin.processes.worker_pool import WorkerPool
 from plasmacloud.vmc.storage.builtin.scrub.checksummer import convert_pool
 from plasmacloud.vmc.storage.builtin.scrub.scrubber import Scrubber
 from plasmacloud.vmc.storage.builtin.server.definitions import Definitions
+from plasmacloud.vmc.storage.builtin.server.feeder_sessions import FeederSessions
 from plasmacloud.vmc.storage.builtin.server.grant_server import GrantServer
 from plasmacloud.vmc.storage.builtin.server.isolated_guests import IsolatedGuests
 from plasmacloud.vmc.storage.builtin.server.placement_view import VM_PREFIXES, PlacementView
@@ -134,6 +135,7 @@ class PoolServer:
         self.scrubber = Scrubber(client, own, files.directory, self.disks, self.stored, settings, tls)
         self._monitor: PeerMonitor = PeerMonitor(client, self._server, tls, self.disks, self._wake.set)
         self._registration = Registration(client, own, files.images, settings, self._describe)
+        self.feeders = FeederSessions(self.disks)
         self._errors = ErrorThrottle("read the store")
         self.snapshots = SnapshotManager(client, own.pool, own.name, self._pool, self.disks)
         self._pool.term_of = self._read_term
@@ -228,6 +230,7 @@ class PoolServer:
             problem=self._health.problem,
             resyncs={disk: mirror.progress for disk, mirror in mirrors if mirror.progress is not None},
             resync_errors={name: it for name, disk in self.disks.items() if (it := disk.file_status().resync_error)},
+            restores=self.feeders.describe(),
             scrub=self.scrubber.status(),
             links=self._monitor.peers.report(),
             file_systems=self._usage.report(),

@@ -62,6 +62,8 @@ class ImageRequests:
                 raise ImageRefused(f"{request.vm} cannot be replicated in a Ceph pool; use rbd-mirror")
             case protocol.ListBadBlocks() | protocol.OfferReplica() | protocol.ScrubVolume():
                 raise ImageRefused("Ceph verifies and repairs its own data", hint="see `ceph health detail`")
+            case protocol.FeedDisk():
+                raise ImageRefused("a Ceph pool cannot restore a disk live")
             case protocol.InspectImage():
                 return await call(inspect_image, self._pool.ceph, request.name)
             case _:

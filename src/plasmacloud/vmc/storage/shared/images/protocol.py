@@ -124,6 +124,14 @@ class ReceiveRounds(msgspec.Struct, frozen=True, kw_only=True, tag="receive-roun
     promotes: bool = False
 
 
+class FeedDisk(msgspec.Struct, frozen=True, kw_only=True, tag="feed-disk"):
+    """Offer the backup of the live restore ``rollback`` to a disk's primary. See `feeding`."""
+
+    disk: str
+    rollback: str
+    feeder: str
+
+
 class TakeSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="take-snapshot"):
     """A request to the primary of a disk. The fields are those of the snapshot's record.
 
@@ -276,6 +284,7 @@ Request = (
     | SnapshotRequest
     | SiteRequest
     | IntegrityRequest
+    | FeedDisk
 )
 
 

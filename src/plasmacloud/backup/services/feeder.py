@@ -1,0 +1,286 @@
+"""Sends backups to the disks that are being restored live, because storage servers cannot read a destination.
+
+Every backup scheduler watches the storage servers' records for such disks, and tries each one that has no feeder. Only
+the disk knows what is missing, so any machine can continue another's work, and a running feeder needs no store.
+"""
+
+import asyncio
+import contextlib
+import functools
+import time
+from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+import msgspec
+
+from plasmacloud.backup.catalog.registry import Destination, Destinations, existing_home
+from plasmacloud.backup.chunks.extents import Range, grouped, split
+from plasmacloud.backup.chunks.manifest import StoredFile
+from plasmacloud.backup.chunks.reader import ChunkReader
+from plasmacloud.backup.destinations import BackupDestination
+from plasmacloud.backup.holds import hold_id
+from plasmacloud.backup.reading import open_chunks
+from plasmacloud.backup.records import Backup
+from plasmacloud.backup.services.live_restore import hold_for_disk
+from plasmacloud.base.errors import PlasmaError, StorageError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all, run_until_first_ends
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.base.units import format_size
+from plasmacloud.base.waiting import Polling
+from plasmacloud.client import Client, KeyValue
+from plasmacloud.vmc.model.live_restores import LiveRestore, parse_live_restore
+from plasmacloud.vmc.model.records import SERVERS, DiskServer, decode_record
+from plasmacloud.vmc.service.images import image_servers
+from plasmacloud.vmc.storage.shared.block_set import BlockSet
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, joined
+from plasmacloud.vmc.storage.shared.images import feeding
+from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint
+from plasmacloud.vmc.storage.shared.images.protocol import READ_BYTES, FeedDisk, ImageRefused
+
+_AHEAD_BYTES = 512 << 10
+"""What a guest waits for is fetched in aligned pieces of this size."""
+_WANTED_AT_ONCE: Final = 8
+_END: Final = 1 << 60  # A volume may have grown since its backup.
+_QUIET_S: Final = 0.2
+"""The background copy waits until guests have wanted nothing for this long, but for at most `_RETRY_S` at a time."""
+_RETRY_S: Final = 2.0
+_STALLED_S: Final = 120.0
+
+log = get_logger("backup")
+
+
+class _Target(NamedTuple):
+    pool: str
+    server: str
+    lease: int  # A server that has lost power closes no connection, but returns with another lease.
+    request: FeedDisk
+
+
+class Feeder:
+    """The feeder of one ``machine``."""
+
+    def __init__(self, client: Client, machine: str, tls: TlsFiles | None, destinations: Destinations) -> None:
+        self._client, self._machine, self._tls, self._destinations = client, machine, tls, destinations
+
+    async def run(self) -> None:
+        """Feed disks until cancelled."""
+        tasks: dict[_Target, asyncio.Task[None]] = {}
+        try:
+            while True:
+                with contextlib.suppress(PlasmaError):
+                    async with self._client.mirror([SERVERS]) as mirror:
+                        while True:
+                            revision, targets = mirror.revision, set(self._targets(mirror.view))
+                            await cancel_all(*[tasks.pop(each) for each in list(tasks) if each not in targets])
+                            for target in sorted(targets - tasks.keys(), key=repr):
+                                tasks[target] = asyncio.create_task(self._persist(target))
+                            await mirror.changed(revision, _STALLED_S)
+                await asyncio.sleep(_RETRY_S)
+        finally:
+            await cancel_all(*tasks.values())
+
+    def _targets(self, view: Mapping[str, KeyValue]) -> Iterator[_Target]:
+        for stored in (each for each in view.values() if b'"rollback"' in each.value):  # Others need no decoding.
+            server = decode_record(stored.value, DiskServer)
+            for disk, progress in server.restores.items():
+                if progress.feeder in ("", self._machine):
+                    request = FeedDisk(disk=disk, rollback=progress.rollback, feeder=self._machine)
+                    yield _Target(server.pool, server.name, stored.lease, request)
+
+    async def _persist(self, target: _Target) -> None:
+        logged = ""
+        while source := parse_live_restore(target.request.rollback):
+            async with contextlib.AsyncExitStack() as stack:
+                primary = None
+                try:
+                    endpoints = (await image_servers(self._client, target.pool, self._tls))[target.pool]
+                    for endpoint in (each for each in endpoints if each.server == target.server):
+                        primary = await stack.enter_async_context(_Primary(endpoint, target.request))
+                        await self._feed(primary, source, target.request.disk)
+                except Exception as error:
+                    problem = str(error) or f"the destination has not answered for {_STALLED_S:g} s"
+                    if problem not in (logged, feeding.NOT_NEEDED):
+                        is_bug = not isinstance(error, PlasmaError | OSError)
+                        facts = {"disk": target.request.disk, "problem": (logged := problem)}
+                        log.warning("cannot continue a live restore; retrying", **facts, exc_info=is_bug)
+                    if primary is not None and problem != feeding.NOT_NEEDED:
+                        with contextlib.suppress(PlasmaError):
+                            await primary.call(feeding.Poll(problem=problem, resigns=True))
+            await asyncio.sleep(_RETRY_S)
+
+    async def _feed(self, primary: "_Primary", source: LiveRestore, disk: str) -> None:
+        folder, problem = f"vms/{source.taken_as}", StorageError(f"there is no destination {source.destination!r}")
+
+        async def find(destination: Destination) -> tuple[BackupDestination, Backup]:
+            place = (await existing_home(self._client, destination)).below(folder)
+            for backup in (each for each in await place.backups() if hold_id(each) == source.backup):
+                return place, backup
+            raise StorageError(f"{destination.place} no longer has the backup {source.backup_name}")
+
+        for each in (await self._destinations.by_place(self._client)).values():
+            if each.label == source.destination:
+                try:
+                    place, backup = await self._destinations.with_deadline(each, functools.partial(find, each))
+                    break
+                except PlasmaError as error:
+                    problem = StorageError(str(error))
+        else:
+            raise problem
+        with contextlib.suppress(PlasmaError):  # A restored store may have forgotten the hold.
+            await self._client.txn(hold_for_disk(backup, disk))
+        async with open_chunks(place, backup, each.read_key(), folder) as reader:
+            await _Transfer(primary, reader, source.volumes, place, backup).run()
+
+
+class _Primary(contextlib.AsyncExitStack):
+    """The connections to a disk's primary. Calls may overlap, and raise `ImageRefused`."""
+
+    def __init__(self, endpoint: ImageEndpoint, request: FeedDisk) -> None:
+        super().__init__()
+        self._endpoint, self._request, self._idle = endpoint, request, list[Connection]()
+
+    async def call(self, call: feeding.Call) -> feeding.Reply:
+        if self._idle:
+            connection = self._idle.pop(0)  # In this order, none stays idle until the server closes it.
+        else:
+            connection = await self.enter_async_context(Connection(self._endpoint))
+            await connection.ask(self._request)
+        frame = await connection.exchange(msgspec.msgpack.encode(call), _STALLED_S)
+        self._idle.append(connection)
+        if (reply := msgspec.msgpack.decode(frame, type=feeding.Reply)).problem:
+            raise ImageRefused(reply.problem)
+        return reply
+
+
+class _Transfer:
+    """Sends an opened backup: first what guests wait for, and meanwhile all the rest."""
+
+    def __init__(
+        self, primary: _Primary, reader: ChunkReader, volumes: tuple[str, ...], place: BackupDestination, backup: Backup
+    ) -> None:
+        self._primary, self._reader, self._place, self._backup = primary, reader, place, backup
+        self._files = {volume: reader.manifest.files[volume] for volume in volumes}
+        self._fetching: dict[feeding.Wanted, asyncio.Task[None]] = {}
+        self._turns = asyncio.Semaphore(_WANTED_AT_ONCE)
+        self._wanted_at = 0.0
+        self._done_bytes = 0
+        self._lost: dict[str, list[Range]] = {}
+
+    async def run(self) -> None:
+        """Send until cancelled, or until the primary refuses because nothing is missing. Raises `PlasmaError`."""
+        await self._poll()
+        try:
+            await run_until_first_ends(self._serve_guests(), self._copy_all())
+        finally:
+            await cancel_all(*self._fetching.values())
+
+    async def _poll(self) -> list[feeding.Wanted]:
+        lost_bytes = sum(length for ranges in self._lost.values() for _, length in ranges)
+        problem = f"{format_size(lost_bytes)} of the backup are damaged; see `plasma pool bad-blocks`"
+        poll = feeding.Poll(
+            known=tuple(each for each, task in self._fetching.items() if not task.done()),
+            done_bytes=self._done_bytes,
+            total_bytes=sum(file.data_bytes for file in self._files.values()),
+            problem=problem if lost_bytes else "",
+            lost=self._lost,
+        )
+        return (await self._primary.call(poll)).wanted
+
+    async def _serve_guests(self) -> None:
+        while True:
+            wanted = await self._poll()
+            for each in [each for each, task in self._fetching.items() if task.done()]:
+                self._fetching.pop(each).result()
+            for each in (each for each in wanted if each not in self._fetching):
+                self._fetching[each] = asyncio.create_task(self._fetch(*each))
+
+    async def _fetch(self, volume: str, offset: int, length: int) -> None:
+        start, end = offset - offset % _AHEAD_BYTES, offset + length + -(offset + length) % _AHEAD_BYTES
+        async with self._turns:
+            lost = await self._copy(volume, start, end, is_wanted=True)
+        self._wanted_at = time.monotonic()
+        await asyncio.sleep(_RETRY_S if lost else 0)
+
+    async def _copy_all(self) -> None:
+        while True:
+            spans = [(volume, *span) for volume, file in self._files.items() for span in _spans(file)]
+            self._done_bytes, lost = 0, dict[str, list[Range]]()
+            for volume, start, end, data_bytes in sorted(spans, key=lambda each: each[3] > 0):
+                done_bytes = self._done_bytes + data_bytes
+                lost.setdefault(volume, []).extend(await self._copy(volume, start, end, is_empty=not data_bytes))
+                self._done_bytes = done_bytes
+            self._lost = lost
+            await asyncio.sleep(10 * _RETRY_S)
+            self._reader.damaged.clear()  # A later backup or the operator may have repaired the chunks.
+
+    async def _copy(
+        self, volume: str, offset: int, end: int, *, is_empty: bool = False, is_wanted: bool = False
+    ) -> list[Range]:
+        """Send the missing blocks of a span, and return the ranges that are damaged in the backup."""
+        lost: list[Range] = []
+        while offset < end:
+            listed = await self._primary.call(feeding.ListMissing(volume, offset, end, is_empty))
+            async with contextlib.aclosing(_blocks(self._reader, volume, listed.missing, lost)) as pieces:
+                while piece := await asyncio.wait_for(anext(pieces, None), _STALLED_S):
+                    await self._primary.call(feeding.Fill(volume, *piece, is_wanted))
+                    if not is_wanted:
+                        self._done_bytes += len(piece[1] or b"")
+                        await self._yield_to_guests()
+            offset = listed.end
+        if lost:
+            if hold_id(self._backup) not in map(hold_id, await self._place.backups()):
+                self._reader.damaged.clear()  # The chunks of an unmounted destination must not be recorded as damaged.
+                raise StorageError(f"{self._place} no longer has the backup {self._backup.name}")
+            self._lost[volume] = joined(sorted([*self._lost.get(volume, ()), *lost]))
+        return joined(sorted(lost))
+
+    async def _yield_to_guests(self) -> None:
+        async for _ in Polling(_RETRY_S, _QUIET_S / 4):
+            if time.monotonic() > self._wanted_at + _QUIET_S and all(each.done() for each in self._fetching.values()):
+                return
+
+
+def _spans(file: StoredFile) -> Iterator[tuple[int, int, int]]:
+    """Divide a volume into the regions of its backup and the gaps between them. Yield their limits and their data."""
+    paging, at = file.paging, 0
+    regions = {number: each.data_bytes for number, each in paging.regions.items()} if paging else {0: file.data_bytes}
+    step = paging.region_bytes if paging else file.size_bytes + -file.size_bytes % BLOCK_BYTES
+    for number, data_bytes in sorted(regions.items()):
+        yield at, number * step, 0
+        yield number * step, (at := (number + 1) * step), data_bytes
+    yield at, _END, 0
+
+
+async def _blocks(
+    reader: ChunkReader, volume: str, missing: list[Range], lost: list[Range]
+) -> AsyncGenerator[tuple[list[Range], bytes | None], None]:
+    """Yield the content of the ``missing`` blocks, except for those that touch a range which is added to ``lost``.
+
+    Zeros come last, because only then is it certain that the backup has no data for them.
+    """
+    wanted, zeros, partial = BlockSet.of(missing), BlockSet.of(missing), dict[int, bytearray]()
+    start, end = (missing[0][0], sum(missing[-1])) if missing else (0, 0)
+
+    def select(offset: int, length: int) -> Iterable[Range]:
+        return wanted.within(offset, length) if offset < end and start < offset + length else ()
+
+    async with contextlib.aclosing(reader.read_allocated(volume, lost.append, select)) as pieces:
+        async for ranges, data in pieces:
+            whole, parts, position = list[Range](), list[memoryview](), 0
+            for offset, length in ranges:
+                zeros.remove(offset, length)
+                for at, count in split([(offset, length)], BLOCK_BYTES if (offset | length) % BLOCK_BYTES else _END):
+                    part = memoryview(data)[position : (position := position + count)]
+                    if count % BLOCK_BYTES:  # The block is the last one, or continues in another chunk.
+                        block = partial.setdefault(at - at % BLOCK_BYTES, bytearray(BLOCK_BYTES))
+                        block[at % BLOCK_BYTES : at % BLOCK_BYTES + count] = part
+                    else:
+                        whole.append((at, count))
+                        parts.append(part)
+            yield whole, b"".join(parts)
+    damaged = BlockSet.of(lost)
+    for group in grouped([(at, BLOCK_BYTES) for at in partial if at // BLOCK_BYTES not in damaged], READ_BYTES):
+        yield group, b"".join(partial[at] for at, _ in group)
+    if rest := list(zeros.without(damaged).within(0, _END)):
+        yield rest, None

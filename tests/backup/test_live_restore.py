@@ -1,0 +1,101 @@
+"""A live restore as its operator sees it. The simulator's profile ``restores`` covers the faults."""
+
+import os
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from plasmacloud.backup.chunks.manifest import Manifest, StoredFile
+from plasmacloud.backup.jobs.store import DESTINATIONS
+from plasmacloud.backup.services import feeder
+from plasmacloud.backup.services.live_restore import LiveSource
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.release_levels import encode_registration
+from plasmacloud.control.cluster_level import LEVEL_KEY
+from plasmacloud.guests import ticker
+from plasmacloud.sandbox.cloud.plan import roles
+from plasmacloud.vmc.model.records import SERVERS, DiskServer, VmSpec
+from support.cloud import Cloud, cloud_timeout
+from support.memory_store import MemoryClient, asynchronous
+
+MIB = 1 << 20
+SERVER = DiskServer(name="s1", pool="default", address="a:1", total_bytes=100 * MIB, free_bytes=10 * MIB)
+MANIFEST = Manifest(source="vms/db", files={"": StoredFile(MIB, [(0, MIB, 0, 0)])})
+
+
+@pytest.mark.parametrize(
+    ("level", "server", "offer", "manifest", "problem"),
+    [
+        (6, SERVER, '["nas"]', MANIFEST, "needs release level 7"),
+        (7, replace(SERVER, backend="Ceph"), '["nas"]', MANIFEST, "in Ceph, which cannot restore them live"),
+        (7, SERVER, '[""]', MANIFEST, "no backup scheduler can read"),
+        (7, SERVER, '["nas"]', replace(MANIFEST, bad_ranges={"": [(0, 4096)]}), "the backup is incomplete"),
+        (7, replace(SERVER, free_bytes=MIB // 2), '["nas"]', MANIFEST, "has only 512.0 KiB free"),
+    ],
+)
+@asynchronous
+async def test_restore_that_cannot_finish_is_refused(level, server, offer, manifest, problem):
+    client = MemoryClient()
+    await client.put(LEVEL_KEY, str(level))
+    await client.put(f"{SERVERS}default/s1", encode_registration(server, level))
+    await client.put(DESTINATIONS + "n1", offer)
+    source = LiveSource(client, Mock(sha256="0" * 64), "nas")
+    with pytest.raises(PlasmaError, match=problem):
+        await source.for_new_vm(VmSpec(name="db", uuid="u", image="ticker", replicas=1), manifest)
+
+
+@asynchronous
+async def test_block_that_spans_two_chunks_is_sent_whole_and_a_damaged_one_not_at_all():
+    class Reader:
+        async def read_allocated(self, volume, lost, only):
+            yield [(0, 4096 + 512)], b"a" * (4096 + 512)
+            yield [(4096 + 512, 512), (8192, 512)], b"b" * 1024
+            lost((8192 + 512, 512))
+
+    lost = []
+    sent = [piece async for piece in feeder._blocks(Reader(), "", [(0, 16384)], lost) if piece[0]]
+    assert sent == [
+        ([(0, 4096)], b"a" * 4096),
+        ([(4096, 4096)], b"a" * 512 + b"b" * 512 + bytes(3072)),
+        ([(12288, 4096)], None),
+    ]
+
+
+@pytest.mark.extended
+@cloud_timeout
+def test_vm_runs_beside_a_damaged_backup_until_the_operator_gives_up_the_lost_blocks(tmp_path):
+    (nas := tmp_path / "nas").mkdir()
+    (image := tmp_path / "data.raw").write_bytes(data := ticker.IMAGE[:512] + os.urandom(8 * MIB - 512))
+    tables = roles("store", "pool", "host", backup={"to": nas, "store-only": True})
+    with Cloud(tmp_path, {"h1": tables}, tls=False) as cloud:
+        cloud.start()
+        cli = cloud.on("h1")
+
+        def restore():
+            return cli.json("vm", "show", "copy")["copies"]["restore"]
+
+        cli.ok("image", "import", image, "--as", "data", "--no-cloud-init")
+        cli.ok("vm", "launch", "ticker", "db", "--disk", "0", "--disk", "8MiB,name=data,image=data")
+        cli.ok("vm", "backup", "create", "db")
+        large = [path for path in nas.glob("**/vms/db/chunks/*/*") if path.stat().st_size > MIB]
+        max(large, key=lambda path: int(path.name)).unlink()
+
+        assert "restoring copy live" in cli.ok("vm", "backup", "restore", "db", "--as", "copy", "--live")
+        cloud.wait_until(lambda: "4.0 MiB of the backup are damaged" in restore()["says"], "the damage is reported")
+        assert cli.json("vm", "show", "copy")["state"] == "running"
+        assert "on which it still depends" in cli("status", "-o", "json").stdout
+        assert "live restore of copy" in cli.ok("vm", "backup", "list", "db")
+        for command in (
+            ("snapshot", "create", "copy", "early"),
+            ("clone", "copy", "clone"),
+            ("backup", "create", "copy"),
+        ):
+            assert "still being restored from a backup" in cli.fails("vm", *command)
+
+        assert "damaged in the backup" in cli("pool", "bad-blocks", "copy").stdout
+        cli.ok("pool", "bad-blocks", "copy", "--zero", "--accept-data-loss")
+        cloud.wait_until(lambda: restore() is None, "the restore ends")
+        assert next(tmp_path.glob("h1/pool/disks/copy-*@data.raw")).read_bytes() == data[: 4 * MIB] + bytes(4 * MIB)
+        assert "live restore" not in cli.ok("vm", "backup", "list", "db")
+        cli.ok("vm", "backup", "create", "copy")
