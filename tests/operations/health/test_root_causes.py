@@ -118,6 +118,11 @@ def test_a_peer_that_others_reach_is_not_called_unreachable():
     assert [(it.kind, it.says.partition(":")[0]) for it in now.causes] == [("link", "cannot reach h3, although h2 can")]
 
 
+def test_a_machine_is_not_called_cut_off_if_the_others_have_faults_too():
+    now = ask_h1(0, reports("h1", ROLE), reports("h2", ROLE), reports("h3", ROLE))
+    assert (now.verdict.headline, len(now.causes)) == ("No store member answers", 3)
+
+
 def test_a_cause_hides_its_symptoms_but_no_independent_fault():
     now = ask_h1(1, reports("h1", ROLE, FULL, CARRIER), other("h2"), other("h3"))
     assert [it.says.partition(".")[0] for it in now.advice] == [CARRIER.message, FULL.message]

@@ -47,7 +47,7 @@ def diagnose(overview: Overview, survey: Survey) -> Overview:
     overview = replace(overview, causes=causes, advice=advice)
     if verdict.is_current:
         return overview
-    if is_alone or (overview.store is None and any(it.machine == survey.asker for it in causes)):
+    if is_alone or (overview.store is None and [it.machine for it in causes] == [survey.asker]):
         why = "the rest of the cluster may be working, so also run `plasma status` on another machine"
         verdict = replace(verdict, headline=f"{survey.asker} is cut off from the store", why=why)
     guests = [it.report.guests for it in survey.machines if it.report and it.report.guests is not None]
