@@ -46,6 +46,8 @@ _RULES: Final = {
     "halt": ("role", "cluster-shut-down", ""),
     "role": ("role", _CONDITION, "It is restarted automatically; if that fails, read `journalctl -u plasma` there"),
     "agent": ("role", _CONDITION, ""),
+    "qemu": ("role", _CONDITION, "Repair or reinstall its QEMU packages"),
+    "kvm": ("role", _CONDITION, "Check /dev/kvm and the kernel log on that machine"),
     "roll-call": ("roll-call", "no-usable-disk", "Start it. Only if it is permanently lost, continue without it"),
     "disconnected": ("unreachable", _ABSENCE, "Unless it is just starting, check its firewall and its log"),
     "unreachable": ("unreachable", _ABSENCE, "Check its power, cable and switch port, or run `plasma status` on it"),

@@ -1,7 +1,7 @@
 """The cluster storm: random operations on an installed cluster, with faults during them, judged by a model.
 
 `generator` draws a `schedule` from `operations` and `faults`, and `rounds` executes it on a `rig`. The pure `model`
-says what must be true, and `healing`, `audit` and `cleanup` compare the cluster with it.
+says what must be true, and `healing`, `audit`, `status_judge` and `cleanup` compare the cluster with it.
 
 It looks for failures where two things meet, such as a rollback and a restart. The cluster is closed and uses TLS, and
 the storm operates it only through the HTTP APIs and `plasma` commands. Each guest appends records that determine every
@@ -16,9 +16,9 @@ next round gets a new cluster if the old one cannot be emptied.
 A request with an unknown outcome may have all of its effects or none. No fault destroys the last good copy, so no loss
 is excused.
 
-A starved computer interrupts the cluster by itself. If the lab is delayed by 1.5 s, it therefore excuses expired leases
-and full copies until the next audit. `--untimed` always does so, and raises both thresholds to 120. Above a load
-average of four per core, the deadlines also stretch with the load, up to eightfold.
+A starved computer interrupts the cluster by itself. If the lab is delayed by 1.5 s, it therefore excuses expired leases,
+blamed machines and full copies until the next audit. `--untimed` always does so, and raises both thresholds to 120.
+Above a load average of four per core, the deadlines also stretch with the load, up to eightfold.
 
 The operations that switch machines off, and those for recovery, first wait for the current faults to end. After
 `restore-store`, settings may be older but data may not. Deleting everything must then also free the disks, snapshots

@@ -34,6 +34,7 @@ from plasmacloud.lab.targets.cluster.storm.schedule import AUDIT, Step
 from plasmacloud.lab.targets.cluster.storm.service_load import ServiceLoad
 from plasmacloud.lab.targets.cluster.storm.standbys import audit_standbys
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, RoundFailed, Storm
+from plasmacloud.lab.targets.cluster.storm.status_judge import StatusJudge
 from plasmacloud.sandbox.cloud.plan import NEW_RESTART_DELAY_S
 from plasmacloud.verify.events import AnyEvent, FaultProof
 
@@ -44,6 +45,8 @@ class Round:
     def __init__(self, storm: Storm, load: ServiceLoad | None, record: Callable[..., AnyEvent]) -> None:
         self._storm, self._load, self._record = storm, load, record
         self._restraint = Restraint(storm)
+        self._judge = StatusJudge(storm)
+        self._is_current_release = storm.deployment.cloud.plan.founder.python == sys.executable
         storm.release_faults = self._release_faults
         self._armed: list[Step] = []
         """The faults that begin with the next operation."""
@@ -55,6 +58,8 @@ class Round:
         """Run the round, and return whether the next one can use the same cluster."""
         storm = self._storm
         background = [asyncio.create_task(work(storm)) for work in (follow_consoles, watch_progress)]
+        if self._is_current_release:
+            background.append(asyncio.create_task(self._judge.watch()))
         if self._load is not None:
             background.append(asyncio.create_task(self._load.write(storm)))
         try:
@@ -115,7 +120,7 @@ class Round:
         """Use a new cluster's delay if the round tests it. Otherwise, it would keep most faults from any failover."""
         deployment = self._storm.deployment
         is_tested = any(step.do in (CABLE_REPLUG, SWITCH_REBOOT, UPS_SHUTDOWN) for step in steps)
-        delay_s = NEW_RESTART_DELAY_S if is_tested and deployment.cloud.plan.founder.python == sys.executable else 0
+        delay_s = NEW_RESTART_DELAY_S if is_tested and self._is_current_release else 0
         if delay_s != (deployment.restart_delay_s or 0):
             await follow_manual(self._storm, "cluster", "failover", "set", "--restart-delay", f"{delay_s}s")
             deployment.restart_delay_s = delay_s
@@ -134,6 +139,8 @@ class Round:
         if step.vm not in storm.disks:
             return
         self._overlapping = set(self._active)
+        if OPERATIONS[step.do].slow:  # It may switch machines off.
+            self._judge.suspects.update(storm.deployment.names)
         try:
             await OPERATIONS[step.do].perform(storm, step)
             completed = True
@@ -164,12 +171,16 @@ class Round:
             for name in machines:
                 await locks.enter_async_context(storm.deployment.in_use[name])
             began_s = time.monotonic()
+            self._judge.begin_fault(step.do, machines)
             try:
                 async with ClusterFault(step, machine, self._record).active(storm):
                     self._active.append(step.do)
                     self._overlapping.add(step.do)
                     landed.set()
-                    await asyncio.sleep(step.for_s)
+                    end_s = time.monotonic() + step.for_s
+                    if self._is_current_release:
+                        await self._judge.await_diagnosis(step, machines, self._active)
+                    await asyncio.sleep(end_s - time.monotonic())
                 self._active.remove(step.do)
             except (NotApplicable, Unavailable) as error:
                 self._record(FaultProof, fault=step.do, landed=False, evidence=str(error))
@@ -180,6 +191,7 @@ class Round:
         await self._release_faults()
         await heal(self._storm)
         self._storm.journal.write("audit")
+        self._judge.end_interval()
         await self._restraint.judge()
         await audit_contents(self._storm, vms)
         if self._storm.is_replicated:
