@@ -25,6 +25,13 @@ def test_a_role_is_reported_if_it_stays_unready_but_not_while_it_first_starts_or
     assert poll(150, RoleState.READY, restarts=1) == []
 
 
+def test_roles_without_a_supervisor_are_reported_unless_it_returns_soon():
+    check, machine = RoleCheck(), MachineState(name="m1", supervisor=1, roles=())
+    kinds = [[it.kind for it in check.poll(machine, is_supervised=False)] for _ in range(4)]
+    assert kinds == [[], [], [], ["server"]]
+    assert check.poll(machine) == []
+
+
 @pytest.mark.parametrize(
     ("offsets_s", "wrong"), [([], False), ([0, 99], False), ([99, -99], False), ([99, 99], True), ([-99, -99, 0], True)]
 )

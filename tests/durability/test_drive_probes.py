@@ -26,6 +26,17 @@ def test_a_pool_drive_reports_a_problem(tmp_path):
     assert "injected" in health.problem
 
 
+def test_a_pool_drive_that_refuses_writes_despite_free_space_is_full_until_it_accepts_them(tmp_path, monkeypatch):
+    (tmp_path / "disks").mkdir()
+    monkeypatch.setattr("plasmacloud.vmc.storage.builtin.files.health.measure", lambda _: (1 << 40, 1 << 39))
+    monkeypatch.setattr(os, "fdatasync", Mock(side_effect=[OSError(errno.EDQUOT, "injected"), None]))
+    asyncio.run((health := DriveHealth(tmp_path)).check())
+    assert (health.is_full, health.problem) == (True, "")
+    for _ in range(2):  # The space is measured before the test write.
+        asyncio.run(health.check())
+    assert not health.is_full
+
+
 def test_a_system_disk_without_direct_io_blocks_starts(tmp_path, monkeypatch):
     monkeypatch.setattr(fcntl, "fcntl", Mock(side_effect=[OSError(errno.EINVAL, "no direct I/O"), 0]))
     assert [condition.blocks_starts for condition in check_system_disk(tmp_path)] == [True]

@@ -25,7 +25,7 @@ from plasmacloud.cluster.checks.drive_speed import DriveSpeedCheck
 from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.registration import Machine
 from plasmacloud.cluster.space_check import SpaceCheck, role_directories
-from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state
+from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state, running_supervisor
 from plasmacloud.cluster.supervisor.policy import UNRESPONSIVE, RoleState
 from plasmacloud.cluster.supervisor.readiness import ANSWER_S
 from plasmacloud.common.http_api.http_client import client_tls, fetch, parse_url
@@ -56,10 +56,16 @@ class RoleCheck:
         self._restarts: dict[str, int] = {}
         self._noted_until: dict[str, int] = {}
         self._problems: dict[str, str] = {}
+        self._supervised_at = 0
 
-    def poll(self, state: MachineState | None) -> list[Condition]:
+    def poll(self, state: MachineState | None, *, is_supervised: bool = True) -> list[Condition]:
         self._polls += 1
         conditions = []
+        if is_supervised or state is None:
+            self._supervised_at = self._polls
+        elif self._polls - self._supervised_at >= _UNREADY_POLLS:
+            message = "has lost its `plasma server` process, so a role that fails is not restarted"
+            conditions.append(Condition(kind="server", message=message, command="systemctl start plasma"))
         for role in state.roles if state is not None and not state.stopping else ():
             name = role.name
             if role.restarts > self._restarts.get(name, role.restarts):
@@ -172,7 +178,10 @@ class MachineChecks:
         roles, machine = RoleCheck(), self._machine
         while True:
             machine.drive_conditions[:] = self._space.conditions + self._speed.conditions
-            self._local = roles.poll(read_state(machine.run_dir)) + machine.drive_conditions
+            is_supervised = bool(running_supervisor(machine.run_dir))
+            self._local = (
+                roles.poll(read_state(machine.run_dir), is_supervised=is_supervised) + machine.drive_conditions
+            )
             if machine.pki is not None:
                 problems = check_certificate(machine.pki / f"{machine.name}.crt", datetime.now(UTC))
                 self._local += problems

@@ -16,9 +16,9 @@ next round gets a new cluster if the old one cannot be emptied.
 A request with an unknown outcome may have all of its effects or none. No fault destroys the last good copy, so no loss
 is excused.
 
-A starved computer interrupts the cluster by itself. If the lab is delayed by 1.5 s, it therefore excuses expired leases,
-blamed machines and full copies until the next audit. `--untimed` always does so, and raises both thresholds to 120.
-Above a load average of four per core, the deadlines also stretch with the load, up to eightfold.
+A starved computer interrupts the cluster by itself. If the lab is delayed by 1.5 s, it therefore excuses expired
+leases, blamed machines and full copies until the next audit. `--untimed` always does so, and raises both thresholds to
+120. Above a load average of four per core, the deadlines also stretch with the load, up to eightfold.
 
 The operations that switch machines off, and those for recovery, first wait for the current faults to end. After
 `restore-store`, settings may be older but data may not. Deleting everything must then also free the disks, snapshots

@@ -42,6 +42,7 @@ class DriveHealth:
         self.mount = ""
         self.problem = ""
         self._written_at = 0.0
+        self._refuses_writes = False  # A quota or a thin volume can run out although the file system shows free space.
 
     @property
     def is_full(self) -> bool:
@@ -94,15 +95,16 @@ class DriveHealth:
             reserve.reclaim_if_low(self._directory / "disks")
             if self.problem or time.monotonic() > self._written_at + _WRITE_EVERY_S:
                 self._write()
-                self._written_at = time.monotonic()
+                self._written_at, self._refuses_writes = time.monotonic(), False
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 return f"a test write failed: {error.strerror}"
+            self._refuses_writes, self.level = True, Fullness.FULL
         return ""
 
     def _measure(self) -> None:
         self.total_bytes, self.free_bytes = measure(self._directory / "disks")
-        self.level = self.space.level(self.level)
+        self.level = Fullness.FULL if self._refuses_writes else self.space.level(self.level)
         if (device := self._directory.stat().st_dev) != self.device:
             self.device, self.mount = device, str(mount_point(self._directory))
 
