@@ -45,6 +45,9 @@ class PoolOperations:
             time.sleep(_TRIAL_S)
         return len(guest.written) / _TRIAL_S / 3
 
+    def scattering_guest(self) -> WritingGuest:
+        return WritingGuest(self._pool, self._disk.virtual_bytes, self._rate)
+
     def reboot(self) -> Figures:
         """Stop the secondary cleanly."""
         return self._outage(cuts_power=False)
@@ -56,7 +59,7 @@ class PoolOperations:
     def _outage(self, *, cuts_power: bool) -> Figures:
         pool, primary = self._pool, self._pool.wait(VM, bool).address
         server = next(it for address, it in pool.servers.items() if (address == primary) == cuts_power)
-        with WritingGuest(pool, self._disk.virtual_bytes, self._rate).running() as guest:
+        with self.scattering_guest().running() as guest:
             time.sleep(min(self._outage_s, _TRIAL_S))
             left_s, first = time.monotonic(), len(guest.written)
             (server.kill if cuts_power else server.stop)()
@@ -69,7 +72,7 @@ class PoolOperations:
             server.start()
             pool.wait_for_servers()
             outage_s, missed = time.monotonic() - left_s, set(guest.written[first:])
-            with self._measuring(guest) as figures:
+            with self.measuring(guest) as figures:
                 pool.wait(VM, lambda copies: copies.in_sync, _WITHIN_S)
         figures["sent MiB"] = self._counters([])["sent MiB"] - sent_before
         yield from figures.items()
@@ -137,11 +140,11 @@ class PoolOperations:
     @contextlib.contextmanager
     def _beside_guest(self) -> Iterator[dict[str, float]]:
         guest = WritingGuest(self._pool, self._disk.size_bytes, self._rate)
-        with guest.running(), self._measuring(guest) as figures:
+        with guest.running(), self.measuring(guest) as figures:
             yield figures
 
     @contextlib.contextmanager
-    def _measuring(self, guest: WritingGuest) -> Iterator[dict[str, float]]:
+    def measuring(self, guest: WritingGuest) -> Iterator[dict[str, float]]:
         """Yield the figures of both servers, which are filled in at the end. They include the guest's requests."""
         pids, figures = [server.pid for server in self._pool.servers.values()], dict[str, float]()
         for pid in pids:

@@ -54,7 +54,7 @@ class WritingGuest:
             self._link.release()
 
     def _write(self, offsets: list[int]) -> None:
-        deadline_s, data = time.monotonic() + _STALL_S, random.randbytes(PAGE_BYTES)
+        deadline_s, pages = time.monotonic() + _STALL_S, {offset: random.randbytes(PAGE_BYTES) for offset in offsets}
         while time.monotonic() < deadline_s:
             try:
                 if self._link is None:
@@ -62,7 +62,7 @@ class WritingGuest:
                     self._link = Link(
                         dial(parse_address(export.address), export.name, None), lambda _: None, strict=False
                     )
-                for answer in [self._link.ask(wire.WRITE, offset, PAGE_BYTES, data) for offset in offsets]:
+                for answer in [self._link.ask(wire.WRITE, offset, PAGE_BYTES, pages[offset]) for offset in offsets]:
                     answer.get()
                 return
             except OSError:

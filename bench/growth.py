@@ -3,12 +3,14 @@
 The first of --sizes, --virtual-sizes and --outages make the base case, and each further value makes one more case. A
 guest writes scattered pages of 4 KiB meanwhile. `backup` instead changes a fixed number of pages between its steps.
 
-The targets: redundancy returns within 2 times the outage after a reboot and 3 times after a power cut, a resync sends
-at most 1.5 bytes for each byte missed, and a rebuild reaches 0.7 times the rate of nbdcopy.
+The targets: redundancy returns within 2 times the outage after a reboot, and 3 times after a power cut or on the disk
+of 4 TiB. A resync and a second site's catch-up send at most 1.5 bytes for each byte missed, and a rebuild reaches 0.7
+times the rate of nbdcopy. They apply to XFS or ext4 on a drive.
 """
 
 import argparse
 import asyncio
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -18,6 +20,7 @@ from bench._backup_year import REFERENCE_SHARE, worst_overhead
 from bench._cluster_size import measure_clusters
 from bench._filled_disk import MIB, VM, FilledDisk, filled_disk, replicated_disk
 from bench._pool_growth import Figures, PoolOperations
+from bench._site_growth import site_catch_up
 from bench.harness import busy_machine
 from plasmacloud.backup.destinations import FolderDestination
 from plasmacloud.backup.retention import Retention
@@ -63,7 +66,8 @@ POOL_OPERATIONS: Final = {
     "power-cut": PoolOperations.power_cut,
 }
 """They share one disk, in this order, because a snapshot would be copied too, and an outage scatters data."""
-_OUTAGES: Final = ("reboot", "power-cut")
+_SITE: Final = "site-catch-up"
+_OUTAGES: Final = ("reboot", "power-cut", _SITE)
 
 
 def measure_pool(arguments: argparse.Namespace) -> None:
@@ -77,19 +81,27 @@ def measure_pool(arguments: argparse.Namespace) -> None:
     cases |= {f"{each} GiB disk": (size, each, outage) for each in virtuals}
     cases |= {f"{each:g} s outage": (size, virtual, each) for each in outages}
     rows: dict[str, dict[str, dict[str, float]]] = {
-        name: {} for name in POOL_OPERATIONS if name in arguments.operations
+        name: {} for name in (*POOL_OPERATIONS, _SITE) if name in arguments.operations
     }
     for case, (size_mib, virtual_gib, outage_s) in cases.items():
-        if names := [name for name in rows if outage_s == outage or name in _OUTAGES]:
+        names = [name for name in rows if outage_s == outage or name in _OUTAGES]
+        for sharing in filter(None, ([it for it in names if it != _SITE], [it for it in names if it == _SITE])):
             with replicated_disk(arguments.directory, size_mib, virtual_gib) as disk:
                 operations = PoolOperations(disk, outage_s)
-                for name in names:
-                    rows[name][case] = dict(POOL_OPERATIONS[name](operations))
+                for name in sharing:
+                    run = site_catch_up(disk, outage_s) if name == _SITE else POOL_OPERATIONS[name](operations)
+                    rows[name][case] = dict(run)
                     figures = (f"{value:.2f} {head}" for head, value in rows[name][case].items())
                     print(f"{name}, {case}:", "; ".join(figures), file=sys.stderr)
     if rows:
         print(f"The base case has {size} MiB of data on a {virtual} GiB disk, and a {outage:g} s outage.")
+        print(f"The pools are on {file_system_of(arguments.directory)}.")
         print_table({f"{name}, {case}": row for name in rows for case, row in rows[name].items()})
+
+
+def file_system_of(directory: Path) -> str:
+    kind = subprocess.check_output(["findmnt", "-no", "FSTYPE", "-T", directory], text=True, timeout=60).split()[-1]
+    return f"{kind}, which is not a drive" if kind in ("tmpfs", "ramfs") else kind
 
 
 def measure_backups(arguments: argparse.Namespace) -> None:
@@ -128,11 +140,13 @@ def main() -> None:
     parser.add_argument("--virtual-sizes", type=int, nargs="+", default=[4, 4096], metavar="GIB")
     parser.add_argument("--outages", type=float, nargs="+", default=[3, 30], metavar="SECONDS")
     parser.add_argument(
-        "--operations", nargs="+", choices=(names := [*POOL_OPERATIONS, "backup", "cluster"]), default=names
+        "--operations", nargs="+", choices=(names := [*POOL_OPERATIONS, _SITE, "backup", "cluster"]), default=names
     )
     parser.add_argument("--hosts", type=int, nargs="+", default=[5, 50], help="for `cluster`: hosts of 40 VMs each")
     parser.add_argument("--year", action="store_true", help="simulate the space that a year of backups takes instead")
-    parser.add_argument("--directory", type=Path, help="where to put the data; it needs eight times the largest size")
+    parser.add_argument(
+        "--directory", type=Path, default=Path("/var/tmp"), help="where to put the data, about 10 GiB by default"
+    )
     arguments = parser.parse_args()
     if arguments.year:
         simulate_year()

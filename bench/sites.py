@@ -26,7 +26,7 @@ from plasmacloud.base.address import parse_address
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import Client
 from plasmacloud.common.http_api.http_client import HttpFailed, fetch, parse_url
-from plasmacloud.vmc.model.records import OWNERS, Owner, Phase, encode_record
+from plasmacloud.vmc.model.records import ALIVE, OWNERS, HostLease, Owner, Phase, encode_record
 from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
 from plasmacloud.vmc.storage.shared.nbd import wire
 
@@ -35,11 +35,11 @@ _DISK_BYTES: Final = 1 << 30
 
 
 class Site:
-    def __init__(self, directory: Path, replicas: int, stack: contextlib.ExitStack) -> None:
-        directory.mkdir()
-        self.pool, self._url = stack.enter_context(Pool(directory, replicas).running()), f"{HOST}:{free_ports(1)[0]}"
-        serve = [sys.executable, "-m", "plasmacloud", "vm", "serve", "--endpoints", self.pool.endpoint]
-        self.api = ManagedProcess("api", [*serve, "--listen", self._url], log_path=directory / "api.log")
+    def __init__(self, pool: Pool, stack: contextlib.ExitStack) -> None:
+        self.pool, self.port = pool, free_ports(1)[0]
+        self._url, log_path = f"{HOST}:{self.port}", pool.store.log_path.with_name("api.log")
+        serve = [sys.executable, "-m", "plasmacloud", "vm", "serve", "--endpoints", pool.endpoint]
+        self.api = ManagedProcess("api", [*serve, "--listen", self._url], log_path=log_path)
         self.api.start()
         stack.callback(self.api.stop)
 
@@ -50,14 +50,21 @@ class Site:
             raise BenchError(answer.body.decode())
         return answer.body and answer.json()
 
-    def until(self, condition: Callable[[list[dict[str, Any]]], object]) -> list[dict[str, Any]]:
-        deadline_s, items = time.monotonic() + 90, []
+    def until(self, condition: Callable[[list[dict[str, Any]]], object], within_s: float = 90) -> list[dict[str, Any]]:
+        deadline_s, items = time.monotonic() + within_s, []
         while time.monotonic() < deadline_s:
             with contextlib.suppress(HttpFailed):
                 if condition(items := self.call()["items"]):
                     return items
             time.sleep(0.5)
         raise BenchError(f"the sites did not get ready: {items}")
+
+    def put(self, key: str, record: msgspec.Struct) -> None:
+        async def put() -> None:
+            async with Client([self.pool.endpoint]) as client:
+                await client.put(key, encode_record(record))
+
+        asyncio.run(put())
 
     def create_disk(self) -> Link:
         export = self.pool.create("disk", _DISK_BYTES)
@@ -93,20 +100,22 @@ def commit_for(links: dict[Site, Link], seconds: float) -> tuple[int, float]:
     return count, replicated_us / plain_us
 
 
-async def _act_as_controller(site: Site) -> None:
-    async with Client([site.pool.endpoint]) as client:
-        await client.put(OWNERS + "disk", encode_record(Owner(uuid=UUID, generation=1, phase=Phase.STOPPED)))
+def replicate(first: Site, second: Site, *urls: str, within_s: float = 90) -> dict[str, Any]:
+    """Pair the sites, and return the standby's status after its first copy. The bench acts as host and controller."""
+    first.put(ALIVE + "bench", HostLease(incarnation="1"))  # A site without hosts gets no new standby.
+    for site in (first, second):
+        site.until(lambda _: True)
+    second.call("/pair", first.call("/token", {"urls": urls}))
+    first.call("/add", {"all": True})
+    second.until(lambda items: items and items[0]["role"] == "standby")
+    second.put(OWNERS + "disk", Owner(uuid=UUID, generation=1, phase=Phase.STOPPED))
+    return second.until(lambda items: items[0]["lag_s"] is not None and items[0]["lag_s"] < 5, within_s)[0]
 
 
 def run(plain: Site, first: Site, second: Site, seconds: float, repeats: int) -> None:
     links = {site: site.create_disk() for site in (plain, first)}
-    for site in (plain, first, second):
-        site.until(lambda _: True)
-    second.call("/pair", first.call("/token", {}))
-    first.call("/add", {"all": True})
-    second.until(lambda items: items and items[0]["role"] == "standby")
-    asyncio.run(_act_as_controller(second))
-    (before,) = second.until(lambda items: items[0]["lag_s"] is not None)
+    plain.until(lambda _: True)
+    before = replicate(first, second)
     print("without and with replication")
     counts, cpu_ratios = zip(*(commit_for(links, seconds) for _ in range(repeats)), strict=True)
     time.sleep(5)  # The status is written every three seconds.
@@ -127,5 +136,8 @@ def main() -> None:
     if warning := busy_machine():
         print(warning)
     with tempfile.TemporaryDirectory(dir=arguments.directory) as directory, contextlib.ExitStack() as stack:
-        first, second = Site(Path(directory, "a"), 2, stack), Site(Path(directory, "b"), 1, stack)
-        run(Site(Path(directory, "plain"), 2, stack), first, second, arguments.seconds, arguments.repeats)
+        sites = []
+        for name, replicas in (("plain", 2), ("a", 2), ("b", 1)):
+            Path(directory, name).mkdir()
+            sites.append(Site(stack.enter_context(Pool(Path(directory, name), replicas).running()), stack))
+        run(sites[0], sites[1], sites[2], arguments.seconds, arguments.repeats)
