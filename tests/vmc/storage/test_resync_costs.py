@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import errno
 import os
 import random
 import socket
@@ -16,11 +17,13 @@ from replica_rig import BLOCK, DATA, OPEN, Replicas, flip, write
 
 from plasmacloud.vmc.model.records import copy_name
 from plasmacloud.vmc.storage.builtin.decisions.state import Attach, MirrorState
+from plasmacloud.vmc.storage.builtin.engine.comparison import prefetch
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.link import ANSWER_S, Link, dial
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.engine.recent_writes import Knowledge, RecentWrites, Saved, new_point
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
+from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.builtin.replication import resync, staged_resync
 from plasmacloud.vmc.storage.builtin.replication.mirrors import Mirror
 from plasmacloud.vmc.storage.builtin.replication.resync import Progress, VolumeResync, finish
@@ -236,6 +239,48 @@ def test_an_interrupted_stage_is_verified_and_not_sent_again(tmp_path, monkeypat
         flip(pair.paths[1].with_suffix(".stage"), first)
         pair.restart(crashed)
         assert (pair.begin()().sent_bytes, pair.differing()) == ((WRITES - 64 + 1 + 1) * BLOCK, set())
+
+
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
+def test_a_stage_that_finds_no_space_at_its_sync_does_not_fail_the_replica(tmp_path, code):
+    def fail_for_stages(descriptor):
+        if os.readlink(f"/proc/self/fd/{descriptor}").endswith(".stage"):
+            raise OSError(code, os.strerror(code))
+
+    with Pair(tmp_path) as pair:
+        pair.restart()
+        pair.scatter()
+        run = pair.begin()
+        with mock.patch.object(os, "fdatasync", fail_for_stages), pytest.raises(OSError):
+            run()
+        assert bool(pair.faults) == (code == errno.EIO)
+        if not pair.faults:
+            with pytest.raises(OSError):
+                pair.files[1].staged.apply(OPEN)
+            pair.restart()
+            assert pair.begin()().done_bytes == MISSED_BYTES
+            assert not pair.differing()
+
+
+def test_a_scattered_stage_is_applied_with_one_sync_of_the_change_log(tmp_path, monkeypatch):
+    monkeypatch.setattr("plasmacloud.vmc.storage.shared.block_set._BATCH_RANGES", 4)
+    with Pair(tmp_path, 4 * TIB) as pair:
+        pair.restart()
+        pair.scatter()
+        run, log = pair.begin(), pair.volumes[1].changes.file.fileno()
+        monkeypatch.setattr(os, "fdatasync", sync := mock.Mock())
+        run()
+        assert (sync.call_args_list.count(mock.call(log)), pair.differing()) == (1, set())
+
+
+def test_only_uncached_blocks_are_prefetched(tmp_path, monkeypatch):
+    (tmp_path / "file").write_bytes(bytes(16 * BLOCK))
+    file, ranges = SharedFile(tmp_path / "file"), [(at * BLOCK, BLOCK) for at in range(0, 16, 2)]
+    monkeypatch.setattr(os, "posix_fadvise", advise := mock.Mock())
+    for results, count in (([1, 1, 1], 0), ([1, BlockingIOError], len(ranges))):
+        monkeypatch.setattr(os, "preadv", mock.Mock(side_effect=results))
+        prefetch(file, ranges)
+        assert advise.call_count == count
 
 
 @pytest.mark.parametrize("crashed", [0, 1])

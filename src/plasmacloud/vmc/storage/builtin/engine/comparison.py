@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared.block_set import BlockSet
-from plasmacloud.vmc.storage.shared.chunks import REGION_BYTES, REGION_CHUNKS, Range, digest, joined, runs
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, REGION_CHUNKS, Range, digest, joined, runs
 
 
 def changed_blocks(volume: Volume, checkpoint: int, regions: Iterable[int]) -> BlockSet:
@@ -46,21 +46,32 @@ def digests(volume: Volume, ranges: Sequence[Range]) -> list[bytes | None]:
 
 def prefetch(file: SharedFile, ranges: Iterable[Range]) -> None:
     """Start reading scattered ranges in parallel, and wait for the last. One range is left to readahead."""
-    if len(scattered := joined(ranges)) > 1:
+    scattered = joined(ranges)
+    if len(scattered) > 1 and not all(_is_cached(file, scattered[at][0]) for at in (0, len(scattered) // 2, -1)):
         with contextlib.suppress(OSError):
             for offset, length in scattered:
                 os.posix_fadvise(file.fileno(), offset, length, os.POSIX_FADV_WILLNEED)
             os.pread(file.fileno(), 1, scattered[-1][0])
 
 
+def _is_cached(file: SharedFile, offset: int) -> bool:
+    try:
+        return os.preadv(file.fileno(), [bytearray(1)], offset, os.RWF_NOWAIT) == 1
+    except OSError:
+        return False
+
+
 class Evictor:
-    """Keeps a secondary's resync out of the page cache. No guest reads this replica, so all of its pages may go."""
+    """Keeps a secondary's resync out of the page cache. No guest reads this replica, so all of its pages may go.
+
+    Scattered blocks do not count. They take no more cache than the guest's writes would have, and are slow to reread.
+    """
 
     def __init__(self) -> None:
         self._size_bytes = 0
 
     def count(self, volume: Volume, ranges: Iterable[Range]) -> None:
-        self._size_bytes += sum(length for _, length in ranges)
+        self._size_bytes += sum(length for _, length in ranges if length >= CHUNK_BYTES)
         if self._size_bytes >= REGION_BYTES // 2:
             self._size_bytes, file, stage = 0, volume.file(), volume.stage
             for each in (file,) if stage is None else (file, stage.file):

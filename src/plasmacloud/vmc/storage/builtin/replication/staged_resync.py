@@ -14,10 +14,11 @@ directly.
 """
 
 import contextlib
+import itertools
 import os
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -41,6 +42,7 @@ from plasmacloud.vmc.storage.shared.workers import spawn
 LISTED_BLOCKS = 1 << 14
 """The most blocks that the index lists itself. A larger stage gets a ``.stage-map`` file."""
 _LEG_BYTES: Final = 1 << 30
+_STAMPED_BATCHES: Final = 64
 _FREED_BYTES: Final = 1 << 20
 _SUFFIXES: Final = (".stage", ".stage-crc", ".stage-map")
 _BAD: Final = "/bad"
@@ -193,7 +195,7 @@ class StagedResync:
         total_bytes, evictor = sum(len(stage.blocks) for _, _, stage in stages) * BLOCK_BYTES, Evictor()
         copied_bytes = 0
         for entry, volume, stage in stages:
-            for batch in batches(stage.blocks.within(entry.start, volume.size_bytes - entry.start)):
+            for batch in _stamped(volume, batches(stage.blocks.within(entry.start, volume.size_bytes - entry.start))):
                 prefetch(stage.file, batch)
                 with self._group.lock:
                     if volume.stage is None:
@@ -233,6 +235,14 @@ class StagedResync:
             self.abandon_kept()
             for path in paths:
                 _delete(path)
+
+
+def _stamped(volume: Volume, steps: Iterator[list[Range]]) -> Iterator[list[Range]]:
+    """Yield batches whose regions are stamped, so that scattered ones do not each wait for a sync of the change log."""
+    while window := list(itertools.islice(steps, _STAMPED_BATCHES)):
+        with volume.lock:
+            volume.stamp(itertools.chain.from_iterable(window))
+        yield from window
 
 
 def _list_blocks(volume: Volume, blocks: BlockSet) -> _Entry:
