@@ -18,7 +18,7 @@ class BlockSet:
     """
 
     def __init__(self, bits: Mapping[int, int] | None = None, unit_bytes: int = BLOCK_BYTES) -> None:
-        self.bits, self._unit_bytes, self._per_region = dict(bits or {}), unit_bytes, REGION_BYTES // unit_bytes
+        self.bits, self.unit_bytes, self._per_region = dict(bits or {}), unit_bytes, REGION_BYTES // unit_bytes
 
     @classmethod
     def of(cls, ranges: Iterable[Range], unit_bytes: int = BLOCK_BYTES) -> "BlockSet":
@@ -66,7 +66,7 @@ class BlockSet:
                 self.bits[region] &= ~bits
 
     def _masks(self, offset: int, length: int) -> Iterator[tuple[int, int]]:
-        block, stop = offset // self._unit_bytes, -(-(offset + length) // self._unit_bytes)
+        block, stop = offset // self.unit_bytes, -(-(offset + length) // self.unit_bytes)
         while length and block < stop:
             region, first = divmod(block, self._per_region)
             count = min(stop - block, self._per_region - first)
@@ -74,20 +74,22 @@ class BlockSet:
             block += count
 
     def update(self, other: "BlockSet") -> None:
+        assert self.unit_bytes == other.unit_bytes
         for region, bits in other.bits.items():
             self.bits[region] = self.bits[region] | bits if region in self.bits else bits
 
     def without(self, other: "BlockSet") -> "BlockSet":
+        assert self.unit_bytes == other.unit_bytes
         pairs = ((region, bits, other.bits.get(region, 0)) for region, bits in self.bits.items())
         left = {at: bits & ~gone if gone else bits for at, bits, gone in pairs if bits != gone}
-        return BlockSet(left, self._unit_bytes)
+        return BlockSet(left, self.unit_bytes)
 
     def in_regions(self, regions: Iterable[int]) -> "BlockSet":
-        return BlockSet({region: self.bits[region] for region in regions if region in self.bits}, self._unit_bytes)
+        return BlockSet({region: self.bits[region] for region in regions if region in self.bits}, self.unit_bytes)
 
     def within(self, offset: int, length: int) -> Iterator[Range]:
         """Yield the parts of a range that are in the set, in ascending order. None of them crosses a region."""
-        unit, end = self._unit_bytes, offset + length
+        unit, end = self.unit_bytes, offset + length
         regions = range(offset // REGION_BYTES, -(-end // REGION_BYTES) if length > 0 else 0)
         for region in regions if len(regions) < len(self.bits) else sorted(filter(regions.__contains__, self.bits)):
             at = max(offset - offset % unit, region * REGION_BYTES)
