@@ -246,6 +246,21 @@ def test_a_rebooted_secondary_replaces_a_torn_block_only_if_the_primary_has_rebo
     assert (replicas.intact(), replicas.primary.damage.repaired_chunks) == ([has_rebooted] * 2, 0)
 
 
+@pytest.mark.parametrize("has_rebooted", [False, True])
+def test_a_resync_never_copies_a_bad_sector_over_an_in_sync_replica(replicas, monkeypatch, has_rebooted):
+    """After a common power cut the secondary repairs the block. Otherwise it keeps its copy, and takes over."""
+    assert not write(replicas.group, 0, DATA[:BLOCK])
+    BadSectors(monkeypatch).add(replicas.paths[0], CHUNK_BYTES)
+    replicas.restart(0, 1, rebooted=[1])
+    with mock.patch.object(volume_checksums, "boot_id", str if has_rebooted else volume_checksums.boot_id):
+        resync = replicas.compare(1)
+        replicas.primary.file()
+    replicas.group.checkpoint_resync(replicas.primary, *replicas.group.links(replicas.primary), 0)
+    with contextlib.nullcontext() if has_rebooted else pytest.raises(OSError):
+        resync()
+    assert (replicas.intact(), Fault.READ in replicas.faults) == ([has_rebooted, True], not has_rebooted)
+
+
 @pytest.mark.parametrize("suffixes", [[".crc"], [".changes"], [".crc", ".changes"]], ids=" ".join)
 def test_files_that_are_older_than_their_volume_are_discarded(replicas, suffixes):
     replicas.primary.grow(2 * REGION_BYTES)

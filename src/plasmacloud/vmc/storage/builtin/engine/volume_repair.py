@@ -63,8 +63,10 @@ def recover_chunk(
         except OSError:
             link.fail("it does not confirm a repair")
     is_unreadable = any(new is None and old is None for new, old in zip(blocks, local.blocks, strict=True))
-    if is_unreadable and any(link.strict and not (link in remote and remote[link].is_current) for link in links):
-        volume.on_fault(Fault.READ, lost_data(chunk * CHUNK_BYTES))  # That secondary may serve it after a takeover.
+    for link in links if is_unreadable else ():
+        if link.strict and not (link in remote and remote[link].is_current):
+            volume.on_fault(Fault.READ, lost_data(chunk * CHUNK_BYTES))  # That secondary may serve it after a takeover.
+            link.fail("it may have a block that the primary cannot read")  # A resync would overwrite its copy.
     data = b"".join(new or old or bytes(BLOCK_BYTES) for new, old in zip(blocks, local.blocks, strict=True))
     return data, b"".join(block_crcs(block) if block else _bad_crc(local, at) for at, block in enumerate(blocks))
 
