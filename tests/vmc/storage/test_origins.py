@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 from awscrt.checksums import crc32c
-from replica_rig import BLOCK, Replicas, checksum, flip, write
+from replica_rig import BLOCK, BadSectors, Replicas, checksum, flip, write
 
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
-from plasmacloud.vmc.storage.builtin.scrub.origins import find_originals
+from plasmacloud.vmc.storage.builtin.scrub.origins import _lacking, find_originals
 from plasmacloud.vmc.storage.shared.images.protocol import ListBadBlocks
 
 
@@ -27,9 +27,12 @@ def replicas(tmp_path):
         yield rig
 
 
+def primary_disk(replicas):
+    return SimpleNamespace(replica=SimpleNamespace(files=replicas.files[0]), volumes=lambda: [""])
+
+
 def offered(replicas, damaged):
-    disk = SimpleNamespace(replica=SimpleNamespace(files=replicas.files[0]), volumes=lambda: [""])
-    return asyncio.run(find_originals(disk, ListBadBlocks(disk="", lacking={0: damaged}))).get(0)
+    return asyncio.run(find_originals(primary_disk(replicas), ListBadBlocks(disk="", lacking={0: damaged}))).get(0)
 
 
 def test_a_later_version_with_the_same_crc_is_not_offered(replicas):
@@ -46,3 +49,10 @@ def test_a_recovered_block_is_offered_even_after_the_guest_has_overwritten_it(re
     replicas.resync(1)
     assert not write(replicas.group, 0, version(b"b"))
     assert offered(replicas, bytes(BLOCK)) == version(b"a")
+
+
+def test_the_periodic_repair_of_a_clone_does_not_read_its_bad_sectors(replicas, monkeypatch):
+    flip(replicas.paths[0], 0)
+    BadSectors(monkeypatch).add(replicas.paths[0], 32 * BLOCK)
+    assert len(replicas.scrub()) == 2
+    assert list(asyncio.run(_lacking(primary_disk(replicas), ""))) == [0]

@@ -99,6 +99,16 @@ def test_a_peer_that_has_timed_out_rests_during_comparisons_but_is_asked_for_a_r
         assert asked.call_count == before + 1
 
 
+def test_the_periodic_repair_of_a_snapshot_does_not_read_a_known_bad_sector_again(tmp_path, monkeypatch):
+    BadSectors(monkeypatch).add(path := snapshot(tmp_path), 0)
+    flip(path, CHUNK_BYTES)
+    with StoredFiles(tmp_path).open(path) as file:
+        file.scrub(range(2))
+        with patch.object(file, "_read_chunk", wraps=file._read_chunk) as read:
+            file.repair_from({block: DATA[block * BLOCK :][:BLOCK] for block in file.find_bad_blocks()})
+    assert ({call.args[0] for call in read.call_args_list}, path.read_bytes()[BLOCK:]) == ({1}, DATA[BLOCK:])
+
+
 def without_checksums(directory, *, is_damaged=True, converts=False):
     crc_path(path := snapshot(directory)).unlink()
     if is_damaged:

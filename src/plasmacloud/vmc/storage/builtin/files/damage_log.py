@@ -113,6 +113,10 @@ class DamageLog:
                 log.error("found damaged data that no available copy can repair", **self._facts(chunk, problem))
             self.unrepaired[chunk] = problem
 
+    def unreadable_chunks(self) -> set[int]:
+        """Return the chunks that periodic work must not read, because a bad sector can stall its drive for seconds."""
+        return {chunk for chunk, problem in self.unrepaired.copy().items() if problem is Problem.UNREADABLE}
+
     def summary(self, subject: ScrubSubject) -> DataDamage | None:
         """Return the unrepaired damage, if there is any."""
         if not (chunks := self.unrepaired.copy()):

@@ -288,7 +288,7 @@ class StoredFile:
         """Check the first chunks that were copied or found bad, and return their bad blocks by number."""
         listed = {block // CHUNK_BLOCKS for block in (self._crcs.header().damage if self._crcs else ())}
         bad = {}
-        for chunk in sorted(listed.union(self._damage.unrepaired.copy()))[:_MAX_CHECKED_CHUNKS]:
+        for chunk in self._readable(listed.union(self._damage.unrepaired.copy())):
             for number, (block, crc) in enumerate(self._read_chunk(chunk, self._own_crcs), chunk * CHUNK_BLOCKS):
                 if not block or block_crcs(block) != crc:
                     bad[number] = block or b""
@@ -297,8 +297,11 @@ class StoredFile:
 
     def repair_from(self, originals: dict[int, bytes]) -> None:
         """Repair the first chunks that are known to be damaged. These blocks count as one more copy."""
-        for chunk in sorted(self._damage.unrepaired.copy())[:_MAX_CHECKED_CHUNKS]:
+        for chunk in self._readable(set(self._damage.unrepaired.copy())):
             self._repair(chunk, originals)
+
+    def _readable(self, chunks: set[int]) -> list[int]:
+        return sorted(chunks - self._damage.unreadable_chunks())[:_MAX_CHECKED_CHUNKS]
 
     def convert(self) -> Iterator[int]:
         """Replace old or missing checksums, and yield the bytes of each step. An interrupted step is repeated."""

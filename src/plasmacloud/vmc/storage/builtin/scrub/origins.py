@@ -96,7 +96,8 @@ class OriginRepairs:
             return False
         spec = decode_record(stored.value, VmSpec)
         image = {ROOT: spec.image, **{it.name: it.image for it in spec.volumes}}.get(subject.volume, "")
-        originals = await self._ask_origin(image, await disk.run(_lacking, subject.volume))
+        lacking = await disk.run(_lacking, subject.volume) if parse_snapshot_image(image) else {}
+        originals = await self._ask_origin(image, lacking)
         return bool(originals) and await disk.run(_restore, copies, subject.volume, originals)
 
     async def _ask_origin(self, image: str, lacking: Blocks) -> Blocks:
@@ -137,7 +138,8 @@ async def find_originals(disk: Disk, request: ListBadBlocks) -> Blocks:
 
 async def _lacking(disk: Disk, name: str) -> Blocks:
     volume = find_volume(disk, name)
-    blocks = sorted(volume.damage.blocks.copy())[:_MAX_BLOCKS]
+    skipped = volume.damage.unreadable_chunks()
+    blocks = sorted(it for it in volume.damage.blocks.copy() if it // CHUNK_BLOCKS not in skipped)[:_MAX_BLOCKS]
     return await in_thread(
         lambda: {it: read_local(volume, it // CHUNK_BLOCKS).blocks[it % CHUNK_BLOCKS] or b"" for it in blocks}
     )
