@@ -1,5 +1,6 @@
 """Link probes name the right fault, choose a working network quickly, and stay cheap in a large cluster."""
 
+import itertools
 import random
 from unittest.mock import call, patch
 
@@ -176,3 +177,23 @@ def test_a_prober_answers_only_its_peers_and_tells_them_of_an_invalid_certificat
     finally:
         for prober in probers:
             prober.stop()
+
+
+@pytest.mark.parametrize(("outages", "faults"), [(2, []), (3, [Fault.LOSS])])
+def test_a_link_that_flaps_is_reported_for_a_while_and_keeps_its_traffic(outages, faults):
+    peer, numbers = Peer("m2", [Network.CLUSTER]), itertools.count()
+
+    def probe(seconds, *, answers):
+        for number in itertools.islice(numbers, int(10 * seconds)):
+            peer.begin_round(number, number / 10)
+            if answers:
+                peer.record_answer(number, Network.CLUSTER, large=False)
+            peer.judge(number / 10)
+
+    for _ in range(outages):
+        probe(1.5, answers=True)
+        probe(1.5, answers=False)
+    probe(1.5, answers=True)
+    assert ([it.fault for it in peer.faults], peer.working) == (faults, {Network.CLUSTER})
+    probe(30, answers=True)
+    assert peer.faults == ()

@@ -27,6 +27,8 @@ _LARGE_EVERY_S: Final = 0.5
 _LOSS_GAPS: Final = 4
 """The number of separate gaps that mean packet loss. A restart of the peer or an outage leaves only one."""
 _LONGEST_GAP: Final = 8
+_FLAPS, _FLAP_S, _FLAP_WINDOW_S = 3, 1.0, 30.0
+"""A link flaps if this many outages, each at least this long, have ended within the window."""
 _HEAVY_LOSS_PERCENT: Final = 15
 """Less loss may be congestion, which a detour would only carry to another network."""
 _HEALTHY, _RECOVERING, _LOSSY, _DROPS_LARGE, _DOWN = range(5)
@@ -68,6 +70,7 @@ class Peer:
         self._large_due_s = 0.0
         self._irregular_s = 0.0
         self._faulty_s: dict[Network, float] = {}
+        self._outages: deque[tuple[float, float]] = deque(maxlen=_FLAPS)  # when the latest ones began and ended
 
     def begin_round(self, number: int, now_s: float) -> Round:
         # Large probes for a peer that does not answer would only fill the socket buffers.
@@ -84,6 +87,9 @@ class Peer:
         for each in reversed(self._rounds):
             if each.number == number:
                 (each.large_answered if large else each.answered).add(network)
+                since_s = self._silent_since_s  # A peer that is only slow still answers the first of these rounds.
+                if self._ever_answered and since_s is not None and each.sent_s >= since_s + _FLAP_S:
+                    self._outages.append((since_s, each.sent_s))
                 self._silent_since_s, self._ever_answered = None, True
                 return
 
@@ -130,6 +136,11 @@ class Peer:
             return LinkFault(self.name, network, Fault.DOWN), _DOWN
         if missed_large >= _MTU_ROUNDS:
             return LinkFault(self.name, network, Fault.MTU, mtu=large[0].sizes[network]), _DROPS_LARGE
+        if len(self._outages) == _FLAPS and now_s < self._outages[0][1] + _FLAP_WINDOW_S:
+            share = sum(end_s - start_s for start_s, end_s in self._outages) / (
+                self._outages[-1][1] - self._outages[0][0]
+            )
+            return LinkFault(self.name, network, Fault.LOSS, loss_percent=10 * max(1, round(10 * share))), _HEALTHY
         return None, _HEALTHY
 
     def _choose_carriers(self, costs: dict[Network, int], now_s: float) -> None:

@@ -18,6 +18,7 @@ from plasmacloud.lab.targets.cluster.storm.state import Storm
 
 _EVERY_S: Final = 1.5
 _TIMEOUT_S: Final = 15.0
+_LONG_S: Final = 14.0
 
 
 class StatusJudge:
@@ -49,9 +50,9 @@ class StatusJudge:
             storm.journal.check("truth/false-green", diagnosis.false_green(report, sorted(down & self._down_guests())))
 
     async def await_diagnosis(self, step: Step, machines: Sequence[str], active: Sequence[str]) -> None:
-        """Wait until the status names a fault of its kind's longest duration, unless other ``active`` ones hide it."""
+        """Wait until the status names a fault that is long for its kind, unless other ``active`` ones hide it."""
         storm, began_s, problem = self._storm, time.monotonic(), ""
-        if step.do not in diagnosis.DIAGNOSES or step.for_s < max(FAULTS[step.do].durations_s):
+        if step.do not in diagnosis.DIAGNOSES or step.for_s < min(max(FAULTS[step.do].durations_s), _LONG_S):
             return
         async for _ in Polling(storm.deadline_s / 2, _EVERY_S):
             is_over = time.monotonic() > began_s + step.for_s  # Until then, a green status may just be late.

@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import os
+import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -115,6 +116,8 @@ class DriveHealth:
             os.fdatasync(file)
         finally:
             os.close(file)
+        with tempfile.TemporaryFile(dir=self._directory, buffering=0) as new:  # Only a new block needs space.
+            new.write(bytes(4096))
         if not self.is_full and not (self._directory / FLOOR_MARKER).exists():
             (self._directory / FLOOR_MARKER).touch(0o600)
 
