@@ -2,13 +2,16 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from awscrt.checksums import crc32c
 from replica_rig import BLOCK, BadSectors, Replicas, checksum, flip, write
 
+from plasmacloud.vmc.model.scrubs import Problem, ScrubSubject
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
-from plasmacloud.vmc.storage.builtin.scrub.origins import _lacking, find_originals
+from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
+from plasmacloud.vmc.storage.builtin.scrub.origins import OriginRepairs, _lacking, find_originals
 from plasmacloud.vmc.storage.shared.images.protocol import ListBadBlocks
 
 
@@ -56,3 +59,10 @@ def test_the_periodic_repair_of_a_clone_does_not_read_its_bad_sectors(replicas, 
     BadSectors(monkeypatch).add(replicas.paths[0], 32 * BLOCK)
     assert len(replicas.scrub()) == 2
     assert list(asyncio.run(_lacking(primary_disk(replicas), ""))) == [0]
+
+
+def test_the_damage_of_a_deleted_snapshot_is_forgotten(tmp_path):
+    stored, subject = StoredFiles(tmp_path), ScrubSubject("snapshot", "0" * 16)
+    stored.damage_of(subject).record_state(0, Problem.CHECKSUM)
+    assert asyncio.run(OriginRepairs(Mock(), Mock(), {}, stored, Mock()).repair()) == [subject]
+    assert not stored.damage

@@ -55,7 +55,7 @@ class OriginRepairs:
         self._peers = Peers(client, server.pool, server.name, tls)
 
     async def repair(self) -> list[ScrubSubject]:
-        """Try to repair each damaged snapshot and clone on this server, and return those that have become whole."""
+        """Try to repair each damaged snapshot and clone on this server, and return those that are whole or gone."""
         whole = []
         snapshots = [
             it
@@ -69,7 +69,9 @@ class OriginRepairs:
         return whole
 
     async def _repair_snapshot(self, subject: ScrubSubject) -> bool:
-        path = self._stored.path(subject)
+        if not await in_thread((path := self._stored.path(subject)).exists):
+            self._stored.damage.pop(subject, None)
+            return True
 
         def repair() -> None:
             with self._stored.open(path) as file:
