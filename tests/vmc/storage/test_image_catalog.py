@@ -22,9 +22,11 @@ from plasmacloud.vmc.storage.builtin.images import catalog as catalog_module
 from plasmacloud.vmc.storage.builtin.images import inbox
 from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
 from plasmacloud.vmc.storage.shared.images.catalog import Content, publish_entry
+from plasmacloud.vmc.storage.shared.images.formats import ImageError
 from plasmacloud.vmc.storage.shared.images.image_files import files_of, inbox_files, stored_images
 from plasmacloud.vmc.storage.shared.images.importing import receive_file
 from plasmacloud.vmc.storage.shared.images.protocol import BadBlock, ImageRefused, ImportImage, ReadImage
+from plasmacloud.vmc.storage.shared.images.provisioning import make_disk
 from support.virtual_time import in_virtual_time, running
 from support.wait import wait_until_async
 
@@ -140,9 +142,20 @@ async def test_a_truncated_file_stays_in_the_inbox_until_it_is_complete(images, 
     os.truncate(file, len(whole) - len(DATA))
     assert await settle(catalog)
     assert (list(catalog.problems), await version_in(cloud)) == ([file], None)
+    options = {"progress": print, "lock": 1, "must_boot": False, "verifier": catalog.verifier}
+    with pytest.raises(ImageError):
+        await make_disk(find_qemu(), images, "debian", 0, images.parent / "disk.raw", **options)
     file.write_bytes(whole)
     assert await settle(catalog)
     assert (await content(catalog), inbox_files(images)) == (whole, [])
+
+
+@pytest.mark.parametrize("name", ["My disk (1).raw", "ticker.raw", "debian.crc"])
+@in_virtual_time
+async def test_a_file_with_an_unusable_name_stays_in_the_inbox_with_a_reason(images, name):
+    (file := images / name).write_bytes(DATA)
+    assert await settle(catalog := new_catalog(images))
+    assert (inbox_files(images), catalog.problems[file].startswith("rename")) == ([file], True)
 
 
 @in_virtual_time

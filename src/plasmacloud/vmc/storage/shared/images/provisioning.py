@@ -29,7 +29,7 @@ from plasmacloud.vmc.storage.shared.images.formats import (
 from plasmacloud.vmc.storage.shared.images.image_files import files_of, image_at, inbox_files, stored_images
 from plasmacloud.vmc.storage.shared.images.linux_image import obtain_linux_image
 from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES
-from plasmacloud.vmc.storage.shared.images.qemu_img import convert_to_raw, disk_size
+from plasmacloud.vmc.storage.shared.images.qemu_img import check_complete, convert_to_raw, disk_size
 from plasmacloud.vmc.storage.shared.images.volume_io import (
     CopyProgress,
     FileSource,
@@ -117,6 +117,8 @@ async def make_disk(
             reader = image_at(path) and verifier  # A file in the inbox has no checksums.
             with path.open("rb"):  # It stays there while it is open.
                 image = await _verify(path, reader)
+                if verifier and not reader:  # QEMU would read the missing part of a truncated file as zeros.
+                    await asyncio.to_thread(check_complete, qemu, image)
                 size_bytes = volume_size(name, await asyncio.to_thread(disk_size, qemu, image), size_bytes)
                 if must_boot and image.ending != VOLUME_ENDING:  # A restored disk is wanted even if it cannot boot.
                     await asyncio.to_thread(check_bootable, qemu, image)
