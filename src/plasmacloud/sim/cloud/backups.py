@@ -155,11 +155,12 @@ class BackupCloud(DiskCloud):
             await self._let_guests_write(rng)
 
     async def _let_guests_write(self, rng: random.Random) -> None:
-        for _ in range(rng.randint(1, 3)):
-            await self._burst(rng)
-            if rng.random() < 0.5:
-                self.vms[0].guest.scatter()
+        vm, latest = self.vms[0], self.vms[0].oracle.latest
+        for _ in range(12):  # A guest that has just been started may wait for its disk.
+            rng.choice((vm.guest.scatter, functools.partial(vm.guest.hurry, 5)))()
             await asyncio.sleep(rng.uniform(0, 1))
+            if vm.oracle.latest is not latest:
+                break
 
     # Steps
 

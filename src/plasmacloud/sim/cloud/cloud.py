@@ -46,8 +46,8 @@ class Cloud(ABC):
         self.store_machine = kernel.add_machine(f"{prefix}store")
         self.store_delay_s = 0.001
         """The longest time that a message takes to or from the store."""
-        self.store_loss_share = 0.0
-        """The share of those messages that are lost at first, and arrive up to a second later."""
+        self.store_losses: dict[str, float] = {}
+        """By process, or under "" for all: the share of those messages that arrive only after a retransmission."""
         self.tasks: list[asyncio.Task[object]] = []
 
     @abstractmethod
@@ -63,11 +63,11 @@ class Cloud(ABC):
 
     def connect(self) -> Client:
         """Return a new store client for the calling process."""
-        machine, kernel = current_process().machine, self.kernel
+        name, machine, kernel = str(current_process()), current_process().machine, self.kernel
 
         def delay_s() -> float:
-            is_lost = self.store_loss_share and kernel.rng.random() < self.store_loss_share
-            return kernel.rng.uniform(0.1, 1.0) * (1.0 if is_lost else self.store_delay_s)
+            is_lost = (share := self.store_losses.get(name, self.store_losses.get(""))) and kernel.rng.random() < share
+            return kernel.rng.uniform(0.1, 1.0) * (0.8 if is_lost else self.store_delay_s)
 
         return StoreClient(self.store, Route(lambda: not kernel.network.is_cut(machine, self.store_machine), delay_s))
 

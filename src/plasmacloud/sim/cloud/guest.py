@@ -164,7 +164,7 @@ class Guest:
             self.oracle.fence(self.generation)
             self._connections[volume] = writer
             self._send(self._pending.values(), volume)
-            self._due.set()
+            self.hurry(self._rng.choice((0, 10)))  # Applications have waited for the disk.
             await self._receive(volume, reader, writer)
         finally:
             self._connections.pop(volume, None)
@@ -215,7 +215,7 @@ class Guest:
         self._think_s = rng.choice((0.15, 0.5, 2.0, 8.0))
         self._weights = rng.choice((1, 4)), 6, rng.choice((0, 1, 4)), rng.choice((0, 1, 3)), rng.choice((0, 1))
         self._fua_share = rng.choice((0.0, 0.1, 0.6))
-        self._damaged_share = rng.choice((0.0, 0.0, 0.5))
+        self._damaged_share = rng.choice((0.0, 0.5))
 
     def _choose(self) -> _Request | None:
         rng = self._rng

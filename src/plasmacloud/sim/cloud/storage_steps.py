@@ -131,9 +131,12 @@ def fill(server: StorageServer, lasts_s: float, rng: random.Random) -> str:
 
 
 async def lose_store_packets(cloud: Cloud, rng: random.Random) -> str:
-    cloud.store_loss_share, lasts_s = rng.choice((0.05, 0.2)), 2 * duration_s(rng)
-    asyncio.get_running_loop().call_later(lasts_s, setattr, cloud, "store_loss_share", 0.0)
-    return f"{cloud.store_loss_share:.0%} for {lasts_s} s"
+    """Delay some messages of all processes, or most of one, which then acts on older records than the others."""
+    machine, lasts_s = choose_server(cloud, rng).machine, 2 + duration_s(rng)
+    name = rng.choice(("", *(str(it) for it in machine.processes if it.name in ("pool", "agent"))))
+    cloud.store_losses[name] = 0.8 if name else 0.2
+    asyncio.get_running_loop().call_later(lasts_s, cloud.store_losses.pop, name, None)
+    return f"of {name or 'all processes'} for {lasts_s} s"
 
 
 STEPS: dict[str, tuple[float, Action]] = {
@@ -149,7 +152,7 @@ STEPS: dict[str, tuple[float, Action]] = {
 
 def heal(cloud: Cloud) -> None:
     """End the faults of all drives, and the loss of packets."""
-    cloud.store_loss_share = 0.0
+    cloud.store_losses.clear()
     for server in cloud.servers:
         for drive in server.machine.drives.values():
             drive.heal()

@@ -14,7 +14,7 @@ import msgspec
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.client import Client
 from plasmacloud.common.http_api.http_client import Url
-from plasmacloud.sim.kernel import Kernel, Machine
+from plasmacloud.sim.kernel import Kernel, Machine, current_process
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.service.vms import read_inventory
 from plasmacloud.vmc.sites import operations, pairing, peer
@@ -28,13 +28,15 @@ _SILENCE_S = 20.0
 
 
 class _Frames:
-    delay_s = 0.0
+    delay_s = reset_share = 0.0
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
 
     async def send(self, frame: bytes) -> None:
         await asyncio.sleep(self.delay_s)
+        if current_process().kernel.rng.random() < self.reset_share:
+            raise ConnectionResetError("the link has failed")
         await self._writer.drain()
         self._writer.write(len(frame).to_bytes(4) + frame)
 
@@ -106,8 +108,10 @@ async def _fetch(
         raise SiteError(f"the other site does not answer: {error}") from None
 
 
-def set_delay(kernel: Kernel, delay_s: float) -> None:
+def set_link(kernel: Kernel, delay_s: float = 0.0, reset_share: float = 0.0) -> None:
+    """Delay each frame, and break the connection at a share of them."""
     kernel.patch(_Frames, "delay_s", delay_s)
+    kernel.patch(_Frames, "reset_share", reset_share)
 
 
 def install(kernel: Kernel) -> None:

@@ -40,8 +40,8 @@ _RECOVERY_S = 180.0
 _LEASES_END_S = 10.0
 _MEASURED_WITHIN_S = 10.0
 """The status may show a lag as it was measured up to this long ago."""
-_LINK_DELAYS_S = (0.0, 0.025, 0.4)
-"""A slow link stretches a first copy or a round of the small disk, so that faults fall into it."""
+_LINKS = ((0.0, 0.0), (0.025, 0.05), (0.2, 0.02))
+"""On a slow or unreliable link, faults fall into the first copy and the rounds of even a small disk."""
 _ROUNDING_S = 0.05
 _LOCAL_STEPS = (
     *("burst", "power-cut", "power-cut-all", "kill-server", "stop-server", "partition", "slow-drive", "hang-drive"),
@@ -132,9 +132,8 @@ class SiteCloud(Cloud):
         self.in_background(self._supervise())
         await first.launch(_VM)
         await self._pair(first, second)
-        site_api.set_delay(kernel, delay_s := kernel.rng.choice(_LINK_DELAYS_S))
         await operations.add(first.client, _SELECTION)
-        await asyncio.sleep(0 if delay_s > 0.1 else kernel.rng.choice((0, 5, 5)))
+        await asyncio.sleep(kernel.rng.choice((0, 5, 5)))
 
     def _add_site(self) -> _Site:
         site = _Site(self.kernel, f"{chr(ord('a') + len(self._hosts) // 2)}-", self._qemus)
@@ -153,9 +152,11 @@ class SiteCloud(Cloud):
         )
         for site in (first, second):
             site.begin_backups()
+        site_api.set_link(self.kernel, *self.kernel.rng.choice(_LINKS))
 
     def _end_faults(self) -> None:
         self.kernel.network.heal_all()
+        site_api.set_link(self.kernel)
         for site in self._sites:
             site.repair()
 
@@ -204,7 +205,7 @@ class SiteCloud(Cloud):
         if not await (site := self.by_role()[0]).request(operations.switch_over, dry_run=False):
             return "refused"
         self.note("switchover")
-        kind = rng.choice(("burst", "burst", "slow-drive", "slow-store", "lose-store-packets", "partition"))
+        kind = rng.choice(("burst", "slow-drive", "lose-store-packets", "lose-store-packets", "partition"))
         return f"accepted; {kind} {await site.steps[kind][1](site, rng)}"
 
     async def _compare(self, rng: random.Random) -> None:
@@ -362,7 +363,6 @@ class SiteCloud(Cloud):
 
     async def finish(self) -> None:
         self._end_faults()
-        site_api.set_delay(self.kernel, 0.0)
         self.in_background(self._resume_without_standby())
         await self.eventually("standby-returns", self._unsettled, _RECOVERY_S)
         for site in self.by_role():
