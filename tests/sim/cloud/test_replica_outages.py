@@ -1,6 +1,7 @@
 """Real storage servers on simulated machines: the guest keeps writing when one replica dies, hangs or is full."""
 
 import asyncio
+import errno
 import random
 
 import pytest
@@ -9,6 +10,7 @@ from plasmacloud.sim.cloud.disks import DiskCloud
 from plasmacloud.sim.cloud.scripted_vm import ScriptedVm
 from plasmacloud.sim.cloud.storage_steps import replicas, stall
 from plasmacloud.sim.kernel import Kernel
+from plasmacloud.vmc.storage.builtin.disk.replica import Replica
 
 PRIMARY, SECONDARY = 0, 1
 
@@ -65,3 +67,20 @@ def test_no_replica_is_dropped_while_all_drives_are_slow():
 def test_an_outdated_replica_holds_a_moment_of_the_past_when_its_primary_is_lost(seed):
     states, _ = run(lambda cloud, _: cloud._promote_outdated(random.Random(seed)))
     assert "outdated-replica-promoted" in states
+
+
+def test_a_replica_returns_although_a_sync_fails_while_it_prepares_for_its_resync():
+    forget_faults, failed = Replica.forget_faults, []
+
+    def fail_first(replica):
+        if not failed:
+            failed.append(volume := replica.files.group.volumes[""])
+            volume._fail_sync(OSError(errno.EIO, "Input/output error"))
+        forget_faults(replica)
+
+    async def scenario(cloud, _servers):
+        cloud.kernel.patch(Replica, "forget_faults", fail_first)
+        await cloud.outlast_fault(random.Random(1), "killed", SECONDARY)
+
+    run(scenario)
+    assert failed

@@ -457,7 +457,8 @@ class Replica:
         if files.linked and not step.in_sync:
             await in_thread(files.prepare_rebuild)
         await in_thread(self._check, keeps_stages=True)
-        is_faulty = self._failed or files.metadata.crcs == "lost"
+        is_stuck = any(it.needs_reset for it in files.group.volumes.values())  # An earlier attempt forgot its fault.
+        is_faulty = self._failed or is_stuck or files.metadata.crcs == "lost"
         if step.in_sync and (is_faulty or ROOT not in files.sizes or files.unavailable - unavailable):
             return  # It now leaves the in-sync set.
         metadata, exists = files.metadata, ROOT in files.sizes and not files.unavailable
