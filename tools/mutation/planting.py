@@ -58,6 +58,8 @@ def planted_tree(source: str, bugs: Mapping[str, Bug]) -> ast.Module:
         is_unique = source.count(bug.correct) == 1
         if not (is_unique and (place := _difference(tree, ast.parse(source.replace(bug.correct, bug.wrong))))):
             raise SystemExit(f"{name}: {bug.file} must contain {bug.correct!r} once, within one statement; reword it")
+        if isinstance(place[1], ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef) or len(place[0]) < 2:
+            raise SystemExit(f"{name} must replace one statement or expression in a function; `pass` removes one")
         places.append((*place, ast.parse(f"({bug.when}) and {_SWITCH}({name!r})", mode="eval").body))
     for (*path, (field, at)), wrong, test in sorted(places, key=lambda place: -len(place[0])):
         parent: Any = tree
