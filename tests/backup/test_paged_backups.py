@@ -68,6 +68,9 @@ class Tracked(Disk):
             self.data[block * BLOCK : (block + 1) * BLOCK] = bytes(BLOCK) if zeros else self.random.randbytes(BLOCK)
             self.log.append(block)
 
+    def resize(self, size_bytes):
+        self.data, self.sizes = self.data[:size_bytes].ljust(size_bytes, b"\0"), {"": size_bytes}
+
     async def extents(self, volume, *, changed):
         return (
             [(block * BLOCK, BLOCK) for block in sorted({*self.log[self.since :]})]
@@ -78,7 +81,7 @@ class Tracked(Disk):
     async def save_chunks(self, client, writer):
         head = Manifest(source=self.below, checkpoint=str(len(self.log)))
         if self.format == "0.5.0":  # Its chunks hold blocks of several regions.
-            offsets = self.random.sample(range(0, len(self.data), BLOCK), len(self.data) // BLOCK)
+            offsets = self.random.sample(range(0, len(self.data), BLOCK), -(-len(self.data) // BLOCK))
             extents = [it for at in offsets for it in await writer.add(at, bytes(self.data[at : at + BLOCK]))]
             return await writer.finish(head, {"": StoredFile(len(self.data), sorted(extents))})
         self.since = int(writer.previous.checkpoint or 0)
@@ -159,7 +162,7 @@ def test_a_backup_that_must_read_everything_says_why_resumes_and_stores_only_the
     disk.log += range(12 * REGION // BLOCK) if cause == "crash" else ()
     disk.incremental -= {""} if cause == "lost log" else set()
     monkeypatch.setattr(volume_writer, "REGION_BYTES", REGION)
-    monkeypatch.setattr(time, "time_ns", lambda now=time.time_ns: now() + 7 * DAY_NS * (cause == "week"))
+    monkeypatch.setattr(time, "time_ns", lambda now=time.time_ns: now() + (7 * DAY_NS - 60 * 10**9) * (cause == "week"))
     disk.interrupt(8 * REGION, full=cause == "flag", notice=notices.append)
     disk.incremental.add("")
     backup = disk.back_up(full=cause == "flag", keep=1)
@@ -194,6 +197,19 @@ def test_writes_that_the_pool_has_not_listed_are_stored_and_reported_within_a_we
     assert sum(it.read_bytes + it.compared_bytes for it in week) == len(disk.data)
     assert max(it.compared_bytes for it in week) <= 3 * REGION
     assert sum(int(it.warning.split()[0]) for it in week if it.warning) == 3 * BLOCK
+
+
+@pytest.mark.parametrize("format", ["paged", "0.5.0"])
+def test_growth_from_an_unaligned_size_is_not_reported_as_a_missed_write(scaled, tmp_path, format):
+    disk = Tracked(tmp_path, 2)
+    disk.resize(REGION + BLOCK + 5)
+    disk.format = format
+    disk.back_up()
+    disk.format = "paged"
+    for size_bytes in (REGION + BLOCK + 9, 3 * REGION + 1):
+        disk.resize(size_bytes)
+        backup = disk.back_up(full=True)
+        assert (backup.proven, backup.warning, disk.restored(backup)) == (True, "", disk.data)
 
 
 def test_the_chunks_of_an_interrupted_attempt_are_verified_with_the_backup(scaled, tmp_path):

@@ -100,4 +100,9 @@ async def complete_digests(reader: ChunkReader, page: Page, size_bytes: int) -> 
 
 
 def _digests(data: bytes, parts: Mapping[int, Range]) -> dict[int, bytes]:
-    return {offset: digest(memoryview(data)[at : at + size])[:_DIGEST_BYTES] for offset, (at, size) in parts.items()}
+    """Return the digests of blocks. A short last block is padded with zeros, so that growth does not change it."""
+    blocks = {offset: memoryview(data)[at : at + size] for offset, (at, size) in parts.items()}
+    return {
+        offset: digest(block if len(block) == BLOCK_BYTES else bytes(block).ljust(BLOCK_BYTES, b"\0"))[:_DIGEST_BYTES]
+        for offset, block in blocks.items()
+    }
