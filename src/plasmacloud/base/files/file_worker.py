@@ -16,6 +16,12 @@ class FileWorker:
         self._queue: queue.SimpleQueue[tuple[Callable[[], object], Future[None]]] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="files", daemon=True)
         self._overdue: Future[None] | None = None
+        self._last: Future[None] | None = None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether every operation has finished. Until then, a stalled disk could block ``exec``."""
+        return self._last is None or self._last.done()
 
     def submit(self, operation: Callable[[], object]) -> Future[None]:
         """Queue an operation without waiting for it."""
@@ -23,6 +29,7 @@ class FileWorker:
             self._thread.start()
         future: Future[None] = Future()
         self._queue.put((operation, future))
+        self._last = future
         return future
 
     def call(self, operation: Callable[[], object]) -> None:

@@ -1,16 +1,22 @@
 """A new keeper version takes over the process while a guest runs, with a failure at each step."""
 
+import math
 import os
 import signal
+import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from host_rig import MEDIUM_LEASE, World, children
 
 from plasmacloud.base.hang_clock import is_stopped
 from plasmacloud.guests.ticker import find_flaws, read_disk
-from plasmacloud.vmc.host.keeper.handover import REPLACES
+from plasmacloud.vmc.host.data_dir import DataDir
+from plasmacloud.vmc.host.keeper.handover import REPLACES, Handover, HandoverState
 from plasmacloud.vmc.host.keeper.handover_guard import has_stopped
+from plasmacloud.vmc.host.keeper.last_run import LastRun
+from plasmacloud.vmc.host.keeper.lease_guard import HeldLease
 from plasmacloud.vmc.model.records import Phase, RunState
 from support.wait import DEADLINE_S, wait_until
 
@@ -134,3 +140,17 @@ def test_a_guest_counts_as_paused_if_its_last_event_is_stop() -> None:
     assert has_stopped(resume + stop)
     assert not has_stopped(b"")
     assert not has_stopped(stop + resume)
+
+
+def test_the_handover_waits_for_a_stalled_sync_because_that_would_block_exec(tmp_path, monkeypatch) -> None:
+    data_dir, drive_answers, lease = DataDir(tmp_path), threading.Event(), HeldLease(1, math.inf, 0, 3)
+    state = HandoverState(config=Mock(), incarnation="1", accelerator="tcg", lock=-1, consoles=-1, lease=lease)
+    monkeypatch.setattr(os, "fdatasync", lambda _: drive_answers.wait(DEADLINE_S))
+    monkeypatch.setattr(Handover, "_hand_over", hand_over := Mock())
+    handover = Handover(data_dir, lambda: state, Mock(), Mock())
+    handover._trial = Mock(returncode=0)
+    LastRun(data_dir).tick(0.0)
+    handover.tick(0.0)
+    assert not hand_over.called
+    drive_answers.set()
+    wait_until(lambda: handover.tick(0.0) or hand_over.called, "the handover begins")

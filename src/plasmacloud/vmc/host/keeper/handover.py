@@ -115,7 +115,7 @@ class Handover:
             self._stay(f"the handover did not start within {_PREPARED_WITHIN_S:g} s")
         elif self._trial is not None and self._trial.returncode:
             self._stay(f"the new version cannot take over: {self._last_log_line()}")
-        elif self._trial is not None and self._trial.returncode == 0:
+        elif self._trial is not None and self._trial.returncode == 0 and self._data_dir.worker.is_idle:
             inheritance = self._look()
             lease = inheritance.lease if inheritance is not None else None
             is_fresh = lease is not None and lease.valid_until_s - boottime_s() > lease.ttl_s * _FRESH

@@ -4,7 +4,6 @@ import contextlib
 import os
 import struct
 import time
-from concurrent.futures import Future
 from typing import Final
 
 from plasmacloud.vmc.host.data_dir import DataDir
@@ -20,7 +19,6 @@ class LastRun:
     def __init__(self, data_dir: DataDir) -> None:
         self._path, self._worker = data_dir.path / "last-run", data_dir.worker
         self._due_s = 0.0
-        self._writing: Future[None] | None = None
 
     def read(self) -> tuple[GapKind, int] | None:
         """Return how the previous keeper ended, and the wall-clock time of that."""
@@ -31,8 +29,9 @@ class LastRun:
 
     def tick(self, now_s: float, *, has_stopped: bool = False) -> None:
         """Write the file in the background if that is due."""
-        if has_stopped or (now_s >= self._due_s and (self._writing is None or self._writing.done())):
-            self._due_s, self._writing = now_s + _EVERY_S, self._worker.submit(lambda: self._write(has_stopped))
+        if has_stopped or (now_s >= self._due_s and self._worker.is_idle):
+            self._due_s = now_s + _EVERY_S
+            self._worker.submit(lambda: self._write(has_stopped))
 
     def _write(self, has_stopped: bool) -> None:
         with open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600), "wb", buffering=0) as file:
