@@ -21,6 +21,8 @@ def test_a_guest_that_keeps_crashing_holds_up_no_machine() -> None:
     story = calm()
     for _ in range(6):
         story.cluster.guest_ends("web", "status 1")
+        story.cluster.decide()
+        assert refusals(story) == []
         story.cluster.settle()
         story.cluster.settle(11)
     assert story.cluster.state("web") == "failed"

@@ -17,6 +17,7 @@ from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.lifecycle import Cause
 from plasmacloud.vmc.model.records import Phase, VmSpec
 
+_WITHOUT_GUEST: Final = (Phase.WAITING, Phase.FENCING, Phase.STARTING, Phase.FAILED)
 _OWN_CAUSES: Final = {
     each.value for each in (Cause.LAUNCHED, Cause.STARTED, Cause.RESTARTED, Cause.ENDED, Cause.NOT_STARTED)
 }
@@ -46,7 +47,7 @@ def _accepts(spec: VmSpec, kind: Kind) -> bool:
 
 def _is_down_by_itself(vm: Vm) -> bool:
     """Return whether a VM crashes or cannot start, without the failure or maintenance of a host having stopped it."""
-    return vm.owner is not None and vm.owner.phase in (Phase.WAITING, Phase.FAILED) and vm.owner.cause in _OWN_CAUSES
+    return vm.owner is not None and vm.owner.phase in _WITHOUT_GUEST and vm.owner.cause in _OWN_CAUSES
 
 
 def _is_about_a_machine(condition: Condition) -> bool:
