@@ -20,6 +20,7 @@ from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.pages import draw
 from plasmacloud.console.web.visible_context import visible_context
 from plasmacloud.operations.health.advice import Advice
+from plasmacloud.vmc.model.records import COPIES
 from support.permissions import denied
 
 STORY = two_projects()
@@ -142,3 +143,13 @@ def test_two_thousand_vms_are_searched_and_paged() -> None:
     assert listed("q=VM199+even")[0] == ["vm1990", "vm1992", "vm1994", "vm1996", "vm1998"]
     assert 'href="?q=even&amp;page=3"' in listed("q=even&page=2")[1]
     assert "Nothing matches “&lt;b&gt;”." in listed("q=<b>")[1]
+
+
+def test_a_vm_that_is_named_like_a_faulty_machine_does_not_show_its_owner_the_fault() -> None:
+    story = Story()
+    story.run(**{"gone": 1, "vault@rival": 1})
+    story.serve_disks("s1", "s2")
+    for copies in story.snapshot().disks.copies.values():
+        story.cluster.put(COPIES + copies.disk, msgspec.structs.replace(copies, awaited=("gone",)))
+    assert "vault@rival" in crawl(seen_by(story, "root"))["/"]
+    assert [path for path, text in crawl(seen_by(story, "wall")).items() if "vault" in text] == []

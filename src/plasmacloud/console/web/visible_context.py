@@ -1,7 +1,6 @@
 """Reduces the state behind the pages to what one user may see, before any page is rendered from it."""
 
 import functools
-from collections.abc import Iterable
 
 from msgspec.structs import replace
 
@@ -11,7 +10,6 @@ from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.common.authorization.directory import Directory
 from plasmacloud.common.authorization.project_limits import keys_of
 from plasmacloud.console.web.page_context import PageContext
-from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.hidden_vms import HiddenVms
 from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.snapshot import Snapshot, SnapshotReader
@@ -115,6 +113,7 @@ def _without_vms(overview: Overview, hidden: set[str]) -> Overview:
 
 def _of_vms(overview: Overview, snapshot: Snapshot) -> Overview:
     """Keep only the findings about the user's own VMs. Those about hosts and the cluster can name any VM."""
-    advice: Iterable[Advice] = (each for each in overview.advice if each.subject in snapshot.inventory.vms)
+    own = snapshot.inventory.vms.keys() - {it.machine for it in overview.causes}  # A VM can be named like a machine.
+    advice = (each for each in overview.advice if each.subject in own)
     verdict = judge_vms(snapshot, snapshot.inventory.vms.values(), overview.protections)
     return Overview(verdict=verdict, advice=tuple(advice), protections=overview.protections, now_ns=overview.now_ns)
