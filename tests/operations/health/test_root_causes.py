@@ -3,10 +3,12 @@
 import re
 
 import click
+import msgspec
 import pytest
 from msgspec.structs import replace
 from stories import Story, store
 
+from plasmacloud.base.files.free_space import Fullness
 from plasmacloud.cli.status.screen import screen
 from plasmacloud.cluster.checks.self_report import NOT_RUNNING, SelfReport
 from plasmacloud.cluster.checks.survey import Contact, Survey, SurveyedMachine
@@ -15,9 +17,11 @@ from plasmacloud.cluster.records import ALIVE, MachineStatus
 from plasmacloud.console.web.layout import document
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.pages import draw
-from plasmacloud.control.conditions import Condition
-from plasmacloud.operations.api.status import cluster_report
+from plasmacloud.control.conditions import Condition, Effect, encode_report, report_key
+from plasmacloud.operations.api.status import cluster_report, project_report
 from plasmacloud.operations.health.diagnosis import diagnose, needs_survey, without_store
+from plasmacloud.operations.health.verdict import Level, judge_vms
+from plasmacloud.vmc.model.drives import FileSystemUsage
 from plasmacloud.vmc.model.records import COPIES, SERVERS, DiskServer
 from plasmacloud.vmc.model.storage_records import ResyncProgress
 
@@ -134,6 +138,27 @@ def test_outdated_records_claim_nothing_and_a_healthy_cluster_is_not_surveyed():
     story.health = store(1)
     now = story.look()
     assert (now.verdict.count, now.verdict.figures, now.causes, needs_survey(now)) == ("unknown", (), (), True)
+
+
+def test_the_members_of_a_project_are_not_told_that_their_vms_run_before_they_have_restarted():
+    story = running()
+    for host in ("h1", "h2", "h3"):
+        story.cluster.boot(host, memory_mib=30 << 10)
+    now, protections = story.snapshot(), story.look().protections
+    report = project_report(now.inventory, protections, 0)
+    assert (report.level, report.may_die, report.vms_up) == (Level.FAIL, False, 0)
+    assert judge_vms(now, now.inventory.vms.values(), protections).headline == "a, b and c are down"
+
+
+def test_a_drive_that_refuses_writes_is_a_cause_although_its_machine_calls_it_only_nearly_full():
+    story, note = running(), replace(FULL, message="has a nearly full drive", effect=Effect.NOTE)
+    story.cluster.put(report_key("h1", "machine"), msgspec.Raw(encode_report([note])))
+    usage = FileSystemUsage(
+        mount="/", level=Fullness.FULL, free_bytes=1, total_bytes=9, margins=dict.fromkeys(Fullness, 0)
+    )
+    server = DiskServer(name="s1", pool="default", address="", host="h1", file_systems=(usage,))
+    story.cluster.put(f"{SERVERS}default/s1", server)
+    assert [(it.machine, it.kind) for it in story.look().causes] == [("h1", "space")]
 
 
 def change_disks(story, **changes):

@@ -199,6 +199,18 @@ def test_a_member_gets_the_status_of_their_projects_even_if_no_vm_is_hidden(monk
     ]
 
 
+def test_a_member_is_told_that_the_state_of_their_vms_is_unknown_without_a_quorum(monkeypatch):
+    cluster, health = Cluster(1), StoreHealth(members=(Member("h1", False),), leader="")
+    cluster.launch("web@shop")
+    cluster.settle()
+    client = VirtualClient({key: kv.value for key, kv in cluster.store.view.items()})
+    monkeypatch.setattr(status_routes, "read_store_health", AsyncMock(return_value=health))
+    monkeypatch.setattr(status_routes, "actor_of", lambda actor: actor)
+    report = asyncio.run(status_routes.get_status.fn(client, mock.Mock(), MEMBER))
+    assert (report.vms_up, report.vms_unknown, report.may_die) == (0, 1, False)
+    assert "h1" not in repr(report)
+
+
 def test_the_doctor_reports_the_problem_of_a_hidden_vm_without_its_name(monkeypatch):
     cluster = Cluster(1)
     cluster.launch("web@rival")

@@ -11,7 +11,7 @@ from plasmacloud.operations.health.causes import RootCause
 from plasmacloud.operations.health.outages import Outage
 from plasmacloud.operations.health.overview import MachineLine, Overview
 from plasmacloud.operations.health.risks import Risk
-from plasmacloud.operations.health.verdict import Figure, Level, is_down
+from plasmacloud.operations.health.verdict import VMS_UNKNOWN, Figure, Level, is_down_or_restarting
 from plasmacloud.operations.health.zones import ZoneOutlook
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.service.protection import Protection
@@ -93,10 +93,23 @@ def cluster_report(now: Overview) -> StatusReport:
     )
 
 
-def project_report(inventory: Inventory, protections: Mapping[str, Protection], now_ns: int) -> StatusReport:
+def project_report(
+    inventory: Inventory, protections: Mapping[str, Protection], now_ns: int, has_quorum: bool = True
+) -> StatusReport:
     """Return the report on the VMs in ``inventory``. ``protections`` must have been computed from all VMs."""
     wanted = {name: vm for name, vm in inventory.vms.items() if name in protections}
-    down = [name for name, vm in wanted.items() if is_down(vm, inventory)]
+    if not has_quorum:
+        return StatusReport(
+            time=_moment(now_ns),
+            may_die=False,
+            sentence=f"{VMS_UNKNOWN}: the store has no quorum",
+            level=Level.FAIL,
+            vms_up=0,
+            vms_wanted=len(wanted),
+            vms_unknown=len(wanted),
+            advice=(),
+        )
+    down = [name for name, vm in wanted.items() if is_down_or_restarting(vm, inventory)]
     exposed = [name for name in wanted if name not in down and not protections[name].protected]
 
     def advice(name: str) -> Advice:

@@ -40,7 +40,8 @@ async def get_status(client: Client, pools: PoolAccess, scope: Scope) -> StatusR
     overview = await assess(snapshot)
     if sees_cluster(actor) and all(sees_vm(actor, name) for name in snapshot.inventory.vms):  # Any text may name a VM.
         return cluster_report(await ask_machines(client, pools.tls, overview))
-    return project_report(visible_inventory(snapshot.inventory, actor), overview.protections, snapshot.now_ns)
+    own = visible_inventory(snapshot.inventory, actor)
+    return project_report(own, overview.protections, snapshot.now_ns, snapshot.has_quorum)
 
 
 @get("/v1/status/survey", summary="Ask the machines directly", opt=needs("cluster.read"), tags=["status"])

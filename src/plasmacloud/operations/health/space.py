@@ -23,13 +23,10 @@ def space_conditions(snapshot: Snapshot) -> list[Condition]:
     for server in snapshot.disks.servers.values():
         for usage in (each for each in server.file_systems if each.level):
             machine, effect = server.host or server.name, Effect.WARN if usage.level is Fullness.FULL else Effect.NOTE
-            condition = conditions.get((machine, usage.mount)) or Condition(
-                machine=machine,
-                kind=SPACE,
-                subject=usage.mount,
-                message=usage.level.describe(usage.mount),
-                effect=effect,
-            )
+            condition = conditions.get((machine, usage.mount))
+            if condition is None or not condition.effect.includes(effect):  # Only the server notices refused writes.
+                message = usage.level.describe(usage.mount)
+                condition = Condition(machine=machine, kind=SPACE, subject=usage.mount, message=message, effect=effect)
             conditions[machine, usage.mount] = replace(condition, message=condition.message + _details(snapshot, usage))
     listed = (replace(each, command="plasma pool drive list") for each in conditions.values())
     return sorted(listed, key=lambda each: (each.effect is Effect.NOTE, each.machine, each.subject))

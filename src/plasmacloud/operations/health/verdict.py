@@ -21,6 +21,7 @@ from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.service.protection import Protection, join_names
 from plasmacloud.vmc.service.vm_state import is_too_large, reason_of, state_of
 
+VMS_UNKNOWN: Final = "The state of your VMs is unknown"
 _RECENT: Final = 3
 
 
@@ -120,13 +121,11 @@ def judge_vms(snapshot: Snapshot, vms: Iterable[Vm], protections: Mapping[str, P
     known = {vm.name: protections[vm.name] for vm in wanted if vm.name in protections}
     safe = sum(each.protected for each in known.values())
     level, headline = Level.PASS if safe == len(known) else Level.WARN, f"{safe} of {len(known)} VMs are protected"
-    if down := [vm.name for vm in wanted if is_down(vm, snapshot.inventory)]:
+    if down := [vm.name for vm in wanted if is_down_or_restarting(vm, snapshot.inventory)]:
         level, headline = Level.FAIL, f"{join_names(down)} {'is' if len(down) == 1 else 'are'} down"
     if not snapshot.has_quorum:
-        headline = "The state of your VMs is unknown"
-        return Verdict(
-            level=Level.FAIL, headline=headline, up=0, wanted=len(wanted), is_current=False, unknown=len(wanted)
-        )
+        count = len(wanted)
+        return Verdict(level=Level.FAIL, headline=VMS_UNKNOWN, up=0, wanted=count, is_current=False, unknown=count)
     up = sum(_is_up(vm, snapshot) for vm in wanted)
     return Verdict(level=level, headline=headline if wanted else "No VMs are running", up=up, wanted=len(wanted))
 
@@ -276,6 +275,10 @@ def _is_up(vm: Vm, snapshot: Snapshot) -> bool:
 def is_down(vm: Vm, inventory: Inventory) -> bool:
     """Return whether a VM should be running, is not, and is not about to start by itself."""
     return _is_wanted(vm) and state_of(vm, inventory) in ("failed", "waiting", "io-error", "unresponsive", "unreadable")
+
+
+def is_down_or_restarting(vm: Vm, inventory: Inventory) -> bool:
+    return is_down(vm, inventory) or awaits_restart(vm, inventory)
 
 
 def _why_down(snapshot: Snapshot, down: list[Vm]) -> str:
