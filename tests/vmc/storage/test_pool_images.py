@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.guests import linux, ticker
 from plasmacloud.vmc.model.records import PoolRecord
 from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
@@ -209,14 +209,13 @@ def test_a_metadata_write_to_a_full_drive_leaves_no_file(files, monkeypatch):
     monkeypatch.setattr("os.fsync", full)
     with pytest.raises(OSError, match="No space left"):
         files.write_metadata("vm-1", DiskMetadata(vm="vm", uuid="1", generation=1))
-    assert files.read_metadata() == {}
+    assert (files.read_metadata(), files.unreadable) == ({}, set())
     assert list(files.path("vm-1").parent.iterdir()) == []
 
 
-def test_corrupt_disk_metadata_raises_a_storage_error(files):
+def test_corrupt_disk_metadata_is_listed_as_unreadable(files):
     files.path("vm-1").with_suffix(".json").write_text("?")
-    with pytest.raises(StorageError, match=r"vm-1\.json"):
-        files.read_metadata()
+    assert (files.read_metadata(), files.unreadable) == ({}, {"vm-1"})
 
 
 def test_a_second_server_cannot_use_the_same_directory(files, monkeypatch):

@@ -34,7 +34,7 @@ from typing import Literal, TypeVar
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory, write_durably
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.disk_history import History
@@ -42,6 +42,7 @@ from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import Condition
 from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet
 from plasmacloud.vmc.storage.builtin.files.links import data_path
+from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared.images.volume_io import write_draft
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}")
@@ -50,7 +51,6 @@ _DISK = re.compile(r".+-[0-9a-f]{8}")
 _FILE = re.compile(
     r"(.+?)\.(?:raw|new|log|changes|crc|sums|staged?|stage-[-a-z]+|(?:json|history|vm)(?:\.new)?|aside-\d+)"
 )
-_UNTRUSTED = "cannot read the metadata of a replica, so it is not trusted"
 _METADATA_BYTES = 512
 _ENDING_S = 3.0
 """How long to wait for the lock. The child processes of a killed server exit within this time."""
@@ -126,8 +126,8 @@ class PoolDirectory:
         self.directory = directory.absolute()
         self.images = self.directory / "images"
         self._disks = self.directory / "disks"
-        self.unreadable: dict[str, str] = {}
-        """The reason why `read_metadata` could not read each disk's metadata, until that is replaced."""
+        self.unreadable: set[str] = set()
+        """The disks whose metadata could not be read, until that is replaced."""
         self.drives = DriveSet(self.directory)
         self.linked: dict[str, dict[str, Path]] = {}
         """The volume files that `volumes` last found on further drives, indexed by disk and volume name."""
@@ -229,38 +229,23 @@ class PoolDirectory:
         has_disk = any(os.path.lexists(self._disks / f"{disk}{suffix}") for suffix in (".json", ".raw"))
         return (stem, "") if _DISK.fullmatch(volume) and not has_disk else (disk, volume)
 
-    def exists(self, disk: str) -> bool:
-        return self.path(disk).exists()
-
-    def read_metadata(self, *, skip_unreadable: bool = False) -> dict[str, DiskMetadata]:
-        """Return the metadata of all disks by name.
-
-        Raises `StorageError` if a file is unreadable. With ``skip_unreadable``, it is listed in `unreadable` instead.
-        """
-        found = {}
+    def read_metadata(self) -> dict[str, DiskMetadata]:
+        """Return the metadata of all disks. An unreadable file is replaced from the replica's history, or omitted."""
+        metadata = {}
         for path in self._disks.glob("*.json"):
             try:
-                found[path.stem] = msgspec.json.decode(path.read_bytes(), type=DiskMetadata)
+                metadata[path.stem] = msgspec.json.decode(path.read_bytes(), type=DiskMetadata)
             except (OSError, ValueError, msgspec.MsgspecError) as error:
-                if skip_unreadable:
-                    self.unreadable[path.stem] = str(error)
-                    continue
-                raise StorageError(
-                    f"cannot read {path}: {error}",
-                    hint="it records which generation may write; delete it only if the VM is not running on any host",
-                ) from error
-        return found
-
-    def usable_metadata(self) -> dict[str, DiskMetadata]:
-        """Like `read_metadata`, but replace unreadable metadata from the replica's history, or omit its disk."""
-        metadata = self.read_metadata(skip_unreadable=True)
-        for disk, problem in self.unreadable.items():
-            log.error(_UNTRUSTED, disk=disk, error=problem)
-            if _NAME.fullmatch(disk) and (record := self.read_beside(disk, ".history", Copies)):
-                metadata[disk] = DiskMetadata.replacement(
-                    record.original_name or record.vm, record.uuid, record.history
-                )
+                if record := self._note_unreadable(path.stem, error):
+                    vm = record.original_name or record.vm
+                    metadata[path.stem] = DiskMetadata.replacement(vm, record.uuid, record.history)
         return metadata
+
+    def _note_unreadable(self, disk: str, error: Exception) -> Copies | None:
+        """List a disk in `unreadable`, and return the record that its replica has saved, if any."""
+        log.error("cannot read the metadata of a replica, so it is not trusted", disk=disk, error=str(error))
+        self.unreadable.add(disk)
+        return self.read_beside(disk, ".history", Copies) if _NAME.fullmatch(disk) else None
 
     def recover_disk(self, disk: str, vm: str, uuid: str) -> tuple[DiskMetadata, dict[str, int]]:
         """Delete one disk's unfinished files, and return its metadata and its volumes' sizes. Raises ``OSError``."""
@@ -272,8 +257,7 @@ class PoolDirectory:
         except FileNotFoundError:
             metadata = DiskMetadata(vm=vm, uuid=uuid)
         except (OSError, ValueError, msgspec.MsgspecError) as error:
-            log.error(_UNTRUSTED, disk=disk, error=str(error))
-            self.unreadable[disk], record = str(error), self.read_beside(disk, ".history", Copies)
+            record = self._note_unreadable(disk, error)
             metadata = DiskMetadata.replacement(vm, uuid, record.history if record else ())
         return metadata, self.volumes(disk).get(disk, {})
 
@@ -292,14 +276,11 @@ class PoolDirectory:
         path = self.path(disk).with_suffix(".json")
         if disk in self.unreadable or not path.exists():
             self.write_beside(disk, ".json", data)
-            self.unreadable.pop(disk, None)
+            self.unreadable.discard(disk)
             return
-        file = os.open(path, os.O_WRONLY)
-        try:
-            os.pwrite(file, data, 0)
-            os.fdatasync(file)
-        finally:
-            os.close(file)
+        file = SharedFile(path, mode=os.O_WRONLY)
+        file.write(0, len(data), data)
+        os.fdatasync(file.fileno())
 
     def read_beside(self, disk: str, suffix: str, kind: type[T]) -> T | None:
         """Return the content of a JSON file beside a disk, or None if it is missing or unreadable."""

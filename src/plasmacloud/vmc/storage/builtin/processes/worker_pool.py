@@ -47,7 +47,7 @@ class WorkerPool:
     def add(self, name: str, metadata: DiskMetadata, _sizes: Mapping[str, int]) -> None:
         """Give a disk to the least loaded worker, which reads its files itself. Raises `ConfigError`."""
         self._files.path(name)  # This validates the name.
-        self._files.unreadable.pop(name, None)
+        self._files.unreadable.discard(name)
         self.share_view()
         self.disks[name] = RemoteDisk(name, metadata.vm, metadata.uuid)
         self._by_disk[name] = min(

@@ -10,7 +10,6 @@ older revision of it shows that the store has gone back in time while the server
 
 import asyncio
 import contextlib
-import os
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -28,6 +27,7 @@ from plasmacloud.vmc.model.store_identity import (
 )
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
+from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
 SERIALS: Final = "/plasmacloud/vmc/serials/v1/"
@@ -151,11 +151,8 @@ class Serials:
 
 def _overwrite(path: Path, content: bytes) -> None:
     """Replace a receipt within one sector, so that a power cut leaves the old or the new one."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
-    try:
-        os.pwrite(descriptor, content.ljust(_RECEIPT_BYTES), 0)
-    finally:
-        os.close(descriptor)
+    data = content.ljust(_RECEIPT_BYTES)
+    SharedFile(path, create=True).write(0, len(data), data)
 
 
 async def _stamp(disk: Disk, serial: int, stamped_ns: int) -> int:

@@ -185,7 +185,7 @@ class PoolServer:
         await self._drives.check()
         volumes = files.volumes()
         # Primaries cost more than secondaries, so each worker should get its share of both.
-        for name, metadata in sorted(files.usable_metadata().items(), key=lambda item: item[1].copied):
+        for name, metadata in sorted(files.read_metadata().items(), key=lambda item: item[1].copied):
             self._disk_set.add(name, metadata, volumes.pop(name, {}))
         self._unclaimed = volumes
         try:
