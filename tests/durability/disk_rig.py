@@ -16,6 +16,7 @@ from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.disks import steps
 from support.wait import DEADLINE_S, wait_until_async
@@ -43,7 +44,11 @@ class DiskServer:
         self.name, self.address = directory.name, Address("127.0.0.1", free_ports(1)[0])
         self._listener = NbdListener(self.address)
         self.pool = Pool(
-            files=PoolDirectory(directory), qemu=None, changed=lambda _: None, exports=self._listener.exports
+            files=PoolDirectory(directory),
+            stored=StoredFiles(directory),
+            qemu=None,
+            changed=lambda _: None,
+            exports=self._listener.exports,
         )
         self.pool.files.shared = shared
         self.disk = Disk(self.pool, *self.pool.files.recover_disk(DISK, METADATA.vm, METADATA.uuid))

@@ -198,8 +198,11 @@ class RestoreInPlace(FirstBackup):
             self.trial.acknowledge()
         snapshot_id, checkpoint = self._patch
         for name, volume in self.group.volumes.items():
-            mask = rollback.read_mask(volume, snapshots.path(snapshot_id, MASK_PREFIX + name), checkpoint, None)
-            rollback.restore_volume(self.group, site_rig.OPEN, volume, snapshots.path(snapshot_id, name), mask, int)
+            stored = StoredFiles(snapshots.directory.parent)
+            mask = rollback.read_mask(volume, snapshots.path(snapshot_id, MASK_PREFIX + name), checkpoint, stored, "")
+            rollback.restore_volume(
+                self.group, site_rig.OPEN, volume, snapshots.path(snapshot_id, name), mask, int, stored
+            )
 
     async def _upload(self, snapshots):
         async def serve(request, session):

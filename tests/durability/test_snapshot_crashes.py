@@ -144,7 +144,9 @@ def test_an_upload_becomes_a_volume_without_a_copy(crashes, source, has_drives):
     snapshots.publish(SNAPSHOT)
     with crashes.recording():
         asyncio.run(
-            Pool(files=files.directory, qemu=None, changed=str).make_volume(files, "", f"snapshot:{SNAPSHOT}", 0, str)
+            Pool(
+                files=files.directory, stored=StoredFiles(files.directory.directory), qemu=None, changed=str
+            ).make_volume(files, "", f"snapshot:{SNAPSHOT}", 0, str)
         )
         crashes.acknowledge(data)
     upload, stored = snapshots.path(SNAPSHOT, ""), StoredFiles(files.directory.directory)

@@ -10,6 +10,7 @@ from disk_rig import DISK, SIZE, first_bytes, intercepted, open_files
 from replica_rig import BLOCK, OPEN, checksum, flip, write
 
 from plasmacloud.vmc.storage.builtin.disk.rollback import restore_volume
+from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES
 
 
@@ -89,7 +90,7 @@ def test_growth_a_repair_and_a_rollback_survive(crashes, files, tmp_path):
         crashes.acknowledge(".....")
         volume.rewrite({0: b"r".ljust(BLOCK, b"\0")})
         crashes.acknowledge("r....")
-        restore_volume(group, OPEN, volume, snapshot, 0, int)
+        restore_volume(group, OPEN, volume, snapshot, 0, int, StoredFiles(snapshot.parent))
         crashes.acknowledge("s....")
     crashes.verify(lambda: first_bytes(volume.path))
 

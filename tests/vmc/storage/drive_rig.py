@@ -30,7 +30,7 @@ class Server:
             setting.path.mkdir(parents=True, exist_ok=True)
         with contextlib.closing(PoolDirectory(root / "home")) as pool:
             self.manager = DriveManager(
-                SimpleNamespace(files=pool, limit=None), "s", settings, DiskHealth(pool.directory), {}
+                SimpleNamespace(files=pool, limit=None, stored=None), "s", settings, DiskHealth(pool.directory), {}
             )
         self.check()
         self.drives = pool.drives

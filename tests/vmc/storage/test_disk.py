@@ -12,6 +12,7 @@ from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.processes.messages import StepBasis
 from plasmacloud.vmc.storage.shared.disks.steps import Make
 
@@ -24,7 +25,10 @@ def test_an_image_that_is_not_there_is_mentioned_once_for_each_generation(tmp_pa
     files = PoolDirectory(tmp_path)
 
     async def main() -> None:
-        disk = Disk(Pool(files=files, qemu=qemu, changed=lambda _: None), DiskMetadata(vm="web", uuid="0123456789"))
+        disk = Disk(
+            Pool(files=files, stored=StoredFiles(files.directory), qemu=qemu, changed=lambda _: None),
+            DiskMetadata(vm="web", uuid="0123456789"),
+        )
         for generation in (1, 1, 1, 2, 2):
             await disk.do(Make("missing", 0), generation)
             assert "missing" in disk.state().problem
@@ -42,7 +46,10 @@ def test_states_agree_if_the_root_volume_appears_while_they_are_read(tmp_path, m
     files = PoolDirectory(tmp_path)
 
     async def main():
-        disk = Disk(Pool(files=files, qemu=None, changed=lambda _: None), DiskMetadata(vm="web", uuid="0123456789"))
+        disk = Disk(
+            Pool(files=files, stored=StoredFiles(files.directory), qemu=None, changed=lambda _: None),
+            DiskMetadata(vm="web", uuid="0123456789"),
+        )
         original = getattr(disk, read)
 
         def read_then_create():

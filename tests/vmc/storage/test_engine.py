@@ -23,6 +23,7 @@ from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.engine.moment import parse_checkpoint
 from plasmacloud.vmc.storage.builtin.engine.volume import Fault
+from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.replication.hangs import HUNG_S, LOCAL, TICK_S, HangDetector
 from plasmacloud.vmc.storage.builtin.replication.staged_resync import StagedResync
 from plasmacloud.vmc.storage.shared.block_set import BlockSet
@@ -107,7 +108,7 @@ def test_a_point_in_time_view_keeps_its_content_tracks_changes_and_can_be_restor
         old.save("", directory / "saved")
     assert (directory / "saved").read_bytes() == before
     known = parse_checkpoint(old.checkpoint) if len(third) % 2 else 0
-    restore_volume(group, OPEN, volume, directory / "saved", known, lambda _: None)
+    restore_volume(group, OPEN, volume, directory / "saved", known, lambda _: None, StoredFiles(directory))
     assert volume.path.read_bytes() == before
 
 
@@ -124,7 +125,7 @@ def test_a_patch_without_its_checkpoint_applies_only_to_the_same_data(tmp_path_f
     after = write(group, second, before)
     volume.checksums.uncertain.update(range(len(second) % 2))  # as after a crash
     with contextlib.nullcontext() if outside(after) == outside(before) else pytest.raises(PlasmaError):
-        assert read_mask(volume, directory / "mask", 99, None, expected).bits == mask.bits
+        assert read_mask(volume, directory / "mask", 99, StoredFiles(directory), expected).bits == mask.bits
 
 
 @settings(max_examples=40, deadline=None)

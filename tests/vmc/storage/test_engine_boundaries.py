@@ -11,6 +11,7 @@ from volume_files import opened
 from plasmacloud.vmc.storage.builtin.disk.rollback import restore_volume
 from plasmacloud.vmc.storage.builtin.engine.moment import parse_checkpoint
 from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES
+from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.replication.staged_resync import StagedResync
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES
 from support.boundaries import ranges_at
@@ -86,6 +87,8 @@ def test_a_write_is_logged_and_checksummed_and_a_view_can_undo_it(window, tmp_pa
                 logged = {at for start, count in new.changed("") for at in range(start, start + count, CHUNK_BYTES)}
             assert logged == set(range(offset - offset % CHUNK_BYTES, offset + length, CHUNK_BYTES))
             old.save("", tmp_path / "saved")
-        restore_volume(window.group, OPEN, window.volume, tmp_path / "saved", checkpoint, lambda _: None)
+        restore_volume(
+            window.group, OPEN, window.volume, tmp_path / "saved", checkpoint, lambda _: None, StoredFiles(tmp_path)
+        )
         (tmp_path / "saved").unlink()
         assert window.holds(before)

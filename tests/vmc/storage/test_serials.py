@@ -12,6 +12,7 @@ import pytest
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.server import serials
 from support.wait import DEADLINE_S, wait_until_async
 
@@ -28,7 +29,10 @@ class Server:
 
     def add(self, vm, **metadata):
         metadata = DiskMetadata(vm=vm, uuid="01234567", **metadata)
-        disk = Disk(Pool(files=self.directory, qemu=None, changed=lambda _: None), metadata)
+        disk = Disk(
+            Pool(files=self.directory, stored=StoredFiles(self.directory.directory), qemu=None, changed=lambda _: None),
+            metadata,
+        )
         for volume in ("", "data"):
             disk.replica.files.create(volume, 4096)
         self.disks[disk.name] = disk

@@ -11,6 +11,7 @@ from virtual_cloud import COPIES_KEY, SIZES, SNAPSHOT, SPEC, SPEC_KEY, Guarded, 
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.files.directory import PoolDirectory
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
+from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.builtin.snapshots.manager import SnapshotManager
 from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import temporary_name
@@ -109,7 +110,13 @@ async def test_only_the_current_primary_begins_a_snapshot():
 async def test_a_disk_is_rolled_back_only_to_its_own_snapshot(tmp_path, files, is_recorded):
     cloud = VirtualCloud(*[write(SNAPSHOT.key, SNAPSHOT)] * is_recorded)
     with contextlib.closing(PoolDirectory(tmp_path)) as directory:
-        manager = SnapshotManager(cloud, "default", "a", Pool(files=directory, qemu=None, changed=str), {})
+        manager = SnapshotManager(
+            cloud,
+            "default",
+            "a",
+            Pool(files=directory, stored=StoredFiles(directory.directory), qemu=None, changed=str),
+            {},
+        )
         assert (await manager.source(SPEC.disk, f"1:{SNAPSHOT.id}"))[0].keys() == SIZES.keys()
         with pytest.raises(ImageRefused):
             await manager.source("other-01234567", f"1:{SNAPSHOT.id}")
@@ -122,7 +129,7 @@ async def test_a_snapshot_that_is_deleted_while_it_is_taken_is_not_acknowledged(
         disk = Mock(open_moment=AsyncMock(return_value=source), volumes=dict)
         session = Mock(respond=AsyncMock(), reporting=lambda work, _: work)
         with contextlib.closing(PoolDirectory(tmp_path_factory.mktemp("pool"))) as directory:
-            pool = Pool(files=directory, qemu=None, changed=str)
+            pool = Pool(files=directory, stored=StoredFiles(directory.directory), qemu=None, changed=str)
             manager = SnapshotManager(cloud, "default", "a", pool, {SPEC.disk: disk})
             await manager.handle(TakeSnapshot(disk=SPEC.disk, id=SNAPSHOT.id, name="new"), session)
         cloud.is_acknowledged = True

@@ -173,7 +173,7 @@ def upgrade(directory):
 
     @in_virtual_time
     async def run():
-        pool = SimpleNamespace(stored=None, files=SimpleNamespace(directory=directory), checksum_limit=RateLimit(0))
+        pool = SimpleNamespace(stored=StoredFiles(directory), checksum_limit=RateLimit(0))
         with (
             patch.object(checksummer, "in_thread", AsyncMock(side_effect=lambda call, *arguments: call(*arguments))),
         ):

@@ -670,9 +670,9 @@ def test_a_rollback_and_a_clone_finish_and_list_the_bad_block_of_their_snapshot(
     if operation == "rollback":
         replicas.compare(1)()
         assert not write(replicas.group, 0, DATA[::-1])
-        restore_volume(replicas.group, OPEN, replicas.primary, path, 0, int)
+        restore_volume(replicas.group, OPEN, replicas.primary, path, 0, int, StoredFiles(path.parent))
     else:
-        pool = Pool(files=directory, qemu=None, changed=str)
+        pool = Pool(files=directory, stored=StoredFiles(directory.directory), qemu=None, changed=str)
         asyncio.run(pool.make_volume(files, "clone", snapshot_image("0" * 16, ""), 0, str))
     for volume in replicas.volumes if operation == "rollback" else [files.group.volumes["clone"]]:
         assert (volume.read_intact(0, 1), volume.read_intact(BLOCK, SIZE - BLOCK)) == (None, DATA[BLOCK:])

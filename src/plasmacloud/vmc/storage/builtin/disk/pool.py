@@ -46,7 +46,7 @@ class Pool:
     """The open exports by name, which the listener reads."""
     closed_exports: ClosedExports = field(default_factory=ClosedExports)
     tls: PoolTls = field(default_factory=PoolTls)
-    stored: StoredFiles | None = None
+    stored: StoredFiles
     """Verifies and repairs the snapshots and images that are read."""
     limit: RateLimit = field(default_factory=lambda: RateLimit(0))
     checksum_limit: RateLimit = field(default_factory=lambda: RateLimit(0))
@@ -74,6 +74,6 @@ class Pool:
                 progress=progress,
                 lock=self.files.lock,
                 must_boot=volume == ROOT,
-                verifier=self.stored or StoredFiles(self.files.directory),
+                verifier=self.stored,
                 await_snapshot=snapshots.await_volume,
             )

@@ -3,7 +3,6 @@
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Final
 
@@ -30,7 +29,7 @@ def restore_volume(
     source: Path,
     changes: int | BlockSet,
     progress: Callable[[int], None],
-    stored: StoredFiles | None = None,
+    stored: StoredFiles,
 ) -> None:
     """Make a volume equal to ``source``, padded with zeros. ``progress`` gets a percentage. Raises ``OSError``.
 
@@ -49,7 +48,7 @@ def restore_volume(
         if errors:
             raise OSError(errors[0], os.strerror(errors[0]))
 
-    with _open(source, stored) as file:
+    with stored.open(source) as file:
         for percent, (offset, length) in _ranges(volume, file, changes):
             data, crcs = file.read_blocks(offset, length)
             if bad_blocks(offset, data, crcs):
@@ -64,22 +63,16 @@ def restore_volume(
     group.flush_and_wait(volume)
 
 
-def read_mask(
-    volume: Volume, source: Path, checkpoint: int, stored: StoredFiles | None, expected: str = ""
-) -> BlockSet:
+def read_mask(volume: Volume, source: Path, checkpoint: int, stored: StoredFiles, expected: str) -> BlockSet:
     """Return the mask of a patch. Raises `PlasmaError` unless this replica has the data to which it applies.
 
     The checkpoint proves that. A replica that has lost it, or never had it, needs the ``expected`` fingerprint.
     """
-    with _open(source, stored) as file:
+    with stored.open(source) as file:
         mask = BlockSet.decode(file.read(0, file.size_bytes), CHUNK_BYTES)
     if checkpoint and checkpoint not in volume.checkpoints() and fingerprint(volume, mask) != expected:
         raise PlasmaError(f"{DISK_CHANGED}; repeat the restore")
     return mask
-
-
-def _open(source: Path, stored: StoredFiles | None) -> AbstractContextManager[StoredFile]:
-    return (stored or StoredFiles(source.parent)).open(source)
 
 
 def _ranges(volume: Volume, file: StoredFile, changes: int | BlockSet) -> Iterator[tuple[int, Range]]:

@@ -29,7 +29,6 @@ from plasmacloud.vmc.storage.shared.disks.drive_classes import offered_classes
 from plasmacloud.vmc.storage.shared.disks.membership import members
 from plasmacloud.vmc.storage.shared.disks.placement import Placement, promised_sizes
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
-from plasmacloud.vmc.storage.shared.images.volume_io import Verifier
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _LOOK_S: Final = 1.0
@@ -51,11 +50,10 @@ class DriveManager:
         settings: Sequence[DriveSetting],
         health: DriveHealth,
         disks: Mapping[str, DiskHandle],
-        verifier: Verifier | None = None,
     ) -> None:
         self._server, self._disks = server, disks
         self._drives = drives = pool.files.drives
-        self._mover = Mover(drives, disks, pool.limit, verifier)
+        self._mover = Mover(drives, disks, pool.limit, pool.stored)
         self._placement: Placement | None = None
         self._all_full_at = weakref.WeakKeyDictionary[DiskHandle, float]()
         self._offered: set[str] = set()

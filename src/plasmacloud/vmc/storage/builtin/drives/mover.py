@@ -52,9 +52,7 @@ class _Failure(NamedTuple):
 class Mover:
     """Moves misplaced files between drives. ``moving`` and ``stranded`` are published in `DiskServer`."""
 
-    def __init__(
-        self, drives: DriveSet, disks: Mapping[str, DiskHandle], limit: RateLimit, verifier: Verifier | None
-    ) -> None:
+    def __init__(self, drives: DriveSet, disks: Mapping[str, DiskHandle], limit: RateLimit, verifier: Verifier) -> None:
         self.moving: VolumeMove | None = None
         self.stranded: dict[str, str] = {}
         self._drives, self._disks, self._limit = drives, disks, limit

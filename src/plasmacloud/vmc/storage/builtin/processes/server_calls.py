@@ -29,8 +29,7 @@ class ServerCalls:
 
     def found_damage(self, subject: ScrubSubject, chunks: Mapping[int, Problem]) -> None:
         """Note damage to an image or a snapshot, which the worker has already logged."""
-        if self.pool.stored is not None:
-            self.pool.stored.damage_of(subject).unrepaired.update(chunks)
+        self.pool.stored.damage_of(subject).unrepaired.update(chunks)
 
     async def term_of(self, disk: str) -> int | None:
         return await self.pool.term_of(disk)

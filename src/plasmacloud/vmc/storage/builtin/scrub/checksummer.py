@@ -16,7 +16,6 @@ from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit, pause_s
 from plasmacloud.vmc.storage.builtin.engine.sidecar_copy import SidecarCopy
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.files.links import data_path
-from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.shared.workers import in_thread
@@ -27,7 +26,7 @@ _RETRY_S: Final = 600.0
 
 async def convert_pool(pool: Pool) -> None:
     """Convert the old checksums of snapshots and images, until cancelled."""
-    stored, limit = pool.stored or StoredFiles(pool.files.directory), pool.checksum_limit
+    stored, limit = pool.stored, pool.checksum_limit
     errors = ErrorThrottle("convert checksums")
     while True:  # A drive may be away or full.
         with contextlib.suppress(OSError):  # `DiskHealth` reports a failing drive.

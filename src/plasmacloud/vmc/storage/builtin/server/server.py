@@ -113,6 +113,7 @@ class PoolServer:
         self._listener = listener
         self._wake = asyncio.Event()
         self._rate = RateControl(settings.resync_rate, own.address)
+        self.stored = StoredFiles(files.directory, tls, self._linked_addresses)
         self._pool = Pool(
             files=files,
             qemu=qemu,
@@ -120,6 +121,7 @@ class PoolServer:
             exports=listener.exports,
             closed_exports=listener.closed_exports,
             tls=tls,
+            stored=self.stored,
             limit=self._rate.limit,
             checksum_limit=RateLimit(settings.scrub_rate),
         )
@@ -128,8 +130,7 @@ class PoolServer:
         self._workers = None if spawner is None else WorkerPool(spawner, self._pool, listener, self._view_for_workers)
         self._disk_set = self._workers or LocalDisks(self._pool, lambda: self._monitor.silent())
         self.disks: Mapping[str, DiskHandle] = self._disk_set.disks
-        self.stored = self._pool.stored = StoredFiles(files.directory, tls, self._linked_addresses)
-        self._drives = DriveManager(self._pool, self._server, settings.drives, self._health, self.disks, self.stored)
+        self._drives = DriveManager(self._pool, self._server, settings.drives, self._health, self.disks)
         self._usage = UsageMeter(files.directory, self._health, files.drives, self.disks)
         self._rebalancer = Rebalancer(client, own.pool)
         self.scrubber = Scrubber(client, own, files.directory, self.disks, self.stored, settings, tls)

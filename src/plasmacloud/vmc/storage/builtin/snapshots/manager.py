@@ -132,7 +132,7 @@ class SnapshotManager:
                 paths = await self._allocate(request.id, request.disk, source.sizes)
                 await session.reporting(source.save(paths, progress), progress)
         saved = {volume: self._files.path(request.id, volume) for volume in source.sizes}
-        bad = await asyncio.to_thread(self._verifier.bad_ranges, saved) if self._verifier else {}
+        bad = await asyncio.to_thread(self._verifier.bad_ranges, saved)
         session.check_connected()
         if not await self._amend(
             snapshot, sizes=dict(source.sizes), checkpoint=source.checkpoint, holders=(self._server,), bad_ranges=bad
@@ -172,9 +172,8 @@ class SnapshotManager:
         """Return the space that a rollback needs. A patch must still apply, and gets its fingerprints."""
         snapshot = await self._find(snapshot_id)
         saved, needed = FileSource(paths := self._paths(snapshot)), 0
-        if self._verifier is not None:  # A file without checksums must refuse the rollback before the VM waits for it.
-            for path in paths.values():
-                await asyncio.to_thread(next, self._verifier.extents(path), None)
+        for path in paths.values():  # A file without checksums must refuse the rollback before the VM waits for it.
+            await asyncio.to_thread(next, self._verifier.extents(path), None)
         reflinks = await asyncio.to_thread(self._has_reflinks, snapshot_id)
         async with contextlib.aclosing(await self._capture(snapshot.disk, since=snapshot.checkpoint)) as live:
             await live.find_changes()
