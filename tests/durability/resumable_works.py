@@ -138,7 +138,6 @@ class FirstBackup(Work):
             self.moment = self.guest.sectors
             moment = self.group.capture(NAMES, "", parse_checkpoint(request.since))
             async with contextlib.aclosing(MomentSource.of(moment)) as source:
-                await source.find_changes()
                 await session.serve_volumes(source, source.checkpoint, live=source)
 
         async with _serving(serve) as server, open_volumes(server, protocol.ReadDisk(disk=DISK, since=since)) as disk:

@@ -15,7 +15,6 @@ from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.builtin.processes.calls import Endpoint
 from plasmacloud.vmc.storage.builtin.processes.remote_disk import remote_moment
-from plasmacloud.vmc.storage.builtin.processes.worker import Worker
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress
@@ -39,7 +38,8 @@ def with_source(request, tmp_path):
             if request.param == "worker":
                 for endpoint, end in zip((ours, theirs), socket.socketpair(), strict=True):
                     await endpoint.connect(end, worker)
-                source = remote_moment(ours, Worker._keep(worker, "key", source))
+                worker._moments["key"] = source
+                source = remote_moment(ours, "key", source.facts)
             async with contextlib.aclosing(source):
                 await test(source, volume)
         assert not volume.observers
@@ -53,7 +53,6 @@ def test_a_moment_is_listed_in_pages_and_saved_whole(with_source, tmp_path, monk
     monkeypatch.setattr(moments, "_PAGE_EXTENTS", 2)
 
     async def test(source, _volume):
-        await source.find_changes()
         assert not source.incremental
         assert await source.extents("") == EXTENTS
         await source.save({"": tmp_path / "saved.raw"}, CopyProgress())

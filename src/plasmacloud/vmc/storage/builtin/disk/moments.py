@@ -6,7 +6,7 @@ import functools
 import itertools
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 
 from plasmacloud.vmc.storage.builtin.engine.moment import Moment
 from plasmacloud.vmc.storage.shared.images.protocol import Extent, Narrow
@@ -27,12 +27,6 @@ class _Reader:
         self._moment = moment
         self._listing: Iterator[Extent] = iter(())
         self._copied: dict[str, tuple[int, int]] = {}  # by volume: the bytes that are saved, and those due
-
-    def execute(self, method: str, *arguments: object) -> object:
-        return getattr(self, method)(*arguments)
-
-    def tracking(self) -> tuple[frozenset[str], frozenset[str]]:
-        return self._moment.tracked, self._moment.damaged
 
     def read(self, volume: str, ranges: Sequence[Extent]) -> bytes:
         return b"".join([self._moment.read(volume, *each) for each in ranges])
@@ -58,20 +52,27 @@ class _Reader:
         return sum(done for done, _ in copied), sum(total for _, total in copied)
 
 
+class MomentFacts(NamedTuple):
+    """The fields of a `Moment`, which never change."""
+
+    checkpoint: str
+    sizes: Mapping[str, int]
+    tracked: frozenset[str]
+    damaged: frozenset[str]
+
+
 class MomentSource:
     """Reads a point-in-time view for one task, which must close it. ``call`` runs a `_Reader` method by name."""
 
-    def __init__(self, call: Callable[..., Awaitable[Any]], checkpoint: str, sizes: Mapping[str, int]) -> None:
-        self.call, self.checkpoint, self.sizes = call, checkpoint, sizes
-        self.incremental = self.damaged = frozenset[str]()
+    def __init__(self, call: Callable[..., Awaitable[Any]], facts: MomentFacts) -> None:
+        self.call, self.facts = call, facts
+        self.checkpoint, self.sizes, self.incremental, self.damaged = facts
 
     @classmethod
     def of(cls, moment: Moment) -> Self:
         reader = _Reader(moment)
-        return cls(lambda *call: in_thread(reader.execute, *call), moment.checkpoint, moment.sizes)
-
-    async def find_changes(self) -> None:
-        self.incremental, self.damaged = await self.call("tracking")
+        facts = MomentFacts(moment.checkpoint, moment.sizes, moment.tracked, moment.damaged)
+        return cls(lambda method, *arguments: in_thread(getattr(reader, method), *arguments), facts)
 
     async def extents(self, volume: str, *, changed: bool = False, within: Extent | None = None) -> list[Extent]:
         await self.call("begin_listing", volume, changed, within)

@@ -88,14 +88,6 @@ class DiskReport(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-class MomentReference(NamedTuple):
-    """A reference to a point-in-time view that a worker holds under ``key``."""
-
-    key: str
-    checkpoint: str
-    sizes: Mapping[str, int]
-
-
 def share_limits(pool: Pool, memory: memoryview) -> None:
     """Make the rate limits and the pacing of background work apply to all processes that map ``memory`` together."""
     pool.limit.share(memory[:16])

@@ -15,10 +15,10 @@ from plasmacloud.vmc.model.scrubs import DataDamage
 from plasmacloud.vmc.storage.builtin.decisions.state import ReplicaState, Step
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_files import FileStatus
-from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
+from plasmacloud.vmc.storage.builtin.disk.moments import MomentFacts, MomentSource
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata
 from plasmacloud.vmc.storage.builtin.processes.calls import Endpoint, unavailable
-from plasmacloud.vmc.storage.builtin.processes.messages import DiskReport, MomentReference, StepBasis
+from plasmacloud.vmc.storage.builtin.processes.messages import DiskReport, StepBasis
 from plasmacloud.vmc.storage.builtin.processes.worker import Worker
 from plasmacloud.vmc.storage.builtin.replication.mirrors import MirrorStatus
 from plasmacloud.vmc.storage.shared.disks.steps import DiskState
@@ -95,7 +95,7 @@ class RemoteDisk:
         key = secrets.token_hex(8)
         try:
             worker = self._ready_worker()
-            return remote_moment(worker, await worker.call(Worker.capture, key, self.name, label, since))
+            return remote_moment(worker, key, await worker.call(Worker.capture, key, self.name, label, since))
         except OSError as error:
             raise PlasmaError(f"cannot capture the disk {self.name}: {error.strerror}", hint="try again") from error
         except asyncio.CancelledError:
@@ -126,8 +126,9 @@ class RemoteDisk:
         return self._worker
 
 
-def remote_moment(worker: Endpoint[Worker], moment: MomentReference) -> MomentSource:
-    return MomentSource(lambda *call: worker.call(Worker.use_moment, moment.key, call), moment.checkpoint, moment.sizes)
+def remote_moment(worker: Endpoint[Worker], key: str, facts: MomentFacts) -> MomentSource:
+    """Return a reader of the point-in-time view that a worker holds under ``key``."""
+    return MomentSource(lambda *call: worker.call(Worker.use_moment, key, call), facts)
 
 
 async def _has_state(disk: Disk, basis: StepBasis) -> bool:

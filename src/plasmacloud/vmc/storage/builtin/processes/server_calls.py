@@ -5,9 +5,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from plasmacloud.vmc.model.scrubs import Problem, ScrubSubject
+from plasmacloud.vmc.storage.builtin.disk.moments import MomentFacts
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool, RollbackSource
 from plasmacloud.vmc.storage.builtin.files.drive_set import VolumeRequest
-from plasmacloud.vmc.storage.builtin.processes.messages import DiskReport, MomentReference
+from plasmacloud.vmc.storage.builtin.processes.messages import DiskReport
 
 
 @dataclass(kw_only=True)
@@ -16,7 +17,7 @@ class ServerCalls:
 
     pool: Pool
     on_report: Callable[[str, DiskReport], None]
-    on_capture: Callable[[str, str, MomentReference], object]
+    on_capture: Callable[[str, str, str, MomentFacts], object]
     reclaim_in_other_workers: Callable[[Path], Awaitable[None]]
     held: set[Path] = field(default_factory=set)
     """The entries of the trash that this worker holds."""
@@ -24,8 +25,8 @@ class ServerCalls:
     def report(self, disk: str, report: DiskReport) -> None:
         self.on_report(disk, report)
 
-    def captured(self, disk: str, label: str, moment: MomentReference) -> None:
-        self.on_capture(disk, label, moment)
+    def captured(self, disk: str, label: str, key: str, facts: MomentFacts) -> None:
+        self.on_capture(disk, label, key, facts)
 
     def found_damage(self, subject: ScrubSubject, chunks: Mapping[int, Problem]) -> None:
         """Note damage to an image or a snapshot, which the worker has already logged."""

@@ -104,7 +104,7 @@ class Supervisor:
         calls = ServerCalls(
             pool=self._pool,
             on_report=functools.partial(self._on_report, worker),
-            on_capture=lambda disk, label, moment: self._pool.captured(disk, label, remote_moment(worker, moment)),
+            on_capture=lambda disk, label, *moment: self._pool.captured(disk, label, remote_moment(worker, *moment)),
             reclaim_in_other_workers=functools.partial(self._reclaim, self),
         )
         with contextlib.closing(worker), contextlib.closing(await self._spawn(worker, calls)) as process:

@@ -13,7 +13,7 @@ from plasmacloud.base.memory.allocator import keep_large_buffers
 from plasmacloud.base.memory.out_of_memory import crash_when_out_of_memory
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
-from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
+from plasmacloud.vmc.storage.builtin.disk.moments import MomentFacts, MomentSource
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.engine.routing import ConnectionPipe, disk_of
@@ -22,13 +22,7 @@ from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDi
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.processes.calls import Endpoint, unavailable
 from plasmacloud.vmc.storage.builtin.processes.local_disks import LocalDisks
-from plasmacloud.vmc.storage.builtin.processes.messages import (
-    DiskReport,
-    MomentReference,
-    ServerView,
-    WorkerConfig,
-    share_limits,
-)
+from plasmacloud.vmc.storage.builtin.processes.messages import DiskReport, ServerView, WorkerConfig, share_limits
 from plasmacloud.vmc.storage.builtin.processes.server_calls import ServerCalls
 from plasmacloud.vmc.storage.builtin.processes.worker_drives import WorkerDrives
 from plasmacloud.vmc.storage.shared import reserve
@@ -172,15 +166,13 @@ class Worker:
 
     # -- moments and streams, which are kept under a key until the main process closes them --------------------------
 
-    async def capture(self, key: str, name: str, label: str, since: str) -> MomentReference:
-        return self._keep(key, await self._disk(name).open_moment(label, since))
+    async def capture(self, key: str, name: str, label: str, since: str) -> MomentFacts:
+        self._moments[key] = await self._disk(name).open_moment(label, since)
+        return self._moments[key].facts
 
     def _captured(self, disk: str, label: str, moment: MomentSource) -> None:
-        self._server.post(ServerCalls.captured, disk, label, self._keep(secrets.token_hex(8), moment))
-
-    def _keep(self, key: str, moment: MomentSource) -> MomentReference:
-        self._moments[key] = moment
-        return MomentReference(key, moment.checkpoint, moment.sizes)
+        self._moments[key := secrets.token_hex(8)] = moment
+        self._server.post(ServerCalls.captured, disk, label, key, moment.facts)
 
     async def use_moment(self, key: str, call: _Arguments) -> object:
         if key not in self._moments:

@@ -108,7 +108,6 @@ class SnapshotManager:
                         await session.serve_volumes(saved)
             case ReadDisk():
                 async with contextlib.aclosing(await self._capture(request.disk, since=request.since)) as source:
-                    await source.find_changes()
                     await session.serve_volumes(source, source.checkpoint, live=source)
             case CheckRollback(size_bytes=needed):
                 if needed is None:
@@ -176,7 +175,6 @@ class SnapshotManager:
             await asyncio.to_thread(next, self._verifier.extents(path), None)
         reflinks = await asyncio.to_thread(self._has_reflinks, snapshot_id)
         async with contextlib.aclosing(await self._capture(snapshot.disk, since=snapshot.checkpoint)) as live:
-            await live.find_changes()
             fingerprints, masks = {}, FileSource(paths, self._verifier)
             for volume in saved.sizes.keys() & live.sizes.keys():
                 if snapshot.is_patch and volume in live.incremental:
