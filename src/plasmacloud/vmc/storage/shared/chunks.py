@@ -2,7 +2,6 @@
 
 import errno
 import hashlib
-import mmap
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
@@ -73,13 +72,6 @@ def intersection(first: Sequence[Range], second: Sequence[Range]) -> Iterator[Ra
         if start < min(first_end, second_end):
             yield start, min(first_end, second_end) - start
         i, j = (i + 1, j) if first_end <= second_end else (i, j + 1)
-
-
-def marked(marks: bytearray | mmap.mmap, start: int = 0, end: int | None = None) -> Iterator[int]:
-    """Yield the indexes at which ``marks`` is 1."""
-    while (start := marks.find(b"\1", start, len(marks) if end is None else end)) >= 0:
-        yield start
-        start += 1
 
 
 def is_zero(data: Buffer) -> bool:

@@ -34,6 +34,7 @@ from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDi
 from plasmacloud.vmc.storage.builtin.files.links import Draft, data_path, remove_sidecars
 from plasmacloud.vmc.storage.builtin.replication.staged_resync import StagedResync
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, REGION_BYTES
+from plasmacloud.vmc.storage.shared.images.volume_io import create_sparse
 from plasmacloud.vmc.storage.shared.reserve import allocated_bytes
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
@@ -225,11 +226,11 @@ class DiskFiles:
             raise OSError(errno.EINVAL, str(error)) from error
         _forget(path)
         if (draft := self._begin_draft(volume)) is None:
-            _create_sparse(path, size_bytes)
+            create_sparse(path, size_bytes)
             self.group.activity.call(self.directory.sync)
         else:
             try:
-                _create_sparse(draft.file, size_bytes)
+                create_sparse(draft.file, size_bytes)
                 self.group.activity.call(self.publish, volume, draft)
             finally:
                 self._drives.links.release(draft)
@@ -424,8 +425,3 @@ def _forget(path: Path) -> None:
 
 def _aside(path: Path) -> Path:
     return path.with_suffix(f".aside-{time.time_ns()}")
-
-
-def _create_sparse(path: Path, size_bytes: int) -> None:
-    with path.open("wb") as file:
-        file.truncate(size_bytes)

@@ -3,7 +3,7 @@
 import hashlib
 
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
-from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CRC_BYTES
+from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CRC_BYTES, crc_slice
 from plasmacloud.vmc.storage.shared.block_set import BlockSet
 from plasmacloud.vmc.storage.shared.chunks import REGION_BYTES, runs
 
@@ -17,14 +17,10 @@ def fingerprint(volume: Volume, mask: BlockSet) -> str:
         if not crcs:
             crcs = bytearray(REGION_BYTES // BLOCK_BYTES * CRC_BYTES)
             for offset, length in runs(volume.chunks(0, region), volume.size_bytes):
-                crcs[_span(offset - start, length)] = volume.read_blocks(offset, length)[1]
+                crcs[crc_slice(offset - start, length)] = volume.read_blocks(offset, length)[1]
         for offset, length in mask.within(start, REGION_BYTES):
-            span = _span(offset - start, length)
+            span = crc_slice(offset - start, length)
             crcs[span] = bytes(len(crcs[span]))
         if trimmed := crcs.rstrip(b"\0"):  # Holes, allocated zeros and growth make no difference.
             digest.update(region.to_bytes(8) + hashlib.sha256(trimmed).digest())
     return digest.hexdigest()[:32]
-
-
-def _span(offset: int, length: int) -> slice:
-    return slice(offset // BLOCK_BYTES * CRC_BYTES, -(-(offset + length) // BLOCK_BYTES) * CRC_BYTES)

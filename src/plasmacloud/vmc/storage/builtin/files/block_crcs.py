@@ -36,5 +36,10 @@ def bad_blocks(offset: int, data: Buffer, crcs: bytes) -> list[int]:
     return [offset + index * BLOCK_BYTES for index, crc in enumerate(split(actual)) if crc != expected[index]]
 
 
+def crc_slice(offset: int, length: int) -> slice:
+    """Return where the CRCs of the blocks that a range touches lie among packed CRCs that begin at offset 0."""
+    return slice(offset // BLOCK_BYTES * CRC_BYTES, -(-(offset + length) // BLOCK_BYTES) * CRC_BYTES)
+
+
 def split(data: bytes, size_bytes: int = CRC_BYTES) -> list[bytes]:
     return [data[at : at + size_bytes] for at in range(0, len(data), size_bytes)]

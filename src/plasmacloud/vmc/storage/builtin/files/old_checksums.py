@@ -12,7 +12,13 @@ from typing import Final
 import msgspec
 from awscrt.checksums import crc32c
 
-from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, CRC_BYTES, LOST_CRC, block_crcs
+from plasmacloud.vmc.storage.builtin.files.block_crcs import (
+    CHUNK_BLOCKS,
+    CRC_BYTES,
+    LOST_CRC,
+    block_crcs,
+    crc_slice,
+)
 from plasmacloud.vmc.storage.builtin.files.crc_file import read_record
 from plasmacloud.vmc.storage.builtin.files.drive_reads import read_blocks
 from plasmacloud.vmc.storage.shared.chunks import (
@@ -81,9 +87,7 @@ class OldChecksums:
             else:
                 is_bad = chunk in digests and not matches(data[: digests[chunk][0]], digests[chunk][1])
                 crcs.append(LOST_CRC * CHUNK_BLOCKS if is_bad else block_crcs(data))
-        return b"".join(crcs)[offset % CHUNK_BYTES // BLOCK_BYTES * CRC_BYTES :][
-            : -(-length // BLOCK_BYTES) * CRC_BYTES
-        ]
+        return b"".join(crcs)[crc_slice(offset % CHUNK_BYTES, length)]
 
     def _digests(self, chunks: range) -> dict[int, tuple[int, bytes]]:
         """Return the length and the checksum of each chunk that has a valid one."""

@@ -22,7 +22,7 @@ from typing import Final
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.moment import VolumeView
 from plasmacloud.vmc.storage.builtin.engine.pacing import yield_to_guests
-from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, split
+from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, crc_slice
 from plasmacloud.vmc.storage.builtin.sites.parts import (
     Pages,
     Write,
@@ -66,8 +66,7 @@ class _RoundView(VolumeView):
                 ours = enumerate(block_digests(comparable(data, crcs)))
                 ranges = joined((at * BLOCK_BYTES, BLOCK_BYTES) for at, own in ours if [own] != theirs[at : at + 1])
             for at, length in ranges:
-                own_crcs = b"".join(split(crcs)[at // BLOCK_BYTES : (at + length) // BLOCK_BYTES])
-                yield from writes_of(chunk * CHUNK_BYTES + at, data[at : at + length], own_crcs)
+                yield from writes_of(chunk * CHUNK_BYTES + at, data[at : at + length], crcs[crc_slice(at, length)])
 
     def _sparse_writes(self, start: int, count: int) -> Iterator[Write]:
         """Yield the writes that copy a range of one region. Holes are not read, because a trim can be huge."""

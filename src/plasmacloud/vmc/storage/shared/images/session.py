@@ -8,7 +8,7 @@ from typing import Any, Final, Protocol, TypeVar
 import msgspec
 
 from plasmacloud.base.tasks import cancel_all
-from plasmacloud.vmc.storage.shared.chunks import digest, split_chunks
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, digest, split_chunks
 from plasmacloud.vmc.storage.shared.images.protocol import (
     HOLE,
     PART_BYTES,
@@ -27,7 +27,6 @@ from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSo
 IDLE_S: Final = 60.0
 _READER_IDLE_S: Final = 600.0
 """A backup may wait for its destination between two reads."""
-_BLOCK_BYTES: Final = 4096
 _REPORT_S: Final = 0.5
 _EXTENTS_PER_ANSWER: Final = 16384
 
@@ -169,12 +168,12 @@ async def _read_around(source: VolumeSource, volume: str, ranges: Sequence[Exten
         try:
             parts.append(await source.read(volume, offset, length))
         except BadBlock:
-            first, last = offset // _BLOCK_BYTES, (offset + length - 1) // _BLOCK_BYTES
+            first, last = offset // BLOCK_BYTES, (offset + length - 1) // BLOCK_BYTES
             if first == last:
                 bad.append((offset, length))
                 parts.append(bytes(length))
             else:
-                half = (first + last + 1) // 2 * _BLOCK_BYTES - offset
+                half = (first + last + 1) // 2 * BLOCK_BYTES - offset
                 parts.append(await _read_around(source, volume, [(offset, half), (offset + half, length - half)], bad))
     return b"".join(parts)
 

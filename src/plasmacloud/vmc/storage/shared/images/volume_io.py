@@ -178,7 +178,7 @@ async def copy_volume(
     source: VolumeSource, volume: str, target: Path, progress: CopyProgress, *, keep_reserve: bool = True
 ) -> None:
     """Write a whole volume to a new sparse file, and sync it. Raises `OSError` and `PlasmaError`."""
-    await asyncio.to_thread(_create, target, source.sizes[volume])
+    await asyncio.to_thread(create_sparse, target, source.sizes[volume])
     extents = await source.extents(volume)
     if keep_reserve:
         check_space(target.parent, sum(length for _, length in extents))
@@ -207,7 +207,7 @@ def write_sparse(path: Path, offset: int, data: bytes) -> None:
                 file.write(block)
 
 
-def _create(path: Path, size_bytes: int) -> None:
+def create_sparse(path: Path, size_bytes: int) -> None:
     with path.open("wb") as file:
         file.truncate(size_bytes)
 
