@@ -332,7 +332,7 @@ def test_a_hung_drive_is_reported_while_the_others_work(tmp_path, monkeypatch):
 
     async def main():
         with monkeypatch.context() as patch:
-            patch.setattr(health, "_EVERY_S", 0.01)
+            patch.setattr(health, "CHECK_S", 0.01)
             patch.setattr(health, "_HUNG_S", 0.02)
             await hung.check()
         await other.check()

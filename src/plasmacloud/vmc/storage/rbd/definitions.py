@@ -16,14 +16,13 @@ from plasmacloud.vmc.storage.rbd.steps import new_copies, with_contents
 from plasmacloud.vmc.storage.shared.ceph.disk_record import read_record
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, in_thread
 from plasmacloud.vmc.storage.shared.ceph.objects import update_object
-from plasmacloud.vmc.storage.shared.disks.definition_reader import DefinitionReader
+from plasmacloud.vmc.storage.shared.disks.definition_reader import REREAD_S, DefinitionReader
 from plasmacloud.vmc.storage.shared.disks.steps import Vm
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 
 _INDEX: Final = "definitions"
 """This object names the disks that have a definition. Listing the namespace would visit every object of the pool."""
 _INTERVAL_S: Final = 1.0
-_REREAD_S: Final = 30.0
 
 
 class Definitions:
@@ -40,7 +39,7 @@ class Definitions:
             self._saved = {disk: saved for disk, saved in self._saved.items() if disk in self._pool.disks}
             try:
                 if time.monotonic() >= reread_at:
-                    reread_at = time.monotonic() + _REREAD_S
+                    reread_at = time.monotonic() + REREAD_S
                     await self._report_orphans()
                 for disk in tuple(self._pool.disks):
                     if (spec := self._records(disk).current_spec) is not None and self._has_data(spec):

@@ -22,7 +22,7 @@ from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.drives.mover import Mover
 from plasmacloud.vmc.storage.builtin.files.drive import Drive, further_drive
 from plasmacloud.vmc.storage.builtin.files.drive_set import VolumeRequest
-from plasmacloud.vmc.storage.builtin.files.health import DriveHealth
+from plasmacloud.vmc.storage.builtin.files.health import CHECK_S, DriveHealth
 from plasmacloud.vmc.storage.builtin.files.links import drive_path
 from plasmacloud.vmc.storage.builtin.settings import DriveSetting
 from plasmacloud.vmc.storage.shared.disks.drive_classes import offered_classes
@@ -31,7 +31,6 @@ from plasmacloud.vmc.storage.shared.disks.placement import Placement, promised_s
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
-_LOOK_S: Final = 1.0
 _RETRY_S: Final = 5.0
 """How long a full primary keeps its role after all replicas were full. A deletion usually frees space on all."""
 _METADATA_BYTES: Final = 8 << 20
@@ -159,7 +158,7 @@ class DriveManager:
                 errors.succeeded()
             except OSError as error:
                 errors.failed(str(error))
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(CHECK_S)
 
     def _files_on(self, drive: Drive) -> dict[Path, Path]:
         holding = self._drives.holding

@@ -18,11 +18,11 @@ from plasmacloud.vmc.storage.builtin.drives.move import Move
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.files.drive import Drive
 from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet
+from plasmacloud.vmc.storage.builtin.files.health import CHECK_S
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import similar_files, volume_of_file
 from plasmacloud.vmc.storage.shared.images.volume_io import Verifier
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
-_LOOK_S: Final = 1.0
 _RETRY_S: Final = 30.0
 _ATTEMPTS: Final = 3
 """After this many failures a disk counts as stranded, which may move its whole replica to another server."""
@@ -67,7 +67,7 @@ class Mover:
             with contextlib.suppress(OSError):  # Moves must also work without bookmarks.
                 await self._review_bookmarks()
             if (chosen := self._choose()) is None:
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(CHECK_S)
             else:
                 await self._move(*chosen)
 
@@ -170,7 +170,7 @@ class Mover:
         finally:
             self.moving = None
             await progress.aclose()
-        await asyncio.sleep(_LOOK_S)  # The drives are measured again meanwhile.
+        await asyncio.sleep(CHECK_S)  # The drives are measured again meanwhile.
 
     def _begin(self, file: _Misplaced, target: Drive) -> AsyncGenerator[int, None]:
         bookmark = self._bookmarks.get(file.path)
@@ -196,7 +196,7 @@ async def _execute(move: Move, work: Callable[[], None]) -> AsyncGenerator[int, 
     """Do the work of a move in a thread, and yield the copied bytes periodically. Closing this cancels the move."""
     running = asyncio.ensure_future(in_thread(work))
     try:
-        while not (await asyncio.wait({running}, timeout=_LOOK_S))[0]:
+        while not (await asyncio.wait({running}, timeout=CHECK_S))[0]:
             yield move.copied_bytes
         running.result()
     finally:

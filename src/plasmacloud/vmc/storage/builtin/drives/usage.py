@@ -17,10 +17,9 @@ from plasmacloud.vmc.model.drives import FileSystemUsage
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.builtin.files.drive import Drive
 from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet
-from plasmacloud.vmc.storage.builtin.files.health import DriveHealth
+from plasmacloud.vmc.storage.builtin.files.health import CHECK_S, DriveHealth
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
-_LOOK_S: Final = 1.0
 _SURVEY_S: Final = 300.0
 """The longest time between measurements. Each may rewrite the server's record, so they are kept rare."""
 _HUNG_S: Final = 30.0
@@ -81,7 +80,7 @@ class UsageMeter:
         with contextlib.suppress(OSError, msgspec.MsgspecError):
             self._history = msgspec.json.decode(await in_thread(self._file.read_bytes), type=dict[str, Samples])
         while True:
-            await asyncio.sleep(until_tick_s(_LOOK_S))
+            await asyncio.sleep(until_tick_s(CHECK_S))
             with contextlib.suppress(OSError):  # `DriveHealth` reports a drive that fails or hangs.
                 async with asyncio.timeout(_HUNG_S):
                     await self.refresh()

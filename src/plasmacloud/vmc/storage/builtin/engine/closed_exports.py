@@ -18,7 +18,8 @@ from plasmacloud.vmc.storage.shared.nbd import wire
 
 _REOPENS_WITHIN_S: Final = 5.0
 _FOLLOWS_WITHIN_S: Final = 60.0
-_POLL_S: Final = 0.02
+EXPORT_POLL_S: Final = 0.02
+"""How often a guest's handshake or a mirror looks whether an export has opened."""
 
 T = TypeVar("T")
 
@@ -49,7 +50,7 @@ class ClosedExports:
     def wait_for(self, name: str, find: Callable[[], T | None]) -> T | None:
         """Return the result of ``find``. While it is None, retry for as long as the volume is expected to reopen."""
         while (found := find()) is None and (closed := self._current(name)) and closed.reopens:
-            time.sleep(_POLL_S)
+            time.sleep(EXPORT_POLL_S)
         return found
 
     def moved_size(self, name: str, guest: str | None) -> int | None:

@@ -20,14 +20,20 @@ from plasmacloud.vmc.storage.builtin.engine.channel import Channel
 from plasmacloud.vmc.storage.builtin.engine.closed_exports import ClosedExports, fail_requests
 from plasmacloud.vmc.storage.builtin.engine.connection import Connection
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport, guest_volumes
-from plasmacloud.vmc.storage.builtin.engine.routing import ConnectionPipe, Handshake, Router, relay, transfer
+from plasmacloud.vmc.storage.builtin.engine.routing import (
+    HANDSHAKE_S,
+    ConnectionPipe,
+    Handshake,
+    Router,
+    relay,
+    transfer,
+)
 from plasmacloud.vmc.storage.builtin.engine.server_tls import DiskTls
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.nbd.client import PULSE
 from plasmacloud.vmc.storage.shared.workers import spawn
 
-_HANDSHAKE_S: Final = 10.0
 _HANDSHAKES: Final = 256
 """The limit on connections that have not chosen an export yet, and so may not have authenticated."""
 _MAX_OPTIONS: Final = 32
@@ -142,7 +148,7 @@ class NbdListener:
         channel = None
         try:
             try:
-                channel = Channel(connection, _HANDSHAKE_S)
+                channel = Channel(connection, HANDSHAKE_S)
                 self._channels.add(channel)
                 transmission = self._negotiate(channel, begin(channel), is_routed=is_routed)
             finally:

@@ -8,10 +8,10 @@ import threading
 import time
 from typing import Final
 
-_WINDOW_S: Final = 1.0
+from plasmacloud.vmc.storage.builtin.engine.fairness import LONGEST_REST_S, WINDOW_S
+
 _BUSY_REQUESTS: Final = 50
 """Guests are busy with this many requests in a window. Even a hard disk serves that many beside background work."""
-_LONGEST_PAUSE_S: Final = 0.5
 _BURST_S: Final = 0.1
 
 
@@ -31,13 +31,13 @@ class GuestLoad:
 
     def count(self, requests: int, now: float) -> None:
         if now > self._window_ends:
-            self._requests, self._window_ends = 0, now + _WINDOW_S
+            self._requests, self._window_ends = 0, now + WINDOW_S
         self._requests += requests
         if self._requests >= _BUSY_REQUESTS:
-            self._busy_until[0] = now + _WINDOW_S
+            self._busy_until[0] = now + WINDOW_S
 
     def pause_s(self, began: float, now: float) -> float:
-        return min(now - began, _LONGEST_PAUSE_S) if now < self._busy_until[0] else 0.0
+        return min(now - began, LONGEST_REST_S) if now < self._busy_until[0] else 0.0
 
 
 GUEST_LOAD: Final = GuestLoad()

@@ -21,7 +21,8 @@ from plasmacloud.vmc.storage.builtin.engine.channel import Channel
 from plasmacloud.vmc.storage.shared.workers import spawn
 
 _PACKET_BYTES: Final = 128 << 10
-_SEND_S: Final = 10.0
+HANDSHAKE_S: Final = 10.0
+"""The timeout of each step of a client's handshake, including its move to another process."""
 
 
 class Handshake(msgspec.Struct, kw_only=True):
@@ -46,7 +47,7 @@ class ConnectionPipe:
 
     def __init__(self, end: socket.socket) -> None:
         self._socket = end
-        end.settimeout(_SEND_S)
+        end.settimeout(HANDSHAKE_S)
 
     def send(self, connection: socket.socket, handshake: Handshake) -> None:
         if len(packet := msgspec.msgpack.encode(handshake)) > _PACKET_BYTES:
@@ -94,7 +95,7 @@ def transfer(channel: Channel, handshake: Handshake, pipe: ConnectionPipe) -> Ch
     ours, theirs = socket.socketpair()
     with ours, theirs:
         pipe.send(theirs, handshake)
-        return Channel(ours.dup(), _SEND_S)
+        return Channel(ours.dup(), HANDSHAKE_S)
 
 
 def relay(client: Channel, server: Channel) -> None:

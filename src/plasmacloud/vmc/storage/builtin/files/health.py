@@ -16,7 +16,8 @@ from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
-_EVERY_S: Final = 1.0
+CHECK_S: Final = 1.0
+"""How often a drive is measured, and so how often the tasks that act on the measurements run."""
 _WRITE_EVERY_S: Final = 5.0
 _HUNG_S: Final = 15.0
 """How long a test write may take. This is generous, because no other replica serves as a comparison here."""
@@ -64,7 +65,7 @@ class DriveHealth:
         try:
             while True:
                 await self.check()
-                await asyncio.sleep(until_tick_s(_EVERY_S))
+                await asyncio.sleep(until_tick_s(CHECK_S))
         finally:
             if self._checking is not None:
                 self._checking.cancel()
@@ -73,9 +74,9 @@ class DriveHealth:
         """Update the observations. If the drive hangs, the next call waits for the same test."""
         check = self._checking = self._checking or asyncio.ensure_future(in_thread(self._check))
         for _ in range(
-            round(failure_timeout_s(_HUNG_S) / _EVERY_S)
+            round(failure_timeout_s(_HUNG_S) / CHECK_S)
         ):  # counted, so that a frozen process does not blame the disk
-            if (await asyncio.wait({check}, timeout=_EVERY_S))[0]:
+            if (await asyncio.wait({check}, timeout=CHECK_S))[0]:
                 self._checking = None
                 self._set(check.result())
                 return

@@ -16,6 +16,8 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar, TypeVarTuple
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 
+ANSWER_S: Final = 60.0
+"""How long a thread waits for another process of the same server."""
 _LENGTH_BYTES: Final = 4
 
 Args = TypeVarTuple("Args")
@@ -99,7 +101,7 @@ class Endpoint(asyncio.Protocol, Generic[Remote]):
         """Call a method without waiting for it. Nothing happens if the other process has ended."""
         self._send(_Call(0, method, arguments))
 
-    def wait(self, call: Coroutine[Any, Any, T], timeout_s: float | None = None) -> T:
+    def wait(self, call: Coroutine[Any, Any, T], timeout_s: float = ANSWER_S) -> T:
         """Run a `call` from a thread other than the event loop's, and block until it has a result."""
         return asyncio.run_coroutine_threadsafe(asyncio.wait_for(call, timeout_s), self._loop).result()
 

@@ -22,10 +22,10 @@ from typing import Final
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.process import die_with_parent
+from plasmacloud.vmc.storage.builtin.processes.calls import ANSWER_S
 
 _PACKET_BYTES: Final = 64 << 10
 _MAX_DESCRIPTORS: Final = 8
-_ANSWER_S: Final = 60.0
 
 Main = Callable[[memoryview, list[int]], None]
 """The program of a worker, which is given the shared memory and its descriptors."""
@@ -63,7 +63,7 @@ class Spawner:
         """A page that the server shares with all its workers."""
         self._lock = threading.Lock()
         self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        self._socket.settimeout(_ANSWER_S)
+        self._socket.settimeout(ANSWER_S)
         gc.freeze()  # A collection would write to the shared pages, and so copy them.
         with theirs:
             self._pid = _fork("plasma-template", self._socket, lambda: self._serve(theirs))

@@ -26,7 +26,6 @@ from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
 HEARTBEAT_S: Final = 1.0
-_RETRY_S: Final = 1.0
 _LOAD_WINDOW_S: Final = 60.0
 _STALLED_S: Final = 10.0
 """A disk is handed to another server if its worker can be neither reached nor replaced for this long."""
@@ -96,7 +95,7 @@ class Supervisor:
                 await self._run_process()
             except OSError as error:
                 errors.failed(str(error))
-            await asyncio.sleep(began + _RETRY_S - time.monotonic())
+            await asyncio.sleep(began + HEARTBEAT_S - time.monotonic())
 
     async def _run_process(self) -> None:
         """Start a worker, and return when it has certainly ended."""
@@ -178,7 +177,7 @@ class Supervisor:
                 await worker.call(Worker.load, disk.name, disk.file_status().metadata)
             except Exception as error:  # noqa: BLE001 - the worker logs internal errors, such as a lack of threads
                 errors.failed(str(error))
-                await asyncio.sleep(_RETRY_S)
+                await asyncio.sleep(HEARTBEAT_S)
             else:
                 errors.succeeded()
                 return

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Final
 
 from plasmacloud.vmc.storage.builtin.files.drive import Drive
 from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet, VolumeRequest
@@ -13,8 +12,6 @@ from plasmacloud.vmc.storage.builtin.processes.calls import Endpoint
 from plasmacloud.vmc.storage.builtin.processes.messages import DriveView
 from plasmacloud.vmc.storage.builtin.processes.server_calls import ServerCalls
 
-_ANSWER_S: Final = 60.0
-
 
 class WorkerDrives(DriveSet):
     """A worker's `DriveSet`. ``request_of`` and `allocate` ask the main process, and therefore block."""
@@ -23,14 +20,14 @@ class WorkerDrives(DriveSet):
         super().__init__(directory)
         self._server = server
         self.links = _WorkerLinks(directory, server)
-        self.request_of = lambda disk, volume: server.wait(server.call(ServerCalls.request_of, disk, volume), _ANSWER_S)
+        self.request_of = lambda disk, volume: server.wait(server.call(ServerCalls.request_of, disk, volume))
 
     def follow(self, views: Iterable[DriveView]) -> None:
         self.all = tuple(map(_drive, views))
 
     def allocate(self, request: VolumeRequest, beside: Drive | None = None) -> Path | None:
         call = self._server.call(ServerCalls.allocate, request, None if beside is None else beside.path)
-        return self._server.wait(call, _ANSWER_S)
+        return self._server.wait(call)
 
 
 class _WorkerLinks(Links):
@@ -39,7 +36,7 @@ class _WorkerLinks(Links):
         self._server, self._loop = server, asyncio.get_running_loop()
 
     def hold(self, entry: Path) -> None:
-        self._server.wait(self._server.call(ServerCalls.hold, entry), _ANSWER_S)
+        self._server.wait(self._server.call(ServerCalls.hold, entry))
 
     def drop_hold(self, entry: Path) -> None:
         self._loop.call_soon_threadsafe(lambda: self._server.post(ServerCalls.drop_hold, entry))

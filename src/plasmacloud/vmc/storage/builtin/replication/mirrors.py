@@ -24,21 +24,20 @@ from plasmacloud.vmc.model.site_roles import JOURNAL
 from plasmacloud.vmc.model.storage_records import ROOT, ResyncProgress, volume_export_name
 from plasmacloud.vmc.storage.builtin.decisions.state import Attach, MirrorState
 from plasmacloud.vmc.storage.builtin.engine import queries
+from plasmacloud.vmc.storage.builtin.engine.closed_exports import EXPORT_POLL_S
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.link import Link, NoSuchExport, dial
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.engine.volume_repair import share_findings
-from plasmacloud.vmc.storage.builtin.replication.resync import Progress, VolumeResync, finish
+from plasmacloud.vmc.storage.builtin.replication.resync import PROGRESS_S, Progress, VolumeResync, finish
 from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.tls import PoolTls, parse_server
 from plasmacloud.vmc.storage.shared.workers import in_thread, spawn
 
 _OPEN_S: Final = 3.0
 """How long the secondary may take to open its export, which it does as soon as it sees the record."""
-_RETRY_S: Final = 0.02
-_REPORT_AFTER_S: Final = 1.0
 
 log = get_logger("pool")
 
@@ -113,7 +112,7 @@ class Mirror:
     def status(self) -> MirrorStatus:
         state = self.state
         is_joining = state is not MirrorState.READY and not self.is_recorded
-        is_lengthy = state is MirrorState.COPYING and time.monotonic() > self.progress.began + _REPORT_AFTER_S
+        is_lengthy = state is MirrorState.COPYING and time.monotonic() > self.progress.began + PROGRESS_S
         return MirrorStatus(
             state=state,
             is_strict=self._strict,
@@ -246,7 +245,7 @@ class Mirror:
 
     async def _await_other_secondaries(self) -> None:
         """Wait until all in-sync secondaries are linked, so that no resync overwrites the only intact block."""
-        async for _ in Polling(3 * _OPEN_S, _RETRY_S):
+        async for _ in Polling(3 * _OPEN_S, EXPORT_POLL_S):
             if all(len(self._group.links(volume)) >= self._synced() for volume in self._links):
                 return
 
@@ -265,7 +264,7 @@ class Mirror:
             except NoSuchExport:
                 if time.monotonic() > deadline:
                     raise
-                await asyncio.sleep(_RETRY_S)
+                await asyncio.sleep(EXPORT_POLL_S)
 
         def broke(problem: str) -> None:
             with contextlib.suppress(RuntimeError):  # The event loop has ended.

@@ -20,7 +20,8 @@ from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
-_LOOK_S: Final = 2.0
+LOOK_S: Final = 2.0
+"""How often the tasks that verify data look for work."""
 _RETRY_S: Final = 600.0
 
 
@@ -52,7 +53,7 @@ async def checksum_disks(disks: Mapping[str, Disk], limit: RateLimit) -> None:
                         jobs[volume] = move_sidecars(volume)
         jobs = {volume: job for volume, job in jobs.items() if await _advance(job, limit, errors)}
         if not jobs:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(LOOK_S)
 
 
 async def _advance(job: Iterator[int], limit: RateLimit, errors: ErrorThrottle) -> bool:

@@ -41,6 +41,7 @@ from plasmacloud.vmc.storage.builtin.engine.pacing import pause_s
 from plasmacloud.vmc.storage.builtin.images.peers import Peers
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.scrub import bad_blocks, disk_scrub, origins
+from plasmacloud.vmc.storage.builtin.scrub.checksummer import LOOK_S
 from plasmacloud.vmc.storage.builtin.scrub.disk_scrub import follow_walk
 from plasmacloud.vmc.storage.builtin.scrub.offers import Offers, use_offer
 from plasmacloud.vmc.storage.builtin.scrub.state import load_state
@@ -62,7 +63,6 @@ from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress
 from plasmacloud.vmc.storage.shared.tls import PoolTls
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
-_LOOK_S: Final = 2.0
 _PROGRESS_S: Final = 3.0
 _SAVE_S: Final = 10.0
 _SETTLE_S: Final = 30.0
@@ -174,8 +174,8 @@ class Scrubber:
                         revision = mirror.revision
                         await self._decide(_decode_request(mirror.view.get(SCRUB_REQUESTS + self._server.pool)))
                         await self._label_damage()
-                        await mirror.changed(revision, until_tick_s(_LOOK_S))
-            await asyncio.sleep(_LOOK_S)
+                        await mirror.changed(revision, until_tick_s(LOOK_S))
+            await asyncio.sleep(LOOK_S)
 
     async def _decide(self, request: ScrubRequest | None) -> None:
         state = self._state
@@ -272,7 +272,7 @@ class Scrubber:
                     deadline = time.monotonic() + _SETTLE_S
                 elif isinstance(error, FileNotFoundError) or time.monotonic() > deadline:
                     raise
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(LOOK_S)
 
     async def _volume_steps(self, subject: ScrubSubject, region: int) -> AsyncGenerator[WalkProgress, None]:
         """Yield the progress of a volume's scrub on its primary, which begins once the secondaries are connected."""
@@ -289,7 +289,7 @@ class Scrubber:
                     async for step in steps:
                         yield step
                 return
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(LOOK_S)
         if (endpoint := {each.server: each for each in await self._peers.online()}.get(copies.server)) is None:
             raise OSError(f"its primary has moved to {copies.server}, which is offline")
         request = ScrubVolume(disk=subject.name, volume=subject.volume, region=region)

@@ -18,11 +18,10 @@ from plasmacloud.vmc.storage.builtin.decisions.recovery_steps import is_another_
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
-from plasmacloud.vmc.storage.shared.disks.definition_reader import DefinitionReader
+from plasmacloud.vmc.storage.shared.disks.definition_reader import REREAD_S, DefinitionReader
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 _INTERVAL_S: Final = 1.0
-_REREAD_S: Final = 30.0
 
 log = get_logger("pool")
 
@@ -79,7 +78,7 @@ class Definitions:
         if self._reported and time.monotonic() >= self._reports_due:  # The store may have been restored again.
             stored = await self._client.get(prefix, prefix=True, keys_only=True)
             self._reported = {each.key.decode().removeprefix(prefix) for each in stored}
-            self._reports_due = time.monotonic() + _REREAD_S
+            self._reports_due = time.monotonic() + REREAD_S
         for name in self._reported - orphans.keys():
             await self._client.delete(prefix + name)
             self._reported.remove(name)

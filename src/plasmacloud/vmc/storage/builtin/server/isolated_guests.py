@@ -7,12 +7,11 @@ from typing import Final
 
 from plasmacloud.base.release_levels import FEATURE_LEVELS
 from plasmacloud.client import Client, ClientError
-from plasmacloud.control.cluster_level import read_level
+from plasmacloud.control.cluster_level import RAISE_EVERY_S, read_level
 from plasmacloud.vmc.model.grants import Ending, GrantRequest, Instance
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
 
-_LEVEL_EVERY_S: Final = 5.0
 _REPLY_WITHIN_S: Final = 0.4
 
 
@@ -34,7 +33,7 @@ class IsolatedGuests:
                 if await read_level(self._client) >= FEATURE_LEVELS["isolated-shutdown"]:
                     self._is_allowed = True
                     return
-            await asyncio.sleep(_LEVEL_EVERY_S)
+            await asyncio.sleep(RAISE_EVERY_S)
 
     async def serve(self, request: GrantRequest) -> dict[str, Ending]:
         """Apply each requested `Ending`, and return those in effect. Slow ones are confirmed at the next request."""

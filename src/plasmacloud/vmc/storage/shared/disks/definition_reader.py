@@ -12,7 +12,8 @@ from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.vm_definitions import VmDefinition
 
-_REREAD_S: Final = 30.0
+REREAD_S: Final = 30.0
+"""How often the unwatched records about definitions are read again."""
 
 
 class DefinitionReader:
@@ -21,10 +22,10 @@ class DefinitionReader:
         self._topology, self._topology_due = Topology(), 0.0
 
     async def read(self, spec: VmSpec, saved: VmDefinition | None) -> VmDefinition:
-        """Return the successor of ``saved``. Unless the spec has changed, its groups may be `_REREAD_S` old."""
+        """Return the successor of ``saved``. Unless the spec has changed, its groups may be `REREAD_S` old."""
         if is_on_ovn(spec.segment) and (saved is None or saved.spec != spec or time.monotonic() >= self._topology_due):
             self._topology = (await read_state(self._client, TOPOLOGY)).confirmed
-            self._topology_due = time.monotonic() + _REREAD_S
+            self._topology_due = time.monotonic() + REREAD_S
         seed = saved.seed if saved is not None and saved.spec.cloud_init == spec.cloud_init else None
         if spec.cloud_init and seed is None:
             seed = await stored_seed(self._client, spec)
