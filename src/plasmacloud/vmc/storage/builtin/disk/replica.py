@@ -142,13 +142,8 @@ class Replica:
 
     def open_arrivals(self) -> Arrivals | None:
         """Return the map of a live restore, if the disk has one. All in-sync secondaries must be linked."""
-
-        def changed() -> None:
-            with contextlib.suppress(RuntimeError):  # The event loop has ended.
-                self._loop.call_soon_threadsafe(self._changed)
-
         if self.arrivals is None and ARRIVALS in self.files.sizes:
-            self.arrivals = Arrivals(self.files.group, changed)
+            self.arrivals = Arrivals(self.files.group, self._changed_in_thread)
             spawn(self.arrivals.load)
         return self.arrivals
 
@@ -263,6 +258,9 @@ class Replica:
             self._failed = True
             self.lost_writes |= fault is Fault.SYNC
             spawn(self._note_failure)
+        self._changed_in_thread()
+
+    def _changed_in_thread(self) -> None:
         with contextlib.suppress(RuntimeError):  # The event loop has ended.
             self._loop.call_soon_threadsafe(self._changed)
 

@@ -50,8 +50,6 @@ class MirrorStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the secondary may be recorded as in sync."""
     created_at: float
     broken_at: float
-    is_joining: bool
-    """Whether the secondary was not in sync when the mirror was made, and its resync has not ended."""
     progress: ResyncProgress | None
     """The progress of a joining secondary's resync, once it has run for long enough to be published."""
 
@@ -118,7 +116,6 @@ class Mirror:
             is_strict=self._strict,
             created_at=self.created_at,
             broken_at=self.broken_at,
-            is_joining=is_joining,
             progress=self.progress.report(self.to.replica) if is_joining and is_lengthy else None,
         )
 
