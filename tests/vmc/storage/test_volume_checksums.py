@@ -44,6 +44,7 @@ from plasmacloud.vmc.storage.shared import chunks
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, allocated_units
 from plasmacloud.vmc.storage.shared.images import provisioning
 from plasmacloud.vmc.storage.shared.nbd import wire
+from support.wait import wait_until
 
 SECTOR = 512
 LOST = "no available replica has intact data"
@@ -259,6 +260,18 @@ def test_a_resync_never_copies_a_bad_sector_over_an_in_sync_replica(replicas, mo
     with contextlib.nullcontext() if has_rebooted else pytest.raises(OSError):
         resync()
     assert (replicas.intact(), Fault.READ in replicas.faults) == ([has_rebooted, True], not has_rebooted)
+
+
+def test_a_resync_repairs_the_unchanged_blocks_that_the_secondary_lists_as_bad(replicas):
+    link = replicas.link(1)
+    replicas.group.checkpoint()
+    link.ask(wire.FLUSH).get()
+    replicas.group.unlink(replicas.primary, link)
+    wait_until(replicas.volumes[1].checkpoints)
+    flip(replicas.paths[1], CHUNK_BYTES)
+    replicas.volumes[1].read_blocks(CHUNK_BYTES, BLOCK)
+    replicas.resync(1)
+    assert (replicas.intact(), replicas.volumes[1].damage.unrepaired) == ([True, True], {})
 
 
 @pytest.mark.parametrize("suffixes", [[".crc"], [".changes"], [".crc", ".changes"]], ids=" ".join)
