@@ -33,7 +33,10 @@ from plasmacloud.control.condition_publisher import publish_conditions
 from plasmacloud.control.conditions import Condition, Effect
 
 CLOCK_TOLERANCE_S: Final = 30.0
-RENEWAL: Final = "copy the file to a store machine, renew it there, and copy it back"
+RENEWAL: Final = (
+    "copy the certificate to any directory on a machine with the CA key, run this command there, "
+    "and copy it back. No restart is needed"
+)
 _POLL_S: Final = 2.0
 _SPACE_POLL_S: Final = 5.0
 _UNREADY_POLLS: Final = 4

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from stories import Story, store
 
 from plasmacloud.base.files.free_space import Fullness
-from plasmacloud.cli.status.screen import screen
+from plasmacloud.cli.status.screen import mark_causes, screen
 from plasmacloud.cluster.checks.self_report import NOT_RUNNING, SelfReport
 from plasmacloud.cluster.checks.survey import Contact, Survey, SurveyedMachine
 from plasmacloud.cluster.links.model import Fault, LinkFault, LinkReport, Network
@@ -19,6 +19,7 @@ from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.pages import draw
 from plasmacloud.control.conditions import Condition, Effect, encode_report, report_key
 from plasmacloud.operations.api.status import cluster_report, project_report
+from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.diagnosis import diagnose, needs_survey, without_store
 from plasmacloud.operations.health.verdict import Level, judge_vms
 from plasmacloud.vmc.model.drives import FileSystemUsage
@@ -94,6 +95,16 @@ def test_the_cause_leads_and_no_advice_destroys_anything(case):
     assert [f"{it.machine} {it.kind}" for it in cluster_report(now).causes] == expected
     assert click.unstyle(screen(now)[0])[2:].startswith(f"{now.causes[0].machine} {now.causes[0].says[:30]}")
     assert not re.search("replace|remove|leave|confirm-dead", " ".join(screen(now)))
+
+
+def test_the_cause_of_an_outage_is_marked_like_its_effects_only_in_the_text():
+    now = ask_h1(0, *CASES["own clock"][1])
+    assert click.unstyle(screen(now)[0]).startswith("✕ h1 has a wrong clock")
+    assert not cluster_report(now).advice[0].down
+
+    slow, mtu, lost = (Advice(subject=it[:2], says=it[3:], command="") for it in ("h1 is slow", "h2 MTU", "h2 is lost"))
+    assert [it.down for it in mark_causes([slow, mtu, replace(lost, down=True)])] == [False, True, True]
+    assert mark_causes([slow, mtu]) == [slow, mtu]
 
 
 def test_an_unplugged_machine_counts_its_own_guests_and_calls_the_rest_unknown():

@@ -65,7 +65,7 @@ def test_status_and_status_watch_report_the_loss_of_quorum(store: ChainFire, tmp
         )
         assert "VMs up: unknown" in alone.stdout
         store.start(store.nodes[1])
-        wait_for_output(watching, "! No other host may die: the store has 2 of 3 votes, and needs them all")
+        wait_for_output(watching, "! No other host may die: the store has 2 of 3 votes, and none to spare")
     finally:
         watching.stop()
 

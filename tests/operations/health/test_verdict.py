@@ -108,7 +108,7 @@ def test_after_one_host_loss_the_store_quorum_allows_no_other() -> None:
     story.cluster.lose("h3")
     story.cluster.settle(after_s=1)
     story.health = store(2)
-    assert story.sentence == "! No other host may die: the store has 2 of 3 votes, and needs them all"
+    assert story.sentence == "! No other host may die: the store has 2 of 3 votes, and none to spare"
     assert [advice.subject for advice in story.look().advice] == ["h3"]
 
 
@@ -136,9 +136,9 @@ def test_a_vm_without_failover_capacity_is_reported_as_down() -> None:
     [
         (store(5, of=5), "✓ Any one host may die"),
         (store(4, of=5), "✓ Any one host may die"),
-        (store(3, of=5), "! No other host may die: the store has 3 of 5 votes, and needs them all"),
-        (store(1, of=1), "! h1 must not die: the store has 1 of 1 votes, and needs it"),
-        (store(2, of=2), "! h1 and h2 must not die: the store has 2 of 2 votes, and needs them all"),
+        (store(3, of=5), "! No other host may die: the store has 3 of 5 votes, and none to spare"),
+        (store(1, of=1), "! h1 must not die: the store has 1 of 1 votes, and none to spare"),
+        (store(2, of=2), "! h1 and h2 must not die: the store has 2 of 2 votes, and none to spare"),
         (store(1), "✕ 1 of 3 votes left: no VM can start or fail over. Bring back one of h2 and h3"),
         (store(2, of=5), "✕ 2 of 5 votes left: no VM can start or fail over. Bring back one of h3, h4 and h5"),
         (store(1, of=2), "✕ 1 of 2 votes left: no VM can start or fail over. Bring back h2"),

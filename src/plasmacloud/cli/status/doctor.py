@@ -35,16 +35,18 @@ def doctor(settings: CloudSettings, bundle: Path | None = None) -> int:
         write_bundle(bundle, settings.output)
         return ExitCode.OK
 
-    from plasmacloud.cli.status.screen import advice_lines, machine_lines
+    from plasmacloud.cli.status.screen import advice_lines, machine_lines, mark_causes
 
     try:
         found = settings.run(lambda cloud: cloud.doctor())
     except PlasmaError as error:
         if now := settings.run(methodcaller("diagnosis", after=error)):
-            lines = [*advice_lines(now.advice, runbooks=True), "", *machine_lines(now), ""]
+            marked = mark_causes(now.advice, has_quorum=False)
+            lines = [*advice_lines(marked, runbooks=True), "", *machine_lines(now), ""]
             print_result(now.advice, settings.output, "\n".join([*lines, "? The other checks need the store's quorum"]))
             if settings.output == "table":
                 return error.exit_code
         raise
-    print_result(found, settings.output, "\n".join(advice_lines(found, runbooks=True)) or "✓ Nothing to do")
+    text = "\n".join(advice_lines(mark_causes(found), runbooks=True))
+    print_result(found, settings.output, text or "✓ Nothing to do")
     return ExitCode.OK if all(each.optional for each in found) else ExitCode.FAILED

@@ -1,10 +1,11 @@
 """Text rendering of the cluster overview, at most 80 columns wide."""
 
 import textwrap
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import click
+from msgspec.structs import replace
 
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.output import safe
@@ -33,7 +34,7 @@ def screen(now: Overview) -> list[str]:
     ]
     for outage in now.outages[:_OUTAGES]:
         if (age_ns := now.now_ns - outage.ended_ns) < _WEEK_NS:
-            text = f"incident, {format_elapsed(age_ns)} ago: {describe_outage(outage)}"
+            text = f"past incident, ended {format_elapsed(age_ns)} ago: {describe_outage(outage)}"
             tried += _wrapped(safe(text), indent="  ")
     notes = [
         line
@@ -43,7 +44,8 @@ def screen(now: Overview) -> list[str]:
     ]
     leading = 0 if now.verdict.may_die else len(now.causes[:_LEADING_CAUSES])
     details = [list(_hosts(now)), notes, list(_zones(now)), tried] if now.verdict.is_current else [machine_lines(now)]
-    causes, advice = list(advice_lines(now.advice[:leading])), list(advice_lines(now.advice[leading:]))
+    marked = mark_causes(now.advice, has_quorum=now.verdict.is_current)
+    causes, advice = list(advice_lines(marked[:leading])), list(advice_lines(marked[leading:]))
     parts = [causes, list(_verdict(now)), *details, advice]
     lines: list[str] = []
     for part in filter(None, parts):
@@ -122,6 +124,14 @@ def _memory(line: HostLine) -> str:
 def _gib(mib: int, digits: int) -> str:
     """Format a size with so many significant digits, or with more where that would need an exponent."""
     return f"{mib / 1024:.0f}" if mib >= 1024 * 10 ** (digits - 1) else f"{mib / 1024:.{digits}g}"
+
+
+def mark_causes(advice: Sequence[Advice], *, has_quorum: bool = True) -> list[Advice]:
+    """Mark the cause of an outage like its effects, for display. A machine's cause precedes its other advice."""
+    down = {it.subject for it in advice if it.down}
+    first = {it.subject: it for it in reversed(advice)}
+    causes = [first[subject] for subject in down] if down or has_quorum else advice[:1]
+    return [replace(it, down=True) if it in causes else it for it in advice]
 
 
 def advice_lines(advice: Iterable[Advice], *, runbooks: bool = False) -> Iterator[str]:

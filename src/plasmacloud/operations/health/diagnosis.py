@@ -115,6 +115,8 @@ def _line(machine: SurveyedMachine, survey: Survey) -> MachineLine:
         )
     counts = [f"{count} {state}" for state, count in sorted((report.guests or {}).items()) if state != "ended"]
     parts = [f"guests: {'unknown' if report.guests is None else ', '.join(counts) or 'none'}"]
+    if (report.guests or {}).get("paused"):
+        parts.append("a guest that the outage has paused resumes or restarts by itself")
     if silent := [it.name for it in survey.machines if _probe_fault(machine, it.name) in NO_ANSWER]:
         parts.append(f"its probes get no answer from {join_names(silent)}")
     asked = "this machine" if name == survey.asker else "answers"

@@ -221,9 +221,9 @@ def _of_machines(facts: DoctorInputs) -> Iterator[Advice]:
     for machine in facts.machines:
         for role in machine.roles:
             if role.restarts >= RESTARTS and not role.is_stable:
-                says = f"has restarted its {role.name} role {role.restarts} times: check its log"
+                says = f"has restarted its {role.name} role {role.restarts} times: read the log on that machine"
                 yield Advice(
-                    subject=machine.name, says=says, command="plasma cluster members", runbook="plasmarolerestarts"
+                    subject=machine.name, says=says, command="journalctl -u plasma", runbook="plasmarolerestarts"
                 )
 
 
@@ -260,9 +260,9 @@ def _of_certificates(facts: DoctorInputs) -> Iterator[Advice]:
         days = int((machine.certificate_until_ns / 1e9 - facts.now_s) // DAY_S)
         if days < CERTIFICATE_DAYS:
             when = f"expires in {days} days" if days >= 0 else "has expired"
-            says = f"could not renew its certificate, which {when}: check its log"
+            says = f"could not renew its certificate, which {when}: read the log on that machine"
             yield Advice(
-                subject=machine.name, says=says, command="plasma cluster members", runbook="certificate-expiring"
+                subject=machine.name, says=says, command="journalctl -u plasma", runbook="certificate-expiring"
             )
 
 

@@ -34,5 +34,5 @@ def _conditions(peers: dict[str, set[str]], kind: str, problem: str) -> Iterator
         if others := sorted(peer for peer in peers[machine] if (peer, machine) not in named):
             named.update((machine, peer) for peer in others)
             yield Condition(
-                machine=machine, kind=kind, message=f"{problem} {', '.join(others)}", command="plasma doctor"
+                machine=machine, kind=kind, message=f"{problem} {', '.join(others)}", command="plasma cluster links"
             )

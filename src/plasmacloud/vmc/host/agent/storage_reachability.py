@@ -119,7 +119,7 @@ def conditions_of(reaches: Mapping[str, bool]) -> list[Condition]:
     if reached > 1 or len(reaches) - reached < 2:
         return []
     message = "cannot reach most storage servers"
-    return [Condition(kind="storage-cut-off", message=message, effect=Effect.AVOID, command="plasma doctor")]
+    return [Condition(kind="storage-cut-off", message=message, effect=Effect.AVOID, command="plasma cluster links")]
 
 
 def _update(targets: ProbeTargets, records: Mapping[str, KeyValue], keys: Iterable[str]) -> None:

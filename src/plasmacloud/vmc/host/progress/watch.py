@@ -110,7 +110,7 @@ class ProgressWatch:
             if ARRIVALS in running.export.volumes:
                 message += "; it may be waiting for data from its backup"
             return Condition(
-                kind="guest-stalled", subject=guest.vm, message=message, down=True, command="plasma doctor"
+                kind="guest-stalled", subject=guest.vm, message=message, down=True, command="plasma pool list"
             )
         return None
 
