@@ -1,6 +1,10 @@
 """The status names the faulty machine and the kind of fault, blames no healthy machine, and infers no work."""
 
+import asyncio
+import contextlib
+import json
 import re
+from unittest.mock import AsyncMock, Mock
 
 import click
 import msgspec
@@ -9,6 +13,8 @@ from msgspec.structs import replace
 from stories import Story, store
 
 from plasmacloud.base.files.free_space import Fullness
+from plasmacloud.cli.common.cloud.interface import Cloud
+from plasmacloud.cli.status.commands import _watch
 from plasmacloud.cli.status.screen import mark_causes, screen
 from plasmacloud.cluster.checks.self_report import NOT_RUNNING, SelfReport
 from plasmacloud.cluster.checks.survey import Contact, Survey, SurveyedMachine
@@ -114,6 +120,20 @@ def test_an_unplugged_machine_counts_its_own_guests_and_calls_the_rest_unknown()
     assert [it.subject for it in report.advice] == ["h1"]
     assert report.sentence.startswith("h1 is cut off from the store")
     assert {"  VMs up: at least 1 of 3", "? h2: no answer; guests: unknown"} <= set(screen(now))
+
+
+def test_a_running_watch_names_its_own_cable_when_the_quorum_is_lost(capsys):
+    story = running()
+    story.health = store(1)
+    follower = Mock(current=story.snapshot, changed=AsyncMock(side_effect=EOFError))
+    cloud = AsyncMock(follow_health=lambda: contextlib.nullcontext(follower))
+    cloud._api.get.return_value = Survey("h1", CASES["own cable"][1], NOW_S)
+    cloud.ask_machines = lambda now: Cloud.ask_machines(cloud, now)
+    with pytest.raises(EOFError):
+        asyncio.run(_watch(cloud, "json"))
+    assert [(it["subject"], "no carrier" in it["says"]) for it in json.loads(capsys.readouterr().out)["advice"]] == [
+        ("h1", True)
+    ]
 
 
 def test_the_console_shows_the_cause_and_the_machines_instead_of_outdated_hosts():

@@ -104,6 +104,8 @@ async def _watch(cloud: "Cloud", output: str) -> None:
     async with cloud.follow_health() as follower:
         while True:
             now = build_overview(follower.current())
+            if not now.verdict.is_current:  # With a quorum, the wait would freeze the display of a failover.
+                now = await cloud.ask_machines(now)
             if drawn:
                 draw(screen(now))
             elif (news := (now.verdict.headline, now.verdict.why, zone_sentence(now.zones))) != said:

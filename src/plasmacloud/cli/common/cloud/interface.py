@@ -109,16 +109,23 @@ class Cloud(VmOperations, SnapshotOperations, HostOperations, ClusterOperations,
 
     async def diagnosis(self, after: PlasmaError | None = None) -> "Overview | None":
         """Return the `overview` with what the machines see. ``after`` the store has failed, ask only them."""
-        from plasmacloud.cluster.checks.survey import Survey
-        from plasmacloud.operations.health.diagnosis import diagnose, needs_survey, without_store
+        from plasmacloud.operations.health.diagnosis import needs_survey, without_store
 
         if after is not None and after.exit_code != ExitCode.UNAVAILABLE:
             return None
         now = without_store(time.time_ns()) if after else await self.overview()
         if now is not None and needs_survey(now):
-            with contextlib.suppress(PlasmaError):  # The user may not know this, or the server is too old.
-                now = diagnose(now, await self._api.get("/v1/status/survey", Survey))
+            now = await self.ask_machines(now)
         return None if now is None or (after and not now.machines) else now
+
+    async def ask_machines(self, now: "Overview") -> "Overview":
+        """Return an overview with what the machines see. A silent machine delays this by seconds."""
+        from plasmacloud.cluster.checks.survey import Survey
+        from plasmacloud.operations.health.diagnosis import diagnose
+
+        with contextlib.suppress(PlasmaError):  # The user may not know this, or the server is too old.
+            return diagnose(now, await self._api.get("/v1/status/survey", Survey))
+        return now
 
     @abstractmethod
     def follow_health(self) -> AbstractAsyncContextManager[LiveHealth]: ...
