@@ -14,6 +14,7 @@ from plasmacloud.backup.chunks.manifest import Manifest, StoredFile
 from plasmacloud.backup.creation import take_backup
 from plasmacloud.backup.destinations import FolderDestination
 from plasmacloud.backup.holds import Hold, hold_backup, holding, read_holds, release_backup
+from plasmacloud.backup.inventory import Incarnation
 from plasmacloud.backup.pruning import prune_source
 from plasmacloud.backup.records import BY_COMMAND
 from plasmacloud.backup.schedule import Schedule
@@ -26,12 +27,13 @@ from support.memory_store import MemoryClient, asynchronous
 class Noise:
     """A source whose data is new in every backup. It stands in for the store too."""
 
-    def __init__(self, below="", size_bytes=100):
+    def __init__(self, below="", size_bytes=100, identity=""):
+        self._identity = identity
         self.kind, self.below, self._size_bytes = "vm" if below else "store", below, size_bytes
 
     async def save_chunks(self, client, writer):
         file = StoredFile(self._size_bytes, await writer.add(0, os.urandom(self._size_bytes)))
-        return await writer.finish(Manifest(source=self.below), {"": file})
+        return await writer.finish(Manifest(source=self.below, identity=self._identity), {"": file})
 
     async def try_use(self, client, reader):
         pass
@@ -130,3 +132,24 @@ async def test_lower_keep_frees_a_full_destination_within_one_run(tmp_path, monk
     assert len(await run(9)) == 3
     assert len(await FolderDestination(tmp_path / "vms/large").backups()) == 3
     assert await run(1) == []
+
+
+@asynchronous
+async def test_first_backup_under_a_reused_name_prunes_nothing_of_the_earlier_vm_or_store(tmp_path, monkeypatch):
+    async def run(identity, keep):
+        async def subjects(_client):
+            return [Noise("vms/a", identity=identity)]
+
+        async def incarnations(*_):
+            return {"vms/a": Incarnation(identity, 0)}
+
+        monkeypatch.setattr("plasmacloud.backup.schedule.StoreSource", lambda: Noise(identity=identity))
+        monkeypatch.setattr("plasmacloud.backup.schedule.read_incarnations", incarnations)
+        schedule = Schedule(place=lambda: place, subjects=subjects, machine="n1", key=None, keep={"last": keep})
+        assert await schedule.take_due(client, lambda *_: None) == []
+
+    client, place = MemoryClient(), FolderDestination(tmp_path)
+    for identity, keep in [("old", 9), ("old", 9), ("new", 1)]:
+        await run(identity, keep)
+    for source in ("", "vms/a"):
+        assert [each.identity for each in await place.below(source).backups()] == ["new", "old", "old"]

@@ -63,19 +63,20 @@ async def take_backup(
     progress: Callable[[int], None] = lambda _: None,
     full: bool = False,
     notice: Callable[[str], object] = lambda _: None,
+    identity: str | None = None,
 ) -> Backup:
     """Take a backup, and prune old ones before and after it. Raises `PlasmaError`.
 
     ``key`` encrypts the backup. The outcome of the test restore (``trial``) is recorded in the result. ``progress`` is
     called with the number of bytes read from an incremental source. A backup that leaves less than ``reserve_bytes``
     free is discarded. With ``full``, all data of the source is read, and all data of the backup is read back.
-    ``notice`` is told at the start why a disk must be read in full.
+    ``notice`` is told at the start why a disk must be read in full. ``identity`` is as for `prune`.
     """
     taken_ns = time.time_ns()
     project_ns = await project_created_ns(client, project_of(subject.below)) if subject.kind == "vm" else None
     async with place.taking(client, subject.kind, taken_ns) as (name, draft):
         with contextlib.suppress(PlasmaError):  # This frees a full destination. The second prune reports any problem.
-            await prune(place, series, keep, client)
+            await prune(place, series, keep, client, identity)
         if isinstance(subject, ChunkedSource):
             writing = functools.partial(ChunkWriter, progress=progress, notice=notice)
             facts, spare = await _save_chunks(

@@ -61,7 +61,9 @@ async def prune_destination(client: Client, top: BackupDestination) -> Pruning:
     return Pruning(deleted=deleted, problems=problems)
 
 
-async def prune_source(client: Client, place: BackupDestination, rules: Mapping[str, Retention]) -> int:
+async def prune_source(
+    client: Client, place: BackupDestination, rules: Mapping[str, Retention], identity: str | None = None
+) -> int:
     """Prune a source by the rules of each series, without taking a backup. Return the number of deleted backups."""
     async with place.blobs() as blobs:
         if not await place.backups() and not await blobs.names(references.PROGRESS):
@@ -71,17 +73,26 @@ async def prune_source(client: Client, place: BackupDestination, rules: Mapping[
         outdated = max([name_at("vm", int(time.time()) - _RESUMABLE_S), *committed])
         attempts = sorted(filter(NAME.fullmatch, await blobs.names(references.PROGRESS)))
         await references.remove_unfinished(blobs, committed, [name for name in attempts[-1:] if name > outdated])
-        return sum([await prune(place, series, keep, client) for series, keep in rules.items()])
+        return sum([await prune(place, series, keep, client, identity) for series, keep in rules.items()])
 
 
-async def prune(place: BackupDestination, series: str, keep: int | Retention, client: Client | None = None) -> int:
+async def prune(
+    place: BackupDestination,
+    series: str,
+    keep: int | Retention,
+    client: Client | None = None,
+    identity: str | None = None,
+) -> int:
     """Prune as a run of ``series`` does, and return the number of deleted backups.
 
-    The caller has locked the place. The backups that ``client``'s cluster holds are kept.
+    The caller has locked the place. The backups that ``client``'s cluster holds are kept. So are those of another
+    ``identity``, which the rules take for the current ones until the name's new owner has a backup.
     """
     backups = await place.backups()
+    prunable = find_prunable(backups, series, keep, time.time_ns())
+    own = [each for each in prunable if identity is None or each.identity in ("", identity)]
     async with place.blobs() as blobs:
-        async with unheld(client, find_prunable(backups, series, keep, time.time_ns())) as expired:
+        async with unheld(client, own) as expired:
             chunked = [each.name for each in expired if each.layout] + await references.unreleased(blobs)
             others = [each.name for each in backups if each.layout]
             unused = await references.find_unused(blobs, chunked, others) if chunked else ChunkSet()

@@ -96,7 +96,7 @@ class _Run:
         self.shared: SharedRun | None = None
         self.sources = self.finished = 0
         self.read_bytes: dict[str, int] = {}
-        self.cluster = ""
+        self.cluster = self.store_id = ""
         self.indexed_place = ""
         self.store_only = False
         self.unpruned: list[str] = []
@@ -105,6 +105,10 @@ class _Run:
         self.errors: dict[str, str] = {}
         self.problems: list[PlasmaError] = []
         self._ignores_busy = ignores_busy
+
+    def identity_of(self, source: str) -> str:
+        """Return the `Backup.identity` that a source has now."""
+        return self.incarnations.get(source, Incarnation("", 0)).identity if source else self.store_id
 
     def show_progress(self) -> None:
         number, read = min(self.finished + 1, self.sources), format_size(sum(self.read_bytes.values()))
@@ -253,6 +257,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             if (place := str(self.place())) in {each.place for each in await read_destinations(client)}:
                 run.indexed_place = place
             run.incarnations = await read_incarnations(client, self.tls)
+            run.store_id = f"{(await client.get(REPORTS)).header.cluster_id:x}"
             await drop_inherited_exclusions(client, run.incarnations)
             subjects += await self.subjects(client)
         return [each for each in subjects if not (run.store_only and each.below.startswith(scope.DATA_SOURCES))]
@@ -334,6 +339,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             series=self.series,
             progress=progress,
             full=self.full,
+            identity=run.identity_of(subject.below),
             notice=lambda text: self.notice(f"{subject.below}: {text}"),
         )
 
@@ -344,7 +350,9 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             with contextlib.suppress(PlasmaError):  # The source's own backup reports the problem.
                 backups = await self._list(top, source := run.unpruned.pop(), run)
                 if find_prunable(backups, self.series, rules := await self._rules(top, backups), time.time_ns()):
-                    deleted += await prune_source(client, top.below(source), {self.series: rules})
+                    deleted += await prune_source(
+                        client, top.below(source), {self.series: rules}, run.identity_of(source)
+                    )
         return deleted
 
     async def _rules(self, top: BackupDestination, backups: Sequence[Backup]) -> Retention:
@@ -361,9 +369,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         async with top.blobs() as blobs:
             stored = await blobs.read(RETENTION)
             if stored != msgspec.json.encode(rules) and (stored is None or self.every_s):
-                with contextlib.suppress(
-                    StorageError
-                ):  # A full destination needs the rules most. The next run retries.
+                with contextlib.suppress(StorageError):  # The destination may be full. The next run retries.
                     await blobs.write(RETENTION, msgspec.json.encode(rules))
         return rules
 
