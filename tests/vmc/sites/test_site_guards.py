@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from plasmacloud.client import KeyValue, RangeResult, Txn, mod_revision
+from plasmacloud.vmc.model.live_restores import ARRIVALS
 from plasmacloud.vmc.model.records import VMS, Copies, Owner, Phase, VmSpec, Volume, encode_record
 from plasmacloud.vmc.model.site_roles import JOURNAL, Role, SiteLink
 from plasmacloud.vmc.sites import standbys
@@ -81,11 +82,20 @@ def test_a_connection_is_refused_during_a_rollback():
 
 
 def opens_standby(
-    *, term=2, own_term=2, was_secondary=False, ready="b", guest=0, host="", condition=Condition.SOUND, settles=True
+    *,
+    term=2,
+    own_term=2,
+    was_secondary=False,
+    ready="b",
+    guest=0,
+    host="",
+    condition=Condition.SOUND,
+    settles=True,
+    volumes=(),
 ):
     disk = mock.Mock(may_settle=settles, is_primary_in=lambda term: Disk.is_primary_in(disk, term))
     disk.pool.term_of, disk.replica.use_again = mock.AsyncMock(return_value=term), mock.AsyncMock()
-    disk.state.return_value.open = guest
+    disk.state.return_value.open, disk.replica.files.group.volumes = guest, volumes
     disk.replica_state.return_value = disk.replica.state.return_value = ReplicaState(
         term=own_term,
         was_secondary=was_secondary,
@@ -115,6 +125,7 @@ def opens_standby(
         {"host": "h1"},
         *({"condition": it} for it in (Condition.UNVERIFIED, Condition.SUSPECT, Condition.PARTIAL)),
         {"settles": False},
+        {"volumes": (ARRIVALS,)},
     ],
     ids=str,
 )
