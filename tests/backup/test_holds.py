@@ -21,6 +21,7 @@ from plasmacloud.backup.schedule import Schedule
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.vmc.model.live_restores import ARRIVALS
 from plasmacloud.vmc.model.records import COPIES, VMS, Copies, VmSpec, encode_record
+from plasmacloud.vmc.service.vms.errors import VmRuns
 from support.memory_store import MemoryClient, asynchronous
 
 
@@ -75,6 +76,7 @@ async def test_hold_ends_with_its_time_or_with_its_live_restore(vm):
     await vm.client.txn(Hold(holder="x", until_ns=time.time_ns() - 1).stored_for(first))
     await vm.client.txn(Hold(holder="x", while_restoring=("a", "a-u")).stored_for(second))
     await vm.client.put(VMS + "a", encode_record(VmSpec(name="a", uuid="u", image="", rollback="1:backup:b:a:::nas")))
+    await release_backup(vm.client, second, force=True)
     assert await vm.prune() == 1
     copies = Copies(vm="a", uuid="u", pool="default", epoch=1, server="s1")
     await vm.client.put(COPIES + "a-u", encode_record(replace(copies, volumes={ARRIVALS: 1})))
@@ -85,7 +87,9 @@ async def test_hold_ends_with_its_time_or_with_its_live_restore(vm):
     assert not (await vm.client.get(holds._HOLDS, prefix=True)).kvs
 
 
-@pytest.mark.parametrize(("error", "stays"), [(StorageError("cut off"), True), (ConfigError("refused"), False)])
+@pytest.mark.parametrize(
+    ("error", "stays"), [(StorageError("cut off"), True), (ConfigError("refused"), False), (VmRuns("refused"), False)]
+)
 @asynchronous
 async def test_interrupted_restore_keeps_its_hold_until_it_is_repeated(vm, error, stays):
     backup = await vm.back_up()
@@ -95,6 +99,23 @@ async def test_interrupted_restore_keeps_its_hold_until_it_is_repeated(vm, error
     assert bool(await read_holds(vm.client)) == stays
     async with holding(vm.client, vm.place, backup, "restore of a", resumable=True):
         pass
+    assert not await read_holds(vm.client)
+
+
+@asynchronous
+async def test_restore_from_a_vanished_destination_ends_no_other_hold_and_only_force_ends_a_readers(vm, tmp_path):
+    backup = await vm.back_up()
+    await hold_backup(vm.client, vm.place, backup, "audit", 0)
+    with pytest.raises(StorageError):
+        async with holding(vm.client, vm.place, backup, "restore of a", resumable=True):
+            raise StorageError("cut off")
+    with pytest.raises(StorageError):
+        async with holding(vm.client, FolderDestination(tmp_path / "unmounted"), backup, "fetch"):
+            pass
+    assert len((await read_holds(vm.client))[holds.hold_id(backup)]) == 2
+    await release_backup(vm.client, backup)
+    assert await read_holds(vm.client)
+    await release_backup(vm.client, backup, force=True)
     assert not await read_holds(vm.client)
 
 

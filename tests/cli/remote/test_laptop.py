@@ -276,6 +276,8 @@ def test_a_project_admin_backs_up_and_restores_a_vm(rig: Rig) -> None:
     rig.sam.ok("vm", "launch", "ticker", "db", *SMALL)
     made = rig.sam.json("vm", "backup", "create", "db")
     assert made["verified"]
+    for command in ("hold", "release"):
+        assert "needs admin" in rig.sam("vm", "backup", command, "db", made["name"]).stderr
     rig.sam.ok("vm", "delete", "db", "--force")
     assert rig.sam.json("vm", "backup", "list", "db") == [made]
     assert rig.sam("vm", "backup", "restore", "db", made["name"], "--as", "db@default").exit_code != 0

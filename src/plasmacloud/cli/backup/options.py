@@ -31,6 +31,9 @@ OF = option(
 TRUST_DISK = option(
     "--trust-disk", is_flag=True, help="With --in-place: save time by not checking the unchanged blocks for damage."
 )
+FORCE_RELEASE = option(
+    "--force", is_flag=True, help="Also release the holds of restores (except live ones), fetches and boot checks."
+)
 HOLD = options(
     duration_option("--for", "for_s", default=None, help="How long to hold it.  [default: until it is released]"),
     option("--reason", default="", help="A note that listings show."),

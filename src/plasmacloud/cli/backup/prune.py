@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from plasmacloud.base.errors import ExitCode
-from plasmacloud.cli.backup.options import CREDENTIALS, HOLD, OF, open_place, place_command, route_of
+from plasmacloud.cli.backup.options import CREDENTIALS, FORCE_RELEASE, HOLD, OF, open_place, place_command, route_of
 from plasmacloud.cli.backup.restore_output import describe_holds
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings
@@ -54,6 +54,7 @@ def prune(settings: Settings, place: str, s3_credentials: Path | None, yes: bool
 @OF
 @HOLD
 @option("--release", is_flag=True, help="End the operator's hold instead.")
+@FORCE_RELEASE
 @CREDENTIALS
 @cluster_command
 def hold(settings: Settings, place: str, name: str, of: str, *, release: bool, **given: Any) -> None:
@@ -66,7 +67,7 @@ def hold(settings: Settings, place: str, name: str, of: str, *, release: bool, *
     async def work(client: "Client") -> list[holds.Hold]:
         backup = await choose(folder, name)
         if release:
-            await holds.release_backup(client, backup)
+            await holds.release_backup(client, backup, force=given["force"])
         else:
             await holds.hold_backup(client, folder, backup, given["reason"], given["for_s"] or 0)
         return (await holds.read_holds(client)).get(holds.hold_id(backup), [])

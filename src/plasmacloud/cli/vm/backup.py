@@ -7,7 +7,7 @@ import click
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.units import format_duration, format_size
-from plasmacloud.cli.backup.options import HOLD, TRUST_DISK
+from plasmacloud.cli.backup.options import FORCE_RELEASE, HOLD, TRUST_DISK
 from plasmacloud.cli.backup.restore_output import confirm_overwrite, describe_holds, show_plan, show_result
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
@@ -137,11 +137,12 @@ def hold(settings: CloudSettings, vm: str, name: str, reason: str, for_s: float 
 @backup.command(epilog=examples("plasma vm backup release db1 vm-20261223T060000Z"))
 @vm_argument
 @click.argument("name", metavar="BACKUP")
+@FORCE_RELEASE
 @project_command("vm")
-def release(settings: CloudSettings, vm: str, name: str) -> None:
+def release(settings: CloudSettings, vm: str, name: str, force: bool) -> None:
     """End an operator's hold on BACKUP. If it has expired, the next prune deletes it."""
-    _call(settings, "DELETE", type(None), vm, name, "hold")
-    errors.say(f"released {name}")
+    _call(settings, "DELETE", type(None), vm, name, "hold", query={"force": force})
+    errors.say(f"released {'the holds' if force else 'the hold of the operator'} on {name}")
 
 
 def _contents(backup: "VmBackup") -> str:

@@ -1,6 +1,7 @@
 """The panel with a VM's backups and their actions. A page that shows it needs `viewers.ASSETS`."""
 
 from plasmacloud.base.markup import Markup, el
+from plasmacloud.common.authorization.records import EVERYWHERE
 from plasmacloud.console.web.forms.catalog import LOCKED, actions, button, has_deletion_protection
 from plasmacloud.console.web.page_context import PageContext
 
@@ -28,7 +29,7 @@ def backups_panel(scene: PageContext, vm: str) -> Markup:
         el("div", el("p", "Loading the backups…", class_="soft"), class_="rows"),
         class_="vm-backups",
         data_vm=vm,
-        data_may_hold="true" if scene.may("backup.delete", vm) else None,
+        data_may_hold="true" if scene.may_in("backup.delete", EVERYWHERE) else None,
         data_locked=LOCKED if has_deletion_protection(scene, vm) else None,
         data_last_backup=str(max(finished, default=0)),
     )

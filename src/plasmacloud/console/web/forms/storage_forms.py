@@ -397,6 +397,7 @@ _BACKUPS: Final = (
         title="Hold the backup {backup}",
         about="A held backup is not pruned.",
         action="backup.delete",
+        target=Target.CLUSTER,
         route="PUT /v1/vms/{vm}/backups/{backup}/hold",
         fields=(
             _VM,
@@ -412,8 +413,13 @@ _BACKUPS: Final = (
         title="Release the backup {backup}",
         warning="If the backup has expired, the next prune deletes it.",
         action="backup.delete",
+        target=Target.CLUSTER,
         route="DELETE /v1/vms/{vm}/backups/{backup}/hold",
-        fields=(_VM, _BACKUP),
+        fields=(
+            _VM,
+            _BACKUP,
+            Field("force", "Also end the holds of restores", Kind.CHECKBOX, "--force", query="force"),
+        ),
         done="Released the backup {backup} of {vm}",
     ),
     Form(
