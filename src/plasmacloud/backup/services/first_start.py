@@ -12,6 +12,8 @@ from plasmacloud.vmc.service.record_changes import watching
 from plasmacloud.vmc.service.vms.reads import decode_or_none
 
 STALLED_S: Final = 120.0
+_COPY_FACTOR: Final = 40
+"""A copy may report only each tenth, which for 4 TiB takes this many times longer at 100 MiB/s."""
 
 
 class NotStarted(NotConverging):
@@ -37,7 +39,7 @@ async def await_start(client: Client, spec: VmSpec, say: Callable[[str], None], 
                     break
                 if (step := _step_of(status)) not in told:
                     told.add(step)
-                    deadline = time.monotonic() + within_s
+                    deadline = time.monotonic() + within_s * (_COPY_FACTOR if status.endswith("%") else 1)
                     say(status)
                 await changed()
     raise NotStarted(
