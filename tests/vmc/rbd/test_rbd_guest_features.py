@@ -81,7 +81,8 @@ def test_an_imported_vm_is_cloned_backed_up_and_restored(cluster, ceph, tmp_path
     cluster.plasma("backup", "restore-vm", backups, "clock")
     cluster.wait_for_disk("clock", "large")
     assert cluster.exported("clock") == stopped
-    for vm in ("db", "clock", "twin"):
+    cluster.plasma("backup", "restore-vm", backups, "db", "--as", "started", "--start")
+    for vm in ("db", "clock", "twin", "started"):
         cluster.plasma("vm", "delete", vm, "--force")
     cluster.plasma("image", "delete", "golden")
     wait_until(lambda: not ceph.run("rbd", "ls", f"{ceph.pool}/plasma-default"), "all RBD images are deleted")
