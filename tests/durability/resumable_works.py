@@ -200,7 +200,7 @@ class RestoreInPlace(FirstBackup):
             stored = StoredFiles(snapshots.directory.parent)
             mask = rollback.read_mask(volume, snapshots.path(snapshot_id, MASK_PREFIX + name), checkpoint, stored, "")
             rollback.restore_volume(
-                self.group, site_rig.OPEN, volume, snapshots.path(snapshot_id, name), mask, int, stored
+                self.group, site_rig.OPEN, volume, snapshots.path(snapshot_id, name), mask, max, stored
             )
 
     async def _upload(self, snapshots):

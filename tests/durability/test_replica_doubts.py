@@ -230,7 +230,7 @@ def test_a_rollback_fails_if_its_last_write_or_its_sync_fails(tmp_path, call):
     volume = files.create("", 4096)
     (tmp_path / "saved").write_bytes(b"x" * 4096)
     with intercepted(call, volume.path, io_error()), pytest.raises(OSError):
-        restore_volume(files.group, OPEN, volume, tmp_path / "saved", 0, int, StoredFiles(tmp_path))
+        restore_volume(files.group, OPEN, volume, tmp_path / "saved", 0, max, StoredFiles(tmp_path))
 
 
 def test_a_sealed_resync_whose_stage_is_missing_does_not_zero_the_volume(tmp_path):

@@ -90,7 +90,7 @@ def test_growth_a_repair_and_a_rollback_survive(crashes, files, tmp_path):
         crashes.acknowledge(".....")
         volume.rewrite({0: b"r".ljust(BLOCK, b"\0")})
         crashes.acknowledge("r....")
-        restore_volume(group, OPEN, volume, snapshot, 0, int, StoredFiles(snapshot.parent))
+        restore_volume(group, OPEN, volume, snapshot, 0, max, StoredFiles(snapshot.parent))
         crashes.acknowledge("s....")
     crashes.verify(lambda: first_bytes(volume.path))
 

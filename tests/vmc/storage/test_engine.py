@@ -16,7 +16,7 @@ from plasmacloud.base.address import Address
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import kept_events
 from plasmacloud.base.process import free_ports
-from plasmacloud.vmc.storage.builtin.disk.rollback import read_mask, restore_volume
+from plasmacloud.vmc.storage.builtin.disk.rollback import describe_progress, read_mask, restore_volume
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.fingerprint import fingerprint
 from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
@@ -108,7 +108,7 @@ def test_a_point_in_time_view_keeps_its_content_tracks_changes_and_can_be_restor
         old.save("", directory / "saved")
     assert (directory / "saved").read_bytes() == before
     known = parse_checkpoint(old.checkpoint) if len(third) % 2 else 0
-    restore_volume(group, OPEN, volume, directory / "saved", known, lambda _: None, StoredFiles(directory))
+    restore_volume(group, OPEN, volume, directory / "saved", known, max, StoredFiles(directory))
     assert volume.path.read_bytes() == before
 
 
@@ -237,3 +237,8 @@ def test_a_view_lists_and_saves_the_data_that_the_guest_has_trimmed_since(tmp_pa
         assert list(moment.extents("")) == [(0, CHUNK_BYTES)]
         moment.save("", tmp_path / "saved")
     assert (tmp_path / "saved").read_bytes() == before
+
+
+@pytest.mark.parametrize(("size_gib", "messages"), [(1, 1), (4096, 1024)])
+def test_a_rollback_announces_every_4_gib_between_two_tenths(size_gib, messages):
+    assert len({describe_progress(0, gib << 30) for gib in range(size_gib)}) == messages

@@ -683,7 +683,7 @@ def test_a_rollback_and_a_clone_finish_and_list_the_bad_block_of_their_snapshot(
     if operation == "rollback":
         replicas.compare(1)()
         assert not write(replicas.group, 0, DATA[::-1])
-        restore_volume(replicas.group, OPEN, replicas.primary, path, 0, int, StoredFiles(path.parent))
+        restore_volume(replicas.group, OPEN, replicas.primary, path, 0, max, StoredFiles(path.parent))
     else:
         pool = Pool(files=directory, stored=StoredFiles(directory.directory), qemu=None, changed=str)
         asyncio.run(pool.make_volume(files, "clone", snapshot_image("0" * 16, ""), 0, str))

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.units import format_size
 from plasmacloud.vmc.storage.builtin.engine.fingerprint import fingerprint
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup, Writer
 from plasmacloud.vmc.storage.builtin.engine.link import ANSWER_S
@@ -20,6 +21,7 @@ from plasmacloud.vmc.storage.shared.images.protocol import DISK_CHANGED
 from plasmacloud.vmc.storage.shared.images.volume_io import split_extents
 
 _WINDOW: Final = 8
+_REPORT_BYTES: Final = 4 << 30
 
 
 def restore_volume(
@@ -28,11 +30,12 @@ def restore_volume(
     volume: Volume,
     source: Path,
     changes: int | BlockSet,
-    progress: Callable[[int], None],
+    progress: Callable[[int, int], None],
     stored: StoredFiles,
 ) -> None:
-    """Make a volume equal to ``source``, padded with zeros. ``progress`` gets a percentage. Raises ``OSError``.
+    """Make a volume equal to ``source``, padded with zeros. Raises ``OSError``.
 
+    ``progress`` gets the percentage that is done, and the bytes of the last step.
     ``changes`` limits the copy: it is a patch's mask, or the snapshot's checkpoint, which the volume may know.
     """
     window, errors = threading.Semaphore(_WINDOW), []
@@ -57,10 +60,17 @@ def restore_volume(
                 for part in sparse_parts(offset, data):
                     take_turn()
                     group.write(writer, volume, *part, done)
-            progress(percent)
+            progress(percent, length)
     for _ in range(_WINDOW):
         take_turn()
     group.flush_and_wait(volume)
+
+
+def describe_progress(percent: int, copied_bytes: int) -> str:
+    """Return a message that changes rarely, because it is stored, but often enough to show that a large disk moves."""
+    copied_bytes -= copied_bytes % _REPORT_BYTES
+    amount = f", {format_size(copied_bytes)} copied" if copied_bytes else ""
+    return f"rolling back to the snapshot: {percent // 10 * 10} %{amount}"
 
 
 def read_mask(volume: Volume, source: Path, checkpoint: int, stored: StoredFiles, expected: str) -> BlockSet:

@@ -19,7 +19,7 @@ from plasmacloud.vmc.model.snapshots import MASK_PREFIX
 from plasmacloud.vmc.storage.builtin.decisions.state import ReplicaState, VolumeStep
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.disk.replica import Replica
-from plasmacloud.vmc.storage.builtin.disk.rollback import read_mask, restore_volume
+from plasmacloud.vmc.storage.builtin.disk.rollback import describe_progress, read_mask, restore_volume
 from plasmacloud.vmc.storage.builtin.engine.arrivals import begin_restore
 from plasmacloud.vmc.storage.builtin.engine.moment import parse_checkpoint
 from plasmacloud.vmc.storage.builtin.sites.journal import Journal
@@ -122,12 +122,14 @@ class VolumeTasks:
         self._made |= {step.name}
 
     async def _restore(self, rollback: str, run: _Run) -> None:
-        loop, group = asyncio.get_running_loop(), self._files.group
+        loop, group, copied_bytes = asyncio.get_running_loop(), self._files.group, 0
         sources, checkpoint, fingerprints = await self._pool.snapshot_source(self._files.name, rollback)
         await self._replica.use_again()
 
-        def progress(percent: int) -> None:
-            loop.call_soon_threadsafe(self._report, run, f"rolling back to the snapshot: {percent // 10 * 10} %")
+        def progress(percent: int, step_bytes: int) -> None:
+            nonlocal copied_bytes
+            copied_bytes += step_bytes
+            loop.call_soon_threadsafe(self._report, run, describe_progress(percent, copied_bytes))
 
         targets, since, stored = {}, parse_checkpoint(checkpoint), self._pool.stored
         for name, source in sources.items():
