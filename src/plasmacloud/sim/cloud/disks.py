@@ -190,7 +190,7 @@ class DiskCloud(ServerCloud):
             lost_s, operator = world.now_s - 0.005, asyncio.create_task(keep_promoting())
             await vm.restart(stopped=True)
             await self._expect("outdated-replica-usable", lambda: "the disk is unavailable" * (not vm.is_fenced))
-            ((_, _, (successor, *_)),) = replicas(self)
+            successor = next(servers[0] for name, _, servers in replicas(self) if name == disk)
             oracle.check_copy("the promoted replica", areas := successor.contents(disk, oracle.areas), since_s, lost_s)
             oracle.flush(oracle.begin_overwrite(areas))
         await self._recover()  # The old primary has diverged, so the operator has to confirm the choice.
