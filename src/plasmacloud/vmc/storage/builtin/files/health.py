@@ -17,7 +17,7 @@ from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
 CHECK_S: Final = 1.0
-"""How often a drive is measured, and so how often the tasks that act on the measurements run."""
+"""How often a drive or its shared lock is checked, and so how often the tasks that act on the results run."""
 _WRITE_EVERY_S: Final = 5.0
 _HUNG_S: Final = 15.0
 """How long a test write may take. This is generous, because no other replica serves as a comparison here."""

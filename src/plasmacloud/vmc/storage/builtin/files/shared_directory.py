@@ -19,12 +19,12 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.control.duties import announce
 from plasmacloud.vmc.model.records import SERVERS, DiskServer, decode_record, encode_record
 from plasmacloud.vmc.storage.builtin.files.directory import PoolDirectory, open_lock
+from plasmacloud.vmc.storage.builtin.files.health import CHECK_S
 
 _FENCING: Final = ("nfs4", "ceph")
 _OF_ONE_KERNEL: Final = ("ext4", "xfs", "btrfs", "zfs", "tmpfs", "overlay")
 _RECOVERS: Final = Path("/sys/module/nfs/parameters/recover_lost_locks")
 _LOOK_S: Final = 0.1
-_CHECK_S: Final = 1.0
 
 log = get_logger("pool")
 
@@ -62,7 +62,7 @@ async def take_directory(client: Client, directory: Path, own: DiskServer) -> Po
 async def watch_lock(files: PoolDirectory) -> None:
     """Raise `PlasmaError` when the lock is lost. Linux reports that only on a write, so this writes periodically."""
     while True:
-        await asyncio.sleep(_CHECK_S)
+        await asyncio.sleep(CHECK_S)
         try:
             await asyncio.to_thread(files.check_lock)
         except OSError as error:

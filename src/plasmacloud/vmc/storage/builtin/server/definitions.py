@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Mapping
-from typing import Final
 
 import msgspec
 
@@ -18,10 +17,9 @@ from plasmacloud.vmc.storage.builtin.decisions.recovery_steps import is_another_
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
+from plasmacloud.vmc.storage.builtin.server.registration import UPDATE_S
 from plasmacloud.vmc.storage.shared.disks.definition_reader import REREAD_S, DefinitionReader
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
-
-_INTERVAL_S: Final = 1.0
 
 log = get_logger("pool")
 
@@ -45,7 +43,7 @@ class Definitions:
         """Keep the files and the reports up to date until cancelled. Whatever fails is tried again in the next pass."""
         indexed, specs = None, dict[str, VmSpec]()
         while True:
-            await asyncio.sleep(until_tick_s(_INTERVAL_S))
+            await asyncio.sleep(until_tick_s(UPDATE_S))
             view, placement = self._view()
             if not view:
                 continue

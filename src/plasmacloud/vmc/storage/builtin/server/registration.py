@@ -34,7 +34,8 @@ from plasmacloud.vmc.storage.shared.images.image_files import STORED
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _RETRY_S = 0.5
-_UPDATE_S = 1.0
+UPDATE_S = 1.0
+"""How often a server brings what it reports to the store up to date."""
 
 log = get_logger("pool")
 
@@ -138,7 +139,7 @@ class Registration:
                     await self._client.delete(STORAGE_STOPS + server.host)
                 self._registered(await self._write(POOLS + self._name, pool, lease))
                 published, reported = (server, pool), latest
-            await wait_for_event(lease.lost, until_tick_s(_UPDATE_S if self.leads else _RETRY_S))
+            await wait_for_event(lease.lost, until_tick_s(UPDATE_S if self.leads else _RETRY_S))
 
     def _is_undisputed(self, key: str, lease: Lease) -> bool:
         """Return whether the mirror shows this server's record at ``key``, and another server's record of the pool."""
