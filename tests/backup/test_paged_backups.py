@@ -3,6 +3,7 @@
 import asyncio
 import random
 import time
+from unittest import mock
 
 import pytest
 from bench._backup_year import REFERENCE_SHARE, worst_overhead
@@ -13,7 +14,7 @@ from plasmacloud.backup.chunks.blobs import FolderBlobs
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
 from plasmacloud.backup.chunks.manifest import LAYOUT, PAGED_LAYOUT, Manifest, StoredFile
 from plasmacloud.backup.chunks.pages import has_turn
-from plasmacloud.backup.chunks.reader import ChunkDamaged
+from plasmacloud.backup.chunks.reader import ChunkDamaged, ChunkReader
 from plasmacloud.backup.pruning import prune_source
 from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.retention import Retention
@@ -210,6 +211,23 @@ def test_growth_from_an_unaligned_size_is_not_reported_as_a_missed_write(scaled,
         disk.resize(size_bytes)
         backup = disk.back_up(full=True)
         assert (backup.proven, backup.warning, disk.restored(backup)) == (True, "", disk.data)
+
+
+@pytest.mark.parametrize("mishap", ["outage during its verification", "corrupt manifest"])
+def test_a_failed_backup_does_not_make_the_next_one_store_everything(scaled, tmp_path, mishap):
+    (disk := Tracked(tmp_path, 4)).back_up()
+    disk.change([3])
+    if mishap == "corrupt manifest":
+        (tmp_path / f"{disk.back_up().name}.backup").write_bytes(b"rot")
+    else:
+        with mock.patch.object(ChunkReader, "verify", side_effect=StorageError("the destination is unreachable")):
+            assert disk.back_up().failed
+    disk.change([40])
+    backup = disk.back_up(keep=2)
+    assert (backup.proven, backup.full_read, disk.restored(backup)) == (True, "", disk.data)
+    assert backup.read_bytes == (2 if mishap == "corrupt manifest" else 1) * BLOCK
+    assert disk.restored(disk.back_up(keep=1)) == disk.data
+    assert disk.stored() == asyncio.run(disk.needed())
 
 
 def test_the_chunks_of_an_interrupted_attempt_are_verified_with_the_backup(scaled, tmp_path):

@@ -19,7 +19,7 @@ from plasmacloud.backup.chunks import references
 from plasmacloud.backup.chunks.blobs import DeleteRefused
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
 from plasmacloud.backup.chunks.damage import read_damage, record_damage
-from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, Manifest, encode_manifest
+from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, PAGED_LAYOUT, Manifest, encode_manifest
 from plasmacloud.backup.chunks.progress import UNFINISHED_LAYOUT, read_progress
 from plasmacloud.backup.chunks.reader import CHUNKS_AT_ONCE
 from plasmacloud.backup.chunks.writer import ON_REQUEST, ChunkWriter
@@ -41,6 +41,8 @@ from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.common.tasks.recorder import recording
 
 _READ_BYTES: Final = 1 << 20
+_BASES: Final = 3
+"""How many of the newest backups are tried as the base of a new one."""
 _NO_BASE: Final = "the previous backup is unreadable, or has another key or format"
 _MISSED: Final = "{} of the disk had changed without being listed as changed; earlier backups may lack this data"
 
@@ -168,7 +170,7 @@ async def _save_chunks(
     committed = {each.name for each in earlier if each.layout}
     # Building on a backup that lacks a disk would store all of that disk again.
     earlier = [each for each in earlier if not each.excluded or each.series == series] or earlier
-    base = await _base(place, earlier[0], key, subject.below) if earlier else None
+    base, read_all_ns = await _base(place, earlier[:_BASES], key, subject.below)
     async with place.blobs() as blobs:
         resumed = await read_progress(blobs, subject.below, key, after=earlier[0].name if earlier else "")
         await references.remove_unfinished(blobs, committed, resumed.attempts[-1:] if resumed else ())
@@ -196,7 +198,7 @@ async def _save_chunks(
                 "compared_bytes": writer.compared_bytes,
                 "full_read": writer.full_read,
                 "warning": _MISSED.format(format_size(writer.missed_bytes)) if writer.missed_bytes else "",
-                "read_all_ns": earlier[0].read_all_ns if base is not None and earlier[0].trial and not full else 0,
+                "read_all_ns": 0 if full else read_all_ns,
             }
         except BaseException:
             if await writer.abort():  # If the chunks cannot be removed now, the next backup removes them.
@@ -232,18 +234,20 @@ async def _check_reserve(place: BackupDestination, reserve_bytes: int) -> None:
         )
 
 
-async def _base(place: BackupDestination, last: Backup, key: bytes | None, source: str) -> Manifest | None:
-    """Return the manifest to build on, unless the last backup is unreadable or has another format or key."""
-    if not last.layout or last.sealed != (key is not None):
-        return None
-    if last.failed and not last.partial and not last.read_all_ns:  # Earlier releases did not record which chunk is bad.
-        return None
-    try:
-        async with open_chunks(place, last, key, source) as reader:
-            return reader.manifest
-    except StorageError as error:
-        log.warning("cannot read the previous backup; taking a full one", backup=last.name, reason=str(error))
-        return None
+async def _base(
+    place: BackupDestination, candidates: list[Backup], key: bytes | None, source: str
+) -> tuple[Manifest | None, int]:
+    """Return the first readable manifest with this format and key, and when its data was last read back."""
+    for each in candidates:
+        # Releases before the paged layout did not record which chunk is bad.
+        is_unknown = each.layout != PAGED_LAYOUT and each.failed and not each.partial and not each.read_all_ns
+        if each.layout and each.sealed == (key is not None) and not is_unknown:
+            try:
+                async with open_chunks(place, each, key, source) as reader:
+                    return reader.manifest, each.read_all_ns if each.trial else 0
+            except StorageError as error:
+                log.warning("cannot build on an earlier backup", backup=each.name, reason=str(error))
+    return None, 0
 
 
 def _copy(plain: BinaryIO, draft: Path, key: bytes | None) -> dict[str, Any]:
