@@ -18,6 +18,7 @@ from plasmacloud.backup.chunks.reader import ChunkDamaged, ChunkReader
 from plasmacloud.backup.pruning import prune_source
 from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.retention import Retention
+from plasmacloud.backup.schedule import log_backup
 from plasmacloud.base.errors import StorageError
 from plasmacloud.vmc.storage.shared.block_set import BlockSet
 
@@ -228,6 +229,14 @@ def test_a_failed_backup_does_not_make_the_next_one_store_everything(scaled, tmp
     assert backup.read_bytes == (2 if mishap == "corrupt manifest" else 1) * BLOCK
     assert disk.restored(disk.back_up(keep=1)) == disk.data
     assert disk.stored() == asyncio.run(disk.needed())
+
+
+def test_the_warning_about_a_missed_write_is_logged_and_survives_another_warning(scaled, tmp_path, capsys):
+    (disk := Tracked(tmp_path, 2)).back_up()
+    disk.data[0] ^= 1
+    with mock.patch.object(type(disk.place), "protect", side_effect=StorageError("refused")):
+        log_backup(disk.place, disk, disk.back_up(full=True))
+    assert "may lack this data; the object locks" in capsys.readouterr().err
 
 
 def test_the_chunks_of_an_interrupted_attempt_are_verified_with_the_backup(scaled, tmp_path):

@@ -217,9 +217,8 @@ async def _protect(place: BackupDestination, backup: Backup) -> Backup:
     try:
         await place.protect(backup)
     except PlasmaError as error:
-        backup = msgspec.structs.replace(
-            backup, warning=f"the object locks of its older data were not extended: {error}"
-        )
+        warnings = backup.warning, f"the object locks of its older data were not extended: {error}"
+        backup = msgspec.structs.replace(backup, warning="; ".join(filter(None, warnings)))
         await place.describe(backup)
     return backup
 

@@ -76,6 +76,8 @@ def due_in_s(backups: Sequence[Backup], every_s: float, now_s: float) -> float:
 
 def log_backup(_place: BackupDestination, subject: Source, backup: Backup) -> None:
     log.info("backup taken", of=subject.below or "store", backup=backup.name, proven=backup.proven)
+    if backup.warning:  # The status shows it only until the next backup.
+        log.warning("backup has a warning", of=subject.below or "store", backup=backup.name, warning=backup.warning)
 
 
 class JobRun(NamedTuple):

@@ -220,7 +220,7 @@ def backup() -> None:
 @click.argument("place")
 @_taking_options
 @option("--no-trial", is_flag=True, help="Skip the test restore.")
-@option("--full", is_flag=True, help="Read all data instead of only the changes. Unchanged data is not stored again.")
+@option("--full", is_flag=True, help="Read all data instead of only the changes. VMs still store only changed blocks.")
 @cluster_command
 def run(settings: Settings, place: str, *, no_trial: bool, full: bool = False, **given: Any) -> None:
     """Back up to PLACE now, and verify each backup with a test restore. The cluster keeps serving.
