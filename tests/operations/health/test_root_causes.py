@@ -21,6 +21,7 @@ from plasmacloud.cluster.checks.survey import Contact, Survey, SurveyedMachine
 from plasmacloud.cluster.links.model import Fault, LinkFault, LinkReport, Network
 from plasmacloud.cluster.records import ALIVE, MachineStatus
 from plasmacloud.console.web.layout import document
+from plasmacloud.console.web.navigation import SECTIONS
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.pages import draw
 from plasmacloud.control.conditions import Condition, Effect, encode_report, report_key
@@ -143,6 +144,10 @@ def test_the_console_shows_the_cause_and_the_machines_instead_of_outdated_hosts(
         pages = {path: document(draw(path, scene), scene) for path in ("/", "/hosts", "/vms", "/incidents")}
         assert all(text in pages["/"] for text in ("no carrier on eno1", "no answer; guests: unknown"))
         assert "must not die" not in pages["/"]
+        for path in (it.path for it in SECTIONS if it.path != "/"):
+            assert "shows the state from before the outage" in document(draw(path, scene), scene), path
+    scene = PageContext(snapshot=story.snapshot(), overview=story.look())
+    assert "before the outage" not in document(draw("/vms", scene), scene)
 
 
 def test_a_peer_that_others_reach_is_not_called_unreachable():
