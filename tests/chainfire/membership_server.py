@@ -88,6 +88,10 @@ class MembershipServer:
         return self.member_id if self.leads else 0
 
     @property
+    def reachable_leader_id(self) -> int:
+        return self.leader_id
+
+    @property
     def raft(self) -> Any:
         leader = self.member_id if self.leads else 0
         index = self.machine.applied_index

@@ -12,6 +12,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.chainfire.config import make_config
 from plasmacloud.chainfire.replica import frames
 from plasmacloud.chainfire.replica.waiters import NOT_EXECUTED, TIMED_OUT
+from plasmacloud.chainfire.services.kv import MaintenanceService
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.raft.codec import decode_message, encode_message
 from plasmacloud.raft.messages import Message, MessageType
@@ -91,6 +92,24 @@ async def test_heartbeats_are_answered_while_the_disk_stalls(tmp_path):
             deliver(member, MessageType.HEARTBEAT)
             await wait_until_async(lambda: len(link.messages(MessageType.HEARTBEAT_RESPONSE)) == 2)
         assert (held.called, member.wal.durable_index) == (True, 1), "the event loop has waited for the sync"
+
+
+@asynchronous
+async def test_a_member_that_hears_its_leader_but_cannot_answer_reports_no_leader(tmp_path):
+    """Watches rely on this status to leave a member that no longer receives entries."""
+    async with follower(tmp_path) as (member, link):
+        service = MaintenanceService(
+            member.replica, size_bytes=lambda: (0, 0), hand_over_timeout_s=1, make_snapshot=None, directory=tmp_path
+        )
+
+        def status():
+            service._status(call := mock.Mock(), b"")
+            return rpc_pb2.StatusResponse.FromString(call.reply.call_args.args[0])
+
+        with mock.patch.object(link, "is_connected", return_value=False):
+            deliver(member, MessageType.HEARTBEAT)
+            assert (status().leader, list(status().errors)) == (0, ["etcdserver: no leader"])
+        assert status().leader == member.raft.leader_id != 0
 
 
 @pytest.mark.parametrize("end", ["stop", "deadline", "no leader"])

@@ -242,6 +242,11 @@ class Replica:
         return self.raft.leader_id
 
     @property
+    def reachable_leader_id(self) -> int:
+        """The leader, or 0 if this member cannot send to it: it may then hear heartbeats, but it falls behind."""
+        return self.leader_id if self.is_leader or self.transport.is_connected(self.leader_id) else 0
+
+    @property
     def is_leader(self) -> bool:
         """Whether this member believes that it is the leader."""
         return self.raft.leader_id == self.member_id

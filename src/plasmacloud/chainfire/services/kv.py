@@ -264,6 +264,9 @@ class MaintenanceHost(Protocol):
     def is_leader(self) -> bool: ...
 
     @property
+    def reachable_leader_id(self) -> int: ...
+
+    @property
     def space(self) -> DiskSpace: ...
 
     @property
@@ -372,7 +375,7 @@ class MaintenanceService:
         host, raft = self._host, self._host.raft
         allocated, in_use = self._size_bytes()
         member = host.machine.cluster.get(host.member_id)
-        errors = [] if raft.leader_id else ["etcdserver: no leader"]
+        errors = [] if host.reachable_leader_id else ["etcdserver: no leader"]
         if member is None:
             errors.append("chainfire: not a member of the cluster")
         errors += [f"memberID:{short} alarm:NOSPACE " for short in host.space.members()]  # as etcd prints an alarm
@@ -386,7 +389,7 @@ class MaintenanceService:
             dbSizeQuota=host.space.quota.limit_bytes,
             storageVersion=CLUSTER_VERSION,
             downgradeInfo=rpc_pb2.DowngradeInfo(enabled=False),
-            leader=raft.leader_id,
+            leader=host.reachable_leader_id,
             raftIndex=raft.commit,
             raftTerm=raft.term,
             raftAppliedIndex=host.machine.applied_index,
