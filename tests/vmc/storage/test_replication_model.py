@@ -141,8 +141,9 @@ def test_the_walks_vary_every_input_of_the_decisions():
     for seed in range(200):
         assert not walk_with_verdicts(seed, recording).problem
         assert not walk_with_restore(seed, recording).problem
-        # The model has one pool, and no decision depends on TLS.
-        if not (constant := {name for name, seen in values.items() if len(seen) < 2} - {"pool", "tls"}):
+        # The model has one pool, and no decision depends on TLS. It has no blocks either, so live restores are left to
+        # the simulator's profile `restores`.
+        if not (constant := {name for name, seen in values.items() if len(seen) < 2} - {"pool", "tls", "live_restore"}):
             break
     assert not constant
 
