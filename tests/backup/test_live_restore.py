@@ -6,7 +6,8 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from plasmacloud.backup.chunks.manifest import Manifest, StoredFile
+from plasmacloud.backup.chunks.manifest import Chunk, Manifest, Page, Paging, Region, StoredFile
+from plasmacloud.backup.chunks.reader import ChunkDamaged, ChunkReader
 from plasmacloud.backup.jobs.store import DESTINATIONS
 from plasmacloud.backup.services import feeder
 from plasmacloud.backup.services.live_restore import LiveSource
@@ -19,7 +20,7 @@ from plasmacloud.vmc.model.records import SERVERS, DiskServer, VmSpec
 from support.cloud import Cloud, cloud_timeout
 from support.memory_store import MemoryClient, asynchronous
 
-MIB = 1 << 20
+BLOCK, MIB, REGION = 4096, 1 << 20, 64 << 20
 SERVER = DiskServer(name="s1", pool="default", address="a:1", total_bytes=100 * MIB, free_bytes=10 * MIB)
 MANIFEST = Manifest(source="vms/db", files={"": StoredFile(MIB, [(0, MIB, 0, 0)])})
 
@@ -48,7 +49,7 @@ async def test_restore_that_cannot_finish_is_refused(level, server, offer, manif
 @asynchronous
 async def test_block_that_spans_two_chunks_is_sent_whole_and_a_damaged_one_not_at_all():
     class Reader:
-        async def read_allocated(self, volume, lost, only):
+        async def read_allocated(self, volume, lost, only, span):
             yield [(0, 4096 + 512)], b"a" * (4096 + 512)
             yield [(4096 + 512, 512), (8192, 512)], b"b" * 1024
             lost((8192 + 512, 512))
@@ -99,3 +100,37 @@ def test_vm_runs_beside_a_damaged_backup_until_the_operator_gives_up_the_lost_bl
         assert next(tmp_path.glob("h1/pool/disks/copy-*@data.raw")).read_bytes() == data[: 4 * MIB] + bytes(4 * MIB)
         assert "live restore" not in cli.ok("vm", "backup", "list", "db")
         cli.ok("vm", "backup", "create", "copy")
+
+
+class Backed(ChunkReader):
+    """A backup with one block of data at the beginning of each region. It counts the regions that are looked at."""
+
+    def __init__(self, regions, damaged=()):
+        self.visits, self._unreadable = 0, damaged
+        pages = {number: Region(Chunk(f"b/{number}", b"", 0), BLOCK) for number in range(regions)}
+        file = StoredFile(regions * REGION, [], paging=Paging(REGION, pages))
+        super().__init__(Mock(), Manifest(source="vms/db", files={"": file}), None)
+
+    def pages(self, name, only, *rest):
+        def counting(offset, length):
+            self.visits += 1
+            return only(offset, length)
+
+        return super().pages(name, counting, *rest)
+
+    async def page(self, region):
+        return Page([(int(region.page.name[2:]) * REGION, BLOCK, 0, 0)], [region.page])
+
+    async def _fetch(self, chunk):
+        if chunk.name in self._unreadable:
+            raise ChunkDamaged("missing")
+        return b"d" * BLOCK
+
+
+@pytest.mark.parametrize("regions", [4, 65536])
+@asynchronous
+async def test_fetching_a_block_costs_the_same_on_a_full_disk_of_4_tib(regions):
+    reader, at = Backed(regions), 2 * REGION
+    sent = [piece async for piece in feeder._blocks(reader, "", [(at, 2 * BLOCK)], [])]
+    assert sent == [([(at, BLOCK)], b"d" * BLOCK), ([(at + BLOCK, BLOCK)], None)]
+    assert reader.visits == 1

@@ -63,17 +63,23 @@ class ChunkReader:
     async def page(self, region: Region) -> Page:
         return msgspec.msgpack.decode(await self._chunk(region.page), type=Page)
 
-    async def pages(self, name: str, only: Selector = everything, lost: OnLoss = None) -> AsyncIterator[Page]:
-        """Yield the pages that describe the selected parts of a file, in order."""
+    async def pages(
+        self, name: str, only: Selector = everything, lost: OnLoss = None, span: Range | None = None
+    ) -> AsyncIterator[Page]:
+        """Yield the pages that describe the selected parts of a file, in order.
+
+        With a ``span``, they have only the extents that touch it, and the cost does not depend on the file's size.
+        """
         file = self.manifest.files[name]
         if (paging := file.paging) is None:
-            yield Page(file.extents, self.manifest.chunks)
+            yield _touching(Page(file.extents, self.manifest.chunks), span)
             return
-        for number, region in paging.regions.items():
-            offset = number * paging.region_bytes
-            if wanted := list(only(offset, min(paging.region_bytes, file.size_bytes - offset))):
+        step = paging.region_bytes
+        for number in range(span[0] // step, -(-sum(span) // step)) if span else paging.regions:
+            offset, region = number * step, paging.regions.get(number)
+            if region and (wanted := list(only(offset, min(step, file.size_bytes - offset)))):
                 with _reporting(lost, wanted):
-                    yield await self.page(region)
+                    yield _touching(await self.page(region), span)
 
     async def read(
         self, name: str, span: Range | None = None, window_bytes: int = _WINDOW_BYTES
@@ -87,26 +93,30 @@ class ChunkReader:
 
     async def _assemble(self, name: str, start: int, end: int) -> memoryview:
         window = memoryview(bytearray(end - start))
-        async for page in self.pages(name, lambda at, size: [(at, size)] if at < end and start < at + size else []):
-            first = bisect.bisect_right(page.extents, start, key=lambda extent: extent[0] + extent[1])
-            inside = page.extents[first : bisect.bisect_left(page.extents, end, key=lambda extent: extent[0])]
-            for offset, length, index, position in sorted(inside, key=lambda extent: extent[2]):
+        async for page in self.pages(name, span=(start, end - start)):
+            for offset, length, index, position in sorted(page.extents, key=lambda extent: extent[2]):
                 low, high = max(offset, start), min(offset + length, end)
                 data = memoryview(await self._cached(page.chunks[index]))
                 window[low - start : high - start] = data[position + low - offset : position + high - offset]
         return window
 
     async def read_allocated(
-        self, name: str, lost: OnLoss = None, only: Selector = everything, skip_bytes: int = 0
+        self,
+        name: str,
+        lost: OnLoss = None,
+        only: Selector = everything,
+        skip_bytes: int = 0,
+        span: Range | None = None,
     ) -> AsyncGenerator[tuple[list[Range], bytes], None]:
         """Yield the selected ranges of a file that hold data, with their joined bytes, at most a chunk at a time.
 
-        The order is arbitrary, but always the same, so ``skip_bytes`` continues an earlier call.
+        The order is arbitrary, but always the same, so ``skip_bytes`` continues an earlier call. A ``span`` that
+        contains all selected ranges saves the search for them.
         """
 
         async def plan() -> AsyncIterator[Coroutine[Any, Any, tuple[list[Range], bytes]]]:
             position = 0
-            async for chunk, extents in self._by_chunk(name, only, lost):
+            async for chunk, extents in self._by_chunk(name, only, lost, span):
                 for batch in grouped(extents, CHUNK_BYTES):  # Equal data is stored once, so it may exceed its chunk.
                     if (position := position + sum(each[1] for each in batch)) > skip_bytes:
                         yield self._read_extents(chunk, batch, lost)
@@ -120,10 +130,12 @@ class ChunkReader:
                 if data:
                     yield ranges, data
 
-    async def _by_chunk(self, name: str, only: Selector, lost: OnLoss) -> AsyncIterator[tuple[Chunk, list[Extent]]]:
+    async def _by_chunk(
+        self, name: str, only: Selector, lost: OnLoss, span: Range | None
+    ) -> AsyncIterator[tuple[Chunk, list[Extent]]]:
         """Yield each chunk once, with its selected extents. Those that several regions share come last."""
         paging, shared = self.manifest.files[name].paging, collections.defaultdict[Chunk, list[Extent]](list)
-        async for page in self.pages(name, only, lost):
+        async for page in self.pages(name, only, lost, span):
             for index, inside in page.by_chunk().items():
                 parts = [
                     (*part, index, at + part[0] - start) for start, size, _, at in inside for part in only(start, size)
@@ -217,6 +229,14 @@ class ChunkReader:
         if len(self._cache) > _CACHED:
             del self._cache[next(iter(self._cache))]
         return data
+
+
+def _touching(page: Page, span: Range | None) -> Page:
+    if span is None:
+        return page
+    first = bisect.bisect_right(page.extents, span[0], key=lambda extent: extent[0] + extent[1])
+    end = bisect.bisect_left(page.extents, sum(span), key=lambda extent: extent[0])
+    return msgspec.structs.replace(page, extents=page.extents[first:end])
 
 
 @contextlib.contextmanager

@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import functools
 import time
-from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping
+from collections.abc import AsyncGenerator, Iterator, Mapping
 from typing import Final, NamedTuple
 
 import msgspec
@@ -164,7 +164,7 @@ class _Transfer:
         self._fetching: dict[feeding.Wanted, asyncio.Task[None]] = {}
         self._turns = asyncio.Semaphore(_WANTED_AT_ONCE)
         self._wanted_at = 0.0
-        self._done_bytes = 0
+        self._done_bytes, self._total_bytes = 0, sum(file.data_bytes for file in self._files.values())
         self._lost: dict[str, list[Range]] = {}
 
     async def run(self) -> None:
@@ -181,7 +181,7 @@ class _Transfer:
         poll = feeding.Poll(
             known=tuple(each for each, task in self._fetching.items() if not task.done()),
             done_bytes=self._done_bytes,
-            total_bytes=sum(file.data_bytes for file in self._files.values()),
+            total_bytes=self._total_bytes,
             problem=problem if lost_bytes else "",
             lost=self._lost,
         )
@@ -260,12 +260,8 @@ async def _blocks(
     Zeros come last, because only then is it certain that the backup has no data for them.
     """
     wanted, zeros, partial = BlockSet.of(missing), BlockSet.of(missing), dict[int, bytearray]()
-    start, end = (missing[0][0], sum(missing[-1])) if missing else (0, 0)
-
-    def select(offset: int, length: int) -> Iterable[Range]:
-        return wanted.within(offset, length) if offset < end and start < offset + length else ()
-
-    async with contextlib.aclosing(reader.read_allocated(volume, lost.append, select)) as pieces:
+    span = (missing[0][0], sum(missing[-1]) - missing[0][0]) if missing else (0, 0)
+    async with contextlib.aclosing(reader.read_allocated(volume, lost.append, wanted.within, span=span)) as pieces:
         async for ranges, data in pieces:
             whole, parts, position = list[Range](), list[memoryview](), 0
             for offset, length in ranges:
