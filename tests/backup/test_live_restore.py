@@ -6,23 +6,31 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from plasmacloud.backup.catalog.administration import delete_destination
+from plasmacloud.backup.catalog.registry import SECRETS, Destination
 from plasmacloud.backup.chunks.manifest import Chunk, Manifest, Page, Paging, Region, StoredFile
 from plasmacloud.backup.chunks.reader import ChunkDamaged, ChunkReader
 from plasmacloud.backup.jobs.store import DESTINATIONS
 from plasmacloud.backup.services import feeder
 from plasmacloud.backup.services.live_restore import LiveSource
-from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.release_levels import encode_registration
 from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.guests import ticker
 from plasmacloud.sandbox.cloud.plan import roles
-from plasmacloud.vmc.model.records import SERVERS, DiskServer, VmSpec
+from plasmacloud.vmc.model.live_restores import ARRIVALS, LiveRestore
+from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, Copies, DiskServer, VmSpec, encode_record
 from support.cloud import Cloud, cloud_timeout
 from support.memory_store import MemoryClient, asynchronous
 
 BLOCK, MIB, REGION = 4096, 1 << 20, 64 << 20
 SERVER = DiskServer(name="s1", pool="default", address="a:1", total_bytes=100 * MIB, free_bytes=10 * MIB)
 MANIFEST = Manifest(source="vms/db", files={"": StoredFile(MIB, [(0, MIB, 0, 0)])})
+ROLLBACK = f"7:{LiveRestore('vm-1-abcd', 'db', '', ('',), 'nas')}"
+SPEC = VmSpec(name="db", uuid="u", image="")
+DURING = Copies(
+    vm="db", uuid="u", pool="default", epoch=1, server="s1", size_bytes=MIB, volumes={ARRIVALS: MIB}, restored=ROLLBACK
+)
 
 
 @pytest.mark.parametrize(
@@ -134,3 +142,25 @@ async def test_fetching_a_block_costs_the_same_on_a_full_disk_of_4_tib(regions):
     sent = [piece async for piece in feeder._blocks(reader, "", [(at, 2 * BLOCK)], [])]
     assert sent == [([(at, BLOCK)], b"d" * BLOCK), ([(at + BLOCK, BLOCK)], None)]
     assert reader.visits == 1
+
+
+@pytest.mark.parametrize(
+    ("key", "during", "after"),
+    [
+        (VMS + "db", replace(SPEC, rollback=ROLLBACK), SPEC),
+        (COPIES + SPEC.disk, DURING, replace(DURING, volumes={})),
+        (COPIES + SPEC.disk, DURING, replace(DURING, deleted=True)),
+    ],
+)
+@asynchronous
+async def test_destination_keeps_its_key_while_a_vm_depends_on_it(key, during, after):
+    client, nas = MemoryClient(), Destination(name="nas", place="/nas")
+    await client.put(SECRETS + nas.id, "{}")
+    await client.put(key, encode_record(during))
+    await delete_destination(client, Destination(name="other", place="/other"))
+    with pytest.raises(ConfigError, match="still being restored from nas: db"):
+        await delete_destination(client, nas)
+    assert (await client.get(SECRETS + nas.id)).first
+    await client.put(key, encode_record(after))
+    await delete_destination(client, nas)
+    assert not (await client.get(SECRETS + nas.id)).first

@@ -17,6 +17,8 @@ from plasmacloud.backup.records import ACCESS, MachineAccess
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, Txn, delete
 from plasmacloud.vmc.model.inventory import View
+from plasmacloud.vmc.model.live_restores import parse_live_restore
+from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.service.vms import read_inventory
 from plasmacloud.vmc.service.vms.reads import read_keys
 
@@ -86,10 +88,21 @@ async def delete_destination(client: Client, destination: Destination) -> None:
     users = [job.name for job in jobs if job.table is None]
     if users and all(each.name != destination.name for each in others):
         raise ConfigError(f"these jobs use {destination.label}: {', '.join(users)}", hint="change or delete them first")
+    if restoring := await _restored_from(client, destination):
+        problem = f"these VMs are still being restored from {destination.label}: {', '.join(restoring)}"
+        raise ConfigError(problem, hint="wait for that to finish, restore them from elsewhere, or delete them")
     if all(each.place != destination.place for each in others):
         await forget_place(client, destination.place)
     tables = [JOBS + job.name for job in jobs if job.table and job.table.place == destination.place]
     await client.txn(Txn().then(*map(delete, [PLACES + destination.id, SECRETS + destination.id, *tables])))
+
+
+async def _restored_from(client: Client, destination: Destination) -> list[str]:
+    """Return the VMs whose live restore needs a destination of this name, and so perhaps its stored key."""
+    status, vms = await read_replica_status(client), (await read_inventory(client)).vms
+    requests = [(name, vm.spec.rollback) for name, vm in vms.items() if vm.spec and not vm.spec.deleted]
+    requests += [(it.vm, now.rollback) for it in status.copies.values() if (now := status.restore(it))]
+    return sorted({vm for vm, it in requests if (to := parse_live_restore(it)) and to.destination == destination.label})
 
 
 async def list_sources(client: Client) -> list[CatalogSource]:

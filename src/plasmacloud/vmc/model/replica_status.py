@@ -133,7 +133,7 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
 
     def restore(self, copies: Copies) -> RestoreProgress | None:
         """Return the state of the disk's live restore, if it depends on one."""
-        if ARRIVALS not in copies.volumes:
+        if ARRIVALS not in copies.volumes or copies.deleted:
             return None
         if (primary := self.servers.get(copies.server)) is None:
             return RestoreProgress(rollback=copies.restored, problem="its primary replica is offline")
