@@ -164,3 +164,14 @@ async def test_destination_keeps_its_key_while_a_vm_depends_on_it(key, during, a
     await client.put(key, encode_record(after))
     await delete_destination(client, nas)
     assert not (await client.get(SECRETS + nas.id)).first
+
+
+@asynchronous
+async def test_request_for_firmware_variables_that_are_gone_does_not_overwrite_the_root_disk():
+    client, manifest = MemoryClient(), Manifest(source="vms/db", files={"uefi-vars": StoredFile(MIB, [])})
+    await client.put(LEVEL_KEY, "7")
+    await client.put(DESTINATIONS + "n1", '["nas"]')
+    await client.put(VMS + "db", encode_record(spec := replace(SPEC, running=False)))
+    await client.put(COPIES + spec.disk, encode_record(replace(DURING, volumes={})))
+    with pytest.raises(ConfigError, match="no longer has that disk"):
+        await LiveSource(client, Mock(sha256="0" * 64), "nas").overwrite(spec, manifest, ["uefi-vars"])

@@ -84,6 +84,8 @@ class LiveSource:
         _, copies = await find_copies(self._client, spec)
         sizes, deleted = {ROOT: copies.size_bytes, **copies.volumes}, {it.name for it in spec.volumes if it.deleted}
         names = [it for it in volumes if it not in deleted and sizes.get(it, -1) >= manifest.files[it].size_bytes]
+        if not names:  # The request could not be told from one for the root disk, whose name is empty.
+            raise ConfigError(f"{spec.name} no longer has that disk", hint="restore the backup as a new VM")
         if ARRIVALS in sizes and (earlier := parse_live_restore(copies.restored)):
             for name in sorted((sizes.keys() & earlier.volumes) - {*names, *deleted}):
                 problem = f"the disk {name or ROOT_DISK} of {spec.name} {STILL_RESTORING}"
