@@ -1,6 +1,8 @@
 """A live restore as its operator sees it. The simulator's profile ``restores`` covers the faults."""
 
+import asyncio
 import os
+import time
 from unittest.mock import Mock
 
 import pytest
@@ -20,8 +22,10 @@ from plasmacloud.guests import ticker
 from plasmacloud.sandbox.cloud.plan import roles
 from plasmacloud.vmc.model.live_restores import ARRIVALS, LiveRestore
 from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, Copies, DiskServer, VmSpec, encode_record
+from plasmacloud.vmc.storage.shared.images import feeding
 from support.cloud import Cloud, cloud_timeout
 from support.memory_store import MemoryClient, asynchronous
+from support.virtual_time import in_virtual_time, running
 
 BLOCK, MIB, REGION = 4096, 1 << 20, 64 << 20
 SERVER = DiskServer(name="s1", pool="default", address="a:1", total_bytes=100 * MIB, free_bytes=10 * MIB)
@@ -175,3 +179,36 @@ async def test_request_for_firmware_variables_that_are_gone_does_not_overwrite_t
     await client.put(COPIES + spec.disk, encode_record(replace(DURING, volumes={})))
     with pytest.raises(ConfigError, match="no longer has that disk"):
         await LiveSource(client, Mock(sha256="0" * 64), "nas").overwrite(spec, manifest, ["uefi-vars"])
+
+
+class Primary:
+    """A disk that misses one block in each region, and needs 40 ms for a write. A guest waits for ``wanted``."""
+
+    def __init__(self, wanted=()):
+        self.filled, self.poll, self._wanted = set(), None, list(wanted)
+
+    async def call(self, call):
+        match call:
+            case feeding.Poll():
+                self.poll = call
+                await asyncio.sleep(0.1)
+                return feeding.Reply(wanted=self._wanted)
+            case feeding.ListMissing(_, offset, end, is_empty):
+                return feeding.Reply(missing=[] if is_empty else [(offset, BLOCK)], end=end)
+        await asyncio.sleep(0.04)
+        self.filled.update(call.ranges)
+        return feeding.Reply()
+
+
+def transfer(primary, reader):
+    backup = Mock(sha256="0" * 64)
+    return feeder._Transfer(primary, reader, ("",), Mock(backups=lambda: asyncio.sleep(0, [backup])), backup).run()
+
+
+@in_virtual_time
+async def test_guest_that_always_wants_a_block_leaves_the_background_copy_a_share_of_the_time():
+    primary, began = Primary([("", 0, BLOCK)]), time.monotonic()
+    async with running(transfer(primary, Backed(100))):
+        while len(primary.filled) < 100:
+            await asyncio.sleep(0.5)
+    assert 10 < time.monotonic() - began < 20  # Without the guest, it takes 4 s.

@@ -43,7 +43,9 @@ _AHEAD_BYTES = 512 << 10
 _WANTED_AT_ONCE: Final = 8
 _END: Final = 1 << 60  # A volume may have grown since its backup.
 _QUIET_S: Final = 0.2
-"""The background copy waits until guests have wanted nothing for this long, but for at most `_RETRY_S` at a time."""
+"""The background copy waits until guests have wanted nothing for this long."""
+_MOST_YIELDED: Final = 3
+"""It waits at most this many times as long as it has worked, so that a busy guest cannot keep it from finishing."""
 _RETRY_S: Final = 2.0
 _STALLED_S: Final = 120.0
 
@@ -163,7 +165,7 @@ class _Transfer:
         self._files = {volume: reader.manifest.files[volume] for volume in volumes}
         self._fetching: dict[feeding.Wanted, asyncio.Task[None]] = {}
         self._turns = asyncio.Semaphore(_WANTED_AT_ONCE)
-        self._wanted_at = 0.0
+        self._wanted_at, self._resumed_at = 0.0, time.monotonic()
         self._done_bytes, self._total_bytes = 0, sum(file.data_bytes for file in self._files.values())
         self._lost: dict[str, list[Range]] = {}
 
@@ -236,9 +238,10 @@ class _Transfer:
         return joined(sorted(lost))
 
     async def _yield_to_guests(self) -> None:
-        async for _ in Polling(_RETRY_S, _QUIET_S / 4):
+        async for _ in Polling(min(_RETRY_S, _MOST_YIELDED * (time.monotonic() - self._resumed_at)), _QUIET_S / 20):
             if time.monotonic() > self._wanted_at + _QUIET_S and all(each.done() for each in self._fetching.values()):
-                return
+                break
+        self._resumed_at = time.monotonic()
 
 
 def _spans(file: StoredFile) -> Iterator[tuple[int, int, int]]:
