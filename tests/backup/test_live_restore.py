@@ -22,6 +22,10 @@ from plasmacloud.guests import ticker
 from plasmacloud.sandbox.cloud.plan import roles
 from plasmacloud.vmc.model.live_restores import ARRIVALS, LiveRestore
 from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, Copies, DiskServer, VmSpec, encode_record
+from plasmacloud.vmc.model.replica_status import ReplicaStatus
+from plasmacloud.vmc.storage.builtin.decisions.state import ReplicaState
+from plasmacloud.vmc.storage.builtin.engine.arrivals import LOADING
+from plasmacloud.vmc.storage.builtin.server.feeder_sessions import FeederSessions
 from plasmacloud.vmc.storage.shared.images import feeding
 from support.cloud import Cloud, cloud_timeout
 from support.memory_store import MemoryClient, asynchronous
@@ -212,3 +216,23 @@ async def test_guest_that_always_wants_a_block_leaves_the_background_copy_a_shar
         while len(primary.filled) < 100:
             await asyncio.sleep(0.5)
     assert 10 < time.monotonic() - began < 20  # Without the guest, it takes 4 s.
+
+
+@in_virtual_time
+async def test_damaged_data_does_not_count_as_restored():
+    async with running(transfer(primary := Primary(), Backed(4, damaged={"b/1"}))):
+        await asyncio.sleep(5)
+    assert (primary.poll.done_bytes, primary.poll.total_bytes) == (3 * BLOCK, 4 * BLOCK)
+
+
+@in_virtual_time
+async def test_status_reports_a_map_that_cannot_be_loaded():
+    """Every request of the guest waits for it."""
+    sessions = FeederSessions({DURING.disk: Mock(replica_state=lambda: ReplicaState(live_restore=LOADING))})
+
+    def status():
+        return ReplicaStatus({"s1": replace(SERVER, restores=sessions.describe())}, {}).describe_restore(DURING)
+
+    assert status() == "restoring from the backup vm-1, on which it still depends"
+    await asyncio.sleep(600)
+    assert "held up: its primary replica cannot load the list" in status()

@@ -210,8 +210,9 @@ class _Transfer:
             self._done_bytes, lost = 0, dict[str, list[Range]]()
             for volume, start, end, data_bytes in sorted(spans, key=lambda each: each[3] > 0):
                 done_bytes = self._done_bytes + data_bytes
-                lost.setdefault(volume, []).extend(await self._copy(volume, start, end, is_empty=not data_bytes))
-                self._done_bytes = done_bytes
+                damaged = await self._copy(volume, start, end, is_empty=not data_bytes)
+                lost.setdefault(volume, []).extend(damaged)
+                self._done_bytes = done_bytes - min(data_bytes, sum(length for _, length in damaged))
             self._lost = lost
             await asyncio.sleep(10 * _RETRY_S)
             self._reader.damaged.clear()  # A later backup or the operator may have repaired the chunks.
@@ -231,7 +232,7 @@ class _Transfer:
                         await self._yield_to_guests()
             offset = listed.end
         if lost:
-            if hold_id(self._backup) not in map(hold_id, await self._place.backups()):
+            if hold_id(self._backup) not in map(hold_id, await asyncio.wait_for(self._place.backups(), _STALLED_S)):
                 self._reader.damaged.clear()  # The chunks of an unmounted destination must not be recorded as damaged.
                 raise StorageError(f"{self._place} no longer has the backup {self._backup.name}")
             self._lost[volume] = joined(sorted([*self._lost.get(volume, ()), *lost]))

@@ -66,7 +66,7 @@ def show(settings: CloudSettings, name: str) -> None:
     if copies is not None:
         facts.append(("replicas", safe(copies["says"])))
         if restore := copies.get("restore"):
-            facts.append(("live restore", safe(restore["says"])))
+            facts.append(("restore", safe(restore["says"])))
     for label, value in facts:
         click.echo(f"{label:<11} {value}")
     if moves:

@@ -137,7 +137,9 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
             return None
         if (primary := self.servers.get(copies.server)) is None:
             return RestoreProgress(rollback=copies.restored, problem="its primary replica is offline")
-        return primary.restores.get(copies.disk) or RestoreProgress(rollback=copies.restoring or copies.restored)
+        progress = primary.restores.get(copies.disk) or RestoreProgress(rollback="")
+        rollback = progress.rollback if parse_live_restore(progress.rollback) else copies.restoring or copies.restored
+        return msgspec.structs.replace(progress, rollback=rollback)
 
     def describe_restore(self, copies: Copies) -> str:
         """Describe the disk's live restore, or return an empty string."""

@@ -12,9 +12,10 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.failure_timeouts import failure_timeout_s
-from plasmacloud.vmc.model.live_restores import RestoreProgress, parse_live_restore
+from plasmacloud.vmc.model.live_restores import RestoreProgress
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
+from plasmacloud.vmc.storage.builtin.engine.arrivals import LOADING
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.images import feeding
 from plasmacloud.vmc.storage.shared.images.protocol import NOT_HERE, Answer, FeedDisk, ImageRefused
@@ -23,6 +24,7 @@ from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _SILENT_S: Final = 5.0
 _NO_FEEDER: Final = "no machine that can read the backup is sending it"
+_NO_MAP: Final = "its primary replica cannot load the list of the blocks that have arrived"
 
 
 class FeederSessions:
@@ -36,12 +38,12 @@ class FeederSessions:
         """Return the value of `DiskServer.restores`."""
         now, earlier, self._restores = time.monotonic(), self._restores, {}
         for name, disk in self._disks.items():
-            if (rollback := disk.replica_state().live_restore) and parse_live_restore(rollback):
+            if rollback := disk.replica_state().live_restore:
                 progress, heard_at = earlier.get(name, (None, now))
                 if progress is None or progress.rollback != rollback:
                     progress, heard_at = RestoreProgress(rollback=rollback), now
                 elif now > heard_at + failure_timeout_s(_SILENT_S):
-                    progress = replace(progress, feeder="", problem=_NO_FEEDER)
+                    progress = replace(progress, feeder="", problem=_NO_MAP if rollback == LOADING else _NO_FEEDER)
                 self._restores[name] = progress, heard_at
         return {name: progress for name, (progress, _) in self._restores.items()}
 
