@@ -1,5 +1,7 @@
 """A bad or doubtful block is a durable state of that block, which copies keep and only its readers notice."""
 
+import errno
+import itertools
 import os
 from unittest import mock
 
@@ -9,10 +11,12 @@ from replica_rig import BLOCK, DATA, BadSectors, Replicas, checksum, flip, write
 from volume_files import SIZE
 
 from plasmacloud.vmc.model.scrubs import Problem
-from plasmacloud.vmc.storage.builtin.engine import moment, volume_checksums
+from plasmacloud.vmc.storage.builtin.engine import moment, volume_checksums, volume_repair
 from plasmacloud.vmc.storage.builtin.engine.recent_writes import Knowledge, new_point
 from plasmacloud.vmc.storage.builtin.engine.volume import Fault
 from plasmacloud.vmc.storage.builtin.engine.volume_repair import read_local, recover_chunk, share_findings
+from plasmacloud.vmc.storage.builtin.files import drive_reads
+from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images.protocol import BadBlock
 from plasmacloud.vmc.storage.shared.page_cache import cached_pages
@@ -154,6 +158,91 @@ def test_a_rebuild_sends_a_block_that_was_unreadable_only_for_a_while(replicas, 
     unreadable.clear()
     share_findings(replicas.primary, *replicas.group.links(replicas.primary))
     assert (replicas.intact(), replicas.volumes[1].damage.blocks) == ([True] * 3, {})
+
+
+def fail_reads(path, fails):
+    """Return a context in which the reads of a file fail if ``fails`` returns True for their offset."""
+    inode, pread = path.stat().st_ino, os.pread
+
+    def failing(descriptor, length, offset):
+        if os.fstat(descriptor).st_ino == inode and fails(offset):
+            raise OSError(errno.EIO, "injected")
+        return pread(descriptor, length, offset)
+
+    return mock.patch.object(os, "pread", failing)
+
+
+@pytest.mark.parametrize("way", ["resync", "offer"])
+@pytest.mark.parametrize("dirty_chunk", [None, 1])
+def test_an_outage_of_the_drive_fails_a_repair_and_changes_no_replica(replicas, dirty_chunk, way):
+    assert not write(replicas.group, 0, NEW)
+    os.fsync(replicas.primary.file().fileno())
+    with (
+        fail_reads(replicas.paths[0], lambda offset: offset // CHUNK_BYTES != dirty_chunk),
+        mock.patch.object(drive_reads, "is_cached", lambda _, offset: offset // CHUNK_BYTES == dirty_chunk),
+        pytest.raises(OSError, match="fails all reads"),
+    ):
+        bring_back(replicas, way)
+    assert (replicas.primary.read(0, SIZE), replicas.volumes[1].read(0, SIZE)) == (NEW + DATA[BLOCK:], DATA)
+    replicas.restart()
+    replicas.resync(1)
+    assert (replicas.volumes[1].read(0, SIZE), replicas.primary.damage.blocks) == (NEW + DATA[BLOCK:], {})
+
+
+def test_intermittent_read_errors_put_no_bad_block_into_a_copy(replicas):
+    attempts = {offset: itertools.count() for offset in range(0, SIZE, BLOCK)}
+    with (
+        fail_reads(replicas.paths[0], lambda offset: (next(attempts[offset]) + 1) % (5 + offset // BLOCK % 2)),
+        mock.patch.object(replicas.primary, "has_outage", return_value=False),
+        mock.patch.object(volume_repair, "_REREAD_S", float("inf")),
+    ):
+        assert replicas.primary.read_blocks(0, SIZE) == (DATA, block_crcs(DATA))
+
+
+def test_a_resync_completes_around_a_run_of_bad_sectors_at_the_start_of_a_volume(replicas, monkeypatch):
+    replicas.volumes[1].write(0, SIZE, None)
+    os.fsync(replicas.primary.file().fileno())
+    inode = replicas.paths[0].stat().st_ino
+    BadSectors(monkeypatch).blocks.update((inode, offset) for offset in range(0, 2 * CHUNK_BYTES, BLOCK))
+    monkeypatch.setattr(drive_reads, "is_cached", lambda *_: False)  # The test's file system may be in memory.
+    replicas.resync(1)
+    assert sorted(replicas.volumes[1].damage.blocks) == list(range(2 * CHUNK_BYTES // BLOCK))
+    assert replicas.volumes[1].read(2 * CHUNK_BYTES, CHUNK_BYTES) == DATA[2 * CHUNK_BYTES : 3 * CHUNK_BYTES]
+
+
+def test_an_unreadable_block_that_an_outdated_replica_cannot_prove_is_intact_when_it_returns(replicas, monkeypatch):
+    part_ways(replicas, "unknown")
+    assert not write(replicas.group, 0, NEW)
+    (unreadable := BadSectors(monkeypatch).blocks).add((replicas.paths[0].stat().st_ino, 0))
+    replicas.resync(1)
+    for link in replicas.group.links(replicas.primary):
+        link.strict = link.identical = True
+    replicas.group.checkpoint()
+    assert replicas.scrub() == {0: Problem.UNREADABLE}
+    unreadable.clear()
+    assert replicas.scrub() == {}
+    assert [volume.read(0, BLOCK) for volume in replicas.volumes[:2]] == [NEW, NEW]
+
+
+def test_zeros_that_a_guest_writes_to_an_unreadable_block_are_not_damage_after_a_crash(replicas, monkeypatch):
+    BadSectors(monkeypatch).add(replicas.paths[0], 0)
+    assert replicas.scrub() == {0: Problem.UNREADABLE}
+    replicas.primary.sync_checksums()
+    with mock.patch.object(replicas.primary.checksums, "store_crcs"):
+        assert not write(replicas.group, 0, bytes(BLOCK))
+    crash(replicas)
+    replicas.resync(1)
+    assert [volume.read(0, BLOCK) for volume in replicas.volumes[:2]] == [bytes(BLOCK)] * 2
+
+
+def test_zeros_that_make_a_bad_sector_writable_are_still_bad_after_a_crash(replicas, monkeypatch):
+    BadSectors(monkeypatch).add(replicas.paths[0], 0)
+    assert replicas.scrub() == {0: Problem.UNREADABLE}
+    replicas.primary.sync_checksums()
+    assert not write(replicas.group, 0, bytes(SECTOR))
+    crash(replicas)
+    with pytest.raises(BadBlock):
+        replicas.primary.read(SECTOR, SECTOR)
 
 
 def part_ways(replicas, history):

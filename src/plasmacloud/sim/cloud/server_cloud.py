@@ -79,9 +79,7 @@ class ServerCloud(Cloud):
                     server.start()
             await asyncio.sleep(0.2)
 
-    def _observe(self, _process: Process, event: str, facts: Facts) -> None:
-        if facts.get("problem") == "copies differ" and "read-error" in self.kernel.trace.counts:
-            self.note("conflict-after-read-error")
+    def _observe(self, _process: Process, event: str, _facts: Facts) -> None:
         if event in _LOGGED_STATES:
             self.note(_LOGGED_STATES[event])
         if self.kernel.rng.random() < (_BUSY_IN_RESYNC_SHARE if event == "starting a replica resync" else _BUSY_SHARE):

@@ -14,12 +14,7 @@ class KnownFailure(NamedTuple):
     cause: str  # a state of `Cloud.note`, or empty if the rule alone identifies the defect
 
 
-KNOWN_FAILURES: dict[str, KnownFailure] = {
-    # A primary that briefly cannot read a block during a resync records a conflict, which outlasts the errors.
-    "read-error-becomes-conflict": KnownFailure(
-        ("disk-usable", "flushed-write-kept", "right-data"), "conflict-after-read-error"
-    ),
-}
+KNOWN_FAILURES: dict[str, KnownFailure] = {}
 
 
 def known_failure(rule: str, states: Collection[str]) -> str:

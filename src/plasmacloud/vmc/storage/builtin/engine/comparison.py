@@ -8,6 +8,7 @@ import os
 from collections.abc import Iterable, Sequence
 
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
+from plasmacloud.vmc.storage.builtin.files.drive_reads import is_cached
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared.block_set import BlockSet
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, REGION_CHUNKS, Range, digest, joined, runs
@@ -47,18 +48,12 @@ def digests(volume: Volume, ranges: Sequence[Range]) -> list[bytes | None]:
 def prefetch(file: SharedFile, ranges: Iterable[Range]) -> None:
     """Start reading scattered ranges in parallel, and wait for the last. One range is left to readahead."""
     scattered = joined(ranges)
-    if len(scattered) > 1 and not all(_is_cached(file, scattered[at][0]) for at in (0, len(scattered) // 2, -1)):
+    samples = 0, len(scattered) // 2, -1
+    if len(scattered) > 1 and not all(is_cached(file.fileno(), scattered[at][0]) for at in samples):
         with contextlib.suppress(OSError):
             for offset, length in scattered:
                 os.posix_fadvise(file.fileno(), offset, length, os.POSIX_FADV_WILLNEED)
             os.pread(file.fileno(), 1, scattered[-1][0])
-
-
-def _is_cached(file: SharedFile, offset: int) -> bool:
-    try:
-        return os.preadv(file.fileno(), [bytearray(1)], offset, os.RWF_NOWAIT) == 1
-    except OSError:
-        return False
 
 
 class Evictor:

@@ -84,6 +84,7 @@ def _correct_block(copy: ChunkCopy, others: Sequence[ChunkCopy], index: int, dou
     if crc == CONFLICT_CRC:
         return None
     matching = [each for each in others if (block := each.blocks[index]) and block_crcs(block) == crc]
+    matching = [each for each in matching if each.crcs[index : index + 1] != [CONFLICT_CRC]]
     current = [each for each in others if each.is_current and each.trust_in(index) < Trust.DAMAGED]
     matching.sort(key=lambda each: not each.is_current)
     sources = [each for each in matching if each.is_current or each.has_flushed]

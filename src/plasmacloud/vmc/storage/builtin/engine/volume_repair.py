@@ -2,6 +2,10 @@
 
 Repairs hold the disk's write lock. So all copies are read at the same point in the stream of writes, and a repair
 cannot undo a guest's write. A replaced primary can neither read nor repair another replica, because its links are cut.
+
+An unreadable block is not known to be wrong, because the drive may return it later. So it keeps its CRC and its data,
+and is only listed. It is copied as a bad block only if it fails again while the drive reads other blocks. During an
+outage of the drive, the caller fails instead, so that a resync is retried and leaves the other replica as it is.
 """
 
 import contextlib
@@ -17,7 +21,7 @@ from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.storage.builtin.engine import queries
 from plasmacloud.vmc.storage.builtin.engine.link import Link
 from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy, Trust, correct_blocks, is_original
-from plasmacloud.vmc.storage.builtin.engine.volume import Fault, Volume, lost_data
+from plasmacloud.vmc.storage.builtin.engine.volume import REREADS, Fault, Volume, lost_data
 from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, LOST_CRC, ZERO_CRC, block_crcs
 from plasmacloud.vmc.storage.builtin.files.damage_log import Doubt
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_CHUNKS, chunk_range
@@ -26,6 +30,8 @@ from plasmacloud.vmc.storage.shared.nbd import wire
 _DOUBTS_PER_MESSAGE: Final = 1000
 _ANSWER_S: Final = 10.0
 """The longest that a guest's writes wait for the secondaries' copies of a chunk."""
+_REREAD_S: Final = 1.0
+"""No further reread begins after this time, because a bad sector can stall each of them for seconds."""
 
 
 def recover_chunk(
@@ -40,16 +46,22 @@ def recover_chunk(
     ]
     remote = read_secondaries(volume, links, chunk, cached=True) if suspects else {}
     silent = [link for link in links if link not in remote] if suspects else []
+    others = [*remote.values(), *(_as_outdated(*each) for each in offered.items())]
+    has_outage = False
+    if None in local.blocks and _is_unreadable(local, _certain_blocks(local, others)):
+        has_outage = volume.has_outage()
+        local = local if has_outage else _reread(volume, chunk, local)  # An outage may have ended before the probe.
     doubts = _doubts(volume, chunk, local, frozenset(link.server for link in silent if link.strict))
     for link in silent if doubts else ():  # It may have the better block, so it must not receive this one.
         link.fail("it does not answer a query")
-    others = [*remote.values(), *(_as_outdated(*each) for each in offered.items())]
-    if disputed := _unproven_repairs(volume, chunk, local, others):
+    unproven = _unproven_repairs(volume, chunk, local, others)
+    # A secondary keeps its version of an unreadable block (`Volume.write_blocks`), but an offered replica does not.
+    if disputed := {at: it for at, it in unproven.items() if local.blocks[at] or (offered and not has_outage)}:
         _record_conflicts(volume, remote, chunk, [index in disputed for index in range(len(local.blocks))])
         for index, version in disputed.items() if offered else ():  # The offered replica is about to be deleted.
             volume.store_disputed(chunk * CHUNK_BYTES + index * BLOCK_BYTES, version)
-        local = read_local(volume, chunk)
-    blocks = correct_blocks(local, others, doubts)
+        local = _merged(local, read_local(volume, chunk), disputed)
+    blocks = [None if at in unproven else block for at, block in enumerate(correct_blocks(local, others, doubts))]
     doubts = _open_doubts(doubts, local, blocks, others, {*offered, *(link.server for link in remote)})
     for index in [index for index in doubts if chunk * CHUNK_BLOCKS + index in used]:
         del doubts[index]
@@ -62,11 +74,13 @@ def recover_chunk(
             _send_blocks(link, chunk, {} if link.diverged else lacking)
         except OSError:
             link.fail("it does not confirm a repair")
-    is_unreadable = any(new is None and old is None for new, old in zip(blocks, local.blocks, strict=True))
+    is_unreadable = _is_unreadable(local, blocks)
     for link in links if is_unreadable else ():
         if link.strict and not (link in remote and remote[link].is_current):
             volume.on_fault(Fault.READ, lost_data(chunk * CHUNK_BYTES))  # That secondary may serve it after a takeover.
             link.fail("it may have a block that the primary cannot read")  # A resync would overwrite its copy.
+    if is_unreadable and has_outage:
+        raise OSError(errno.EIO, f"the drive of {volume.path.name} fails all reads")
     data = b"".join(new or old or bytes(BLOCK_BYTES) for new, old in zip(blocks, local.blocks, strict=True))
     return data, b"".join(block_crcs(block) if block else _bad_crc(local, at) for at, block in enumerate(blocks))
 
@@ -133,9 +147,36 @@ def reconcile_chunk(volume: Volume, links: Sequence[Link], chunk: int) -> None:
         queries.send(link, queries.RecordDamage(chunk, conflicts)).result(_ANSWER_S)
 
 
+def _is_unreadable(local: ChunkCopy, blocks: list[bytes | None]) -> bool:
+    return any(new is None and old is None for new, old in zip(blocks, local.blocks, strict=True))
+
+
+def _reread(volume: Volume, chunk: int, local: ChunkCopy) -> ChunkCopy:
+    """Return the local copy with the blocks that the drive returns at a later attempt."""
+    deadline = time.monotonic() + _REREAD_S
+    for _ in range(REREADS):
+        missing = [index for index, block in enumerate(local.blocks) if block is None]
+        local = _merged(local, volume.call(queries.read_chunk, volume, chunk), missing)
+        if None not in local.blocks or time.monotonic() > deadline:
+            break
+    return local
+
+
+def _merged(old: ChunkCopy, new: ChunkCopy, indexes: Iterable[int]) -> ChunkCopy:
+    """Return ``old`` with these blocks of ``new``. The drive may have failed other blocks of the later read."""
+    blocks, crcs, trust = old.blocks.copy(), old.crcs.copy(), old.trust.copy()
+    for at in indexes:
+        blocks[at], crcs[at], trust[at] = new.blocks[at], new.crcs[at], new.trust[at]
+    return msgspec.structs.replace(old, blocks=blocks, crcs=crcs, trust=trust)
+
+
+def _certain_blocks(local: ChunkCopy, others: list[ChunkCopy]) -> list[bytes | None]:
+    return correct_blocks(local, [copy for copy in others if copy.is_current], {})
+
+
 def _unproven_repairs(volume: Volume, chunk: int, local: ChunkCopy, others: list[ChunkCopy]) -> dict[int, bytes]:
     """Return the candidate repairs that may be older versions with the same CRC. An operator must choose."""
-    certain = correct_blocks(local, [copy for copy in others if copy.is_current], {})
+    certain = _certain_blocks(local, others)
     return {
         index: block
         for index, block in enumerate(correct_blocks(local, others, {}))

@@ -1,15 +1,19 @@
 """Reads that show what the drive holds, and not what the page cache remembers."""
 
 import errno
+import itertools
 import mmap
 import os
 from typing import Final
 
 from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES
-from plasmacloud.vmc.storage.shared.chunks import read_at
+from plasmacloud.vmc.storage.shared.chunks import allocated_units, read_at
 
 _FOLIO_BYTES: Final = 2 << 20
 """The page cache may read, fail and evict this much as one unit."""
+_PROBED_PLACES: Final = 8
+_PROBES: Final = 4
+"""How many blocks are probed at each place. Fewer unreadable ones than this do not make an outage."""
 
 
 def read_blocks(descriptor: int, offset: int, length: int) -> list[bytes | None]:
@@ -25,6 +29,28 @@ def read_blocks(descriptor: int, offset: int, length: int) -> list[bytes | None]
             except OSError:
                 blocks.append(None)
     return blocks
+
+
+def has_outage(descriptor: int, size_bytes: int) -> bool:
+    """Return whether the drive reads none of a sample of a file's blocks. Its errors then prove no bad sector."""
+    failed = set[int]()
+    for place in range(_PROBED_PLACES):
+        blocks = allocated_units(descriptor, size_bytes * place // _PROBED_PLACES, size_bytes, BLOCK_BYTES)
+        for block in itertools.filterfalse(failed.__contains__, itertools.islice(blocks, 0, _PROBES**2, _PROBES)):
+            evict(descriptor, offset := block * BLOCK_BYTES, BLOCK_BYTES)
+            is_dirty = is_cached(descriptor, offset)  # Such a page says nothing about the drive.
+            if read_blocks(descriptor, offset, 1) == [None]:
+                failed.add(block)
+            elif not is_dirty:
+                return False
+    return len(failed) >= _PROBES
+
+
+def is_cached(descriptor: int, offset: int) -> bool:
+    try:
+        return os.preadv(descriptor, [bytearray(1)], offset, os.RWF_NOWAIT) == 1
+    except OSError:
+        return False
 
 
 def read_uncached(descriptor: int, offset: int, length: int) -> bytes:
