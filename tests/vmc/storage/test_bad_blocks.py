@@ -245,6 +245,14 @@ def test_zeros_that_make_a_bad_sector_writable_are_still_bad_after_a_crash(repli
         replicas.primary.read(SECTOR, SECTOR)
 
 
+def test_a_doubtful_block_that_is_accepted_at_once_counts_as_changed(replicas):
+    replicas.group.checkpoint()
+    flip(replicas.paths[0], 0)
+    replicas.primary.checksums.flag(0, 1)
+    replicas.primary.read(0, BLOCK)
+    assert replicas.primary.chunks(replicas.primary.checkpoints()[-1], 0) == [0]
+
+
 def part_ways(replicas, history):
     """Give all replicas the block `OLD`, and then a common sync point, a common checkpoint or neither."""
     point = new_point(())
