@@ -150,6 +150,24 @@ def test_a_failed_sync_fails_all_later_flushes_and_is_recorded(run):
     run(test)
 
 
+def test_a_failed_sync_that_cannot_be_recorded_is_remembered_until_the_replica_is_resynced(run):
+    async def test(guest, primary, secondary):
+        await guest.write(0, b"a")
+        with patch.object(primary.pool.files, "write_metadata", side_effect=OSError(errno.EIO, "injected")) as record:
+            with failing("fdatasync", primary), pytest.raises(Failed):
+                await guest.flush()
+            await wait_until_async(lambda: record.called)
+        await primary.disk.replica.use_again()  # as in a step that was chosen just before the sync failed
+        assert primary.disk.state().lost_generation == 1
+        await primary.do(StepDown(FIRST))
+        await primary.do(OpenIncoming(2, SIZE, in_sync=False))
+        await primary.do(Adopt(frozenset({2}), 3))
+        await primary.do(steps.Open(1))
+        assert primary.disk.state().lost_generation == 0, "the guest may have continued on a secondary"
+
+    run(test)
+
+
 def test_a_secondary_whose_last_sync_fails_does_not_take_over(run):
     async def test(guest, primary, secondary):
         await guest.write(0, b"a")

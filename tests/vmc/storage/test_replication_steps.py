@@ -21,7 +21,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     StepDown,
 )
 from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
-from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Make, Open, Remove, Vm
+from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Make, Note, Open, Remove, Vm
 from plasmacloud.vmc.storage.shared.disks.volume_changes import Restore
 
 SPEC = VmSpec(name="web", uuid="u", image="ticker")
@@ -202,6 +202,30 @@ def serving(copies, copy, **view):
     vm = Vm(name="web", spec=SPEC, owner=OWNER, export=export, copies=copies)
     disk = replace(DISK, open=frozenset({3}))
     return after_history(vm, disk, copy, amended(PoolView(name=ME, pool="default", address="b:1"), **view))
+
+
+@pytest.mark.parametrize("resync", [None, MirrorState.READY], ids=["before a resync", "after a resync"])
+@pytest.mark.parametrize(("generation", "exports"), [(3, {3}), (3, set()), (4, {3})], ids=["open", "closed", "moving"])
+def test_a_sole_primary_gains_no_secondary_until_it_has_fenced_a_generation_that_lost_writes(
+    resync, generation, exports
+):
+    copies = replace(COPIES, server=ME, replica=OTHER if resync else "", in_sync=False, term=5, size_bytes=512)
+    mirrors = {OTHER: MirrorView(5, resync)} if resync else {}
+    failed = ReplicaState(sizes={"": 512}, term=5, shared=True, mirrors=mirrors, condition=Condition.FAILED)
+    view = amended(PoolView(name=ME, pool="default", address="b:1"), alive={OTHER: "a:1"}, linked=frozenset({OTHER}))
+    view = replace(view, order=(ME, OTHER), wanted=2)
+
+    def after_report(disk):
+        vm = Vm(name="web", spec=SPEC, owner=replace(OWNER, generation=generation), copies=copies)
+        return after_history(replace(vm, export=after_history(vm, disk, failed, view).export), disk, failed, view)
+
+    lost = replace(DISK, open=frozenset(exports), lost_generation=3)
+    unwritable = replace(lost, problem="the pool's disk: Input/output error", problem_of=generation)
+    assert after_report(unwritable) is None
+    vm = Vm(name="web", spec=SPEC, owner=replace(OWNER, generation=generation), copies=copies)
+    assert after_history(vm, lost, failed, view) == Note(4), "the fence is retried"
+    fenced = replace(unwritable, generation=4, open=frozenset())
+    assert after_report(fenced).copies.replica == OTHER, "a problem alone does not keep the data on a failing drive"
 
 
 def test_a_primary_waits_out_an_interruption_and_then_reconnects():

@@ -154,8 +154,17 @@ def _export(now: Situation, move: Commit | None) -> Step | None:
         case Close(generations) if now.replica.mirrors:
             return Close(generations)  # The mirrors continue, so the files stay open.
         case None | steps.Open() if now.disk.exists and not copies.deleted:
-            return _admit_guest(now, step, move)
+            return None if _has_unfenced_loss(now) else _admit_guest(now, step, move)
     return step
+
+
+def _has_unfenced_loss(now: Situation) -> bool:
+    """Return whether a guest may still use a generation that has lost writes, as when the fence awaits a retry.
+
+    Only this server knows of the loss. After a resync and a handover, the guest would continue without those writes.
+    """
+    lost = now.disk.lost_generation
+    return lost in now.disk.open or (bool(now.owner.host) and now.owner.generation == lost >= now.disk.generation)
 
 
 def _export_step(now: Situation, *, hands_over: bool) -> Step | None:

@@ -199,7 +199,8 @@ class Disk:
 
     def _lost_generation(self) -> int:
         boot, generation = self._files.metadata.unflushed or (boot_id(), 0)
-        return 0 if boot == boot_id() and not self.replica.lost_writes else generation
+        has_failed_sync = self.replica.lost_writes or generation == self.replica.lost_generation
+        return generation if has_failed_sync or boot != boot_id() else 0
 
     async def do(self, step: Step, generation: int) -> None:
         """Execute a step for the owner's ``generation``. A failure is recorded, and the step is retried later."""

@@ -68,6 +68,8 @@ class Replica:
         self.arrivals: Arrivals | None = None
         self.lost_writes = False
         """A sync has failed, so writes that a guest has not flushed may be gone."""
+        self.lost_generation = 0
+        """The generation that lost those writes, kept after `use_again` because the metadata may not have it."""
         self._pool = pool
         self._changed = functools.partial(pool.changed, metadata.vm)
         self._loop = asyncio.get_running_loop()
@@ -287,10 +289,12 @@ class Replica:
     def forget_faults(self) -> None:
         """Clear the recorded faults, because the files were deleted or are about to be resynced."""
         self._failed = self.lost_writes = self._cannot_write = False
+        self.lost_generation = 0
 
     async def use_again(self) -> None:
         """Let a new guest start from what the files hold after a failed sync. Raises ``OSError``."""
         if self.lost_writes:
+            _, self.lost_generation = self.files.metadata.unflushed or ("", 0)
             self.close_arrivals()
             await in_thread(self.files.group.reset)
             self.lost_writes = False
