@@ -121,15 +121,16 @@ def test_failed_sync_loses_its_data_although_the_cache_shows_it_and_the_next_syn
         assert error_of(os.fdatasync, file) == errno.EIO
         drive.heal()
         os.fdatasync(file)
+        os.preadv(os.open("/file", os.O_RDONLY | os.O_DIRECT), [direct := bytearray(1)], 0)
         cached = os.pread(file, 1, 0)
         os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
-        return cached, os.pread(file, 1, 0)
+        return direct, cached, os.pread(file, 1, 0)
 
     async def scenario(kernel):
         (machine := kernel.add_machine("a")).drive.install("/file", b"o")
         return await on(machine, use, machine.drive)
 
-    assert simulate(scenario) == (b"n", b"o")
+    assert simulate(scenario) == (b"o", b"n", b"o")
 
 
 def test_further_drive_is_a_file_system_of_its_own():

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 from awscrt.checksums import crc32c
-from replica_rig import BLOCK, DATA, BadSectors, Replicas, checksum, flip, write
+from replica_rig import BLOCK, DATA, BadSectors, Replicas, checksum, flip, forget_checksums, write
 from volume_files import SIZE
 
 from plasmacloud.vmc.model.scrubs import Problem
@@ -19,6 +19,7 @@ from plasmacloud.vmc.storage.builtin.files import drive_reads
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images.protocol import BadBlock
+from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.page_cache import cached_pages
 
 SECTOR = 512
@@ -251,6 +252,48 @@ def test_a_doubtful_block_that_is_accepted_at_once_counts_as_changed(replicas):
     replicas.primary.checksums.flag(0, 1)
     replicas.primary.read(0, BLOCK)
     assert replicas.primary.chunks(replicas.primary.checkpoints()[-1], 0) == [0]
+
+
+@pytest.mark.parametrize("meanwhile", [None, OLD], ids=["idle", "overwritten"])
+def test_a_write_that_only_the_page_cache_has_kept_across_a_kill_reaches_the_drive(replicas, meanwhile):
+    assert not write(replicas.group, 0, NEW)
+    replicas.restart(0)
+    drive, inode, pwrite = bytearray(DATA), replicas.paths[0].stat().st_ino, os.pwrite
+
+    def write_through(descriptor, data, offset):
+        if os.fstat(descriptor).st_ino == inode:
+            drive[offset : offset + len(data)] = data
+        return pwrite(descriptor, data, offset)
+
+    def read_drive(_descriptor, offset, length):
+        stored = bytes(drive[offset : offset + length])
+        if meanwhile and not offset:
+            replicas.primary.write(0, BLOCK, meanwhile)
+        return stored
+
+    with (
+        mock.patch("plasmacloud.vmc.storage.builtin.engine.volume.read_uncached", read_drive),
+        mock.patch.object(os, "pwrite", write_through),
+    ):
+        checksum(replicas.primary)
+    assert drive == replicas.primary.read(0, SIZE) == (meanwhile or NEW) + DATA[BLOCK:]
+
+
+def test_a_replica_without_checksums_detects_damage_that_follows_its_resync(replicas):
+    forget_checksums(replicas.volumes[1])
+    replicas.compare(1)()
+    flip(replicas.paths[1], 0)
+    checksum(replicas.volumes[1])
+    assert replicas.volumes[1].read_intact(0, BLOCK) is None
+    assert (replicas.scrub(), replicas.intact()) == ({}, [True] * 3)
+
+
+def test_a_comparison_of_parts_of_blocks_stores_the_checksums_of_the_whole_blocks(replicas):
+    forget_checksums(replicas.volumes[1])
+    replicas.link(1).control(wire.Digest([(SECTOR, BLOCK), (SIZE - SECTOR, SECTOR)])).get()
+    assert replicas.volumes[1].read_intact(0, SIZE) == DATA
+    flip(replicas.paths[1], 0)
+    assert replicas.volumes[1].read_intact(0, BLOCK) is None
 
 
 def part_ways(replicas, history):

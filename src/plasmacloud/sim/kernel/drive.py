@@ -95,9 +95,14 @@ class Inode:
         if self.drive.has_bad_sectors and any(map(self.is_unreadable, offsets)):
             raise os_error(errno.EIO)
 
-    def read(self, offset: int, length: int) -> bytes:
+    def read(self, offset: int, length: int, *, is_direct: bool = False) -> bytes:
+        """Read from the cache. A direct read reveals what failed syncs have lost, but leaves the cache as it is."""
         self._check_readable(range(offset - offset % PAGE_BYTES, offset + length, PAGE_BYTES))
-        return self.cached.read(offset, length)
+        contents = self.cached
+        if is_direct and self._unwritten:
+            contents = Contents()
+            contents.apply(self.cached.size_bytes, {**self.cached.pages, **self._lost_pages()})
+        return contents.read(offset, length)
 
     def write(self, offset: int, data: bytes) -> None:
         self._check_readable(edge for edge in (offset, offset + len(data)) if edge % PAGE_BYTES)
@@ -142,9 +147,13 @@ class Inode:
 
     def evict(self) -> None:
         """Drop the clean pages from the cache, which reveals what failed syncs have lost."""
+        self.cached.apply(self.cached.size_bytes, lost := self._lost_pages())
+        self._unwritten.difference_update(lost)
+
+    def _lost_pages(self) -> dict[int, bytes | None]:
+        """Return what the drive has in place of the clean pages that failed syncs have left in the cache."""
         clean = self._unwritten.difference(*(write.pages for write in self.unsynced)) if self._unwritten else set()
-        self.cached.apply(self.cached.size_bytes, {number: self.durable.pages.get(number) for number in sorted(clean)})
-        self._unwritten -= clean
+        return {number: self.durable.pages.get(number) for number in sorted(clean)}
 
     def damage(self, offset: int, bit: int | None) -> bool:
         """Flip a bit at rest, or without one make its page unreadable. Return False if no data rests at this offset."""

@@ -239,7 +239,7 @@ def _preadv(descriptor: int, buffers: Sequence[memoryview], offset: int, flags: 
     (buffer,), inode = buffers, find(descriptor) if flags & os.RWF_NOWAIT else _access("read", descriptor)
     if flags & os.RWF_NOWAIT and (inode.drive.fails or inode.drive.rng.random() < _UNCACHED_SHARE):
         raise os_error(errno.EAGAIN)
-    data = inode.read(offset, len(buffer))
+    data = inode.read(offset, len(buffer), is_direct=bool(lookup(descriptor, _OpenFile).flags & os.O_DIRECT))
     buffer[: len(data)] = data
     return len(data)
 
