@@ -147,7 +147,8 @@ class Damage:
         if is_written or kind != FLIPPED_BIT or since_s == at_s:
             self._cloud.note("block-ruined")
             oracle.ruined.add(block)
-        if (crashed_s := max(it.server.crashed_s for it in defects)) > at_s - _RECOVERY_S:
+        crashed_s = max(it.server.crashed_s for it in defects)
+        if max(crashed_s, *(it.server.restarted_s for it in defects)) > at_s - _RECOVERY_S:
             self._cloud.note("doubt-without-witness")
             oracle.doubtful_until_s[block] = math.inf
             if crashed_s >= since_s or block in oracle.ruined:

@@ -37,6 +37,8 @@ class StorageServer:
         self.process: Process | None = None
         self.crashed_s = -math.inf
         """When a crash or an I/O error has last left checksums in doubt."""
+        self.restarted_s = -math.inf
+        """When the server was last started after a crash. It cannot resolve any doubt before then."""
         self.overlay: Callable[[str, int, bytes], bytes] = lambda _disk, _address, data: data
         """Adds to the data at a disk's address what a live restore has yet to deliver."""
         self._connect = connect
@@ -61,6 +63,8 @@ class StorageServer:
     def start(self) -> None:
         """Start the server, unless it runs or its machine is off."""
         if self.machine.is_on and not self.is_running:
+            if self.crashed_s > self.restarted_s:
+                self.restarted_s = self.machine.kernel.world.now_s
             self.process = self.machine.spawn("pool", self._serve)
             self.process.on_exit.append(self._ended)
 
