@@ -296,6 +296,20 @@ def test_a_comparison_of_parts_of_blocks_stores_the_checksums_of_the_whole_block
     assert replicas.volumes[1].read_intact(0, BLOCK) is None
 
 
+def test_a_partial_write_to_a_hole_of_an_empty_volume_condemns_nothing_during_an_outage(replicas):
+    replicas.primary.write(0, SIZE, None)
+    inode, pread = replicas.paths[0].stat().st_ino, os.pread
+
+    def failing(descriptor, length, offset):
+        if os.fstat(descriptor).st_ino == inode:
+            raise OSError(errno.EIO, "injected")
+        return pread(descriptor, length, offset)
+
+    with mock.patch.object(os, "pread", failing):
+        assert write(replicas.group, 0, DATA[:SECTOR]) == errno.EIO
+    assert replicas.primary.read(0, BLOCK) == bytes(BLOCK)
+
+
 def part_ways(replicas, history):
     """Give all replicas the block `OLD`, and then a common sync point, a common checkpoint or neither."""
     point = new_point(())
