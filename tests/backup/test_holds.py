@@ -74,7 +74,7 @@ async def test_held_backup_survives_backups_and_prunes_until_it_is_released(vm):
 async def test_hold_ends_with_its_time_or_with_its_live_restore(vm):
     first, second, _ = [await vm.back_up() for _ in range(3)]
     await vm.client.txn(Hold(holder="x", until_ns=time.time_ns() - 1).stored_for(first))
-    await vm.client.txn(Hold(holder="x", while_restoring=("a", "a-u")).stored_for(second))
+    await vm.client.txn(Hold(holder="x", restored_vm="a", restored_disk="a-u").stored_for(second))
     await vm.client.put(VMS + "a", encode_record(VmSpec(name="a", uuid="u", image="", rollback="1:backup:b:a:::nas")))
     await release_backup(vm.client, second, force=True)
     assert await vm.prune() == 1

@@ -30,7 +30,7 @@ from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 def hold_for_disk(backup: Backup, disk: str, vm: str = "") -> Txn:
     """Return the transaction that holds a backup for as long as a disk depends on a live restore."""
-    return Hold(holder=f"live restore of {disk}", while_restoring=(vm, disk)).stored_for(backup)
+    return Hold(holder=f"live restore of {disk}", restored_vm=vm, restored_disk=disk).stored_for(backup)
 
 
 class LiveSource:
