@@ -192,7 +192,6 @@ FULL = Preset(
         "vm-resync-interrupted",
         "vm-disk-unmounted",
         "vm-disk-trim",
-        "vm-live-restore",
         "vm-disk-placement",
         "vm-disk-storm",
         "service-restart",
