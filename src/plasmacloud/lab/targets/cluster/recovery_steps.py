@@ -105,7 +105,9 @@ async def _describe(rig: ClusterRig) -> dict[str, Any]:
         "networks": await rig.plasma("h1", "network", "export"),
         "users": await rig.plasma("h1", "kv", "get", "--prefix", users),
         "images": [
-            file.read_bytes() == slow_guest.IMAGE for file in rig.data.glob("h?/pool/images/.stored/golden*/golden.raw")
+            file.read_bytes() == slow_guest.IMAGE
+            for file in rig.data.glob("h?/pool/images/.stored/golden*/golden*")
+            if file.suffix != ".crc"
         ],
     }
 
