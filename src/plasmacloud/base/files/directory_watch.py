@@ -17,7 +17,7 @@ _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 @contextlib.contextmanager
-def watch_directories(*directories: Path) -> Iterator[Callable[[float], Coroutine[Any, Any, None]]]:
+def watch_directories(*directories: Path) -> Iterator[Callable[..., Coroutine[Any, Any, None]]]:
     """Yield a function that waits until something has changed since it last returned, or for a timeout.
 
     The kernel does not report what other machines change on NFS, so the caller must also look after a timeout. If a
@@ -25,7 +25,10 @@ def watch_directories(*directories: Path) -> Iterator[Callable[[float], Coroutin
     """
     changed, loop, descriptor = asyncio.Event(), asyncio.get_running_loop(), _open_watch(directories)
 
-    async def wait(timeout_s: float) -> None:
+    async def wait(timeout_s: float, *further: Path) -> None:
+        """The ``further`` directories are watched from now on, for as long as they exist."""
+        for directory in further if descriptor is not None else ():
+            _libc.inotify_add_watch(descriptor, os.fsencode(directory), _EVENTS)
         await wait_for_event(changed, min(timeout_s, _UNWATCHED_S) if descriptor is None else timeout_s)
         changed.clear()
 
