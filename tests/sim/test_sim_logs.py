@@ -14,7 +14,7 @@ from plasmacloud.raft_storage.wal_writer import AppendRequest
 from plasmacloud.sim.options import SMALL, FaultKind, Options, WorkloadOptions
 from plasmacloud.sim.simulation import Simulation
 
-SEEDS = range(1, 7)
+SEEDS = range(1, 21)
 CONTROL_S = 6.0
 """The length of the runs without a mutant. A run with one ends at the first violation."""
 MARKS = msgspec.structs.replace(SMALL, segment_bytes=4096, keep_entries=1, max_entries=12, unsaved_bytes=1)

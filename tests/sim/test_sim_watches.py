@@ -23,7 +23,7 @@ from plasmacloud.sim.simulation import Simulation
 from plasmacloud.sim.violation import Violation
 
 RULE = "every event once, in order"
-MAX_SEEDS = 12
+MAX_SEEDS = 40
 MUTANTS = {
     "events told twice": breaks(RULE, machine_class=with_hub(TellsTwice)),
     "events out of order": breaks(RULE, machine_class=with_hub(TellsBackwards)),
