@@ -52,7 +52,7 @@ _RULES: Final = {
     "disconnected": ("unreachable", _ABSENCE, "Unless it is just starting, check its firewall and its log"),
     "unreachable": ("unreachable", _ABSENCE, "Check its power, cable and switch port, or run `plasma status` on it"),
 }
-"""By the kind of a condition: the kind of its cause, its runbook and its remedy. An entry can explain later ones."""
+"""The cause, runbook and remedy for each kind of condition. An entry can explain later ones."""
 _LAST_RESORTS: Final = {"isolated", "disconnected", "unreachable"}
 _CUTS_OFF: Final = {"carrier", "clock", "certificate", "isolated", "server"}
 _SYMPTOMS: Final = {*_CUTS_OFF, "link", "uplink", "role", "agent"}

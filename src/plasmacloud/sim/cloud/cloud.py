@@ -47,7 +47,7 @@ class Cloud(ABC):
         self.store_delay_s = 0.001
         """The longest time that a message takes to or from the store."""
         self.store_losses: dict[str, float] = {}
-        """By process, or under "" for all: the share of those messages that arrive only after a retransmission."""
+        """The share of messages that need a retransmission, for each process or under "" for all."""
         self.tasks: list[asyncio.Task[object]] = []
 
     @abstractmethod

@@ -28,7 +28,7 @@ RENEWED_WITHIN_S: Final = 3.0
 
 
 class Term(NamedTuple):
-    """A Raft term. A restored store has another cluster ID, and counts its terms anew."""
+    """A Raft term. A restored store has another cluster ID, and begins its terms again."""
 
     cluster_id: int = 0
     number: int = 0

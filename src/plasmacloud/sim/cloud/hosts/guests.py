@@ -22,7 +22,7 @@ class QemuGuest(Guest):
         super().__init__(oracle, generation, rng)
         self.resumptions = 0
         self.disconnected_s: dict[str, float] = {}
-        """By volume: when its connection was lost, or infinity while there is one."""
+        """The time at which each volume's connection was lost, or infinity while it has one."""
 
     async def _receive(self, volume: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.disconnected_s[volume] = math.inf

@@ -67,7 +67,7 @@ class SnapshotStatus(msgspec.Struct, frozen=True, kw_only=True):
     servers: tuple[str, ...]
     """The storage servers that have it."""
     bad_ranges: dict[str, list[tuple[int, int]]] = {}
-    """By disk, the offsets and lengths of up to 100 ranges that were bad when it was taken, and are not repaired."""
+    """The offsets and lengths of up to 100 bad ranges of each disk that are not repaired yet."""
 
 
 def no_progress(_done_bytes: int, _total_bytes: int) -> None:
