@@ -29,7 +29,9 @@ if TYPE_CHECKING:
 EVIDENCE: Final = (records.PREFIX, SCRUB_REQUESTS, SERVER_REPORTS)
 """The key prefixes from which tasks are judged."""
 _PAUSE_S: Final = 1.0
-"""The delay before the first read and before each write, which leaves the store and the CPU to a failover."""
+"""The delay before each write, which leaves the store and the CPU to a failover."""
+_FIRST_READ_S: Final = 0.2
+"""The same for the first read. It is short, because the result of a task that is superseded earlier is lost."""
 _RETRY_S: Final = 10.0
 _TASKS_PER_TXN: Final = 20
 _UNOBSERVED: Final = "its result was not recorded before a later change"
@@ -146,7 +148,7 @@ class Tracker:
 
 async def track_tasks(client: "Client", leadership: Leadership) -> None:
     """Track tasks until cancelled."""
-    await asyncio.sleep(_PAUSE_S)
+    await asyncio.sleep(_FIRST_READ_S)
     while True:
         try:
             await _track(client, leadership)
