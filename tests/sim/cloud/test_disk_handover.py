@@ -32,6 +32,7 @@ from plasmacloud.vmc.model.records import (
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.events import events_between
 from plasmacloud.vmc.storage.builtin.decisions.state import Attach
+from plasmacloud.vmc.storage.builtin.server.record_writer import RecordWriter
 from plasmacloud.vmc.storage.builtin.server.server import PoolServer
 
 PAUSE = "pausing guest on request or for a disk move"
@@ -123,18 +124,32 @@ def test_a_migration_that_is_requested_during_the_pause_waits_for_its_end():
 
 
 def test_a_guest_returns_to_its_primary_after_a_restored_record_has_named_another_server():
-    kernel = Kernel(1)
+    kernel, broken = Kernel(1), []
+    publish, yank = RecordWriter.publish, Qemu.qmp_yank
+
+    def note_yank(qemu, arguments):
+        broken.extend(arguments["instances"])
+        yank(qemu, arguments)
+
+    async def publish_after_yank(*arguments):
+        async with asyncio.timeout(10):
+            while not broken:
+                await asyncio.sleep(0.01)
+        await publish(*arguments)
 
     async def main():
         cloud, _, _ = await start(kernel, target_has_replica=True)
-        export = cloud.records(EXPORTS, Export)["db"]
+        export, qemu = cloud.records(EXPORTS, Export)["db"], cloud.qemus.executing("db")
         other = next(it.address for it in cloud.records(SERVERS, DiskServer).values() if it.address != export.address)
-        events = []
-        kernel.on_log.append(lambda _process, event, _facts: events.append(event))
+        kernel.patch(Qemu, "qmp_yank", note_yank)
+        kernel.patch(RecordWriter, "publish", publish_after_yank)
         await cloud._client.put(EXPORTS + "db", encode_record(replace(export, address=other)))
         await asyncio.sleep(20)
-        assert "reconnecting guest to its disk" in events
+        assert broken
         assert cloud.records(EXPORTS, Export)["db"] == export
+        since_s = kernel.world.now_s
+        await cloud.eventually("progress", lambda: cloud._without_write(["db"], since_s), 20)
+        assert cloud.qemus.executing("db") is qemu
         await cloud.finish()
 
     kernel.run(main)
