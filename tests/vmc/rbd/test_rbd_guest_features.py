@@ -141,7 +141,7 @@ def test_a_disk_is_closed_only_once_the_server_lends_its_lock(cluster):
     def is_open():
         with cluster.store.client() as client:
             report = decode_record(client.get(REPORTS + "web").first.value, Report)
-        return any(disk.volume == "data" for disk in report.plugged.devices.disks)
+        return "data" in report.plugged.closing
 
     cluster.plasma("image", "import", ensure_images()[1], "--as", "shell")
     options = "--memory", "512MiB", "--disk", "8MiB", "--cdrom", "shell", "--firmware", "uefi"
@@ -159,6 +159,7 @@ def test_a_disk_is_closed_only_once_the_server_lends_its_lock(cluster):
         assert loan.recv(1)
         assert cluster.cli("vm", "disk", "detach", "web", "data", "--within", "5s").exit_code
         assert is_open()
+        assert cluster.cli("vm", "disk", "attach", "web", "data", "--within", "1s").exit_code
     wait_until(lambda: not is_open(), "the disk is closed")
     cluster.plasma("vm", "disk", "attach", "web", "data")
     assert cluster.shell("web", f"head -n 1 {cluster.disk('web', 'data')}") == "kept"

@@ -168,6 +168,7 @@ class Plugged(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     devices: Devices = Devices()
     sizes: dict[str, int] = {}  # by volume: the size that the guest has been told
+    closing: frozenset[str] = frozenset()  # the disks that the guest has released, but that QEMU still has open
     problem: str = ""  # why a change has not been applied
     taps: TapFeatures = TapFeatures()
     board: Board | None = None

@@ -139,6 +139,12 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
         return None if report is None or report.state is RunState.ENDED else (report.plugged or Plugged()).devices
 
     @property
+    def closing_disks(self) -> frozenset[str]:
+        """The disks that its guest has released, but that QEMU still has open."""
+        report = self.current_report
+        return report.plugged.closing if report and report.plugged and self.running_devices else frozenset()
+
+    @property
     def board(self) -> Board | None:
         """The board of its guest, if that was started with space to grow."""
         report = self.current_report

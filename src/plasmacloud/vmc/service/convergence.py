@@ -46,7 +46,8 @@ def has_devices(vm: Vm | None, ordered: VmSpec) -> bool:
             raise NotConverging(f"{spec.name}: {export.volume_problem}")
         return False
     running, told = report.plugged.devices, report.plugged.sizes
-    if has_hot_plug(report.hardware) and running != hot_plugged(running, spec.devices, export.volumes, report.hardware):
+    wanted = hot_plugged(running, spec.devices, export.volumes, report.hardware)
+    if has_hot_plug(report.hardware) and (running != wanted or vm.closing_disks):
         if report.plugged.problem:
             raise NotConverging(f"{spec.name}: {report.plugged.problem}")
         return False

@@ -82,7 +82,9 @@ def list_disks(vm: Vm, copies: Copies | None) -> list[DiskAnswer]:
             name=name,
             size_bytes=max(sizes.get(name, 0), disk.size_bytes) or None,
             bus=disk.bus if disk.attached else None,
-            state=_state(wanted=disk.attached, plugged=name in plugged),
+            state=_state(
+                wanted=disk.attached, plugged=name in plugged or (name in vm.closing_disks and not disk.attached)
+            ),
             image=disk.image or None,
             drive_class=disk.drive_class,
         )
@@ -205,8 +207,8 @@ async def delete_disk(client: "Client", vm: str, name: str, *, ignore_protection
         if disks_of(spec)[name].attached:
             raise VmError(f"the disk {name} is attached", hint=f"run `plasma vm disk detach {vm} {name}` first")
         if owner is not None and (owner.phase in HAS_GUEST or owner.phase is Phase.FENCING):
-            known = found.owner == owner and found.spec == spec and found.running_devices is not None
-            if not known or (found.running_devices and name in found.running_devices.drive_volumes):
+            running = found.running_devices if (found.owner, found.spec) == (owner, spec) else None
+            if running is None or name in (*running.drive_volumes, *found.closing_disks):
                 hint = f"wait until `plasma vm disk list {vm}` shows it as detached, or stop {vm}"
                 raise VmError(f"the guest may still be using the disk {name}", hint=hint)
         return replace(spec, volumes=tuple(replace(it, deleted=True) if it.name == name else it for it in spec.volumes))

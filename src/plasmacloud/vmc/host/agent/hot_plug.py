@@ -124,7 +124,9 @@ class HotPlug:
         if problems and "; ".join(problems) != self._plugged.of(guest).problem:
             log.warning("cannot change the guest's devices", vm=guest.vm, problem="; ".join(problems))
         self._plugged.update(guest, problem="; ".join(problems))
-        if not problems and not work.awaited and not work.postponed and attempt.again_s == again_s:
+        if work.found_released:
+            attempt.again_s = 0.0
+        elif not problems and not work.awaited and not work.postponed and attempt.again_s == again_s:
             attempt.again_s = None
 
 
@@ -148,10 +150,15 @@ class _Pass:
         self.problems: list[str] = []
         self.awaited: list[str] = []  # the devices that the guest has been asked to release
         self.postponed: list[str] = []  # why disks that it has released cannot be closed yet
+        self.found_released = False  # the next pass closes that disk, once the host has reported its release
 
     @property
     def _devices(self) -> Devices:
         return self._plugged.of(self._guest).devices
+
+    @property
+    def _closing(self) -> frozenset[str]:
+        return self._plugged.of(self._guest).closing
 
     async def run(self, target: Devices, size: Size, usb: dict[int, Path | None]) -> None:
         try:
@@ -159,9 +166,7 @@ class _Pass:
         except UnusableSpecError as error:
             self.problems.append(str(error))
             return
-        self._present = {
-            each["name"] for each in await self._monitor.execute("qom-list", {"path": "/machine/peripheral"})
-        }
+        self._present = await nbd_connection.device_ids(self._monitor)
         names = {name.removeprefix(CONTROLLER_PREFIX) for name in self._present}
         volumes = {name.removeprefix(DISK_PREFIX) for name in names if name.startswith(DISK_PREFIX)}
         disks = {disk.volume: disk for disk in target.disks}
@@ -169,7 +174,7 @@ class _Pass:
         steps = [
             *(
                 (f"disk {volume}", self._disk(volume, disks.get(volume)))
-                for volume in sorted({*volumes, *disks, *(disk.volume for disk in self._devices.disks)})
+                for volume in sorted({*volumes, *disks, *self._closing, *(disk.volume for disk in self._devices.disks)})
             ),
             ("the disk limits", self._limits(target)),
             *((f"nic{slot}", self._nic(slot, nics.get(slot))) for slot in NIC_SLOTS),
@@ -208,9 +213,14 @@ class _Pass:
                 await self._record(disks=in_order([*others, wanted]))
             return
         if len(others) < len(self._devices.disks):
+            self._plugged.update(self._guest, closing=self._closing | {volume})
+            await self._record(disks=in_order(others))
+            self.found_released = True
+            return
+        if volume in self._closing:
             await asyncio.sleep(_FINALIZED_S)
             await self._connector.close(drive)
-            await self._record(disks=in_order(others))
+            self._plugged.update(self._guest, closing=self._closing - {volume})
         if wanted is not None:
             await self._open(disk_drive(wanted))
             for device in device_options.disk_devices(self._devices, wanted, VERSIONS[running_hardware(self._guest)]):

@@ -117,6 +117,11 @@ async def node_sizes(monitor: "GuestMonitor") -> dict[str, int]:
     return {node["node-name"]: node["image"]["virtual-size"] for node in nodes}
 
 
+async def device_ids(monitor: "GuestMonitor") -> set[str]:
+    """Return the IDs of the guest's devices. Raises `MonitorError`."""
+    return {each["name"] for each in await monitor.execute("qom-list", {"path": "/machine/peripheral"})}
+
+
 def connections_of(volume: str, nodes: Iterable[str]) -> set[str]:
     """Select the names of a volume's NBD nodes and placeholders."""
     names = {name for name in nodes if name.startswith(_NODE_PREFIX)}
@@ -142,6 +147,8 @@ async def attach(monitor: "GuestMonitor", drive: Drive, connector: Connector) ->
 
     This is safe to interrupt and repeat. It waits for I/O in flight on the old connection.
     """
+    if drive.device not in await device_ids(monitor):
+        return  # The guest has released it. Failing here would keep the guest from its other drives.
     wanted = connector.node(drive)
     name = wanted["node-name"]
     await connector.add(wanted)
