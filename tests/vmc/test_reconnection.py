@@ -100,7 +100,8 @@ def test_a_guest_that_waits_for_a_lost_connection_is_reconnected_once_its_storag
 
 
 def test_a_renewal_gives_the_guest_new_block_nodes_for_the_same_export(monkeypatch):
-    disks, guest = DiskFollower(AsyncMock(), lambda _: __file__, Mock(), Mock(), Mock()), guest_in(GuestState.BLOCKED)
+    guest = guest_in(GuestState.BLOCKED)
+    disks = DiskFollower(AsyncMock(guests={"web": guest}), lambda _: __file__, Mock(), Mock(), Mock())
     monkeypatch.setattr("plasmacloud.vmc.host.agent.disk_failover.connect", lambda _: AsyncMock())
     monkeypatch.setattr(disks, "connect", connect := AsyncMock())
 
@@ -110,7 +111,7 @@ def test_a_renewal_gives_the_guest_new_block_nodes_for_the_same_export(monkeypat
         return nbd_node(connect.call_args.args[2], SimpleNamespace(volume="", read_only=False))["node-name"]
 
     before = node_after_following()
-    disks.renew("web")
+    disks.renew(guest)
     assert disks.is_behind(guest, EXPORT)
     assert before != node_after_following() == node_after_following()
 

@@ -51,6 +51,12 @@ async def start(kernel, *, target_has_replica):
     return cloud, source, next(name for name in others if (name in copies.synced) == target_has_replica)
 
 
+async def until(condition):
+    async with asyncio.timeout(10):
+        while not condition():
+            await asyncio.sleep(0.01)
+
+
 def migrate_with_disk(copy_s=0, *, guest_pauses=True):
     """Return the times of the events. With `copy_s`, the target has no replica yet."""
     kernel, times = Kernel(1), {}
@@ -110,9 +116,7 @@ def test_a_migration_that_is_requested_during_the_pause_waits_for_its_end():
         cloud, source, target = await start(kernel, target_has_replica=True)
         kernel.patch(DiskFollower, "follow", follow_slowly)
         cloud.command(lambda client: vms.migrate(client, "db", target, with_disk=True))
-        async with asyncio.timeout(10):
-            while cloud.records(COPIES, Copies).popitem()[1].server != target:
-                await asyncio.sleep(0.01)
+        await until(lambda: cloud.records(COPIES, Copies).popitem()[1].server == target)
         assert cloud.records(REPORTS, Report)["db"].state is RunState.PAUSED
         cloud.command(lambda client: vms.migrate(client, "db", source))
         await asyncio.sleep(5)
@@ -123,7 +127,8 @@ def test_a_migration_that_is_requested_during_the_pause_waits_for_its_end():
     kernel.run(main)
 
 
-def test_a_guest_returns_to_its_primary_after_a_restored_record_has_named_another_server():
+@pytest.mark.parametrize("agent_restarts", [False, True])
+def test_a_guest_returns_to_its_primary_after_a_restored_record_has_named_another_server(agent_restarts):
     kernel, broken = Kernel(1), []
     publish, yank = RecordWriter.publish, Qemu.qmp_yank
 
@@ -132,9 +137,7 @@ def test_a_guest_returns_to_its_primary_after_a_restored_record_has_named_anothe
         yank(qemu, arguments)
 
     async def publish_after_yank(*arguments):
-        async with asyncio.timeout(10):
-            while not broken:
-                await asyncio.sleep(0.01)
+        await until(lambda: broken)
         await publish(*arguments)
 
     async def main():
@@ -144,11 +147,13 @@ def test_a_guest_returns_to_its_primary_after_a_restored_record_has_named_anothe
         kernel.patch(Qemu, "qmp_yank", note_yank)
         kernel.patch(RecordWriter, "publish", publish_after_yank)
         await cloud._client.put(EXPORTS + "db", encode_record(replace(export, address=other)))
-        await asyncio.sleep(20)
-        assert broken
-        assert cloud.records(EXPORTS, Export)["db"] == export
+        await until(lambda: broken)
+        agent = next(process for process in qemu.process.machine.processes if process.name == "agent")
+        agent.pause()
+        await until(lambda: cloud.records(EXPORTS, Export)["db"] == export)
+        agent.kill() if agent_restarts else agent.resume()
         since_s = kernel.world.now_s
-        await cloud.eventually("progress", lambda: cloud._without_write(["db"], since_s), 20)
+        await cloud.eventually("progress", lambda: cloud._without_write(["db"], since_s), 30)
         assert cloud.qemus.executing("db") is qemu
         await cloud.finish()
 

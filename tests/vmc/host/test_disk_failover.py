@@ -6,10 +6,12 @@ from pathlib import Path
 
 import pytest
 from host_rig import HostCluster, Pool, World, children, running
+from msgspec.structs import replace
 
+from plasmacloud.base.process import free_ports
 from plasmacloud.guests.ticker import Tick, find_flaws, read_disk
 from plasmacloud.vmc.host.qemu.nbd_connection import stale_connections
-from plasmacloud.vmc.model.records import EXPORTS, Export, Phase, RunState, encode_record
+from plasmacloud.vmc.model.records import EXPORTS, Export, Phase, RunState, decode_record, encode_record
 from support.store import Store
 from support.wait import wait_until
 
@@ -51,6 +53,22 @@ def test_a_guest_paused_during_a_storage_stall_resumes_on_the_secondary(world: W
         assert {tick.boot for tick in log.ring} == {1}, "the guest was not restarted"
     finally:
         silent.process.kill()
+
+
+def test_a_new_agent_replaces_the_connection_that_its_predecessor_broke_for_a_wrong_record(world: World) -> None:
+    world.launch()
+    report = world.wait_until(RunState.RUNNING)
+    world.set_phase(Phase.RUNNING)
+    world.wait_for_ticks()
+    export = decode_record(world.client.get(EXPORTS + world.vm).kvs[0].value, Export)
+    nowhere = f"127.0.0.1:{free_ports(1)[0]}"
+    world.client.put(EXPORTS + world.vm, encode_record(replace(export, address=nowhere)))
+    wait_until(lambda: "reconnecting guest to its disk" in world.host.log.read_text(), "the connection is broken")
+    os.kill(agent := world.agent_pid(), signal.SIGSTOP)
+    world.client.put(EXPORTS + world.vm, encode_record(export))
+    os.kill(agent, signal.SIGKILL)
+    world.wait_for_ticks()
+    assert world.wait_until(RunState.RUNNING).pid == report.pid
 
 
 @pytest.mark.slow

@@ -65,6 +65,7 @@ class GuestView(msgspec.Struct, frozen=True, kw_only=True):
     qemu: str = ""  # the version of the process
     silent_since_s: float = 0.0  # when QEMU was sent a status query that is now overdue, on the `boottime_s` clock
     interrupted_s: float = 0.0  # on the same clock: since when a lost lease or a disk error has kept it paused
+    server_changes: int = 0  # how often `DisconnectDisk` has named another storage server
 
 
 class View(msgspec.Struct, frozen=True, kw_only=True, tag_field="say", tag="view"):

@@ -1,5 +1,7 @@
 """Chooses how a running QEMU connects to the volumes of an export."""
 
+from msgspec.structs import replace
+
 from plasmacloud.vmc.host.agent.tls import HostTls
 from plasmacloud.vmc.host.ceph.rbd_connector import RbdConnector, load_driver
 from plasmacloud.vmc.host.data_dir import DataDir
@@ -28,5 +30,7 @@ class DiskConnectors:
         """Return the connector for an export. Raises `MonitorError` or `NoCertificate`."""
         if export.rbd is not None:
             return RbdConnector(monitor, guest, export, self._data_dir)
+        # A restored store can briefly name another server. QEMU never revives a yanked node, so the names change.
+        export = replace(export, opened_ns=export.opened_ns + guest.server_changes)
         credentials = await self.tls.add_for_disk(monitor, guest, export)
         return NbdConnector(monitor, export, credentials, self.tls.local_socket(guest, export))

@@ -45,7 +45,7 @@ class DiskFollower:
         self._plugged = plugged
         self._firmware = firmware
         self._known: dict[str, object] = {}  # by VM: see `_connection_key`
-        self._followed: dict[str, list[tuple[str, int]]] = {}  # by VM: see `_note_server`
+        self._renewed_ns: dict[str, int] = {}  # by run stem: a salt for the names of new nodes
 
     def is_behind(self, guest: GuestView | None, export: Export | None) -> bool:
         """Return whether the guest may be using an outdated storage server, size or certificate."""
@@ -53,34 +53,21 @@ class DiskFollower:
             return False
         if (guest.uuid, guest.generation) != (export.uuid, export.generation):
             return False
-        return self._known.get(guest.vm) != self._connection_key(export)
+        return self._known.get(guest.vm) != self._connection_key(guest, export)
 
-    def _connection_key(self, export: Export) -> object:
-        return export.name, export.address, export.opened_ns, export.volumes, self._connectors.tls.stamp(export)
+    def _connection_key(self, guest: GuestView, export: Export) -> object:
+        salts = guest.server_changes, self._renewed_ns.get(stem_of(guest))
+        return export.name, export.address, export.opened_ns, export.volumes, self._connectors.tls.stamp(export), salts
 
     async def disconnect_disk(self, guest: GuestView, export: Export) -> None:
         """Break the guest's connections to previous storage servers. Raises the errors of `KeeperClient.request`."""
         self._firmware.locate(stem_of(guest), self._plugged.of(guest).devices, export)
         keep = nbd_connection.node_prefix(export)
-        self._note_server(guest.vm, keep)
         await self._keeper.request(DisconnectDisk, vm=guest.vm, generation=guest.generation, keep=keep)
 
-    def renew(self, vm: str) -> None:
+    def renew(self, guest: GuestView) -> None:
         """Have `follow` replace the guest's connections, because QEMU's own attempts come up to 16 s apart."""
-        if followed := self._followed.get(vm):
-            followed[-1] = followed[-1][0], time.time_ns()
-            self._known.pop(vm, None)
-
-    def _note_server(self, vm: str, prefix: str) -> None:
-        """List the node prefixes that the guest may still have, each with a salt for the names of its new nodes.
-
-        A restored store can briefly name another server. QEMU never revives a broken node, so a return needs new names.
-        """
-        followed = self._followed.setdefault(vm, [])
-        prefixes = [each for each, _ in followed]
-        if prefixes[-1:] != [prefix]:
-            followed.append((prefix, time.time_ns() if prefix in prefixes else 0))
-            self._known.pop(vm, None)
+        self._renewed_ns[stem_of(guest)] = time.time_ns()
 
     async def wait_for_flush(self, guest: GuestView) -> None:
         """Wait until a guest that has just paused has no I/O in flight, or until its monitor times out.
@@ -97,16 +84,15 @@ class DiskFollower:
 
         Raises `MonitorError`, `NoCertificate`, and the errors of `disconnect_disk`.
         """
-        connection_key = self._connection_key(export)
         await self.disconnect_disk(guest, export)
-        followed = self._followed[guest.vm]
-        export = replace(export, opened_ns=export.opened_ns + followed[-1][1])
+        guest = self._keeper.guests[guest.vm]  # with its new `server_changes`
+        connection_key = self._connection_key(guest, export)
+        export = replace(export, opened_ns=export.opened_ns + self._renewed_ns.get(stem_of(guest), 0))
         path = self._monitor_path(guest)
         if _exists(path):  # guests started by an older release keep their connection
             async with connect(path) as monitor:
                 await self.connect(monitor, guest, export)
         self._known[guest.vm] = connection_key
-        del followed[:-1]
 
     async def connect(self, monitor: GuestMonitor, guest: GuestView, export: Export) -> None:
         """Connect each drive, and tell the guest of new sizes. Raises `MonitorError` or `NoCertificate`."""

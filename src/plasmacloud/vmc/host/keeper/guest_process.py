@@ -86,7 +86,7 @@ FACTS: Final = (
     *("changed_s", "ready", "resets", "_started_ns", "_running_ns", "_cause", "_ordered", "_killed", "_disk_failed"),
     *("_quit_at_s", "_kill_at_s", "_press_at_s", "_keep_way", "_unanswered", "_migrates"),
     *("stop_timeout_s", "_host_stops", "_qemu", "_query_at_s", "_queried_s", "_silent"),
-    *("_has_migrated", "may_resume_itself"),
+    *("_has_migrated", "may_resume_itself", "_server_changes"),
 )
 """The mutable, serializable attributes of a `Guest`. Their names are part of the handover format."""
 
@@ -155,6 +155,7 @@ class Guest:
         self._kill_at_s: float | None = None
         self._press_at_s: float | None = None
         self._keep_way = ""
+        self._server_changes = 0
         self._unanswered = ""  # the last `stop` or `cont`, until QEMU replies
         self._directory = data_dir
         self._stem = run_stem(order.vm, order.uuid, order.generation)
@@ -235,6 +236,7 @@ class Guest:
             qemu=self._qemu,
             silent_since_s=self._queried_s if self._silent else 0.0,
             interrupted_s=self.changed_s if self._is_interrupted else 0.0,
+            server_changes=self._server_changes,
         )
 
     @property
@@ -311,6 +313,7 @@ class Guest:
 
     def disconnect_disk(self, keep: str) -> None:
         """Break all disk connections except ``keep``, even while QEMU is blocked."""
+        self._server_changes += self._keep_way not in ("", keep)
         self._keep_way = keep
         self._say("query-yank", at_once=True)
 

@@ -48,8 +48,8 @@ class ProgressWatch:
         self._sockets = DiskSockets()
         self._trackers: dict[str, ProgressTracker] = {}  # by run stem
         self.conditions: tuple[Condition, ...] = ()
-        self.reconnect: Callable[[str], None] = lambda _vm: None
-        """Called for a VM that waits for QEMU's next attempt to reconnect, although its storage works again."""
+        self.reconnect: Callable[[GuestView], None] = lambda _guest: None
+        """Called for a guest that waits for QEMU's next attempt to reconnect, although its storage works again."""
 
     def tracker(self, guest: GuestView) -> ProgressTracker:
         """Return the evidence about a guest."""
@@ -87,7 +87,7 @@ class ProgressWatch:
         is_cut_off = guest.state is GuestState.BLOCKED and tracker.has_lost_connection
         if is_cut_off and await storage_works(running.export, self._tls):
             tracker.forget_lost_connections()
-            self.reconnect(guest.vm)
+            self.reconnect(guest)
             self._changed.set()
         if guest.silent_since_s:
             activity = read_activity(guest.pid)
