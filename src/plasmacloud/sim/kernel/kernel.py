@@ -134,7 +134,7 @@ class Kernel:
         self._undo.callback(gc.unfreeze)
 
     def _finalize_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
-        if is_simulated() and not self.has_ended:
+        if not self.has_ended and is_simulated():
             loop = current_process().loop
             loop.call_soon_threadsafe(lambda: loop.create_task(generator.aclose()))
 
