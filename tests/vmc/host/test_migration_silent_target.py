@@ -18,7 +18,9 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.vmc.host.agent import migration_source
 from plasmacloud.vmc.host.agent.migration_source import OutgoingMigrations
 from plasmacloud.vmc.host.agent.tls import HostTls
-from plasmacloud.vmc.host.protocol import GuestState, GuestView
+from plasmacloud.vmc.host.keeper.guest_process import YANK_AFTER_S, Guest
+from plasmacloud.vmc.host.keeper.line_socket import LineSocket
+from plasmacloud.vmc.host.protocol import GuestState, GuestView, Start
 from plasmacloud.vmc.host.qemu.migration_sockets import shut_down_sockets
 from plasmacloud.vmc.host.qemu.monitor import FINAL, connect
 from plasmacloud.vmc.model.records import Departure, MigrationTarget
@@ -40,12 +42,14 @@ class Rig:
         files = TlsFiles(authority=Path("ca.crt"), certificate=Path("host.crt"), key=Path("host.key"))
         self.tls = HostTls("h1", files, Path.cwd(), required=True)
 
-    def begin(self, *, tls=False, before=None):
+    def agent(self):
         store = AsyncMock(get=AsyncMock(return_value=Mock(first=Mock(value=b'{"bandwidth": 65536}'))))
-        agent = OutgoingMigrations(store, "h1", lambda _: "agent", asyncio.Event(), accelerator="kvm", tls=self.tls)
-        ca = self.tls.target_ca
+        return OutgoingMigrations(store, "h1", lambda _: "agent", asyncio.Event(), accelerator="kvm", tls=self.tls)
+
+    def begin(self, *, tls=False):
+        agent, ca = self.agent(), self.tls.target_ca
         arrival = MigrationTarget(uuid="u", generation=2, host="h2", address=self.address, tls=tls, guest_ca=ca)
-        agent.begin(self.guest, arrival, before, self.tasks)
+        agent.begin(self.guest, arrival, self.tasks)
         return agent
 
     async def event(self, name, **data):
@@ -59,6 +63,12 @@ class Rig:
         await self.observer.execute("migrate-set-parameters", {"downtime-limit": 2_000_000})
         await self.event("STOP")
         return agent
+
+    async def block_without_an_agent(self):
+        await self.observer.execute("migrate-set-parameters", {"max-bandwidth": 65536})
+        await migration_source._begin(self.observer, self.address, {}, pause=False)
+        await self.observer.execute("migrate-set-parameters", {"downtime-limit": 2_000_000})
+        await self.event("STOP")
 
     async def guest_runs_again(self):
         while (await self.observer.migration_status(within_s=0.05))["status"] not in FINAL:
@@ -130,17 +140,38 @@ def test_a_cancellation_ends_a_migration_that_is_still_connecting():
     asyncio.run(main())
 
 
-def test_a_restarted_agent_releases_a_source_whose_monitor_accepts_no_connection(monkeypatch):
+@pytest.mark.parametrize("is_old_record", [False, True])
+def test_a_restarted_agent_releases_a_source_whose_monitor_accepts_no_connection(monkeypatch, is_old_record):
     monkeypatch.setattr(migration_source, "connect", functools.partial(connect, within_s=0.1))
 
     async def main():
         async with source_and_silent_target() as rig:
-            await rig.observer.execute("migrate-set-parameters", {"max-bandwidth": 65536})
-            await migration_source._begin(rig.observer, rig.address, {}, pause=False)
-            await rig.observer.execute("migrate-set-parameters", {"downtime-limit": 2_000_000})
-            await rig.event("STOP")
-            rig.begin(before=Departure(uuid="u", generation=2, host="h1"))
+            await rig.block_without_an_agent()
+            departure = Departure(uuid="u", generation=2, host="h1", address="" if is_old_record else rig.address)
+            arrival = MigrationTarget(uuid="u", generation=2, host="h2", address=rig.address) if is_old_record else None
+            assert (await rig.agent().give_up(rig.guest, departure, arrival)).problem
             await rig.guest_runs_again()
+
+    asyncio.run(main())
+
+
+def test_the_keeper_releases_a_source_that_stays_silent():
+    async def main():
+        async with source_and_silent_target() as rig:
+            with socket.socket(socket.AF_UNIX) as monitor:
+                monitor.connect("agent")
+                order = Start(id=1, vm="web", uuid="u", generation=1, epoch=1, argv=())
+                guest = Guest(order, Mock(), LineSocket(monitor, max_line_bytes=1 << 20), Mock())
+                guest._say("qmp_capabilities", {"enable": ["oob"]})
+                await wait_until_async(lambda: guest.hear(0.0) or guest.ready)
+                for command in ("stop", "cont"):  # The keeper sees the guest start.
+                    await rig.observer.execute(command)
+                await rig.event("RESUME")
+                await rig.block_without_an_agent()
+                await wait_until_async(lambda: guest.hear(0.0) or guest.may_resume_itself)
+                for now_s in (1.0, 2.0 + YANK_AFTER_S):
+                    guest.query_run_state(now_s)
+                await rig.guest_runs_again()
 
     asyncio.run(main())
 

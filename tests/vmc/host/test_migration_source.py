@@ -104,7 +104,7 @@ def test_a_migration_is_cancelled_only_once(tmp_path: Path) -> None:
         monitor, store = Monitor(), Store()
         async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
             copies = departures(store, tmp_path / "ctl")
-            copies.begin(GUEST, ARRIVAL, None, tasks)
+            copies.begin(GUEST, ARRIVAL, tasks)
             await wait_until_async(lambda: "migrate" in monitor.commands)
             given_up = msgspec.structs.replace(MIGRATING, phase=Phase.RUNNING, next_host="")
             copies.check("web", given_up)
@@ -122,12 +122,25 @@ def test_a_migration_is_cancelled_only_once(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@in_virtual_time
+async def test_only_an_unfinished_migration_of_this_guest_by_another_agent_is_orphaned(tmp_path: Path) -> None:
+    source, begun = departures(Store(), tmp_path), Departure(uuid="u", generation=2, host="h1")
+    assert source.is_orphaned(GUEST, begun)
+    for change in ({"complete": True}, {"problem": "failed"}, {"uuid": "deleted"}, {"generation": 1}):
+        assert not source.is_orphaned(GUEST, msgspec.structs.replace(begun, **change))
+    async with asyncio.TaskGroup() as tasks:
+        source.begin(GUEST, ARRIVAL, tasks)
+        source.check("web", None)
+    source.check("web", None)
+    assert not source.is_orphaned(GUEST, begun)
+
+
 def test_a_disk_failure_aborts_the_migration(tmp_path: Path) -> None:
     async def main() -> None:
         monitor, store = Monitor(guest="io-error"), Store()
         monitor.may_cancel.set()
         async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
-            departures(store, tmp_path / "ctl").begin(GUEST, ARRIVAL, None, tasks)
+            departures(store, tmp_path / "ctl").begin(GUEST, ARRIVAL, tasks)
             await wait_until_async(lambda: store.said and store.said[-1].problem and not monitor.clients)
         assert (store.said[-1].problem, store.said[-1].complete) == ("the VM's disk could not be reached", False)
 
@@ -138,7 +151,7 @@ def test_no_migration_begins_between_different_hardware_versions(tmp_path: Path)
     async def main() -> None:
         monitor, store = Monitor(), Store()
         async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
-            departures(store, tmp_path / "ctl").begin(GUEST, msgspec.structs.replace(ARRIVAL, hardware=2), None, tasks)
+            departures(store, tmp_path / "ctl").begin(GUEST, msgspec.structs.replace(ARRIVAL, hardware=2), tasks)
         assert [each.problem for each in store.said] == ["h2 provides hardware version 2, but the VM runs with 1"]
         assert monitor.commands == []
 
@@ -150,7 +163,7 @@ def test_a_host_without_a_certificate_is_told_by_name_what_it_lacks(tmp_path: Pa
         monitor, store = Monitor(), Store()
         over_tls = msgspec.structs.replace(ARRIVAL, tls=True)
         async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
-            departures(store, tmp_path / "ctl").begin(GUEST, over_tls, None, tasks)
+            departures(store, tmp_path / "ctl").begin(GUEST, over_tls, tasks)
             await wait_until_async(lambda: store.said and store.said[-1].problem and not monitor.clients)
         assert store.said[-1].problem.startswith("h1 has no certificate, but the peer requires TLS")
         assert "migrate" not in monitor.commands
@@ -161,13 +174,11 @@ def test_a_host_without_a_certificate_is_told_by_name_what_it_lacks(tmp_path: Pa
 def test_a_store_that_does_not_answer_is_mentioned_once(tmp_path: Path) -> None:
     async def main() -> None:
         store = Store(fails=5)
-        before = Departure(uuid="u", generation=2, host="h1")
-        monitor = Monitor()
+        monitor = Monitor(guest="io-error")
         monitor.may_cancel.set()
         async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
-            departures(store, tmp_path / "ctl").begin(GUEST, ARRIVAL, before, tasks)
-            await wait_until_async(lambda: store.said and not monitor.clients)
-        assert [said.problem for said in store.said] == ["the agent was restarted during the migration"]
+            departures(store, tmp_path / "ctl").begin(GUEST, ARRIVAL, tasks)
+            await wait_until_async(lambda: store.said and store.said[-1].problem and not monitor.clients)
 
     with kept_events() as events:
         asyncio.run(main())
@@ -206,7 +217,7 @@ def test_a_guest_that_writes_faster_than_the_network_is_throttled(
             await target.execute("migrate-incoming", {"uri": f"tcp:{address}"})
         async with asyncio.TaskGroup() as tasks:
             source = departures(store, Path("source"))
-            source.begin(GUEST, msgspec.structs.replace(ARRIVAL, address=address), None, tasks)
+            source.begin(GUEST, msgspec.structs.replace(ARRIVAL, address=address), tasks)
             await wait_until_async(
                 lambda: any(each.throttle_percent or each.problem or each.complete for each in store.said)
             )
@@ -236,7 +247,7 @@ async def test_a_migration_is_complete_only_when_the_target_has_confirmed_every_
     monkeypatch.setattr(migration_source, "connect", lambda _: contextlib.nullcontext(monitor))
     async with asyncio.TaskGroup() as tasks:
         source = OutgoingMigrations(store, "h1", str, asyncio.Event(), accelerator=accelerator, tls=PLAIN)
-        source.begin(GUEST, ARRIVAL, None, tasks, throttle=pauses)
+        source.begin(GUEST, ARRIVAL, tasks, throttle=pauses)
     assert [each.complete for each in store.said] == [False] * 4 + [end == "completed"]
     assert {"capability": "return-path", "state": True} in commands["migrate-set-capabilities"]["capabilities"]
     assert {"capability": "auto-converge", "state": pauses} in commands["migrate-set-capabilities"]["capabilities"]

@@ -589,6 +589,7 @@ class Departure(msgspec.Struct, frozen=True, kw_only=True):
     uuid: str
     generation: int
     host: str
+    address: str = ""  # `MigrationTarget.address`, whose record the next target overwrites
     copied_bytes: int = 0
     left_bytes: int = 0
     throttle_percent: int = 0  # how much auto-converge slows the guest

@@ -18,7 +18,7 @@ from plasmacloud.sim.kernel import Kernel, Machine, Process, current_process
 from plasmacloud.sim.kernel.descriptors import lookup
 from plasmacloud.sim.kernel.sockets import Socket
 from plasmacloud.vmc import qemu_programs
-from plasmacloud.vmc.host.agent import agent, guest_loop, registration
+from plasmacloud.vmc.host.agent import agent, guest_loop, migration_source, registration
 from plasmacloud.vmc.host.checks import host_checks, redundant_links, setup
 from plasmacloud.vmc.host.config import AgentConfig, HostConfig, StoreConfig
 from plasmacloud.vmc.host.data_dir import DataDir
@@ -114,6 +114,11 @@ class Host:
         self.machine.drive.install(f"/proc/{child.pid}/cmdline", "\0".join(order.argv).encode())
         return child
 
+    def shut_down_sockets(self, pid: int, address: str) -> None:
+        for qemu in self._guests.processes:
+            if (qemu.process.machine, qemu.process.pid) == (self.machine, pid):
+                qemu.migration.shut_down_sockets(address)
+
 
 def _nothing(*_arguments: object, **_options: object) -> None:
     """Stand in for a function whose effect is outside the simulation."""
@@ -153,6 +158,7 @@ def install(kernel: Kernel, hosts: Sequence[Host]) -> None:
             **dict.fromkeys(("usable_bridges", "plain_bridges", "host_features"), _returning(())),
         },
         guest_loop: {"GuestSandbox": _returning(SimpleNamespace(own_users=False, guest=lambda _, argv, *__: argv))},
+        migration_source: {"shut_down_sockets": lambda *arguments: here().shut_down_sockets(*arguments)},
         host_checks: {"QemuCheck": _returning(list), "UplinkCheck": _returning(list), "check_kvm": list},
         setup: {"read_links": list},
         redundant_links: {"_read": lambda _: HostLinks(here().nics)},

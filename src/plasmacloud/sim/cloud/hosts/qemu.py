@@ -70,7 +70,7 @@ class Qemu:
         self._monitor_paths = [directory / path for path in paths if path.endswith((".qmp", ".ctl", ".mon"))]
         self._monitors: list[asyncio.StreamWriter] = []
         self._io: asyncio.Task[None] | None = None
-        self._migration = Migration(self)
+        self.migration = Migration(self)
 
     @property
     def executes(self) -> bool:
@@ -131,7 +131,7 @@ class Qemu:
     async def _execute(self, command: str, arguments: Json) -> object:
         if command in _CONSTANT_REPLIES:
             return _CONSTANT_REPLIES[command]
-        target = self._migration if "migrate" in command else self
+        target = self.migration if "migrate" in command else self
         handler = getattr(target, "qmp_" + command.replace("-", "_"), None)
         assert handler, f"the simulated QEMU lacks the command {command}"
         result = handler(arguments)
@@ -309,7 +309,7 @@ class Qemu:
     def qmp_yank(self, arguments: Json) -> None:
         for instance in arguments["instances"]:
             if instance["type"] == "migration":
-                self._migration.qmp_migrate_cancel({})
+                self.migration.yank()
             for device in self._drives:
                 if instance.get("node-name") == self._connection(device)["node-name"] and self._io and self.guest:
                     self.guest.detach(_VOLUMES[device])

@@ -1,4 +1,7 @@
-"""Live migration between simulated QEMU processes: a few passes over a TCP connection, with a return path."""
+"""Live migration between simulated QEMU processes: a few passes over a TCP connection, with a return path.
+
+As in QEMU, the TLS handshake and the last pass block the main loop, and `yank` misses a connection in its handshake.
+"""
 
 import asyncio
 import contextlib
@@ -20,6 +23,7 @@ class Migration:
         self._qemu = qemu
         self._info: dict[str, Any] = {}
         self._sending: asyncio.Task[None] | None = None
+        self._address = ""
 
     def qmp_query_migrate(self, _: "Json") -> "Json":
         return self._info
@@ -30,23 +34,34 @@ class Migration:
         self._info = {"socket-address": [{"host": host, "port": str(server.sockets[0].getsockname()[1])}]}
 
     def qmp_migrate(self, arguments: "Json") -> None:
-        self._info = {}
+        self._info, self._address = {}, arguments["uri"].removeprefix("tcp:")
         self._announce("setup")
-        self._sending = self._qemu.tasks.create_task(self._send(arguments["uri"].removeprefix("tcp:")))
+        self._sending = self._qemu.tasks.create_task(self._send())
 
     def qmp_migrate_cancel(self, _: "Json") -> None:
         if self._sending is not None:
             self._sending.cancel()
 
+    def yank(self) -> None:
+        if self._info.get("status") != "setup":
+            self.qmp_migrate_cancel({})
+
+    def shut_down_sockets(self, address: str) -> None:
+        """Break the connection to ``address`` from another process."""
+        if self._sending is not None and address == self._address:
+            self._sending.get_loop().call_soon_threadsafe(self._sending.cancel)
+
     def _announce(self, status: str) -> None:
         self._info["status"] = status
         self._qemu.emit("MIGRATION", status=status)
 
-    async def _send(self, address: str) -> None:
+    async def _send(self) -> None:
         qemu, before = self._qemu, ""
         try:
-            reader, writer = await asyncio.open_connection(*parse_address(address))
+            reader, writer = await asyncio.open_connection(*parse_address(self._address))
             with contextlib.closing(writer):
+                async with qemu.main_loop:
+                    await self._exchange(reader, writer)
                 self._announce("active")
                 await self._copy_memory(reader, writer)
                 async with qemu.main_loop:
@@ -55,6 +70,7 @@ class Migration:
                     qemu.status = "finish-migrate"
                     if qemu.guest is None or not await qemu.flush():
                         raise OSError("cannot flush the disk")
+                    await self._exchange(reader, writer)
                     await qemu.release_disk()
                 qemu.guests.in_transit[qemu.serial] = qemu.guest, qemu.resumptions
                 writer.write(b"%d\n" % qemu.serial)
@@ -77,9 +93,12 @@ class Migration:
             memory = {"transferred": number * _PASS_BYTES, "remaining": _PASS_BYTES >> number, "total": _PASS_BYTES}
             pages = {"normal": number * _PASS_BYTES // 4096, "duplicate": 0, "page-size": 4096}
             self._info["ram"] = memory | pages | {"dirty-sync-count": number, "mbps": 1000.0}
-            writer.write(_PASS)
-            await reader.readexactly(1)
+            await self._exchange(reader, writer)
             await asyncio.sleep(self._qemu.rng.uniform(0.0, 1.0))
+
+    async def _exchange(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(_PASS)
+        await reader.readexactly(1)
 
     async def _receive(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         qemu = self._qemu

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import functools
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -67,6 +67,7 @@ class OutgoingMigrations:
         self._accelerator = accelerator
         self._tls = tls
         self._copies: dict[str, tuple[int, asyncio.Task[None]]] = {}  # by VM: the migration's generation
+        self._own: dict[str, tuple[str, int]] = {}  # by VM: the UUID and generation of this agent's last migration
 
     def check(self, vm: str, owner: Owner | None) -> None:
         """Cancel and forget the VM's migration once the owner record no longer requests it."""
@@ -87,45 +88,46 @@ class OutgoingMigrations:
         """Return whether a migration of the VM was started. If so, only the controller may resume the guest."""
         return vm in self._copies
 
+    def is_orphaned(self, guest: GuestView, departure: Departure | None) -> bool:
+        """Return whether QEMU may still be sending a migration that a previous agent process started."""
+        if departure is None or departure.complete or departure.problem or departure.uuid != guest.uuid:
+            return False
+        return guest.generation < departure.generation and (guest.uuid, departure.generation) != self._own.get(guest.vm)
+
+    async def give_up(self, guest: GuestView, departure: Departure, arrival: MigrationTarget | None) -> Departure:
+        """Cancel an orphaned migration, since its progress is unknown. Return the departure record to write."""
+        address = departure.address or (arrival.address if arrival else "")  # Release 0.6.0 wrote no address.
+
+        def disconnect() -> None:
+            if address:
+                shut_down_sockets(guest.pid, address)
+
+        with contextlib.suppress(MonitorError):
+            async with connect(self._monitor_path(guest)) as monitor:
+                await _cancel(monitor, disconnect)
+        disconnect()  # A blocked QEMU accepts no monitor connection.
+        problem = "the agent was restarted during the migration"
+        log.info("migration ended", vm=guest.vm, problem=problem)
+        return replace(departure, problem=problem)
+
     def begin(
-        self,
-        guest: GuestView,
-        arrival: MigrationTarget,
-        before: Departure | None,
-        tasks: asyncio.TaskGroup,
-        *,
-        throttle: bool = True,
+        self, guest: GuestView, arrival: MigrationTarget, tasks: asyncio.TaskGroup, *, throttle: bool = True
     ) -> None:
-        """Start migrating the guest to ``arrival``, at most once. ``before`` is the departure record in the store."""
+        """Start migrating the guest to ``arrival``, at most once."""
         if guest.vm in self._copies:
             return
-        begun = before is not None and (before.uuid, before.generation) == (arrival.uuid, arrival.generation)
-        work = self._give_up if begun else functools.partial(self._copy, throttle=throttle)
-        task = tasks.create_task(self._attempt(work, guest, arrival))
+        task = tasks.create_task(self._attempt(guest, arrival, throttle=throttle))
         task.add_done_callback(lambda _: self._changed.set())
-        self._copies[guest.vm] = (arrival.generation, task)
+        self._copies[guest.vm], self._own[guest.vm] = (arrival.generation, task), (guest.uuid, arrival.generation)
 
-    async def _attempt(
-        self, work: Callable[[GuestView, MigrationTarget], Awaitable[None]], guest: GuestView, arrival: MigrationTarget
-    ) -> None:
+    async def _attempt(self, guest: GuestView, arrival: MigrationTarget, *, throttle: bool) -> None:
         try:
-            await work(guest, arrival)
+            await self._copy(guest, arrival, throttle=throttle)
         except (MonitorError, NoCertificate) as error:
             await self._say(guest, _departure(arrival, self._host, problem=str(error)))
         except Exception as error:  # a bug triggered by one VM must not affect the others
             log.error("migration failed with an internal error", vm=guest.vm, exc_info=True)
             await self._say(guest, _departure(arrival, self._host, problem=f"internal error: {error}"))
-
-    async def _give_up(self, guest: GuestView, arrival: MigrationTarget) -> None:
-        """Cancel a migration started by a previous agent process, since its progress is unknown."""
-        disconnect = functools.partial(shut_down_sockets, guest.pid, arrival.address)
-        try:
-            with contextlib.suppress(MonitorError):
-                async with connect(self._monitor_path(guest)) as monitor:
-                    await run_cleanup(_cancel(monitor, disconnect))
-        finally:
-            disconnect()  # A blocked QEMU accepts no monitor connection.
-        await self._say(guest, _departure(arrival, self._host, problem="the agent was restarted during the migration"))
 
     async def _copy(self, guest: GuestView, arrival: MigrationTarget, *, throttle: bool) -> None:
         if (hardware := running_hardware(guest)) != arrival.hardware:
@@ -247,7 +249,7 @@ async def _follow(
 
 
 def _departure(arrival: MigrationTarget, host: str, **more: Any) -> Departure:
-    return Departure(uuid=arrival.uuid, generation=arrival.generation, host=host, **more)
+    return Departure(uuid=arrival.uuid, generation=arrival.generation, host=host, address=arrival.address, **more)
 
 
 def _read(arrival: MigrationTarget, host: str, status: dict[str, Any], stopped_ns: int) -> Departure:

@@ -61,6 +61,7 @@ class Step(Enum):
     PREPARE = "prepare for its memory"
     LISTEN = "listen for its memory"
     DEPART = "copy it to its next host"
+    GIVE_UP_DEPARTURE = "cancel the migration that a previous agent process started"
     TAKE_OVER = "connect its disk and resume it here"
     ASK_GUEST_AGENT = "ask the guest agent for a shutdown"
     POWER_DOWN = "power down"
@@ -93,6 +94,7 @@ class Observations(msgspec.Struct, frozen=True, kw_only=True):
     last_log_line: str = ""  # of a QEMU that has exited
     disk_has_moved: bool = False  # the guest may be connected to a former primary
     is_departing: bool = False  # this agent has begun a live migration, which the records may not show yet
+    has_orphaned_migration: bool = False  # a previous agent has begun one, whether or not it is still wanted
     hardware: int = OLDEST
     multifd: bool = False
     plugged: Plugged | None = None
@@ -169,6 +171,8 @@ def _with_guest(owner: Owner, wanted: VmRecords, guest: GuestView, local: Observ
     if guest.arrives and guest.state is GuestState.STARTING and owner.phase in (Phase.FENCING, Phase.STARTING):
         is_ready = owner.phase is Phase.STARTING and _reachable(owner, wanted)
         return ReconcilePlan(Step.TAKE_OVER if is_ready else Step.NOTHING)
+    if local.has_orphaned_migration and not local.is_departing and owner.phase in _PLAN_OF:
+        return ReconcilePlan(Step.GIVE_UP_DEPARTURE)
     return _PLAN_OF[owner.phase](owner, wanted, guest, local) if owner.phase in _PLAN_OF else _remove(guest)
 
 
@@ -212,8 +216,7 @@ def _migrating(owner: Owner, wanted: VmRecords, guest: GuestView, local: Observa
 
 
 def _departure_step(target: MigrationTarget | None, departure: Departure | None, local: Observations) -> Step:
-    has_ended = departure is not None and (departure.complete or departure.problem)
-    if target is None or not target.address or has_ended or local.is_departing:
+    if target is None or not target.address or departure is not None or local.is_departing:
         return Step.NOTHING
     here, there = local.plugged or Plugged(), target.plugged or Plugged()
     differs = (here.devices, here.board) != (there.devices, there.board)

@@ -45,6 +45,9 @@ PRESS_EVERY_S = 5.0
 QUERY_EVERY_S = 2.0
 """How often QEMU is asked for its run state. The reply also shows that its main loop works."""
 
+YANK_AFTER_S = 30.0
+"""A QEMU that is silent for this long may be blocked on a migration's target. It would soon be killed as hung."""
+
 RESUME_WITHIN_S = 15.0
 """How long a stopping host waits for a paused guest to run and shut down. This outlasts a failover of its disk."""
 
@@ -86,7 +89,7 @@ FACTS: Final = (
     *("changed_s", "ready", "resets", "_started_ns", "_running_ns", "_cause", "_ordered", "_killed", "_disk_failed"),
     *("_quit_at_s", "_kill_at_s", "_press_at_s", "_keep_way", "_unanswered", "_migrates"),
     *("stop_timeout_s", "_host_stops", "_qemu", "_query_at_s", "_queried_s", "_silent"),
-    *("_has_migrated", "may_resume_itself", "_server_changes"),
+    *("_has_migrated", "may_resume_itself", "_server_changes", "_yanked_s"),
 )
 """The mutable, serializable attributes of a `Guest`. Their names are part of the handover format."""
 
@@ -141,6 +144,7 @@ class Guest:
         self._query_at_s = 0.0
         self._queried_s = 0.0  # when the unanswered status query was sent
         self._silent = False  # that query is overdue
+        self._yanked_s = 0.0  # when a migration's connections were last broken
         self._held_back = False  # it was paused only because it had neither a lease nor grants
         self._migrates = False  # an outgoing migration has begun, and has not failed
         self._has_migrated = False  # an outgoing migration has ever begun
@@ -336,6 +340,9 @@ class Guest:
             self._silent, self._query_at_s = False, now_s + QUERY_EVERY_S
         elif now_s >= self._query_at_s and self._queried_s:
             self._silent = True
+            if self._has_migrated and self._yanked_s < self._queried_s < now_s - YANK_AFTER_S:
+                self._yanked_s = now_s
+                self._say("yank", {"instances": [{"type": "migration"}]}, at_once=True)
         elif now_s >= self._query_at_s:
             self._queried_s, self._query_at_s = now_s, now_s + QUERY_EVERY_S
             self._say("query-status")
