@@ -3,13 +3,14 @@
 import asyncio
 import contextlib
 import functools
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.client import Client
 from plasmacloud.sim.cloud.cloud import Cloud
-from plasmacloud.sim.cloud.oracle import BLOCK_BYTES, locate
+from plasmacloud.sim.cloud.oracle import BLOCK_BYTES, DiskOracle, locate
 from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.model.records import OWNERS, Owner, Phase, VmSpec, encode_record
 from plasmacloud.vmc.service.disk_reader import open_disk, open_snapshot
@@ -20,7 +21,7 @@ _REPAIR_S = 120
 
 
 async def copy_bad_block(
-    cloud: Cloud, client: Client, spec: VmSpec, block: int, recover: Callable[[], Awaitable[None]]
+    cloud: Cloud, client: Client, spec: VmSpec, oracle: DiskOracle, block: int, recover: Callable[[], Awaitable[None]]
 ) -> None:
     """Check that both copies report the block, and get it once ``recover`` has brought it back to the disk."""
     (volume, offset), name, warnings = (
@@ -35,7 +36,7 @@ async def copy_bad_block(
                 return await volumes.read(volume, offset, BLOCK_BYTES)
         return b""
 
-    disk = functools.partial(open_disk, client, tls=None)
+    disk, began_s = functools.partial(open_disk, client, tls=None), oracle.world.now_s
     if await read(disk(spec)):
         return
     await operations.create_snapshot(client, spec.name, name, None)
@@ -47,7 +48,7 @@ async def copy_bad_block(
         raise Violation("damage-detected", f"a snapshot or a clone of {spec.name} does not report block {block}")
     await asyncio.sleep(5)
     await recover()
-    if original := await read(disk(spec)):
+    if (original := await read(disk(spec))) and not oracle.was_written(block, began_s, math.inf):
         await asyncio.sleep(_REPAIR_S)
         snapshot = await operations.find_snapshot(client, spec, name)
         if {await read(open_snapshot(client, snapshot, None)), await read(disk(clone))} != {original}:

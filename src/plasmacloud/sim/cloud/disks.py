@@ -231,7 +231,7 @@ class DiskCloud(ServerCloud):
         self._damage.inflict(rng.choice((FLIPPED_BIT, BAD_SECTOR)), rng)
         for block in vm.oracle.damaged - before if others else ():
             with contextlib.suppress(PlasmaError):
-                await copy_bad_block(self, self._client, vm.spec, block, self._recover)
+                await copy_bad_block(self, self._client, vm.spec, vm.oracle, block, self._recover)
         await self._recover()
 
     async def _resolve_bad_blocks(self, rng: random.Random) -> str:
