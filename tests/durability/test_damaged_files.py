@@ -1,6 +1,7 @@
 """A changed byte in a checksummed file is noticed, wherever it is. It never comes back as other data."""
 
 import contextlib
+import errno
 import hashlib
 import os
 import re
@@ -82,6 +83,33 @@ def test_no_damage_to_the_stamps_of_a_change_log_hides_a_write(tmp_path, monkeyp
             path.write_bytes(original[:at] + damage + original[at + len(damage) :])
             assert listed() >= {*written}
             assert len(listed()) <= 3 * REGION_CHUNKS
+
+
+def test_an_unreadable_page_of_a_change_log_counts_as_written_and_is_replaced(tmp_path, monkeypatch):
+    (path := tmp_path / "disk.changes").with_suffix(".raw").touch()
+    (data := SharedFile(path.with_suffix(".raw"))).truncate(2 * REGION_BYTES)
+    changes, pread = ChangeLog(path, data), os.pread
+
+    def write(*chunks):
+        changes.mark_batch([(WRITE, 0, chunk * CHUNK_BYTES, 1, None) for chunk in chunks])
+        changes.record(0, changes.end_period(), 0, pinned=False)
+
+    def read_with_bad_sector(descriptor, length, offset):
+        if offset == 8192 + (4 << 20):
+            raise OSError(errno.EIO, "bad sector")
+        return pread(descriptor, length, offset)
+
+    changes.record(7, changes.end_period(), 0, pinned=True)
+    write(3, REGION_CHUNKS + 3)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "pread", read_with_bad_sector)
+        assert changes.chunks_since(7, 0) == list(range(REGION_CHUNKS))
+        assert changes.chunks_since(7, 1) == [REGION_CHUNKS + 3]
+        write(4)
+    changes.record(8, changes.end_period(), 0, pinned=True)
+    write(5)
+    assert changes.chunks_since(7, 0) == list(range(REGION_CHUNKS))
+    assert changes.chunks_since(8, 0) == [5]
 
 
 def test_a_page_of_checksums_is_ignored_if_it_is_damaged_or_belongs_to_another_log(tmp_path):
