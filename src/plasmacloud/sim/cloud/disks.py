@@ -116,7 +116,8 @@ class DiskCloud(ServerCloud):
         await self._aim(rng)
         vm, lasts_s = rng.choice(self.vms), duration_s(rng)
         await vm.restart(stopped=True)
-        self._loop.call_later(lasts_s, lambda: self.in_background(vm.restart()) if vm.is_stopped else None)
+        stopped = vm.guest  # The timer must not end a later stop by another step.
+        self._loop.call_later(lasts_s, lambda: self.in_background(vm.restart()) if vm.guest is stopped else None)
         return f"{vm.spec.name} for {lasts_s} s"
 
     async def _roll_back(self, rng: random.Random) -> str:
