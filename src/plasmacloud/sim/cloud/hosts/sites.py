@@ -26,7 +26,7 @@ from plasmacloud.sim.kernel import Kernel
 from plasmacloud.sim.kernel.drive import EPOCH_NS
 from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.model.records import VMS, VmSpec
-from plasmacloud.vmc.model.site_roles import ACTIVE, Role, reported
+from plasmacloud.vmc.model.site_roles import ACTIVE, Role, SiteLink, knows, reported
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.snapshots.operations import no_progress, snapshot_or_now
 from plasmacloud.vmc.sites import operations, pairing
@@ -59,9 +59,13 @@ class _Site(HostCloud):
         self.client, self.api = self._client, site_api.SiteApi(kernel.add_machine(f"{prefix}api"), self.connect)
 
     @property
-    def role(self) -> Role | None:
+    def link(self) -> SiteLink | None:
         spec = self.records(VMS, VmSpec).get(_VM)
-        return reported(spec.site, self.store.store_id).role if spec and spec.site else None
+        return reported(spec.site, self.store.store_id) if spec and spec.site else None
+
+    @property
+    def role(self) -> Role | None:
+        return link.role if (link := self.link) else None
 
     def _check_replicas(self) -> None:
         """Check nothing, because the replicas of a standby lag by design."""
@@ -175,8 +179,10 @@ class SiteCloud(Cloud):
         return sorted(self._sites, key=lambda site: site.role is not Role.PRIMARY)
 
     def _unsettled(self) -> str:
-        roles = [site.role for site in self.by_role()]
-        return "" if roles == [Role.PRIMARY, Role.STANDBY] else f"the roles are {roles[0]} and {roles[1]}"
+        source, standby = (site.link for site in self.by_role())
+        if not source or not standby or (source.role, standby.role) != (Role.PRIMARY, Role.STANDBY):
+            return f"the roles are {source and source.role} and {standby and standby.role}"
+        return "" if knows(source, standby) else "the standby is from an earlier source"
 
     def _judge(self, what: str, areas: Mapping[int, bytes], claimed_s: float) -> None:
         try:
@@ -303,7 +309,7 @@ class SiteCloud(Cloud):
                 return
             await site.request(operations.add)
             await site.request(operations.resume if site.role in ACTIVE else operations.promote, dry_run=False)
-            if other.role is not Role.STANDBY:
+            if self._unsettled():
                 await other.request(operations.demote, dry_run=False)
         await self.eventually("standby-returns", self._unsettled, 0.0)
 
