@@ -26,7 +26,7 @@ def judge_record(record: Record, directory: Path) -> ScenarioResult:
     suite = JUDGED_SUITES.get(case.plan.scenario)
     if suite is not None:
         checks = suite.judge(case, directory)
-        times = suite.distributions(case, directory)
+        times = {name: values for name, values in suite.distributions(case, directory).items() if values}
         judged = _judgement(case, suite.must_hold, checks, suite.verdict(checks), times, suite.counts(case, directory))
         return msgspec.structs.replace(
             judged,

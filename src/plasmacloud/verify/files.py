@@ -46,3 +46,8 @@ def read_lines(path: Path, kind: type[T] | object) -> list[T]:
     except OSError as error:
         raise UnreadableEvidence(f"{path} cannot be read: {error.strerror}") from error
     return list(decode_lines(data, kind, source=path.name))
+
+
+def read_optional_lines(path: Path, kind: type[T]) -> list[T]:
+    """Read a file that only some runs write. Return an empty list if it is absent."""
+    return read_lines(path, kind) if path.exists() else []

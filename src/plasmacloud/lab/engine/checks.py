@@ -124,6 +124,11 @@ class Case:
             return Outage(trial.number, gap, None, took_ms, split.serve_ms)
         return Outage(trial.number, gap, split.detect_ms, split.elect_ms, split.serve_ms)
 
+    @property
+    def rejoins_ms(self) -> list[float]:
+        """The rejoin time of each trial that has one."""
+        return [trial.rejoin_ms for trial in self.trials if trial.rejoin_ms is not None]
+
     def longest_stall_ms(self) -> float:
         """Return the longest stall of the lab's own event loop."""
         return max((event.late_ms for event in self.record.events if isinstance(event, LoopStall)), default=0.0)
@@ -362,11 +367,15 @@ def data_checks(case: Case, *, contended: bool = True) -> list[Check]:
     ]
 
 
+def experiment_checks(case: Case) -> list[Check]:
+    """Return the checks that validate the experiment: proven faults, enough traffic, and all planned trials."""
+    return [check_fault_landed(case), check_traffic(case), check_completed(case, case.plan.trials)]
+
+
 def outage_distributions(case: Case) -> dict[str, list[float]]:
     """Return the RTO and the rejoin time of each trial that has one."""
     lengths = [outage.gap.length_ms for outage in case.outages if has_length(case, outage)]
-    result: dict[str, list[float]] = {"rto_ms": lengths}
-    result["rejoin_ms"] = [trial.rejoin_ms for trial in case.trials if trial.rejoin_ms is not None]
+    result = {"rto_ms": lengths, "rejoin_ms": case.rejoins_ms}
     return {name: values for name, values in result.items() if values}
 
 

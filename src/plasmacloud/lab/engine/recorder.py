@@ -6,21 +6,19 @@ buffered and written between trials, so that the lab's own disk I/O does not dis
 
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.verify.events import AnyEvent
-from plasmacloud.verify.files import UnreadableEvidence, encode_lines, read_lines
+from plasmacloud.verify.files import UnreadableEvidence, encode_lines, read_lines, read_optional_lines
 from plasmacloud.verify.history import Op
 from plasmacloud.verify.leases import LeaseCall
 from plasmacloud.verify.observations import KeyRecord, MembersSample, Reading, StatusSample
 from plasmacloud.verify.reads import ReadOp
 from plasmacloud.verify.registers import RegisterOp
 from plasmacloud.verify.watches import WatchedTxn, WatchMessage
-
-T = TypeVar("T")
 
 PLAN = "plan.json"
 EVENTS = "events.jsonl"
@@ -158,18 +156,13 @@ def load_record(directory: Path) -> Record:
         history=read_lines(directory / HISTORY, Op),
         statuses=read_lines(directory / STATUSES, StatusSample),
         readings=readings,
-        reads=_if_there(directory / READS, ReadOp),
-        members=_if_there(directory / MEMBERS, MembersSample),
-        registers=_if_there(directory / REGISTERS, RegisterOp),
-        transactions=_if_there(directory / TRANSACTIONS, WatchedTxn),
-        watches=_if_there(directory / WATCHES, WatchMessage),
-        leases=_if_there(directory / LEASES, LeaseCall),
+        reads=read_optional_lines(directory / READS, ReadOp),
+        members=read_optional_lines(directory / MEMBERS, MembersSample),
+        registers=read_optional_lines(directory / REGISTERS, RegisterOp),
+        transactions=read_optional_lines(directory / TRANSACTIONS, WatchedTxn),
+        watches=read_optional_lines(directory / WATCHES, WatchMessage),
+        leases=read_optional_lines(directory / LEASES, LeaseCall),
     )
-
-
-def _if_there(path: Path, kind: type[T]) -> list[T]:
-    """Read a file that only some scenarios write. Return an empty list if it is absent."""
-    return read_lines(path, kind) if path.exists() else []
 
 
 def load_plan(path: Path) -> ScenarioPlan:

@@ -36,3 +36,8 @@ class RunRequest(msgspec.Struct, frozen=True):
     """The approximate duration of a storm. None runs one round per trial."""
     store: str = "chainfire"
     """The target to use as the cluster store in VM suites."""
+
+    @property
+    def only_names(self) -> list[str]:
+        """The names in ``only``, each of whose values may be a comma-separated list."""
+        return [name for names in self.only for name in names.split(",")]

@@ -7,20 +7,19 @@ recorder, events and history as scenarios, so that reports and re-evaluation tre
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+from typing import Any, ClassVar, Protocol, Self
 
 import msgspec
 
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine.base_rig import Progress
 from plasmacloud.lab.engine.checks import Case
-from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
 from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.result import DegradedState, ScenarioResult, Trend
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.verify.checks import Check, Verdict, combine
 from plasmacloud.verify.events import AnyEvent
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import DegradedState, ScenarioResult, Trend
-    from plasmacloud.lab.engine.run_request import RunRequest
 
 
 class WorkloadProgress(Protocol):
@@ -52,6 +51,11 @@ class WriteCounts(msgspec.Struct, frozen=True):
     lost: int
     read_back: int
 
+    @classmethod
+    def checked(cls, acknowledged: int, lost: int = 0) -> Self:
+        """Return the counts of a suite that knows only of acknowledged writes, and has looked for each of them."""
+        return cls(acknowledged, 0, 0, lost, acknowledged - lost)
+
 
 class Suite(ABC):
     """A validation of one target. Its evidence is stored in a directory named after the suite.
@@ -82,7 +86,7 @@ class Suite(ABC):
     def missing(self) -> str | None:
         """Return why the suite cannot run on this machine, or None if it can."""
 
-    def missing_for(self, request: "RunRequest") -> str | None:
+    def missing_for(self, request: RunRequest) -> str | None:
         """Like `missing`, but take into account the prerequisites that ``request`` supplies."""
         return self.missing()
 
@@ -95,7 +99,7 @@ class Suite(ABC):
         return []
 
     @abstractmethod
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
+    def plan(self, request: RunRequest) -> ScenarioPlan:
         """Return the plan. Raises `ConfigError` if the suite cannot run, for example because a port is in use."""
 
     @abstractmethod
@@ -114,13 +118,13 @@ class Suite(ABC):
         """Combine the checks into a verdict, without side effects. By default the worst one decides."""
         return combine(check.verdict for check in checks)
 
-    @abstractmethod
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
-        """Return the repeated measurements, keyed by a name that includes the unit."""
+        """Return the repeated measurements, keyed by a name that includes the unit. The result omits empty ones."""
+        return {}
 
-    @abstractmethod
-    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
+    def reports(self, judgement: ScenarioResult) -> dict[str, bytes]:
         """Return the reports that the specification requires, keyed by file name, without side effects."""
+        return {}
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
         return count_from(case)
@@ -129,25 +133,32 @@ class Suite(ABC):
         """Return the result's ``trials`` and ``faults``, for a suite whose trials are not single failovers."""
         return {}
 
-    def degraded(self, case: Case, directory: Path) -> list["DegradedState"]:
+    def degraded(self, case: Case, directory: Path) -> list[DegradedState]:
         """Return what kept working while a component was unavailable, for suites that measure this."""
         return []
 
-    def trends(self, case: Case, directory: Path) -> list["Trend"]:
+    def trends(self, case: Case, directory: Path) -> list[Trend]:
         """Return the resource usage that the report plots, for suites that measure it."""
         return []
 
-    def headline(self, judgement: "ScenarioResult") -> str:
+    def headline(self, judgement: ScenarioResult) -> str:
         """Return a one-sentence result for the top of the report, or an empty string for none."""
         return ""
 
-    def changed_thresholds(self, request: "RunRequest") -> dict[str, float]:
-        """Return the thresholds with the user's overrides applied."""
+    def refuse_if(self, problem: str | None) -> None:
+        """Raise `ConfigError` if there is a reason why the suite cannot run on this machine."""
+        if problem is not None:
+            raise ConfigError(f"{self.name} cannot run here: {problem}")
+
+    def new_plan(self, request: RunRequest, version: str, traits: Traits, **settings: Any) -> ScenarioPlan:
+        """Return a plan with these ``settings``, and the request's seed and thresholds. ``trials`` is optional."""
         prefix = f"{self.name}."
         changed = {
             name.removeprefix(prefix): value for name, value in request.thresholds.items() if name.startswith(prefix)
         }
-        return {**self.thresholds, **changed}
+        settings["thresholds"] = {**self.thresholds, **changed}
+        settings.setdefault("trials", request.trials or request.preset.trials.get(self.name, self.default_trials))
+        return ScenarioPlan(self.target, version, traits, self.name, seed=request.seed, **settings)
 
 
 def count_from(case: Case) -> WriteCounts:

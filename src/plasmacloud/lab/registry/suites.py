@@ -3,11 +3,11 @@
 from collections import ChainMap
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from plasmacloud.lab.engine.fingerprint import difference
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.engine.suite import Suite
 from plasmacloud.lab.targets.cluster.acceptance.suites import Acceptance, ClusterAcceptance
 from plasmacloud.lab.targets.cluster.filling.suite import ClusterFull
@@ -60,9 +60,6 @@ from plasmacloud.lab.targets.vmc.scenarios import (
 )
 from plasmacloud.lab.targets.vmc.store_outage import VmStoreLost
 from plasmacloud.lab.targets.vmc.zones.scenarios import ZONE_SUITES
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
 
 _ALL: tuple[Suite, ...] = (
     VmPowerCut(),
@@ -125,13 +122,13 @@ JUDGED_SUITES: Mapping[str, Suite] = ChainMap(
 """All suites whose evidence the lab can judge."""
 
 
-def write_suite_reports(directory: Path, judgement: "ScenarioResult") -> None:
+def write_suite_reports(directory: Path, judgement: ScenarioResult) -> None:
     """Write the reports that the suite's specification requires. Do nothing for a plain scenario."""
     for name, content in _reports(judgement).items():
         (directory / name).write_bytes(content)
 
 
-def suite_reports_differ(directory: Path, judgement: "ScenarioResult") -> str | None:
+def suite_reports_differ(directory: Path, judgement: ScenarioResult) -> str | None:
     """Return the first difference between a suite's stored reports and the evidence, or None."""
     for name, content in _reports(judgement).items():
         if not name.endswith(".json"):
@@ -145,17 +142,17 @@ def suite_reports_differ(directory: Path, judgement: "ScenarioResult") -> str | 
     return None
 
 
-def is_of_vms(result: "ScenarioResult") -> bool:
+def is_of_vms(result: ScenarioResult) -> bool:
     """Return whether the outages in the result are VM outages."""
     return result.scenario in JUDGED_SUITES and JUDGED_SUITES[result.scenario].of_vms
 
 
-def headlines(results: Iterable["ScenarioResult"]) -> list[tuple[str, "ScenarioResult"]]:
+def headlines(results: Iterable[ScenarioResult]) -> list[tuple[str, ScenarioResult]]:
     """Return the headline sentences for the top of the report, each with its result."""
     said = ((SUITES[result.scenario].headline(result), result) for result in results if result.scenario in SUITES)
     return [(text, result) for text, result in said if text]
 
 
-def _reports(judgement: "ScenarioResult") -> dict[str, bytes]:
+def _reports(judgement: ScenarioResult) -> dict[str, bytes]:
     suite = SUITES.get(judgement.scenario)
     return suite.reports(judgement) if suite is not None else {}

@@ -4,12 +4,10 @@ from collections.abc import Callable
 
 from plasmacloud.lab.engine.checks import (
     Case,
-    check_completed,
-    check_fault_landed,
     check_rejoin,
     check_rto,
-    check_traffic,
     data_checks,
+    experiment_checks,
     outage_distributions,
     write_latencies_ms,
 )
@@ -68,9 +66,7 @@ class FailoverScenario(Scenario):
             *self.own_checks(case),
             *data_checks(case),
             check_rejoin(case),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def own_checks(self, case: Case) -> list[Check]:

@@ -11,11 +11,9 @@ from typing import ClassVar
 from plasmacloud.lab.engine.checks import (
     Case,
     bad_if,
-    check_completed,
-    check_fault_landed,
     check_rto,
-    check_traffic,
     data_checks,
+    experiment_checks,
     outage_distributions,
     write_latencies_ms,
 )
@@ -61,9 +59,7 @@ class LeaderOnlyWrite(Scenario):
             check_followers_answer(case),
             check_rto(case, "pause-while-leadership-moves"),
             *data_checks(case),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def distributions(self, case: Case) -> dict[str, list[float]]:

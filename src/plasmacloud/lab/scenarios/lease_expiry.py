@@ -15,11 +15,9 @@ from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.checks import (
     Case,
     bad_if,
-    check_completed,
-    check_fault_landed,
     check_longest,
-    check_traffic,
     data_checks,
+    experiment_checks,
     outage_distributions,
     write_latencies_ms,
 )
@@ -120,9 +118,7 @@ class LeaseExpiry(Scenario):
             check_one_holder(case),
             *data_checks(case),
             check_enough(case, found),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def distributions(self, case: Case) -> dict[str, list[float]]:

@@ -17,12 +17,10 @@ from plasmacloud.base.process_info import all_stopped
 from plasmacloud.lab.engine.checks import (
     Case,
     bad_if,
-    check_completed,
-    check_fault_landed,
     check_longest,
     check_stale_reads,
-    check_traffic,
     data_checks,
+    experiment_checks,
     outage_distributions,
     split_distributions,
     write_latencies_ms,
@@ -97,9 +95,7 @@ class Pause(Scenario):
             check_stepped_down(case),
             *data_checks(case),
             check_frozen_long_enough(case),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def distributions(self, case: Case) -> dict[str, list[float]]:

@@ -19,13 +19,11 @@ import msgspec
 from plasmacloud.lab.engine.checks import (
     Case,
     bad_if,
-    check_completed,
-    check_fault_landed,
     check_longest,
     check_rejoin,
     check_stale_reads,
-    check_traffic,
     data_checks,
+    experiment_checks,
     max_verdict,
     write_latencies_ms,
 )
@@ -90,16 +88,14 @@ class QuorumLoss(Scenario):
             check_stale_reads(case),
             *data_checks(case),
             check_rejoin(case),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def distributions(self, case: Case) -> dict[str, list[float]]:
         values = {
             "resume_ms": [value for _, value in resumption_ms(case)],
             "refusal_ms": [took for alone in no_quorum_periods(case) for took in alone.refusals_ms(case)],
-            "rejoin_ms": [trial.rejoin_ms for trial in case.trials if trial.rejoin_ms is not None],
+            "rejoin_ms": case.rejoins_ms,
             "write_ms": write_latencies_ms(case),
         }
         return {name: each for name, each in values.items() if each}

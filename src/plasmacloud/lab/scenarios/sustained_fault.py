@@ -7,12 +7,10 @@ from typing import ClassVar
 
 from plasmacloud.lab.engine.checks import (
     Case,
-    check_completed,
-    check_fault_landed,
     check_longest,
     check_rto,
-    check_traffic,
     data_checks,
+    experiment_checks,
     outage_distributions,
     write_latencies_ms,
 )
@@ -49,9 +47,7 @@ class RejoinScenario(Scenario):
             check_rto(case),
             *data_checks(case),
             check_longest("rejoin", self.rejoin_ms(case), behind, case.plan.threshold("rejoin_max_ms")),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def distributions(self, case: Case) -> dict[str, list[float]]:

@@ -12,11 +12,9 @@ from typing import ClassVar
 from plasmacloud.lab.engine.checks import (
     Case,
     bad_if,
-    check_completed,
-    check_fault_landed,
     check_longest,
-    check_traffic,
     data_checks,
+    experiment_checks,
     outage_distributions,
     write_latencies_ms,
 )
@@ -119,9 +117,7 @@ class WatchRecovery(Scenario):
             check_recovered(case, found),
             check_transactions(case),
             *data_checks(case),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def distributions(self, case: Case) -> dict[str, list[float]]:

@@ -14,15 +14,7 @@ from typing import ClassVar
 import msgspec
 
 from plasmacloud.base.process import ManagedProcess, ProcessError
-from plasmacloud.lab.engine.checks import (
-    Case,
-    check_completed,
-    check_fault_landed,
-    check_longest,
-    check_traffic,
-    data_checks,
-    write_latencies_ms,
-)
+from plasmacloud.lab.engine.checks import Case, check_longest, data_checks, experiment_checks, write_latencies_ms
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
 from plasmacloud.lab.engine.membership import Membership
 from plasmacloud.lab.engine.rig import START_DEADLINE_S, Rig
@@ -77,9 +69,7 @@ class QuorumRecover(Scenario):
             check_what_could_be_missing(case),
             *data_checks(honest, contended=False),  # Forfeited writes may have been read before.
             check_grown(case),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def distributions(self, case: Case) -> dict[str, list[float]]:

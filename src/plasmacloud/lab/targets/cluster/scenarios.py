@@ -1,9 +1,9 @@
 """The suites for events that affect a whole cluster: shutdown, disaster recovery and upgrade."""
 
-from abc import abstractmethod
+from collections.abc import Coroutine
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -12,6 +12,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine.checks import Case, check_completed
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import AnyRig, Suite, WriteCounts
 from plasmacloud.lab.targets.chainfire.target import ChainFire
 from plasmacloud.lab.targets.cluster.link_steps import drive_links
@@ -30,10 +31,6 @@ from plasmacloud.lab.targets.vmc.scenarios import find_qemu
 from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.verify.checks import Check, Verdict, shorten
 from plasmacloud.verify.events import FaultInjected, Observed
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
 
 _DEADLINE_S = 180.0
 _UPGRADE = (
@@ -62,20 +59,16 @@ class OperatorSuite(Suite):
     thresholds: ClassVar[dict[str, float]] = {}
     checks: ClassVar[tuple[str, ...]]
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
-        if (problem := self.missing()) is not None:
-            raise ConfigError(f"{self.name} cannot run here: {problem}")
-        return ScenarioPlan(
-            target=self.target,
-            target_version=__version__,
-            traits=ChainFire().traits(),
-            scenario=self.name,
+    def plan(self, request: RunRequest) -> ScenarioPlan:
+        self.refuse_if(self.missing())
+        return self.new_plan(
+            request,
+            __version__,
+            ChainFire().traits(),
             trials=1,
             nodes=len(NAMES),
             clients=1,
             rate_per_s=18,
-            seed=request.seed,
-            thresholds={},
             recovery_deadline_s=_DEADLINE_S,
         )
 
@@ -87,13 +80,10 @@ class OperatorSuite(Suite):
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
         found = _measurements(directory)
-        return WriteCounts(found.acknowledged, 0, 0, found.lost, found.acknowledged - found.lost)
+        return WriteCounts.checked(found.acknowledged, found.lost)
 
     def totals(self, case: Case, directory: Path) -> dict[str, int]:
         return {"faults": sum(isinstance(event, FaultInjected) for event in case.record.events)}
-
-    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
-        return {}
 
 
 class _ClusterSuite(OperatorSuite):
@@ -101,9 +91,7 @@ class _ClusterSuite(OperatorSuite):
 
     roles: ClassVar[tuple[str, ...]] = ("store", "pool", "host")
     other_machines: ClassVar[tuple[str, ...]] = ()
-
-    @abstractmethod
-    async def steps(self, rig: ClusterRig) -> None: ...
+    steps: "staticmethod[[ClusterRig], Coroutine[Any, Any, None]]"
 
     def missing(self) -> str | None:
         return machines_problem() or find_qemu()[1]
@@ -124,9 +112,7 @@ class ClusterShutdown(_ClusterSuite):
         "replicas are equal, and the VMs that ran come back on the same replicas"
     )
     checks = ("guests-shut-down", "data", "order", "replicas-equal", "vms-return", "replicas-stay")
-
-    async def steps(self, rig: ClusterRig) -> None:
-        await drive_shutdown(rig)
+    steps = staticmethod(drive_shutdown)
 
 
 class ClusterUps(_ClusterSuite):
@@ -136,17 +122,15 @@ class ClusterUps(_ClusterSuite):
         "no write is lost; without the switch, guests beside their primary replica still shut down"
     )
     checks = ("guests-shut-down", "no-restart", "machines-stop", "data")
+    steps = staticmethod(drive_ups)
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
-        orders = [name for names in request.only for name in names.split(",")] or list(UPS_ORDERS)
+    def plan(self, request: RunRequest) -> ScenarioPlan:
+        orders = request.only_names or list(UPS_ORDERS)
         if unknown := [name for name in orders if name not in UPS_ORDERS]:
             raise ConfigError(
                 f"{self.name} has no order {unknown[0]!r}", hint=f"--only accepts {', '.join(UPS_ORDERS)}"
             )
         return msgspec.structs.replace(super().plan(request), options={ORDERS: ",".join(orders)})
-
-    async def steps(self, rig: ClusterRig) -> None:
-        await drive_ups(rig)
 
 
 class DisasterRecovery(_ClusterSuite):
@@ -157,12 +141,10 @@ class DisasterRecovery(_ClusterSuite):
     )
     checks = ("data", "restored", "destroyed")
     roles = ("store", "pool", "host", "objects", "metrics")
+    steps = staticmethod(drive_recovery)
 
     def missing(self) -> str | None:
         return super().missing() or (None if find_spec("pyarrow") else "it needs the extra `flaredb`")
-
-    async def steps(self, rig: ClusterRig) -> None:
-        await drive_recovery(rig)
 
 
 class ClusterUpgrade(_ClusterSuite):
@@ -174,12 +156,10 @@ class ClusterUpgrade(_ClusterSuite):
     checks: ClassVar[tuple[str, ...]] = (*_UPGRADE_CHECKS, "pool-intact", "backups-continue", "site-continues")
     roles: ClassVar[tuple[str, ...]] = (*DisasterRecovery.roles, "api")
     other_machines: ClassVar[tuple[str, ...]] = (SECOND_SITE,)
+    steps = staticmethod(drive_upgrade)
 
     def missing(self) -> str | None:
         return DisasterRecovery().missing() or why_no_history() or why_no_package()
-
-    async def steps(self, rig: ClusterRig) -> None:
-        await drive_upgrade(rig)
 
 
 class ClusterUpgradeFromPrevious(ClusterUpgrade):
@@ -188,9 +168,7 @@ class ClusterUpgradeFromPrevious(ClusterUpgrade):
     checks = _UPGRADE_CHECKS
     roles = DisasterRecovery.roles
     other_machines = ()
-
-    async def steps(self, rig: ClusterRig) -> None:
-        await drive_plain_upgrade(rig)
+    steps = staticmethod(drive_plain_upgrade)
 
 
 class ClusterLinks(_ClusterSuite):
@@ -200,9 +178,7 @@ class ClusterLinks(_ClusterSuite):
         "fault within 15 s, and a store member can change its address"
     )
     checks = ("no-restart", "fault-named", "storage-network", "address-changed", "data")
-
-    async def steps(self, rig: ClusterRig) -> None:
-        await drive_links(rig)
+    steps = staticmethod(drive_links)
 
 
 class ClusterScale(_ClusterSuite):
@@ -213,18 +189,16 @@ class ClusterScale(_ClusterSuite):
     )
     checks = ("members", "data", "upgraded", "no-restart", "starved")
     when_asked = True
+    steps = staticmethod(drive_scale)
 
     def missing(self) -> str | None:
         return super().missing() or why_no_package()
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
+    def plan(self, request: RunRequest) -> ScenarioPlan:
         nodes = request.nodes if request.nodes > len(NAMES) else 12  # The option's default is three.
         if nodes > 30:
             raise ConfigError(f"{self.name} runs 4 to 30 machines")
         return msgspec.structs.replace(super().plan(request), nodes=nodes, recovery_deadline_s=2 * _DEADLINE_S)
-
-    async def steps(self, rig: ClusterRig) -> None:
-        await drive_scale(rig)
 
 
 class ClusterOverload(_ClusterSuite):
@@ -234,9 +208,7 @@ class ClusterOverload(_ClusterSuite):
         "and all VMs are protected again afterwards"
     )
     checks = ("starved", "connections-during", "connections-after", "data")
-
-    async def steps(self, rig: ClusterRig) -> None:
-        await drive_overload(rig)
+    steps = staticmethod(drive_overload)
 
 
 CLUSTER_SUITES = (

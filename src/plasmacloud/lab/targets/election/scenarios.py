@@ -1,19 +1,16 @@
 """Base class and report helpers for the suites that run election servers on a private PostgreSQL."""
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from plasmacloud import __version__
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
+from plasmacloud.lab.engine.result import ScenarioResult
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import Suite
 from plasmacloud.postgres import find_usable
 from plasmacloud.verify.checks import Check
 from plasmacloud.verify.statistics import Summary
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
 
 WRITES_PER_S = 100
 OP_TIMEOUT_MS = 500
@@ -33,12 +30,12 @@ class ElectionSuite(Suite):
             return f"{error} ({error.hint})"
         return None
 
-    def missing_for(self, request: "RunRequest") -> str | None:
+    def missing_for(self, request: RunRequest) -> str | None:
         return self.missing() if request.postgres is None else None
 
     def make_plan(
         self,
-        request: "RunRequest",
+        request: RunRequest,
         ports: Sequence[int],
         nodes: int,
         options: Mapping[str, str],
@@ -46,24 +43,20 @@ class ElectionSuite(Suite):
         shortened: str = "",
     ) -> ScenarioPlan:
         """Build the plan of an election suite. ``options`` are added to the common options (ports and programs)."""
-        return ScenarioPlan(
-            target=self.target,
-            target_version=f"plasmacloud {__version__} on {find_usable(request.postgres)}",
-            traits=Traits(term_lags=False, graceful_statuses=(0,), election_timeout_ms=1500),
-            scenario=self.name,
-            trials=request.trials or request.preset.trials.get(self.name, self.default_trials),
+        return self.new_plan(
+            request,
+            f"plasmacloud {__version__} on {find_usable(request.postgres)}",
+            Traits(term_lags=False, graceful_statuses=(0,), election_timeout_ms=1500),
             nodes=nodes,
             clients=CLIENTS,
             rate_per_s=min(WRITES_PER_S, request.rate_per_s or WRITES_PER_S),  # A higher rate is meant for the stores.
-            seed=request.seed,
-            thresholds=self.changed_thresholds(request),
             op_timeout_ms=OP_TIMEOUT_MS,
             shortened=shortened,
             options={"ports": " ".join(map(str, ports)), "postgres": str(request.postgres or ""), **options},
         )
 
 
-def count_writes(judgement: "ScenarioResult") -> dict[str, int]:
+def count_writes(judgement: ScenarioResult) -> dict[str, int]:
     return {
         "acknowledged": judgement.acknowledged,
         "refused": judgement.refused,

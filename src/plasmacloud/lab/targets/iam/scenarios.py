@@ -1,19 +1,14 @@
 """The IAM failover suite, and its self-test against a deliberately fragile service."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.lab.engine.checks import (
-    Case,
-    check_completed,
-    check_fault_landed,
-    check_integrity,
-    check_rpo,
-    check_traffic,
-)
+from plasmacloud.lab.engine.checks import Case, check_integrity, check_rpo, experiment_checks
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
+from plasmacloud.lab.engine.result import DegradedState, ScenarioResult
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import AnyRig, Suite
 from plasmacloud.lab.targets.chainfire.target import ChainFire
 from plasmacloud.lab.targets.iam.checks import (
@@ -36,10 +31,6 @@ from plasmacloud.lab.targets.iam.steps import drive
 from plasmacloud.lab.targets.iam.table import render_states
 from plasmacloud.sandbox.network.namespaces import namespaces_problem
 from plasmacloud.verify.checks import Check
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import DegradedState, ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
 
 STATES_TEXT = "states.md"
 ADMINISTRATORS = 4
@@ -75,27 +66,23 @@ class IamFailover(Suite):
     def missing(self) -> str | None:
         return namespaces_problem()
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
+    def plan(self, request: RunRequest) -> ScenarioPlan:
         problem = self.missing()
         if problem is not None:
             raise ConfigError(f"{self.name} cannot run here: network partitions are unavailable: {problem}")
         store = ChainFire()
-        return ScenarioPlan(
-            target=self.target,
-            target_version=store.version(),
-            traits=Traits(
+        return self.new_plan(
+            request,
+            store.version(),
+            Traits(
                 term_lags=False,
                 graceful_statuses=(0,),
                 election_timeout_ms=store.traits().election_timeout_ms,
                 numbered=False,
             ),
-            scenario=self.name,
-            trials=request.trials or request.preset.trials.get(self.name, self.default_trials),
             nodes=MEMBERS,
             clients=ADMINISTRATORS,
             rate_per_s=CHANGES_PER_S,
-            seed=request.seed,
-            thresholds=self.changed_thresholds(request),
             op_timeout_ms=CHANGE_TIMEOUT_MS,
             min_traffic=MIN_CHANGES,
             load_s=AWAY_S,
@@ -122,24 +109,21 @@ class IamFailover(Suite):
             check_back(case, evidence),
             check_rpo(case),
             check_integrity(case),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         evidence = load(directory)
-        values = {
+        return {
             "rto_ms": [took for _, took in taken_again_ms(case, evidence)],
             "revoked_ms": [took for _, took in observed_revocations(evidence) if took is not None],
             "back_ms": [took for state in evidence.states if (took := back_ms(case, evidence, state)) is not None],
         }
-        return {name: each for name, each in values.items() if each}
 
-    def degraded(self, case: Case, directory: Path) -> list["DegradedState"]:
+    def degraded(self, case: Case, directory: Path) -> list[DegradedState]:
         return degraded_states(case, load(directory))
 
-    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
+    def reports(self, judgement: ScenarioResult) -> dict[str, bytes]:
         """Return a Markdown table of what worked during each fault."""
         return {STATES_TEXT: render_states(judgement.degraded).encode()}
 

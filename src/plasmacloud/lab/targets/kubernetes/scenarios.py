@@ -1,23 +1,22 @@
 """The Kubernetes suite, on ChainFire and on etcd."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine.checks import (
     Case,
-    check_completed,
-    check_fault_landed,
     check_integrity,
     check_order,
     check_rejoin,
     check_rpo,
     check_rto,
-    check_traffic,
+    experiment_checks,
     outage_distributions,
 )
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import AnyRig, Suite
 from plasmacloud.lab.targets.kubernetes import checks
 from plasmacloud.lab.targets.kubernetes.observations import load
@@ -25,10 +24,6 @@ from plasmacloud.lab.targets.kubernetes.program import INSTALL_HINT, find_api_se
 from plasmacloud.lab.targets.kubernetes.rig import KubernetesRig
 from plasmacloud.lab.targets.stores import STORES
 from plasmacloud.verify.checks import Check
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
 
 
 class KubernetesSuite(Suite):
@@ -54,19 +49,15 @@ class KubernetesSuite(Suite):
             raise ConfigError(f"{self.name} cannot run here: {self.missing()}")
         return program
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
+    def plan(self, request: RunRequest) -> ScenarioPlan:
         store = STORES[self.store]
-        return ScenarioPlan(
-            target=self.target,
-            target_version=f"{version_of(self._program())} on {store.version()}",
-            traits=store.traits(),
-            scenario=self.name,
-            trials=request.trials or request.preset.trials.get(self.name, self.default_trials),
+        return self.new_plan(
+            request,
+            f"{version_of(self._program())} on {store.version()}",
+            store.traits(),
             nodes=3,
             clients=8,
             rate_per_s=40,
-            seed=request.seed,
-            thresholds=self.changed_thresholds(request),
             op_timeout_ms=3000,
             min_traffic=30,
             recovery_deadline_s=60.0,
@@ -93,16 +84,11 @@ class KubernetesSuite(Suite):
             checks.check_compaction(evidence),
             check_rto(case),
             check_rejoin(case),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         return outage_distributions(case)
-
-    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
-        return {}
 
 
 class KubernetesEtcdSuite(KubernetesSuite):

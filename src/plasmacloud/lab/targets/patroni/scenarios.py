@@ -1,20 +1,13 @@
 """The Patroni suite, which runs on ChainFire and, for comparison, on etcd."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
-from plasmacloud.base.errors import ConfigError, PlasmaError
-from plasmacloud.lab.engine.checks import (
-    Case,
-    check_completed,
-    check_fault_landed,
-    check_integrity,
-    check_order,
-    check_replicas,
-    check_traffic,
-)
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.lab.engine.checks import Case, check_integrity, check_order, check_replicas, experiment_checks
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
 from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import AnyRig, Suite
 from plasmacloud.lab.targets.patroni.checks import check_one_primary, check_rows, outages_ms, time_checks
 from plasmacloud.lab.targets.patroni.programs import find_patroni, patroni_problem
@@ -24,10 +17,6 @@ from plasmacloud.lab.targets.stores import STORES
 from plasmacloud.postgres import find_usable
 from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.verify.checks import Check
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
 
 NODES = 3
 CLIENTS = 6
@@ -63,26 +52,18 @@ class PatroniSuite(Suite):
                 return f"{error}" + (f" ({error.hint})" if error.hint else "")
         return problem
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
-        problem = self.missing()
-        if problem is not None:
-            raise ConfigError(f"{self.name} cannot run here: {problem}")
+    def plan(self, request: RunRequest) -> ScenarioPlan:
+        self.refuse_if(self.missing())
         patroni = find_patroni()
         assert patroni is not None, "missing() has found Patroni"
         store = STORES[self.store]
-        return ScenarioPlan(
-            target=self.target,
-            target_version=f"{patroni.version}, {find_usable()}, {store.version()}",
-            traits=Traits(
-                term_lags=False, graceful_statuses=(0,), election_timeout_ms=store.traits().election_timeout_ms
-            ),
-            scenario=self.name,
-            trials=request.trials or request.preset.trials.get(self.name, self.default_trials),
+        return self.new_plan(
+            request,
+            f"{patroni.version}, {find_usable()}, {store.version()}",
+            Traits(term_lags=False, graceful_statuses=(0,), election_timeout_ms=store.traits().election_timeout_ms),
             nodes=NODES,
             clients=CLIENTS,
             rate_per_s=ROWS_PER_S,
-            seed=request.seed,
-            thresholds=self.changed_thresholds(request),
             op_timeout_ms=TIMEOUT_MS,
             recovery_deadline_s=RECOVERY_S,
             shortened=request.preset.shortened,
@@ -104,21 +85,15 @@ class PatroniSuite(Suite):
             check_integrity(case),
             check_replicas(case),
             check_order(case),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
-        values = {
+        return {
             "switchover_ms": [value for _, value in outages_ms(case, SWITCHOVER)],
             "rto_ms": [value for _, value in outages_ms(case, CRASH)],
-            "rejoin_ms": [trial.rejoin_ms for trial in case.trials if trial.rejoin_ms is not None],
+            "rejoin_ms": case.rejoins_ms,
         }
-        return {name: each for name, each in values.items() if each}
-
-    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
-        return {}
 
 
 class PatroniEtcdSuite(PatroniSuite):

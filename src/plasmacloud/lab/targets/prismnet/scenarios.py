@@ -4,14 +4,15 @@ from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 from signal import SIGKILL, SIGSTOP
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import ClassVar, Final
 
 from plasmacloud import __version__
-from plasmacloud.base.errors import ConfigError
-from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed, check_traffic
+from plasmacloud.lab.engine.checks import Case, experiment_checks
 from plasmacloud.lab.engine.metrics import OF_FAULT, metric_label
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
 from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.result import ScenarioResult
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import AnyRig, Suite, WriteCounts
 from plasmacloud.lab.targets.prismnet.checks import check_flows, time_checks
 from plasmacloud.lab.targets.prismnet.faults import (
@@ -31,10 +32,6 @@ from plasmacloud.lab.targets.prismnet.rig import STEADY, NetworkRig
 from plasmacloud.lab.targets.prismnet.steps import drive
 from plasmacloud.verify.checks import Check
 
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
-
 
 class NetworkSuite(Suite):
     """A PrismNet suite. Its distributions are named ``MEASURE_ms`` overall and ``FAULT:_MEASURE_ms`` per fault."""
@@ -53,20 +50,15 @@ class NetworkSuite(Suite):
     def missing(self) -> str | None:
         return site_problem()
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
-        if (problem := self.missing()) is not None:
-            raise ConfigError(f"{self.name} cannot run here: {problem}")
-        return ScenarioPlan(
-            target=self.target,
-            target_version=f"plasmacloud {__version__}, {ovn_version()}",
-            traits=Traits(term_lags=False, graceful_statuses=(0,), election_timeout_ms=1200),
-            scenario=self.name,
-            trials=request.trials or request.preset.trials.get(self.name, self.default_trials),
+    def plan(self, request: RunRequest) -> ScenarioPlan:
+        self.refuse_if(self.missing())
+        return self.new_plan(
+            request,
+            f"plasmacloud {__version__}, {ovn_version()}",
+            Traits(term_lags=False, graceful_statuses=(0,), election_timeout_ms=1200),
             nodes=len(GUESTS),
             clients=self.flows,
             rate_per_s=round(self.flows / EVERY_S),
-            seed=request.seed,
-            thresholds=self.changed_thresholds(request),
             min_traffic=5 * self.flows,
             recovery_deadline_s=30.0,
             shortened=request.preset.shortened,
@@ -88,9 +80,7 @@ class NetworkSuite(Suite):
         return [
             *time_checks(case, measured, self.thresholds),
             check_flows(case, measured),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
@@ -102,7 +92,7 @@ class NetworkSuite(Suite):
                 values[f"{each.fault}{OF_FAULT}{name}_ms"].append(value)
         return dict(values)
 
-    def headline(self, judgement: "ScenarioResult") -> str:
+    def headline(self, judgement: ScenarioResult) -> str:
         metrics = [threshold.replace("_max_", "_") for threshold in self.thresholds]
         worst = [
             f"{metric_label(it)} {max(times):.0f} ms" for it in metrics if (times := judgement.distributions.get(it))
@@ -112,9 +102,6 @@ class NetworkSuite(Suite):
     def counts(self, case: Case, directory: Path) -> WriteCounts:
         """Return zero counts, because packets are not durable writes."""
         return WriteCounts(0, 0, 0, 0, 0)
-
-    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
-        return {}
 
 
 class LinkSuite(NetworkSuite):

@@ -1,7 +1,7 @@
 """The suite ``site-loss``."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import ClassVar, Final
 
 from msgspec.structs import replace
 
@@ -9,6 +9,8 @@ from plasmacloud.base.extras import flaredb_problem
 from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.result import ScenarioResult
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import AnyRig
 from plasmacloud.lab.targets.cluster.scenarios import OperatorSuite
 from plasmacloud.lab.targets.sites.load import RATE_PER_S
@@ -19,10 +21,6 @@ from plasmacloud.lab.targets.sites.service import SiteService
 from plasmacloud.lab.targets.sites.steps import drive_site_loss
 from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.verify.events import Observed
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
 
 SERVICES: Final[tuple[type[SiteService], ...]] = (MetricsService, ObjectService)
 
@@ -47,20 +45,19 @@ class SiteLoss(OperatorSuite):
     def missing(self) -> str | None:
         return machines_problem() or flaredb_problem()
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
+    def plan(self, request: RunRequest) -> ScenarioPlan:
         return replace(
             super().plan(request),
             nodes=sum(map(len, HOSTS.values())),
             clients=len(SERVICES),
             rate_per_s=RATE_PER_S * len(SERVICES),
-            thresholds=self.changed_thresholds(request),
         )
 
     def totals(self, case: Case, directory: Path) -> dict[str, int]:
         cuts = sum(isinstance(event, Observed) and event.what == "site-lost" for event in case.record.events)
         return {"faults": cuts // len(HOSTS["a"])}
 
-    def headline(self, judgement: "ScenarioResult") -> str:
+    def headline(self, judgement: ScenarioResult) -> str:
         times = judgement.distributions
         parts = [
             f"{name} RPO {times[f'{name}_rpo_ms'][0] / 1000:.1f} s, RTO {times[f'{name}_rto_ms'][0] / 1000:.1f} s"

@@ -2,7 +2,7 @@
 
 import shutil
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, NoReturn
+from typing import ClassVar, NoReturn
 
 from msgspec.structs import replace
 
@@ -11,6 +11,8 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.result import ScenarioResult
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import AnyRig
 from plasmacloud.lab.targets.chainfire.target import ChainFire
 from plasmacloud.lab.targets.cluster.scenarios import OperatorSuite
@@ -18,10 +20,6 @@ from plasmacloud.lab.targets.vmc.scenarios import find_qemu
 from plasmacloud.sandbox.disks.syncs import syncs_problem
 from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.verify.events import Observed
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
 
 
 class VmSiteLoss(OperatorSuite):
@@ -48,13 +46,13 @@ class VmSiteLoss(OperatorSuite):
     def missing(self) -> str | None:
         return machines_problem() or syncs_problem() or find_qemu()[1]
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
-        return replace(super().plan(request), nodes=2, rate_per_s=2, thresholds=self.changed_thresholds(request))
+    def plan(self, request: RunRequest) -> ScenarioPlan:
+        return replace(super().plan(request), nodes=2, rate_per_s=2)
 
     def totals(self, case: Case, directory: Path) -> dict[str, int]:
         return {"faults": sum(isinstance(it, Observed) and it.what == "site-lost" for it in case.record.events)}
 
-    def headline(self, judgement: "ScenarioResult") -> str:
+    def headline(self, judgement: ScenarioResult) -> str:
         times = judgement.distributions
         if not times.get("vm_rpo_ms"):
             return ""
@@ -113,7 +111,7 @@ class SiteRehearsal(OperatorSuite):
             recovery_deadline_s=within_s,
         )
 
-    def headline(self, judgement: "ScenarioResult") -> str:
+    def headline(self, judgement: ScenarioResult) -> str:
         ages_ms, booted = (judgement.distributions.get(name, ()) for name in ("data_age_ms", "copy_and_boot_ms"))
         if not ages_ms:
             return ""

@@ -2,13 +2,13 @@
 
 import random
 import time
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from msgspec.structs import replace
 
 from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.targets.vmc import names
-from plasmacloud.lab.targets.vmc.headline import headline
 from plasmacloud.lab.targets.vmc.host_faults import CutOff, Freeze, HostFault, PowerCut
 from plasmacloud.lab.targets.vmc.infrastructure_faults import StorageDeath, all_in_sync, serving
 from plasmacloud.lab.targets.vmc.infrastructure_scenarios import VmReplicaFailover
@@ -17,10 +17,6 @@ from plasmacloud.lab.targets.vmc.migration_scenarios import VmLiveMigration
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
 from plasmacloud.verify.events import FaultInjected, FaultProof
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
 
 
 class _MoveWithDisks(Migrate):
@@ -62,12 +58,8 @@ class VmStoragelessMigration(VmLiveMigration):
     thresholds: ClassVar[dict[str, float]] = {"gap_p50_ms": 300, "gap_max_ms": 5000}
     """The limits on write stalls. A guest that is not paused in time waits 3 s for its disk's old server."""
     storages = names.HOSTS
-
-    def fault(self) -> HostFault:
-        return _MoveWithDisks()
-
-    def headline(self, judgement: "ScenarioResult") -> str:
-        return ""
+    fault = _MoveWithDisks
+    event = ""
 
 
 class _AnyFault(HostFault):
@@ -100,9 +92,7 @@ class VmThreeMachines(VmHostDeath):
     )
     goes_first = False
     storages = names.HOSTS
-
-    def fault(self) -> HostFault:
-        return _AnyFault()
+    fault = _AnyFault
 
 
 class _LoseStorage(CutOff):
@@ -118,15 +108,11 @@ class VmStorageLost(VmHostDeath):
     default_trials = 2
     goes_first = False
     thresholds: ClassVar[dict[str, float]] = {"rto_p50_ms": 45_000, "rto_max_ms": 50_000}
+    fault = _LoseStorage
+    event = "storage lost"
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
+    def plan(self, request: RunRequest) -> ScenarioPlan:
         return replace(super().plan(request), recovery_deadline_s=90.0)
-
-    def fault(self) -> HostFault:
-        return _LoseStorage()
-
-    def headline(self, judgement: "ScenarioResult") -> str:
-        return headline(judgement, "storage lost")
 
 
 class _HolderDeath(StorageDeath):
@@ -146,6 +132,4 @@ class VmSharedDirectory(VmReplicaFailover):
     name = "vm-shared-directory"
     must_hold = "the server of a shared directory dies: another takes over, no VM restarts, no write is lost"
     shared = True
-
-    def fault(self) -> HostFault:
-        return _HolderDeath()
+    fault = _HolderDeath

@@ -10,7 +10,6 @@ import re
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -19,10 +18,8 @@ from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.observations import AgentBack, ClusterState, OldCopy, Processes, StoreBack, VmBefore
 from plasmacloud.lab.targets.vmc.store_records import Change, MoveSeen, OwnerSeen
-from plasmacloud.verify.files import UnreadableEvidence, read_lines
+from plasmacloud.verify.files import UnreadableEvidence, read_optional_lines
 from plasmacloud.verify.history import Op
-
-T = TypeVar("T")
 
 PARTS = ("detect_ms", "fence_ms", "place_ms", "boot_ms")
 _PRINTED = re.compile(rb"boot ([0-9A-Fa-f]+)|T([0-9A-Fa-f]+)\r?\n")
@@ -96,11 +93,6 @@ def load(case: Case, directory: Path) -> Evidence:
         disks,
         consoles,
     )
-
-
-def read_optional_lines(path: Path, kind: type[T]) -> list[T]:
-    """Read an evidence file that a scenario may not have written. Raises `UnreadableEvidence`."""
-    return read_lines(path, kind) if path.exists() else []
 
 
 def _unpacked(path: Path) -> bytes:

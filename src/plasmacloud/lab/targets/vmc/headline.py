@@ -1,15 +1,11 @@
 """Builds the first sentence of a run's summary, which says how the VMs of a failed host recovered."""
 
-from typing import TYPE_CHECKING
-
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.statistics import summarize
 
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
 
-
-def headline(judgement: "ScenarioResult", fault: str, *, place: str = "elsewhere") -> str:
+def headline(judgement: ScenarioResult, fault: str, *, place: str = "elsewhere") -> str:
     """Return the headline. ``fault`` names the fault, and ``place`` says where the VMs had to resume.
 
     The headline claims only what passed. The release compatibility tests match "ticked elsewhere after N s".

@@ -1,9 +1,13 @@
 """VM suites in which shared infrastructure fails. No guest may be restarted or lose a write."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
-from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed, check_longest, check_traffic
+from plasmacloud.lab.engine.checks import (
+    Case,
+    check_longest,
+    experiment_checks,
+)
 from plasmacloud.lab.engine.suite import WriteCounts
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.checks import (
@@ -14,15 +18,11 @@ from plasmacloud.lab.targets.vmc.checks import (
     tick_gaps_ms,
 )
 from plasmacloud.lab.targets.vmc.failovers import failovers
-from plasmacloud.lab.targets.vmc.host_faults import HostFault
 from plasmacloud.lab.targets.vmc.infrastructure_faults import RestartControlPlane, StorageCutOff, StorageDeath
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
 from plasmacloud.lab.targets.vmc.service_restart import COMPONENTS, RestartServices
 from plasmacloud.verify.checks import Check
 from plasmacloud.verify.events import ServiceResumed
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
 
 
 class _NoRestartSuite(VmHostDeath):
@@ -30,6 +30,7 @@ class _NoRestartSuite(VmHostDeath):
 
     default_trials = 5
     goes_first = False
+    event = ""
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = self.load(case, directory)
@@ -39,17 +40,11 @@ class _NoRestartSuite(VmHostDeath):
             *([undisturbed] if undisturbed is not None else []),
             check_one_writer(failovers(case, evidence), evidence),
             check_runs_once(evidence),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
-        gaps = [gap_ms for _, gap_ms in tick_gaps_ms(case, self.load(case, directory))]
-        return {"gap_ms": gaps} if gaps else {}
-
-    def headline(self, judgement: "ScenarioResult") -> str:
-        return ""
+        return {"gap_ms": [gap_ms for _, gap_ms in tick_gaps_ms(case, self.load(case, directory))]}
 
 
 class VmReplicaFailover(_NoRestartSuite):
@@ -62,9 +57,7 @@ class VmReplicaFailover(_NoRestartSuite):
     )
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 10_000}
     storages: tuple[str, ...] = names.STORAGES
-
-    def fault(self) -> HostFault:
-        return StorageDeath()
+    fault = StorageDeath
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = self.load(case, directory)
@@ -80,9 +73,7 @@ class VmStorageCutOff(VmReplicaFailover):
     default_trials = 3
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 20_000}
     storages = (names.STORAGE,)
-
-    def fault(self) -> HostFault:
-        return StorageCutOff()
+    fault = StorageCutOff
 
 
 class VmControlPlaneRestart(_NoRestartSuite):
@@ -91,9 +82,7 @@ class VmControlPlaneRestart(_NoRestartSuite):
     name = "vm-control-plane-restart"
     must_hold = "all agents and store members are killed at once: all VMs keep running, none is restarted or duplicated"
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 10_000}
-
-    def fault(self) -> HostFault:
-        return RestartControlPlane()
+    fault = RestartControlPlane
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
         return self.ticks_seen(case, directory)
@@ -110,9 +99,7 @@ class ServiceRestart(VmControlPlaneRestart):
     default_trials = len(COMPONENTS)
     http_roles = True
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 10_000, "back_max_ms": 20_000}
-
-    def fault(self) -> HostFault:
-        return RestartServices()
+    fault = RestartServices
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         times = [(event.trial, event.waited_ms) for event in _resumptions(case) if event.ok]
@@ -124,7 +111,7 @@ class ServiceRestart(VmControlPlaneRestart):
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         back = [event.waited_ms for event in _resumptions(case) if event.ok]
-        return ({"back_ms": back} if back else {}) | super().distributions(case, directory)
+        return {"back_ms": back} | super().distributions(case, directory)
 
 
 def _resumptions(case: Case) -> list[ServiceResumed]:

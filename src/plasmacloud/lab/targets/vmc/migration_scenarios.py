@@ -1,19 +1,13 @@
 """The live migration suites and their checks."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 import msgspec
 
 from plasmacloud.guests.ticker import Tick
-from plasmacloud.lab.engine.checks import (
-    Case,
-    bad_if,
-    check_completed,
-    check_fault_landed,
-    check_longest,
-    check_traffic,
-)
+from plasmacloud.lab.engine.checks import Case, bad_if, check_longest, experiment_checks
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.checks import (
     check_one_writer,
@@ -24,15 +18,11 @@ from plasmacloud.lab.targets.vmc.checks import (
     tick_gaps_ms,
 )
 from plasmacloud.lab.targets.vmc.failovers import Evidence, Failover, boot_of, failovers
-from plasmacloud.lab.targets.vmc.host_faults import HostFault
 from plasmacloud.lab.targets.vmc.migration_faults import Drain, Migrate, MigrateAndFail
 from plasmacloud.lab.targets.vmc.paused_copy import PAUSES, pausing_qemu
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.statistics import summarize
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
 
 
 class _MigrationSuite(VmHostDeath):
@@ -46,8 +36,7 @@ class _MigrationSuite(VmHostDeath):
         return msgspec.structs.replace(evidence, consoles=consoles)
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
-        gaps = [gap_ms for _, gap_ms in tick_gaps_ms(case, self.load(case, directory))]
-        return {"gap_ms": gaps} if gaps else {}
+        return {"gap_ms": [gap_ms for _, gap_ms in tick_gaps_ms(case, self.load(case, directory))]}
 
 
 class VmLiveMigration(_MigrationSuite):
@@ -57,9 +46,7 @@ class VmLiveMigration(_MigrationSuite):
     must_hold = "a VM is live-migrated: its guest is not restarted, loses no write, and pauses only briefly"
     default_trials = 10
     thresholds: ClassVar[dict[str, float]] = {"gap_p50_ms": 300, "gap_max_ms": 1000}
-
-    def fault(self) -> HostFault:
-        return Migrate()
+    fault = Migrate
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = self.load(case, directory)
@@ -73,12 +60,10 @@ class VmLiveMigration(_MigrationSuite):
             check_live_fence(found, evidence),
             check_runs_once(evidence),
             *([others] if others is not None else []),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
-    def headline(self, judgement: "ScenarioResult") -> str:
+    def headline(self, judgement: ScenarioResult) -> str:
         gaps = judgement.distributions.get("gap_ms")
         if not gaps or any(check.verdict is not Verdict.PASS for check in judgement.checks):
             return ""
@@ -94,9 +79,7 @@ class VmDrain(VmLiveMigration):
     name = "vm-drain"
     must_hold = "host drained: its VMs are live-migrated to other hosts, and lose no write"
     default_trials = 5
-
-    def fault(self) -> HostFault:
-        return Drain()
+    fault = Drain
 
 
 class VmMigrationFaults(_MigrationSuite):
@@ -110,9 +93,8 @@ class VmMigrationFaults(_MigrationSuite):
     default_trials = 14
     storages = names.STORAGES
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 12_000}
-
-    def fault(self) -> HostFault:
-        return MigrateAndFail()
+    fault = MigrateAndFail
+    event = ""
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = self.load(case, directory)
@@ -122,13 +104,8 @@ class VmMigrationFaults(_MigrationSuite):
             check_one_writer(found, evidence),
             check_rpo(found, evidence),
             check_runs_once(evidence),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
-
-    def headline(self, judgement: "ScenarioResult") -> str:
-        return ""
 
 
 def check_gap(case: Case, evidence: Evidence) -> Check:

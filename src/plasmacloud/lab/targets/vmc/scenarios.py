@@ -5,17 +5,19 @@ import functools
 import importlib.metadata
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
-from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed, check_traffic
+from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed, check_traffic, experiment_checks
 from plasmacloud.lab.engine.cluster_sharing import RunningCluster
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
 from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.result import ScenarioResult
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import AnyRig, Suite, WriteCounts
 from plasmacloud.lab.targets.stores import STORES
 from plasmacloud.lab.targets.vmc import names
@@ -46,10 +48,6 @@ from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.steps import SECOND_COPY, drive
 from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.verify.checks import Check
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
 
 TICKS_PER_S = 18
 MIN_TICKS = 30
@@ -90,9 +88,10 @@ class VmHostDeath(Suite):
     small_disks = False
     has_restart_delay = False
     has_second_link = False
-
-    def fault(self) -> HostFault:
-        return PowerCut()
+    fault: Callable[[], HostFault] = PowerCut
+    """Creates the fault for one run."""
+    event = "host lost"
+    """What the headline calls the fault. If it is empty, there is no headline."""
 
     def rig_class(self, plan: ScenarioPlan) -> type[VmRig]:
         """Return the rig class for the plan's kind of guest."""
@@ -101,25 +100,19 @@ class VmHostDeath(Suite):
     def missing(self) -> str | None:
         return machines_problem() or find_qemu()[1]
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
+    def plan(self, request: RunRequest) -> ScenarioPlan:
         store = STORES[request.store]
-        problem = self.missing() or store.missing()
-        if problem is not None:
-            raise ConfigError(f"{self.name} cannot run here: {problem}")
+        self.refuse_if(self.missing() or store.missing())
         version = importlib.metadata.version("plasmacloud")
         other = "" if store.name == "chainfire" else f", {store.version()}"
         vms = min(VMS, request.clients or VMS)
-        return ScenarioPlan(
-            target=self.target,
-            target_version=f"plasmacloud {version}, {find_qemu()[0]}{other}",
-            traits=Traits(term_lags=False, graceful_statuses=(0,), election_timeout_ms=3000),
-            scenario=self.name,
-            trials=request.trials or request.preset.trials.get(self.name, self.default_trials),
+        return self.new_plan(
+            request,
+            f"plasmacloud {version}, {find_qemu()[0]}{other}",
+            Traits(term_lags=False, graceful_statuses=(0,), election_timeout_ms=3000),
             nodes=len(names.HOSTS),
             clients=vms,
             rate_per_s=TICKS_PER_S,
-            seed=request.seed,
-            thresholds=self.changed_thresholds(request),
             min_traffic=MIN_TICKS,
             shortened=request.preset.shortened,
             options={"vms": str(vms), "store": store.name, SUPERVISED: "yes"},
@@ -198,26 +191,23 @@ class VmHostDeath(Suite):
         times = {"rto_ms": [each.took_ms for each in found if each.took_ms is not None]}
         for part in PARTS:
             times[part] = [each.parts_ms[part] for each in found if part in each.parts_ms]
-        times["rejoin_ms"] = [trial.rejoin_ms for trial in case.trials if trial.rejoin_ms is not None]
-        return {name: values for name, values in times.items() if values}
+        times["rejoin_ms"] = case.rejoins_ms
+        return times
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
         """Count the ticks that were acknowledged on failed hosts' consoles, and those missing from the disks."""
         evidence = self.load(case, directory)
         acknowledged = len(acknowledged_ticks(evidence.consoles.values()))
         lost = len(lost_ticks(failovers(case, evidence), evidence))
-        return WriteCounts(acknowledged=acknowledged, refused=0, unknown=0, lost=lost, read_back=acknowledged - lost)
+        return WriteCounts.checked(acknowledged, lost)
 
     def ticks_seen(self, case: Case, directory: Path) -> WriteCounts:
         """Count the ticks observed on the disks, for suites in which no host fails and no console is saved."""
         seen = sum(map(len, self.load(case, directory).ticks.values()))
-        return WriteCounts(acknowledged=seen, refused=0, unknown=0, lost=0, read_back=seen)
+        return WriteCounts.checked(seen)
 
-    def headline(self, judgement: "ScenarioResult") -> str:
-        return headline(judgement, "host lost")
-
-    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
-        return {}
+    def headline(self, judgement: ScenarioResult) -> str:
+        return headline(judgement, self.event) if self.event else ""
 
 
 class _HostComesBack(VmHostDeath):
@@ -232,8 +222,7 @@ class _HostComesBack(VmHostDeath):
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         ended = [copy.ended_ms for copy in load(case, directory).old_copies if copy.ended_ms is not None]
-        times = {**super().distributions(case, directory), "old_copy_ms": ended}
-        return {name: values for name, values in times.items() if values}
+        return {**super().distributions(case, directory), "old_copy_ms": ended}
 
 
 class VmHostFreeze(_HostComesBack):
@@ -244,12 +233,8 @@ class VmHostFreeze(_HostComesBack):
         "host frozen for longer than its lease: its VMs restart elsewhere; when it resumes, the stale instances "
         "cannot write and are killed"
     )
-
-    def fault(self) -> HostFault:
-        return Freeze()
-
-    def headline(self, judgement: "ScenarioResult") -> str:
-        return headline(judgement, "host frozen")
+    fault = Freeze
+    event = "host frozen"
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         return [*super().judge(case, directory), check_frozen(case)]
@@ -263,12 +248,8 @@ class VmHostCutOff(_HostComesBack):
         "host cut off from the store but not from the storage: its VMs restart elsewhere; the stale instances "
         "cannot write and are killed when the host returns"
     )
-
-    def fault(self) -> HostFault:
-        return CutOff()
-
-    def headline(self, judgement: "ScenarioResult") -> str:
-        return headline(judgement, "host cut off")
+    fault = CutOff
+    event = "host cut off"
 
 
 class VmHostIsolated(_HostComesBack):
@@ -276,12 +257,8 @@ class VmHostIsolated(_HostComesBack):
 
     name = "vm-host-isolated"
     must_hold = "host cut off from everything: its VMs restart elsewhere, and the stale instances cannot write"
-
-    def fault(self) -> HostFault:
-        return Isolate()
-
-    def headline(self, judgement: "ScenarioResult") -> str:
-        return headline(judgement, "host isolated")
+    fault = Isolate
+    event = "host isolated"
 
 
 class VmKeeperFreeze(_HostComesBack):
@@ -289,12 +266,8 @@ class VmKeeperFreeze(_HostComesBack):
 
     name = "vm-keeper-freeze"
     must_hold = "a host's keeper frozen under running guests: they restart elsewhere, and stale instances cannot write"
-
-    def fault(self) -> HostFault:
-        return FreezeKeeper()
-
-    def headline(self, judgement: "ScenarioResult") -> str:
-        return headline(judgement, "keeper frozen")
+    fault = FreezeKeeper
+    event = "keeper frozen"
 
 
 class VmKeeperKill(VmHostDeath):
@@ -304,11 +277,9 @@ class VmKeeperKill(VmHostDeath):
     must_hold = "a host's keeper killed: its guests die with it and are restarted; no acknowledged write is lost"
     default_trials = 5
     goes_first = False
+    fault = KillKeeper
 
-    def fault(self) -> HostFault:
-        return KillKeeper()
-
-    def headline(self, judgement: "ScenarioResult") -> str:
+    def headline(self, judgement: ScenarioResult) -> str:
         had_to_move = any(check.name == "rto" and "elsewhere" in check.measured for check in judgement.checks)
         return headline(judgement, "keeper killed", place="elsewhere" if had_to_move else "again")
 
@@ -327,15 +298,13 @@ class VmQemuKill(VmHostDeath):
     default_trials = 5
     goes_first = False
     thresholds: ClassVar[dict[str, float]] = {"rto_p50_ms": 2000, "rto_max_ms": 5000}
-
-    def fault(self) -> HostFault:
-        return KillGuests()
+    fault = KillGuests
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         found = failovers(case, load(case, directory))
         return [check_rto(case, found, elsewhere=False), *super().judge(case, directory)[1:]]
 
-    def headline(self, judgement: "ScenarioResult") -> str:
+    def headline(self, judgement: ScenarioResult) -> str:
         return headline(judgement, "QEMU killed", place="again")
 
 
@@ -347,9 +316,8 @@ class VmAgentKill(VmHostDeath):
     default_trials = 5
     goes_first = False
     thresholds: ClassVar[dict[str, float]] = {"agent_max_ms": 5000, "gap_max_ms": 1000}
-
-    def fault(self) -> HostFault:
-        return KillAgent()
+    fault = KillAgent
+    event = ""
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = load(case, directory)
@@ -360,9 +328,7 @@ class VmAgentKill(VmHostDeath):
             check_runs_once(evidence),
             *([undisturbed] if undisturbed is not None else []),
             check_agent_back(case, evidence),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
@@ -371,11 +337,7 @@ class VmAgentKill(VmHostDeath):
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         evidence = load(case, directory)
         back = [agent.took_ms for agent in evidence.agents if agent.took_ms is not None]
-        times = {"gap_ms": [gap_ms for _, gap_ms in tick_gaps_ms(case, evidence)], "agent_ms": back}
-        return {name: values for name, values in times.items() if values}
-
-    def headline(self, judgement: "ScenarioResult") -> str:
-        return ""
+        return {"gap_ms": [gap_ms for _, gap_ms in tick_gaps_ms(case, evidence)], "agent_ms": back}
 
 
 class VmSecondCopy(VmHostDeath):
@@ -388,7 +350,7 @@ class VmSecondCopy(VmHostDeath):
     default_trials = 1
     goes_first = False
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
+    def plan(self, request: RunRequest) -> ScenarioPlan:
         plan = super().plan(request)
         return msgspec.structs.replace(plan, options={**plan.options, SECOND_COPY: "yes"})
 

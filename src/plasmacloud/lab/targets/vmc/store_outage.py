@@ -4,21 +4,15 @@ import asyncio
 import signal
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import ClassVar, Final
 
 import msgspec
 
 from plasmacloud.base.process_tree import send
 from plasmacloud.client.errors import ClientError
-from plasmacloud.lab.engine.checks import (
-    Case,
-    bad_if,
-    check_completed,
-    check_fault_landed,
-    check_longest,
-    check_traffic,
-)
+from plasmacloud.lab.engine.checks import Case, bad_if, check_longest, experiment_checks
 from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import WriteCounts
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.checks import (
@@ -38,10 +32,6 @@ from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.events import FaultInjected, FaultProof
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
 
 _OUTAGE: Final = "outage_s"
 _SHORTEST_S: Final = 8.0
@@ -118,11 +108,10 @@ class VmStoreLost(VmHostDeath):
     goes_first = False
     thresholds: ClassVar[dict[str, float]] = {"back_max_ms": 10_000, "gap_max_ms": 1000}
     storages = names.STORAGES
+    fault = LoseStore
+    event = ""
 
-    def fault(self) -> HostFault:
-        return LoseStore()
-
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
+    def plan(self, request: RunRequest) -> ScenarioPlan:
         """Return the plan. With ``--minutes``, the outages of all trials add up to that time."""
         plan = super().plan(request)
         outage_s = max(_SHORTEST_S, request.minutes * 60 / plan.trials if request.minutes else 0.0)
@@ -142,9 +131,7 @@ class VmStoreLost(VmHostDeath):
             check_one_writer(failovers(case, evidence), evidence),
             check_runs_once(evidence),
             *([undisturbed] if undisturbed is not None else []),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
@@ -156,10 +143,7 @@ class VmStoreLost(VmHostDeath):
             times = {"gap_ms": [gap_ms for _, gap_ms in _gaps_ms(case, evidence)]}
         else:
             times = {"back_ms": [back.took_ms for back in evidence.store_back if back.took_ms is not None]}
-        return {name: values for name, values in times.items() if values}
-
-    def headline(self, judgement: "ScenarioResult") -> str:
-        return ""
+        return times
 
 
 def _gaps_ms(case: Case, evidence: Evidence) -> list[tuple[int, float]]:

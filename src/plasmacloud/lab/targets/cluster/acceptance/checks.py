@@ -26,13 +26,14 @@ from plasmacloud.lab.targets.cluster.acceptance.observations import (
 )
 from plasmacloud.lab.targets.cluster.scenarios import check_observed
 from plasmacloud.lab.targets.vmc import checks as vm_checks
-from plasmacloud.lab.targets.vmc.failovers import Evidence, Failover, changes_of, failovers, load, read_optional_lines
+from plasmacloud.lab.targets.vmc.failovers import Evidence, Failover, changes_of, failovers, load
 from plasmacloud.lab.targets.vmc.linux import checks as linux_checks
 from plasmacloud.lab.targets.vmc.linux.observations import load_observations
 from plasmacloud.lab.targets.vmc.linux.reference.checks import check_blocks, check_cold_data
 from plasmacloud.lab.targets.vmc.migration_scenarios import check_live_fence, check_moved
 from plasmacloud.lab.targets.vmc.store_records import OwnerSeen
 from plasmacloud.verify.checks import Check, Verdict
+from plasmacloud.verify.files import read_optional_lines
 
 
 def judge_acceptance(case: Case, directory: Path) -> list[Check]:

@@ -1,7 +1,7 @@
 """The suite that judges `plasma lab accept`, and the suite that tests that command. Both load their parts on use."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from msgspec.structs import replace
 
@@ -9,6 +9,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine.checks import Case, check_completed
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import AnyRig, WriteCounts
 from plasmacloud.lab.targets.cluster.scenarios import OperatorSuite, check_observed
 from plasmacloud.lab.targets.vmc.failovers import load
@@ -18,9 +19,6 @@ from plasmacloud.lab.targets.vmc.scenarios import find_qemu
 from plasmacloud.sandbox.disks.syncs import syncs_problem
 from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.verify.checks import Check
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.run_request import RunRequest
 
 
 class Acceptance(OperatorSuite):
@@ -49,17 +47,16 @@ class Acceptance(OperatorSuite):
         from plasmacloud.lab.targets.cluster.acceptance.checks import recoveries, stalls_ms
 
         restarts, _ = recoveries(case, load(case, directory))
-        times = {
+        return {
             "rto_ms": [each.took_ms for each in restarts if each.took_ms is not None],
             "interruption_ms": [length_ms for _, length_ms in stalls_ms(case, restarts)],
             "back_ms": [trial.caught_up.waited_ms for trial in case.trials if trial.caught_up is not None],
         }
-        return {name: values for name, values in times.items() if values}
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
         evidence, seen = load(case, directory), load_observations(directory)
         checked, lost = count_checked(evidence, seen), len(lost_transactions(evidence, seen))
-        return WriteCounts(checked, 0, 0, lost, checked - lost)
+        return WriteCounts.checked(checked, lost)
 
 
 class ClusterAcceptance(OperatorSuite):
@@ -76,8 +73,8 @@ class ClusterAcceptance(OperatorSuite):
     def missing(self) -> str | None:
         return machines_problem() or syncs_problem() or find_qemu()[1]
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
-        only = {name for names in request.only for name in names.split(",")}
+    def plan(self, request: RunRequest) -> ScenarioPlan:
+        only = set(request.only_names)
         if unknown := only - set(self.checks):
             raise ConfigError(f"{self.name} has no part {min(unknown)!r}", hint=f"it has {', '.join(self.checks)}")
         parts = " ".join(name for name in self.checks if name in only or not only)

@@ -39,19 +39,9 @@ class ClusterFull(DeploymentSuite):
     def plan(self, request: RunRequest) -> ScenarioPlan:
         if request.nodes != 3:
             raise ConfigError(f"{self.name} cannot run on {request.nodes} machines", hint="use --nodes 3")
-        if (problem := self.missing()) is not None:
-            raise ConfigError(f"{self.name} cannot run here: {problem}")
-        return ScenarioPlan(
-            target=self.target,
-            target_version=__version__,
-            traits=ChainFire().traits(),
-            scenario=self.name,
-            trials=1,
-            nodes=request.nodes,
-            clients=2,
-            rate_per_s=4,
-            seed=request.seed,
-            thresholds=self.changed_thresholds(request),
+        self.refuse_if(self.missing())
+        return self.new_plan(
+            request, __version__, ChainFire().traits(), trials=1, nodes=request.nodes, clients=2, rate_per_s=4
         )
 
     def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
@@ -68,9 +58,6 @@ class ClusterFull(DeploymentSuite):
     def judge(self, case: Case, directory: Path) -> list[Check]:
         journal = load_observations(directory)
         return [*(_check(name, journal) for name in _RULES), check_completed(case, 0)]
-
-    def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
-        return {}
 
 
 def _check(name: str, journal: Observations) -> Check:

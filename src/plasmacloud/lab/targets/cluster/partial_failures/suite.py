@@ -1,21 +1,18 @@
 """The suite ``partial-failures``. It imports its parts on first use, because every lab command loads all suites."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import ClassVar, Final
 
 from plasmacloud import __version__
-from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine.checks import Case, check_completed
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import AnyRig
 from plasmacloud.lab.targets.chainfire.target import ChainFire
 from plasmacloud.lab.targets.cluster.partial_failures.outcome import judge_outcome, load_outcomes
 from plasmacloud.lab.targets.cluster.storm.suite import DeploymentSuite
 from plasmacloud.verify.checks import Check
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.run_request import RunRequest
 
 _CASES: Final = "cases"
 
@@ -36,23 +33,19 @@ class PartialFailures(DeploymentSuite):
         "heal_max_s": 60,
     }
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
+    def plan(self, request: RunRequest) -> ScenarioPlan:
         from plasmacloud.lab.targets.cluster.partial_failures.cases import chosen_cases
 
         names = chosen_cases(request.only)
-        if (problem := self.missing()) is not None:
-            raise ConfigError(f"{self.name} cannot run here: {problem}")
-        return ScenarioPlan(
-            target=self.target,
-            target_version=__version__,
-            traits=ChainFire().traits(),
-            scenario=self.name,
+        self.refuse_if(self.missing())
+        return self.new_plan(
+            request,
+            __version__,
+            ChainFire().traits(),
             trials=len(names),
             nodes=3,
             clients=3,
             rate_per_s=6,
-            seed=request.seed,
-            thresholds=self.changed_thresholds(request),
             options={_CASES: ",".join(names)},
         )
 
@@ -73,8 +66,7 @@ class PartialFailures(DeploymentSuite):
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         outcomes = [outcome for outcome in load_outcomes(directory) if not outcome.not_run]
-        times = {
+        return {
             "cause_named_ms": [it.named_s * 1000 for it in outcomes if it.named_s is not None],
             "guest_stall_ms": [it.stall_s * 1000 for it in outcomes],
         }
-        return {name: values for name, values in times.items() if values}

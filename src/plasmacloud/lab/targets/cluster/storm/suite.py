@@ -2,13 +2,14 @@
 
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import ClassVar, Final
 
 from plasmacloud import __version__
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine.checks import Case, check_completed
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import AnyRig, Suite, WriteCounts
 from plasmacloud.lab.targets.chainfire.target import ChainFire
 from plasmacloud.lab.targets.cluster.releases import check_installation
@@ -21,10 +22,6 @@ from plasmacloud.sandbox.disks.syncs import syncs_problem
 from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.verify.checks import Check
 from plasmacloud.verify.events import FaultProof
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
 
 _ROUND_MINUTES: Final = 2.5
 
@@ -46,16 +43,11 @@ class DeploymentSuite(Suite):
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
         observations = load_observations(directory)
-        return WriteCounts(
-            observations.acknowledged, 0, 0, observations.lost, observations.acknowledged - observations.lost
-        )
+        return WriteCounts.checked(observations.acknowledged, observations.lost)
 
     def totals(self, case: Case, directory: Path) -> dict[str, int]:
         landed = sum(isinstance(event, FaultProof) and event.landed for event in case.record.events)
         return {"trials": load_observations(directory).rounds, "faults": landed}
-
-    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
-        return {}
 
 
 class ClusterStorm(DeploymentSuite):
@@ -73,7 +65,7 @@ class ClusterStorm(DeploymentSuite):
     def missing(self) -> str | None:
         return super().missing() or (None if find_spec("pyarrow") else "it needs the extra `flaredb`")
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
+    def plan(self, request: RunRequest) -> ScenarioPlan:
         from plasmacloud.lab.targets.cluster.storm.generator import draw_steps
         from plasmacloud.lab.targets.cluster.storm.planned_schedule import (
             RELEASED,
@@ -83,26 +75,22 @@ class ClusterStorm(DeploymentSuite):
 
         if request.nodes not in (3, 4):
             raise ConfigError(f"{self.name} cannot run on {request.nodes} machines", hint="use --nodes 3 or 4")
-        only = [name for names in request.only for name in names.split(",")]
+        only = request.only_names
         for name in only:
             if name != DATA_SERVICES:
                 check_step_name(name, "--only")
         if request.released is not None:
             check_installation(request.released)
-        if (problem := self.missing()) is not None:
-            raise ConfigError(f"{self.name} cannot run here: {problem}")
+        self.refuse_if(self.missing())
         rounds = max(1, round(request.minutes / _ROUND_MINUTES)) if request.minutes else request.trials
-        plan = ScenarioPlan(
-            target=self.target,
-            target_version=str(request.released or __version__),
-            traits=ChainFire().traits(),
-            scenario=self.name,
+        plan = self.new_plan(
+            request,
+            str(request.released or __version__),
+            ChainFire().traits(),
             trials=rounds or self.default_trials,
             nodes=request.nodes,
             clients=1,
             rate_per_s=2,
-            seed=request.seed,
-            thresholds=self.changed_thresholds(request),
             options={RELEASED: str(request.released.absolute())} if request.released else {},
         )
         with_data = not only or not {DATA_SERVICES, "split-regions", "merge-regions"}.isdisjoint(only)
@@ -128,8 +116,7 @@ class ClusterStorm(DeploymentSuite):
         return [*judge_properties(observations, self.name), judge_coverage(observations), check_completed(case, 0)]
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
-        times = load_observations(directory).healing_ms
-        return {"healing_ms": times} if times else {}
+        return {"healing_ms": load_observations(directory).healing_ms}
 
 
 class RbdClusterStorm(ClusterStorm):

@@ -5,8 +5,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.lab.targets.vmc.failovers import read_optional_lines
-from plasmacloud.verify.files import encode_lines
+from plasmacloud.verify.files import encode_lines, read_optional_lines
 
 _FILE: Final = "year.jsonl"
 STORE_HISTORY, TASK_HISTORY = "store history", "task history"

@@ -40,7 +40,7 @@ class ClusterYear(DeploymentSuite):
 
     def plan(self, request: RunRequest) -> ScenarioPlan:
         months, guests = request.trials or MONTHS, request.clients or _GUESTS
-        parts = {name for names in request.only for name in names.split(",")} or set(self.parts)
+        parts = set(request.only_names) or set(self.parts)
         if unknown := sorted(parts - set(self.parts)):
             raise ConfigError(f"{self.name} has no part {unknown[0]!r}", hint=f"--only accepts {', '.join(self.parts)}")
         if TRIM in parts:
@@ -50,22 +50,18 @@ class ClusterYear(DeploymentSuite):
                 f"{self.name} cannot run {guests} guests on {request.nodes} machines for {months} months",
                 hint=f"use --nodes 3, --clients {_FEWEST_GUESTS} to {_MOST_GUESTS}, and --trials up to {_MOST_MONTHS}",
             )
-        if (problem := self.missing()) is not None:
-            raise ConfigError(f"{self.name} cannot run here: {problem}")
+        self.refuse_if(self.missing())
         omissions = [f"{months} of {MONTHS} months, so growth is not judged"] if months < MONTHS else []
         omissions += [f"{guests} of {_GUESTS} guests"] if guests < _GUESTS else []
         omissions += [f"no {part}" for part in self.parts if part not in parts]
-        return ScenarioPlan(
-            target=self.target,
-            target_version=__version__,
-            traits=ChainFire().traits(),
-            scenario=self.name,
+        return self.new_plan(
+            request,
+            __version__,
+            ChainFire().traits(),
             trials=months,
             nodes=request.nodes,
             clients=guests,
             rate_per_s=guests // 2,
-            seed=request.seed,
-            thresholds=self.changed_thresholds(request),
             shortened="; ".join(omissions),
             options={"parts": ",".join(sorted(parts))},
         )
@@ -88,8 +84,7 @@ class ClusterYear(DeploymentSuite):
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         year = load_year(directory)
-        times = {"reboot_ms": year.reboots_ms, "running_ms": list(year.failovers_ms.values())}
-        return {name: values for name, values in times.items() if values}
+        return {"reboot_ms": year.reboots_ms, "running_ms": list(year.failovers_ms.values())}
 
     def trends(self, case: Case, directory: Path) -> list[Trend]:
         usage = load_year(directory).usage

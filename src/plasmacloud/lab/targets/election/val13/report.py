@@ -3,18 +3,14 @@
 Both are derived from the run's result, and therefore from the evidence.
 """
 
-from typing import TYPE_CHECKING
-
 import msgspec
 
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.targets.election.scenarios import count_writes, times_text
 from plasmacloud.lab.targets.election.val13 import names
 from plasmacloud.lab.targets.election.val13.verdict import GATE_C, gate_c, rule
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.statistics import Summary, summarize
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
 
 _TIMES = ("failover_term_ms", "failover_kill_ms", "rto_term_ms", "rto_kill_ms")
 
@@ -58,7 +54,7 @@ class Val13Report(msgspec.Struct, frozen=True):
     target_version: str
 
 
-def make_report(judgement: "ScenarioResult") -> Val13Report:
+def make_report(judgement: ScenarioResult) -> Val13Report:
     by_title = {check.name: check for check in judgement.checks}
     titles = {identifier: names.check_title(identifier) for identifier in names.CHECKS}
     ten = {identifier: by_title[title] for identifier, title in titles.items()}
@@ -109,7 +105,7 @@ def report_text(report: Val13Report) -> str:
     return "\n".join(lines) + "\n"
 
 
-def reports(judgement: "ScenarioResult") -> dict[str, bytes]:
+def reports(judgement: ScenarioResult) -> dict[str, bytes]:
     """Return the text and JSON reports by file name."""
     report = make_report(judgement)
     return {

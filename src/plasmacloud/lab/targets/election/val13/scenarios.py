@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from plasmacloud.base.process import free_ports
 from plasmacloud.lab.engine.checks import (
@@ -21,6 +21,8 @@ from plasmacloud.lab.engine.checks import (
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.ports import check_free
 from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.result import ScenarioResult
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import AnyRig
 from plasmacloud.lab.targets.election.checks import (
     check_clean_stops,
@@ -42,10 +44,6 @@ from plasmacloud.postgres import PostgresServer, find_usable
 from plasmacloud.verify.checks import Check, Verdict, combine
 from plasmacloud.verify.files import read_lines
 
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
-
 HOST = "127.0.0.1"
 BASE_FAULTS = 6
 _CHECK = re.compile(r"(VAL13-\d\d) ")
@@ -65,7 +63,7 @@ class Val13(ElectionSuite):
         "quorum_lost_max_s": 30,
     }
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
+    def plan(self, request: RunRequest) -> ScenarioPlan:
         ports = names.PORTS if request.port_base is None else (request.port_base, request.port_base + 1)
         check_ports(dict(zip(names.NODES, ports, strict=True)))
         return self.make_plan(request, ports, len(names.NODES), {"server": " ".join(names.SERVER_OPTIONS)})
@@ -123,9 +121,9 @@ class Val13(ElectionSuite):
         found["write_ms"] = write_latencies_ms(case)
         resumptions = (trial.resumed for trial in case.trials if trial.number == names.POSTGRES_TRIAL)
         found["resume_ms"] = [event.waited_ms for event in resumptions if event is not None and event.ok]
-        return {name: values for name, values in found.items() if values}
+        return found
 
-    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
+    def reports(self, judgement: ScenarioResult) -> dict[str, bytes]:
         return reports(judgement)
 
 

@@ -1,16 +1,12 @@
 """Builds ``val13x-report.txt`` and ``val13x-report.json``, which supplement the lab's report."""
 
-from typing import TYPE_CHECKING
-
 import msgspec
 
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.targets.election.scenarios import check_text, count_writes, times_text
 from plasmacloud.lab.targets.election.val13x import names
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.statistics import Summary, summarize
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
 
 
 class Val13xReport(msgspec.Struct, frozen=True):
@@ -33,7 +29,7 @@ class Val13xReport(msgspec.Struct, frozen=True):
     target_version: str
 
 
-def make_report(judgement: "ScenarioResult") -> Val13xReport:
+def make_report(judgement: ScenarioResult) -> Val13xReport:
     titles = {names.title(name) for name in names.SCENARIOS}
     times = {name: values for name, values in judgement.distributions.items() if values and name != "write_ms"}
     return Val13xReport(
@@ -63,7 +59,7 @@ def report_text(report: Val13xReport) -> str:
     return "\n".join(lines) + "\n"
 
 
-def reports(judgement: "ScenarioResult") -> dict[str, bytes]:
+def reports(judgement: ScenarioResult) -> dict[str, bytes]:
     """Return the text and JSON reports by file name."""
     report = make_report(judgement)
     return {

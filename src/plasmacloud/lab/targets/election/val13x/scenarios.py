@@ -1,7 +1,7 @@
 """The VAL13X suite: its plan, rig and verdict. The steps are in `steps` and the checks in `checks`."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from plasmacloud.base.process import free_ports
 from plasmacloud.lab.engine.checks import (
@@ -18,6 +18,8 @@ from plasmacloud.lab.engine.checks import (
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.ports import check_free
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
+from plasmacloud.lab.engine.result import ScenarioResult
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import AnyRig
 from plasmacloud.lab.targets.election.checks import (
     check_clean_stops,
@@ -43,10 +45,6 @@ from plasmacloud.sandbox.network import Network, choose, make_network
 from plasmacloud.sandbox.network.base import LOOPBACK
 from plasmacloud.sandbox.network.namespaces import SUBNET
 from plasmacloud.verify.checks import Check
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
 
 PORTS = 4
 _RTO_OF = {
@@ -77,7 +75,7 @@ class Val13x(ElectionSuite):
         "quorum_lost_max_s": 30,
     }
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
+    def plan(self, request: RunRequest) -> ScenarioPlan:
         mechanism, why = choose(request.network)
         scenarios = names.chosen(request.only)
         return self.make_plan(
@@ -166,9 +164,9 @@ class Val13x(ElectionSuite):
             resumptions = (trial.resumed for trial in case.trials if of_fault.get(trial.number) == fault)
             found[name] = [event.waited_ms for event in resumptions if event is not None and event.ok]
         found["write_ms"] = write_latencies_ms(case)
-        return {name: values for name, values in found.items() if values}
+        return found
 
-    def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
+    def reports(self, judgement: ScenarioResult) -> dict[str, bytes]:
         return reports(judgement)
 
 

@@ -1,12 +1,13 @@
 """The plan and the verdict of `vm-lifecycle`."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, TypeVar
+from typing import ClassVar
 
 from msgspec.structs import replace
 
 from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed
 from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import AnyRig, WriteCounts
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.lifecycle import observations as seen
@@ -16,15 +17,9 @@ from plasmacloud.lab.targets.vmc.lifecycle.steps import CUTS, Lifecycle
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
 from plasmacloud.verify.checks import Check
-from plasmacloud.verify.files import read_lines
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
+from plasmacloud.verify.files import read_optional_lines
 
 _OVMF = ("/usr/share/OVMF", "/usr/share/edk2")
-
-T = TypeVar("T")
 
 
 class VmLifecycle(VmHostDeath):
@@ -40,12 +35,13 @@ class VmLifecycle(VmHostDeath):
     goes_first = False
     thresholds: ClassVar[dict[str, float]] = {}
     storages = names.HOSTS
+    event = ""
 
     def missing(self) -> str | None:
         has_firmware = any(Path(directory).is_dir() for directory in _OVMF)
         return super().missing() or (None if has_firmware else "no UEFI firmware (on Debian: apt-get install ovmf)")
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
+    def plan(self, request: RunRequest) -> ScenarioPlan:
         plan = super().plan(request)
         return replace(plan, trials=min(plan.trials, len(CUTS)), clients=1, options={**plan.options, "vms": "1"})
 
@@ -58,27 +54,25 @@ class VmLifecycle(VmHostDeath):
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         return [
-            check_boots(_read(directory / seen.BOOTS, seen.BootSeen), _read(directory / seen.RESTORES, seen.Restore)),
-            check_disks(_read(directory / seen.DISKS, seen.DiskSeen)),
-            check_commands(_read(directory / seen.COMMANDS, seen.CommandSeen)),
+            check_boots(
+                read_optional_lines(directory / seen.BOOTS, seen.BootSeen),
+                read_optional_lines(directory / seen.RESTORES, seen.Restore),
+            ),
+            check_disks(read_optional_lines(directory / seen.DISKS, seen.DiskSeen)),
+            check_commands(read_optional_lines(directory / seen.COMMANDS, seen.CommandSeen)),
             check_fault_landed(case),
             check_completed(case, case.plan.trials),
         ]
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
-        times = [trial.rejoin_ms for trial in case.trials if trial.rejoin_ms is not None]
-        return {"rejoin_ms": times} if times else {}
+        return {"rejoin_ms": case.rejoins_ms}
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
-        lost = lost_ticks(_read(directory / seen.BOOTS, seen.BootSeen), _read(directory / seen.RESTORES, seen.Restore))
+        lost = lost_ticks(
+            read_optional_lines(directory / seen.BOOTS, seen.BootSeen),
+            read_optional_lines(directory / seen.RESTORES, seen.Restore),
+        )
         acknowledged = case.outcomes.ok
         return WriteCounts(
             acknowledged=acknowledged, refused=0, unknown=0, lost=lost, read_back=max(0, acknowledged - lost)
         )
-
-    def headline(self, judgement: "ScenarioResult") -> str:
-        return ""
-
-
-def _read(path: Path, kind: type[T]) -> list[T]:
-    return read_lines(path, kind) if path.exists() else []

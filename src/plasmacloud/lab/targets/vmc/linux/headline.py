@@ -1,19 +1,15 @@
 """Builds the first line of a run's summary, which says how a VM and its data survived."""
 
-from typing import TYPE_CHECKING
-
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.statistics import summarize
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
 
 _LINUX = "Linux VM", "SQLite committed", "transaction"
 _TICKER = "ticker VM", "wrote", "write"
 _FAILURES = {"cold-data": "DATA VOLUME DAMAGED", "snapshot": "SNAPSHOT DAMAGED", "resync": "NEEDLESS FULL RESYNC"}
 
 
-def headline(judgement: "ScenarioResult", fault: str) -> str:
+def headline(judgement: ScenarioResult, fault: str) -> str:
     """Describe the result, claiming only what passed."""
     verdicts = {check.name: check.verdict for check in judgement.checks}
     guest, wrote, unit = _LINUX if "e2fsck" in verdicts else _TICKER

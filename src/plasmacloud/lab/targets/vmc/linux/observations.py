@@ -7,7 +7,7 @@ import msgspec
 
 from plasmacloud.guests.linux import Boot, DiskReport
 from plasmacloud.guests.linux.data_volume import VolumeReport
-from plasmacloud.lab.targets.vmc.failovers import read_optional_lines
+from plasmacloud.verify.files import read_optional_lines
 
 BOOTS: Final = "boots.jsonl"
 INSPECTIONS: Final = "inspections.jsonl"

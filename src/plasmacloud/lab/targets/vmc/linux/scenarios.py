@@ -5,20 +5,21 @@ import functools
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import ClassVar, Final
 
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.guests import linux
 from plasmacloud.guests.ticker import Tick
-from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed, check_traffic
+from plasmacloud.lab.engine.checks import Case, experiment_checks
 from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.result import ScenarioResult
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import WriteCounts
 from plasmacloud.lab.targets.vmc import checks as vm_checks
 from plasmacloud.lab.targets.vmc import names
-from plasmacloud.lab.targets.vmc.failovers import Evidence, Failover, failovers, read_optional_lines
-from plasmacloud.lab.targets.vmc.host_faults import HostFault
+from plasmacloud.lab.targets.vmc.failovers import Evidence, Failover, failovers
 from plasmacloud.lab.targets.vmc.layout import Layout
 from plasmacloud.lab.targets.vmc.linux import checks
 from plasmacloud.lab.targets.vmc.linux.faults import PrimaryPowerCut, ReplicatedMigration, TotalPowerCut
@@ -40,10 +41,7 @@ from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.scenarios import MIN_TICKS, VmHostDeath
 from plasmacloud.sandbox.cloud.plan import NEW_RESTART_DELAY_S
 from plasmacloud.verify.checks import Check
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
+from plasmacloud.verify.files import read_optional_lines
 
 GUEST: Final = "guest"
 """The plan option that names the guest image."""
@@ -72,15 +70,13 @@ class LinuxSuite(VmHostDeath):
         "client_p50_ms": 35_000,
         "client_max_ms": 50_000,
     }
-
-    def fault(self) -> HostFault:
-        return PrimaryPowerCut()
+    fault = PrimaryPowerCut
 
     def substitutions(self) -> list[str]:
         problem = guest_problem()
         return [f"{self.name} runs the ticker instead of Linux: {problem}"] if problem else []
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
+    def plan(self, request: RunRequest) -> ScenarioPlan:
         plan = super().plan(request)
         guest = {GUEST: names.IMAGE} if guest_problem() else {GUEST: linux.IMAGE, REFERENCE: "yes"}
         return replace(
@@ -181,9 +177,7 @@ class LinuxSuite(VmHostDeath):
             *self.reference_checks(case, directory, evidence),
             vm_checks.check_runs_once(evidence),
             *self.checks_of_fault(recoveries, evidence),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
@@ -203,9 +197,9 @@ class LinuxSuite(VmHostDeath):
         evidence, seen = self.load(case, directory), load_observations(directory)
         checked = checks.count_checked(evidence, seen)
         lost = len(checks.lost_transactions(evidence, seen))
-        return WriteCounts(acknowledged=checked, refused=0, unknown=0, lost=lost, read_back=checked - lost)
+        return WriteCounts.checked(checked, lost)
 
-    def headline(self, judgement: "ScenarioResult") -> str:
+    def headline(self, judgement: ScenarioResult) -> str:
         cut = "power cut" if _dropped_unsynced_data(judgement) else "processes killed"
         return headline(judgement, f"{cut} under a VM and its primary replica")
 
@@ -255,9 +249,7 @@ class VmPowerCutAll(LinuxSuite):
         "client_p50_ms": 55_000,
         "client_max_ms": 75_000,
     }
-
-    def fault(self) -> HostFault:
-        return TotalPowerCut()
+    fault = TotalPowerCut
 
     def checks_of_fault(self, recoveries: list[Failover], evidence: Evidence) -> list[Check]:
         return []
@@ -266,7 +258,7 @@ class VmPowerCutAll(LinuxSuite):
         """Omit ``rejoin_ms``: it is measured from the first restart, which is part of the outage here."""
         return {name: values for name, values in super().distributions(case, directory).items() if name != "rejoin_ms"}
 
-    def headline(self, judgement: "ScenarioResult") -> str:
+    def headline(self, judgement: ScenarioResult) -> str:
         cut = "lost power" if _dropped_unsynced_data(judgement) else "were killed"
         return headline(judgement, f"all machines {cut} and one stayed off")
 
@@ -287,9 +279,7 @@ class VmMigrationUnderLoad(LinuxSuite):
         "client_p50_ms": 5000,
         "client_max_ms": 10_000,
     }
-
-    def fault(self) -> HostFault:
-        return ReplicatedMigration()
+    fault = ReplicatedMigration
 
     def running_times(self, recoveries: list[Failover], evidence: Evidence) -> Times:
         return paused_by_migration(recoveries, evidence)
@@ -309,11 +299,11 @@ class VmMigrationUnderLoad(LinuxSuite):
     def checks_of_fault(self, recoveries: list[Failover], evidence: Evidence) -> list[Check]:
         return [check_moved(recoveries, evidence), check_live_fence(recoveries, evidence)]
 
-    def headline(self, judgement: "ScenarioResult") -> str:
+    def headline(self, judgement: ScenarioResult) -> str:
         return headline(judgement, "live migration")
 
 
-def _dropped_unsynced_data(judgement: "ScenarioResult") -> bool:
+def _dropped_unsynced_data(judgement: ScenarioResult) -> bool:
     return judgement.power_cuts is not None and not judgement.power_cuts.problems
 
 

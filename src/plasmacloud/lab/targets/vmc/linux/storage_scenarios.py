@@ -1,17 +1,19 @@
 """The scenarios in which disks and storage servers fail under a Linux guest."""
 
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import ClassVar, Final
 
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed, check_traffic
+from plasmacloud.lab.engine.checks import Case, experiment_checks
 from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.result import ScenarioResult
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.targets.vmc import checks as vm_checks
 from plasmacloud.lab.targets.vmc import names
-from plasmacloud.lab.targets.vmc.failovers import failovers, read_optional_lines
-from plasmacloud.lab.targets.vmc.host_faults import HostFault
+from plasmacloud.lab.targets.vmc.failovers import failovers
 from plasmacloud.lab.targets.vmc.linux import checks, expectations, scenarios
 from plasmacloud.lab.targets.vmc.linux.disk_faults import BrokenDisk, DiskStorm, FullDisk, TwoBrokenDisks
 from plasmacloud.lab.targets.vmc.linux.live_restore import InterruptedLiveRestore
@@ -22,10 +24,7 @@ from plasmacloud.lab.targets.vmc.steps import LASTS_S
 from plasmacloud.sandbox.disks.protocol import SyncAction
 from plasmacloud.sandbox.disks.syncs import syncs_problem
 from plasmacloud.verify.checks import Check
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
+from plasmacloud.verify.files import read_optional_lines
 
 
 class VmDiskError(scenarios.LinuxSuite):
@@ -42,20 +41,18 @@ class VmDiskError(scenarios.LinuxSuite):
     may_restart = False
     discards_replicas = False
     """See `DISCARDS_REPLICAS`."""
-
-    def fault(self) -> HostFault:
-        return BrokenDisk(SyncAction.ERROR, SyncAction.FAIL)
+    fault = partial(BrokenDisk, SyncAction.ERROR, SyncAction.FAIL)
 
     def missing(self) -> str | None:
         return super().missing() or syncs_problem()
 
-    def missing_for(self, request: "RunRequest") -> str | None:
+    def missing_for(self, request: RunRequest) -> str | None:
         return super().missing_for(request) or scenarios.guest_problem()
 
     def substitutions(self) -> list[str]:
         return []
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
+    def plan(self, request: RunRequest) -> ScenarioPlan:
         plan = super().plan(request)
         if problem := scenarios.guest_problem():
             raise ConfigError(f"{self.name} needs the Linux guest: {problem}")
@@ -76,18 +73,15 @@ class VmDiskError(scenarios.LinuxSuite):
             vm_checks.check_runs_once(evidence),
             expectations.check_answers(answers, seen.inspections),
             *expectations.check_expectations(expected),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         evidence = self.load(case, directory)
         times = {"gap_ms": [gap_ms for _, gap_ms in vm_checks.tick_gaps_ms(case, evidence)]}
-        times |= self.reference_distributions(case, directory, evidence)
-        return {name: values for name, values in times.items() if values}
+        return times | self.reference_distributions(case, directory, evidence)
 
-    def headline(self, judgement: "ScenarioResult") -> str:
+    def headline(self, judgement: ScenarioResult) -> str:
         return ""
 
 
@@ -96,9 +90,7 @@ class VmDiskHang(VmDiskError):
 
     name = "vm-disk-hang"
     must_hold = "a replica's disk hangs or is slow: its server survives, and the guest continues within 10 s"
-
-    def fault(self) -> HostFault:
-        return BrokenDisk(SyncAction.HANG, SyncAction.DELAY)
+    fault = partial(BrokenDisk, SyncAction.HANG, SyncAction.DELAY)
 
 
 class VmDiskFull(VmDiskError):
@@ -109,9 +101,7 @@ class VmDiskFull(VmDiskError):
     default_trials = 2
     small_disks = True
     discards_replicas = True
-
-    def fault(self) -> HostFault:
-        return FullDisk()
+    fault = FullDisk
 
 
 class VmTwoDisksFail(VmDiskError):
@@ -121,9 +111,7 @@ class VmTwoDisksFail(VmDiskError):
     must_hold = "two of three replicas fail at once: the guest continues within 10 s, with every acknowledged write"
     default_trials = 3
     replicas = 3
-
-    def fault(self) -> HostFault:
-        return TwoBrokenDisks()
+    fault = TwoBrokenDisks
 
 
 class VmResyncInterrupted(VmDiskError):
@@ -134,9 +122,7 @@ class VmResyncInterrupted(VmDiskError):
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 45_000, "client_p50_ms": 45_000, "client_max_ms": 50_000}
     storages = names.HOSTS[:2]
     may_restart = True
-
-    def fault(self) -> HostFault:
-        return InterruptedResync()
+    fault = InterruptedResync
 
 
 class VmDiskUnmounted(VmDiskError):
@@ -146,9 +132,7 @@ class VmDiskUnmounted(VmDiskError):
     must_hold = "a server's disk is not mounted: it refuses to start until the disk is back or declared replaced"
     discards_replicas = True
     default_trials = 2
-
-    def fault(self) -> HostFault:
-        return UnmountedDisk()
+    fault = UnmountedDisk
 
 
 class VmDiskTrim(VmDiskError):
@@ -157,9 +141,7 @@ class VmDiskTrim(VmDiskError):
     name = "vm-disk-trim"
     must_hold = "fstrim in the guest frees the space on every replica"
     default_trials = 2
-
-    def fault(self) -> HostFault:
-        return Trim()
+    fault = Trim
 
 
 class _RestoredRig(ReferenceRig):
@@ -176,9 +158,7 @@ class VmLiveRestore(VmDiskError):
     thresholds: ClassVar[dict[str, float]] = dict.fromkeys(("gap_max_ms", "client_p50_ms", "client_max_ms"), 300_000)
     all_roles = True
     may_restart = True
-
-    def fault(self) -> HostFault:
-        return InterruptedLiveRestore()
+    fault = InterruptedLiveRestore
 
     def rig_class(self, plan: ScenarioPlan) -> type[ReferenceRig]:
         return _RestoredRig
@@ -193,9 +173,7 @@ class VmDiskPlacement(VmDiskError):
     name = "vm-disk-placement"
     must_hold = "six VMs on three equal servers: their resyncs run together, and each server gets its share"
     default_trials = 1
-
-    def fault(self) -> HostFault:
-        return ManyDisks()
+    fault = ManyDisks
 
 
 class VmDiskStorm(VmDiskError):
@@ -210,11 +188,9 @@ class VmDiskStorm(VmDiskError):
     discards_replicas = True
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 45_000, "client_p50_ms": 45_000, "client_max_ms": 50_000}
     may_restart = True
+    fault = DiskStorm
 
-    def fault(self) -> HostFault:
-        return DiskStorm()
-
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
+    def plan(self, request: RunRequest) -> ScenarioPlan:
         plan = super().plan(request)
         options = {**plan.options, "vms": "2", "replicas": str(2 + plan.seed % 2)}
         if request.minutes:

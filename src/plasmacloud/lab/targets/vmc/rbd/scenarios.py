@@ -1,14 +1,16 @@
 """The power cut, the freeze and the migration on an RBD pool, and the canary without the fence."""
 
 import dataclasses
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import ClassVar, Final
 
 from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.targets.vmc import checks
-from plasmacloud.lab.targets.vmc.failovers import Evidence, Failover, read_optional_lines
-from plasmacloud.lab.targets.vmc.host_faults import HostFault, PowerCut
+from plasmacloud.lab.targets.vmc.failovers import Evidence, Failover
+from plasmacloud.lab.targets.vmc.host_faults import PowerCut
 from plasmacloud.lab.targets.vmc.layout import Layout
 from plasmacloud.lab.targets.vmc.linux.checks import check_one_guest
 from plasmacloud.lab.targets.vmc.linux.expectations import EXPECTATIONS, Expectation, check_expectations
@@ -22,9 +24,7 @@ from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.scenarios import VmSecondCopy
 from plasmacloud.sandbox.ceph import ceph_problem
 from plasmacloud.verify.checks import Check
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
+from plasmacloud.verify.files import read_optional_lines
 
 _MONITOR_COMMIT_MS: Final = 1000
 """Ceph's default ``paxos_propose_interval``. A migrating guest is paused until its source is on the blocklist."""
@@ -58,14 +58,12 @@ class RbdPowerCut(_OnCeph):
     name = "vm-rbd-power-cut"
     must_hold = "the host of a VM on Ceph loses power: the VM runs elsewhere within 6 s, with every acknowledged write"
     thresholds: ClassVar[dict[str, float]] = {**LinuxSuite.thresholds, "running_max_ms": 6000}
-
-    def fault(self) -> HostFault:
-        return PowerCut()
+    fault = PowerCut
 
     def checks_of_fault(self, recoveries: list[Failover], evidence: Evidence) -> list[Check]:
         return [checks.check_fenced_first(recoveries, evidence), checks.check_leader_too(evidence)]
 
-    def headline(self, judgement: "ScenarioResult") -> str:
+    def headline(self, judgement: ScenarioResult) -> str:
         return headline(judgement, "host lost under a VM on Ceph")
 
 
@@ -76,9 +74,7 @@ class RbdHostFreeze(RbdPowerCut):
     must_hold = "the host of a VM on Ceph freezes: the VM runs elsewhere within 6 s, and the stale guest cannot write"
     all_roles = False
     thresholds: ClassVar[dict[str, float]] = {**RbdPowerCut.thresholds, "old_copy_max_ms": 10_000}
-
-    def fault(self) -> HostFault:
-        return FreezeAndWakeGuest()
+    fault = FreezeAndWakeGuest
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = self.load(case, directory)
@@ -89,7 +85,7 @@ class RbdHostFreeze(RbdPowerCut):
             checks.check_old_copies(case, evidence),
         ]
 
-    def headline(self, judgement: "ScenarioResult") -> str:
+    def headline(self, judgement: ScenarioResult) -> str:
         return headline(judgement, "host frozen under a VM on Ceph")
 
 
@@ -101,11 +97,9 @@ class RbdMigration(_OnCeph, VmMigrationUnderLoad):
     thresholds: ClassVar[dict[str, float]] = {
         name: limit_ms + _MONITOR_COMMIT_MS for name, limit_ms in VmMigrationUnderLoad.thresholds.items()
     }
+    fault = Migrate
 
-    def fault(self) -> HostFault:
-        return Migrate()
-
-    def headline(self, judgement: "ScenarioResult") -> str:
+    def headline(self, judgement: ScenarioResult) -> str:
         return headline(judgement, "live migration on Ceph")
 
 
@@ -117,9 +111,7 @@ class RbdUnfenced(RbdHostFreeze):
     target_is = VmSecondCopy.target_is
     must_hold = "must FAIL: without Ceph's blocklist, a stale guest writes to its disk, and the lab must detect that"
     default_trials = 1
-
-    def fault(self) -> HostFault:
-        return FreezeAndWakeGuest(unfenced=True)
+    fault = partial(FreezeAndWakeGuest, unfenced=True)
 
 
 RBD_SUITES: Final = (RbdPowerCut(), RbdHostFreeze(), RbdMigration(), RbdUnfenced())

@@ -1,16 +1,17 @@
 """The suites of the server room."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import ClassVar, Final
 
 from msgspec.structs import replace
 
-from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed, check_traffic
+from plasmacloud.lab.engine.checks import Case, experiment_checks
 from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.result import ScenarioResult
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.targets.vmc import checks as vm_checks
 from plasmacloud.lab.targets.vmc import names
-from plasmacloud.lab.targets.vmc.failovers import Evidence, failovers, read_optional_lines
-from plasmacloud.lab.targets.vmc.host_faults import HostFault
+from plasmacloud.lab.targets.vmc.failovers import Evidence, failovers
 from plasmacloud.lab.targets.vmc.observations import Interruption
 from plasmacloud.lab.targets.vmc.room import checks
 from plasmacloud.lab.targets.vmc.room.faults import (
@@ -23,10 +24,7 @@ from plasmacloud.lab.targets.vmc.room.faults import (
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
 from plasmacloud.lab.targets.vmc.zones.checks import last_stay
 from plasmacloud.verify.checks import Check, Verdict
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
+from plasmacloud.verify.files import read_optional_lines
 
 _OTHERS_MAX_MS: Final = 5000
 """The lease of 3 s, an election in the store, and the promotion of a replica."""
@@ -49,11 +47,9 @@ class VmNeighbourDeath(VmHostDeath):
         "rto_max_ms": 25_000,
         "others_max_ms": _OTHERS_MAX_MS,
     }
+    fault = PowerCutBesideGuests
 
-    def fault(self) -> HostFault:
-        return PowerCutBesideGuests()
-
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
+    def plan(self, request: RunRequest) -> ScenarioPlan:
         plan, vms = super().plan(request), len(names.HOSTS)
         return replace(plan, clients=vms, recovery_deadline_s=90.0, options={**plan.options, "vms": str(vms)})
 
@@ -69,7 +65,7 @@ class VmNeighbourDeath(VmHostDeath):
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         stalls = [ms for _, ms in checks.other_stalls_ms(case, self.load(case, directory))]
-        return super().distributions(case, directory) | ({"others_ms": stalls} if stalls else {})
+        return super().distributions(case, directory) | {"others_ms": stalls}
 
 
 class VmCableReplug(VmNeighbourDeath):
@@ -84,9 +80,7 @@ class VmCableReplug(VmNeighbourDeath):
     goes_first = True
     thresholds: ClassVar[dict[str, float]] = {"writing_max_ms": 3000, "others_max_ms": _OTHERS_MAX_MS}
     event = "cable replugged"
-
-    def fault(self) -> HostFault:
-        return ReplugCable()
+    fault = ReplugCable
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = self.load(case, directory)
@@ -98,20 +92,17 @@ class VmCableReplug(VmNeighbourDeath):
             vm_checks.check_rpo(hit, evidence),
             vm_checks.check_one_writer(hit, evidence),
             vm_checks.check_runs_once(evidence),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         evidence = self.load(case, directory)
-        times = {
+        return {
             "writing_ms": [ms for ms in self._resumption_times(case, directory, evidence).values() if ms is not None],
             "others_ms": [ms for _, ms in checks.other_stalls_ms(case, evidence)],
         }
-        return {name: values for name, values in times.items() if values}
 
-    def headline(self, judgement: "ScenarioResult") -> str:
+    def headline(self, judgement: ScenarioResult) -> str:
         """Describe the result, claiming only what passed."""
         verdicts = {check.name: check.verdict for check in judgement.checks}
         if verdicts.get("no-restart") is Verdict.FAIL:
@@ -146,9 +137,7 @@ class VmSwitchReboot(VmCableReplug):
     goes_first = False
     thresholds: ClassVar[dict[str, float]] = {"writing_max_ms": 3000}
     event = "switch rebooted"
-
-    def fault(self) -> HostFault:
-        return RebootSwitch()
+    fault = RebootSwitch
 
 
 ROOM_SUITES: Final = (VmCableReplug(), VmSwitchReboot(), VmNeighbourDeath())

@@ -2,13 +2,13 @@
 
 import dataclasses
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from msgspec.structs import replace
 
-from plasmacloud.base.errors import ConfigError
-from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed, check_longest, check_traffic
+from plasmacloud.lab.engine.checks import Case, check_longest, experiment_checks
 from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import AnyRig, WriteCounts
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.checks import (
@@ -22,26 +22,16 @@ from plasmacloud.lab.targets.vmc.checks import (
     lost_ticks,
     tick_gaps_ms,
 )
-from plasmacloud.lab.targets.vmc.failovers import Evidence, acknowledged_ticks, failovers, read_optional_lines
-from plasmacloud.lab.targets.vmc.headline import headline
+from plasmacloud.lab.targets.vmc.failovers import Evidence, acknowledged_ticks, failovers
 from plasmacloud.lab.targets.vmc.layout import Layout
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
 from plasmacloud.lab.targets.vmc.zones.checks import check_zones, last_stay
-from plasmacloud.lab.targets.vmc.zones.faults import (
-    LinkCut,
-    LinkCutUnderWitness,
-    RoomPowerCut,
-    WitnessPowerCut,
-    ZoneFault,
-)
+from plasmacloud.lab.targets.vmc.zones.faults import LinkCut, LinkCutUnderWitness, RoomPowerCut, WitnessPowerCut
 from plasmacloud.lab.targets.vmc.zones.sites import OBSERVATIONS, ZoneRig, ZonesSeen
 from plasmacloud.lab.targets.vmc.zones.steps import drive
 from plasmacloud.verify.checks import Check
-
-if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import ScenarioResult
-    from plasmacloud.lab.engine.run_request import RunRequest
+from plasmacloud.verify.files import read_optional_lines
 
 
 class ZonePowerCut(VmHostDeath):
@@ -55,19 +45,17 @@ class ZonePowerCut(VmHostDeath):
     goes_first = False
     storages = names.HOSTS
     thresholds: ClassVar[dict[str, float]] = {"rto_p50_ms": 10_000, "rto_max_ms": 10_000, "gap_max_ms": 10_000}
-
-    def fault(self) -> ZoneFault:
-        return RoomPowerCut()
+    fault = RoomPowerCut
+    event = "zone lost"
 
     def rig_class(self, plan: ScenarioPlan) -> type[VmRig]:
         return ZoneRig
 
-    def missing_for(self, request: "RunRequest") -> str | None:
+    def missing_for(self, request: RunRequest) -> str | None:
         return self.missing() if request.store == "chainfire" else "a witness needs ChainFire as the store"
 
-    def plan(self, request: "RunRequest") -> ScenarioPlan:
-        if problem := self.missing_for(request):
-            raise ConfigError(f"{self.name} cannot run here: {problem}")
+    def plan(self, request: RunRequest) -> ScenarioPlan:
+        self.refuse_if(self.missing_for(request))
         plan, vms = super().plan(request), len(names.HOSTS)
         return replace(plan, clients=vms, options={**plan.options, "vms": str(vms)})
 
@@ -103,19 +91,14 @@ class ZonePowerCut(VmHostDeath):
             check_runs_once(evidence),
             *([undisturbed] if undisturbed is not None else []),
             *check_zones(read_optional_lines(directory / OBSERVATIONS, ZonesSeen)),
-            check_fault_landed(case),
-            check_traffic(case),
-            check_completed(case, case.plan.trials),
+            *experiment_checks(case),
         ]
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
         evidence = _on_all_hosts(self.load(case, directory))
         acknowledged = len(acknowledged_ticks(evidence.consoles.values()))
         lost = len(lost_ticks(failovers(case, evidence), evidence))
-        return WriteCounts(acknowledged=acknowledged, refused=0, unknown=0, lost=lost, read_back=acknowledged - lost)
-
-    def headline(self, judgement: "ScenarioResult") -> str:
-        return headline(judgement, "zone lost")
+        return WriteCounts.checked(acknowledged, lost)
 
 
 class ZoneLinkCut(ZonePowerCut):
@@ -128,15 +111,11 @@ class ZoneLinkCut(ZonePowerCut):
     )
     default_trials = 2
     thresholds: ClassVar[dict[str, float]] = {**ZonePowerCut.thresholds, "old_copy_max_ms": 10_000}
-
-    def fault(self) -> ZoneFault:
-        return LinkCut()
+    fault = LinkCut
+    event = "zone cut off"
 
     def recovery_checks(self, case: Case, evidence: Evidence) -> list[Check]:
         return [*super().recovery_checks(case, evidence), check_old_copies(case, evidence)]
-
-    def headline(self, judgement: "ScenarioResult") -> str:
-        return headline(judgement, "zone cut off")
 
 
 class WitnessLost(ZonePowerCut):
@@ -146,16 +125,13 @@ class WitnessLost(ZonePowerCut):
     must_hold = "the witness loses power: all VMs keep running, and the cluster says that no other zone may die"
     default_trials = 2
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 3000}
-
-    def fault(self) -> ZoneFault:
-        return WitnessPowerCut()
+    fault = WitnessPowerCut
 
     def recovery_checks(self, case: Case, evidence: Evidence) -> list[Check]:
         return []
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
-        gaps = [gap_ms for _, gap_ms in tick_gaps_ms(case, self.load(case, directory), everywhere=True)]
-        return {"gap_ms": gaps} if gaps else {}
+        return {"gap_ms": [gap_ms for _, gap_ms in tick_gaps_ms(case, self.load(case, directory), everywhere=True)]}
 
 
 class WitnessLeads(WitnessLost):
@@ -168,9 +144,7 @@ class WitnessLeads(WitnessLost):
     )
     default_trials = 1
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 10_000}
-
-    def fault(self) -> ZoneFault:
-        return LinkCutUnderWitness()
+    fault = LinkCutUnderWitness
 
 
 def _on_all_hosts(evidence: Evidence) -> Evidence:

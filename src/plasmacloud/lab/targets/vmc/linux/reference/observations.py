@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.lab.targets.vmc.failovers import read_optional_lines
+from plasmacloud.verify.files import read_optional_lines
 
 SNAPSHOTS: Final = "snapshots.jsonl"
 RESYNCS: Final = "resyncs.jsonl"
