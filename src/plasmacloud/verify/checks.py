@@ -10,6 +10,7 @@
 
 from collections.abc import Iterable
 from enum import Enum
+from typing import Self
 
 import msgspec
 
@@ -43,6 +44,18 @@ class Check(msgspec.Struct, frozen=True):
     measured: str
     threshold: str
     findings: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, name: str, findings: Iterable[str], measured: str, threshold: str, bad: Verdict = Verdict.FAIL) -> Self:
+        """Return a check that passes if there are no findings, and otherwise has the verdict ``bad``."""
+        found = shorten(findings)
+        return cls(name, bad if found else Verdict.PASS, measured, threshold, found)
+
+    def needs(self, evidence: object, *reasons: str, bad: Verdict = Verdict.INCONCLUSIVE) -> Self:
+        """Return the check, but replace a PASS that has no ``evidence`` with ``bad`` and the ``reasons``."""
+        if evidence or self.verdict is not Verdict.PASS:
+            return self
+        return msgspec.structs.replace(self, verdict=bad, findings=shorten(reasons))
 
 
 MAX_FINDINGS = 20

@@ -139,12 +139,6 @@ class Case:
         return max((pause for pause in pauses if pause is not None), default=None)
 
 
-def bad_if(findings: Iterable[str], bad: Verdict = Verdict.FAIL) -> tuple[Verdict, tuple[str, ...]]:
-    """Return PASS if there are no findings, otherwise ``bad``, together with the truncated findings."""
-    found = shorten(findings)
-    return (bad if found else Verdict.PASS), found
-
-
 def check_completed(case: Case, planned: int) -> Check:
     """Check that all trials and steps ran, and that no server exited unexpectedly."""
     done = sum(trial.complete for trial in case.trials)
@@ -176,8 +170,10 @@ def max_verdict(one: Verdict, two: Verdict) -> Verdict:
 
 def check_assumptions(case: Case) -> Check:
     """Check the assumptions that the other checks make about the history."""
-    verdict, findings = bad_if(broken_assumptions(case.record.history), Verdict.INCONCLUSIVE)
-    return Check("history", verdict, f"{case.outcomes.total} writes", "sequential clients, unique keys", findings)
+    findings = broken_assumptions(case.record.history)
+    return Check.of(
+        "history", findings, f"{case.outcomes.total} writes", "sequential clients, unique keys", Verdict.INCONCLUSIVE
+    )
 
 
 def check_traffic(case: Case) -> Check:
@@ -193,9 +189,9 @@ def check_traffic(case: Case) -> Check:
     ]
     # A run that was stopped before its first fault is inconclusive, not void: no experiment took place.
     bad = Verdict.VOID if counts or not case.cut_short else Verdict.INCONCLUSIVE
-    verdict, findings = bad_if(short if counts else ["no fault was injected"], bad)
+    findings = short if counts else ["no fault was injected"]
     least = min((gate.acknowledged for _, gate in counts), default=0)
-    return Check("traffic", verdict, f"at least {least} writes before each fault", f">= {required} writes", findings)
+    return Check.of("traffic", findings, f"at least {least} writes before each fault", f">= {required} writes", bad)
 
 
 def check_total_traffic(case: Case, required: int) -> Check:
@@ -219,9 +215,9 @@ def check_fault_landed(case: Case) -> Check:
         for r in t.restarts
         if r.old_pid == r.new_pid
     ]
-    verdict, findings = bad_if(unproven if injected else ["no fault was injected"], Verdict.INCONCLUSIVE)
+    findings = unproven if injected else ["no fault was injected"]
     measured = f"{max(0, injected - len(unproven))} of {injected} proven"
-    return Check("fault-landed", verdict, measured, "all proven", findings)
+    return Check.of("fault-landed", findings, measured, "all proven", Verdict.INCONCLUSIVE)
 
 
 def check_rpo(case: Case) -> Check:
@@ -233,53 +229,46 @@ def check_rpo(case: Case) -> Check:
     for finding in ledger.of_kind(Disagreement.LOST):
         missing_on[finding.key].append(finding.node)
         details[finding.key] = f"trial {finding.trial}: {finding.detail}"
-    verdict, findings = bad_if(f"lost {key} on {', '.join(missing_on[key])}; {details[key]}" for key in missing_on)
-    if verdict is Verdict.PASS and (ledger.unread or not case.record.readings):
-        verdict, findings = Verdict.INCONCLUSIVE, shorten(ledger.unread or ["nothing was read back"])
+    findings = [f"lost {key} on {', '.join(missing_on[key])}; {details[key]}" for key in missing_on]
     measured = f"{len(lost)} of {ledger.acknowledged} acknowledged writes lost"
-    return Check("rpo", verdict, measured, "0 lost, on every node", findings)
+    check = Check.of("rpo", findings, measured, "0 lost, on every node")
+    return check.needs(not ledger.unread and case.record.readings, *(ledger.unread or ["nothing was read back"]))
 
 
 def check_integrity(case: Case) -> Check:
     """Check that each write is stored once, with the right value and revision, and that nothing else is stored."""
     kinds = [kind for kind in Disagreement if kind is not Disagreement.LOST]
     wrong = case.ledger.of_kind(*kinds)
-    verdict, findings = bad_if(str(finding) for finding in wrong)
-    if verdict is Verdict.PASS and not case.record.readings:
-        verdict, findings = Verdict.INCONCLUSIVE, ("nothing was read back",)
+    findings = [str(finding) for finding in wrong]
     tally = ", ".join(f"{len(case.ledger.of_kind(kind))} {kind.value}" for kind in kinds if case.ledger.of_kind(kind))
-    return Check("integrity", verdict, tally or "every write as it was sent, applied once", "no disagreement", findings)
+    check = Check.of("integrity", findings, tally or "every write as it was sent, applied once", "no disagreement")
+    return check.needs(case.record.readings, "nothing was read back")
 
 
 def check_replicas(case: Case) -> Check:
     """Check that all nodes hold the same records at the same revisions."""
     result = check_same_everywhere(case.record.readings)
     complete = bool(case.record.readings) and all(r.complete for r in case.record.readings)
-    verdict, findings = bad_if(result.findings)
-    if verdict is Verdict.PASS and not complete:
-        verdict, findings = Verdict.INCONCLUSIVE, ("some nodes could not be read back",)
     measured = f"{len(result.findings)} differences in {result.compared} records"
-    return Check("replicas-equal", verdict, measured, "no difference", findings)
+    check = Check.of("replicas-equal", result.findings, measured, "no difference")
+    return check.needs(complete, "some nodes could not be read back")
 
 
 def check_order(case: Case) -> Check:
     """Check that the order of writes is consistent with real time."""
     result = check_real_time_order(case.record.history)
-    verdict, findings = bad_if(result.findings)
     measured = f"{len(result.findings)} contradictions in {result.compared} writes"
-    return Check("order", verdict, measured, "no contradiction", findings)
+    return Check.of("order", result.findings, measured, "no contradiction")
 
 
 def check_one_leader_per_term(case: Case) -> Check:
     """Check that the status responses name at most one leader per term."""
     result = check_leadership(case.record.statuses, term_lags=case.plan.traits.term_lags)
-    verdict, findings = bad_if(result.findings)
-    if verdict is Verdict.PASS and not result.leaders:
-        verdict, findings = Verdict.INCONCLUSIVE, ("no node ever reported a leader",)
     measured = f"{result.terms} terms in {result.samples} status responses"
     if result.excused:
         measured += f", {result.excused} with a lagging term ignored"
-    return Check("one-leader-per-term", verdict, measured, "at most 1 leader per term", findings)
+    check = Check.of("one-leader-per-term", result.findings, measured, "at most 1 leader per term")
+    return check.needs(result.leaders, "no node ever reported a leader")
 
 
 def check_longest(
@@ -290,12 +279,11 @@ def check_longest(
     findings += [f"trial {trial}: did not recover within the deadline" for trial in open_trials]
     if not values_ms and not findings:
         return Check(name, Verdict.INCONCLUSIVE, "not measured", f"max <= {threshold_ms:g} ms")
-    verdict, found = bad_if(findings)
     measured = "not reached"
     if values_ms:
         summary = summarize([value for _, value in values_ms])
         measured = f"p50 {summary.p50:.1f} ms, max {summary.maximum:.1f} ms over {summary.n} trials"
-    return Check(name, verdict, measured, f"max <= {threshold_ms:g} ms", found)
+    return Check.of(name, findings, measured, f"max <= {threshold_ms:g} ms")
 
 
 def has_length(case: Case, outage: Outage) -> bool:
@@ -324,11 +312,9 @@ def check_rejoin(case: Case) -> Check:
 def check_stale_reads(case: Case) -> Check:
     """Check that every linearizable read reflects all writes acknowledged before the read was sent."""
     result = check_reads(case.record.history, case.record.reads)
-    verdict, findings = bad_if(result.findings)
-    if verdict is Verdict.PASS and not result.compared:
-        verdict, findings = Verdict.INCONCLUSIVE, ("no read succeeded",)
     measured = f"{len(result.findings)} stale of {result.compared} successful reads, {len(case.record.reads)} sent"
-    return Check("linearizable-reads", verdict, measured, "0 stale", findings)
+    check = Check.of("linearizable-reads", result.findings, measured, "0 stale")
+    return check.needs(result.compared, "no read succeeded")
 
 
 def check_linearizable(case: Case) -> Check:

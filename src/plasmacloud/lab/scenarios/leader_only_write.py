@@ -10,7 +10,6 @@ from typing import ClassVar
 
 from plasmacloud.lab.engine.checks import (
     Case,
-    bad_if,
     check_rto,
     data_checks,
     experiment_checks,
@@ -23,7 +22,7 @@ from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.leadership import MoveLeader
 from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.failover import start_under_load
-from plasmacloud.verify.checks import Check, Verdict
+from plasmacloud.verify.checks import Check
 from plasmacloud.verify.history import Op, Outcome
 
 STEADY_S = 0.5
@@ -78,15 +77,14 @@ def check_followers_answer(case: Case) -> Check:
     accepted = sum(op.outcome is Outcome.OK for op in steady)
     refused = [op for op in steady if op.outcome is not Outcome.OK and op.answered]
     silent = [op for op in steady if not op.answered]
-    verdict, findings = bad_if(
+    findings = [
         f"{op.key} to {op.node}: neither accepted nor refused naming the leader: {op.error}"
         for op in refused
         if op.outcome is Outcome.INFO or not _NAMES_LEADER.search(op.error)
-    )
-    if verdict is Verdict.PASS:
-        proves_nothing = [f"{astray} of {len(steady)} writes went to the leader"] if astray or not steady else []
-        if len(silent) > SILENT_SHARE_MAX * len(steady):
-            proves_nothing += [f"{op.key} to {op.node}: {op.error}" for op in silent]
-        verdict, findings = bad_if(proves_nothing, Verdict.INCONCLUSIVE)
+    ]
+    proves_nothing = [f"{astray} of {len(steady)} writes went to the leader"] if astray or not steady else []
+    if len(silent) > SILENT_SHARE_MAX * len(steady):
+        proves_nothing += [f"{op.key} to {op.node}: {op.error}" for op in silent]
     measured = f"{accepted} accepted, {len(refused)} refused, {len(silent)} without an answer"
-    return Check("followers", verdict, measured, "accepted, or refused naming the leader", findings)
+    check = Check.of("followers", findings, measured, "accepted, or refused naming the leader")
+    return check.needs(not proves_nothing, *proves_nothing)

@@ -5,13 +5,13 @@ from collections.abc import Mapping
 from enum import Enum
 from typing import ClassVar
 
-from plasmacloud.lab.engine.checks import Case, bad_if
+from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.engine.trials import Trial
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.process import terminate
 from plasmacloud.lab.scenarios.failover import FailoverScenario
-from plasmacloud.verify.checks import Check, Verdict
+from plasmacloud.verify.checks import Check
 from plasmacloud.verify.observations import StatusSample
 
 
@@ -43,17 +43,16 @@ def check_handed_over(case: Case) -> Check:
     judged = [trial for trial in case.trials if trial.fault is not None and trial.ended]
     timings = {trial.number: timing_of(case, trial) for trial in judged}
     count = Counter(timings.values())
-    verdict, findings = bad_if(
+    findings = [
         f"trial {number}: no survivor reported a new leader when polled after the old leader had exited"
         for number, timing in timings.items()
         if timing is Timing.AFTER
-    )
-    if verdict is Verdict.PASS and not count[Timing.BEFORE]:
-        verdict, findings = Verdict.INCONCLUSIVE, ("no timely leadership handover was observed",)
+    ]
     measured = (
         f"{count[Timing.BEFORE]} in time, {count[Timing.AFTER]} late, {count[Timing.UNDECIDED]} too close to tell"
     )
-    return Check("handed-over", verdict, measured, "0 late: new leader before the old process ends", findings)
+    check = Check.of("handed-over", findings, measured, "0 late: new leader before the old process ends")
+    return check.needs(count[Timing.BEFORE], "no timely leadership handover was observed")
 
 
 def timing_of(case: Case, trial: Trial) -> Timing:
@@ -89,6 +88,5 @@ def check_clean_exit(case: Case) -> Check:
         for trial in judged
         if not trial.ended or any(end.status not in allowed for end in trial.ended)
     ]
-    verdict, findings = bad_if(bad)
     measured = f"{len(judged) - len(bad)} of {len(judged)} clean"
-    return Check("clean-exit", verdict, measured, f"exit status in {list(allowed)}", findings)
+    return Check.of("clean-exit", bad, measured, f"exit status in {list(allowed)}")

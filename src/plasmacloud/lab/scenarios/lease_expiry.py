@@ -14,7 +14,6 @@ from typing import ClassVar
 from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.checks import (
     Case,
-    bad_if,
     check_longest,
     data_checks,
     experiment_checks,
@@ -142,34 +141,28 @@ def judge_leases(case: Case) -> LeaseResult:
     return check_leases(case.record.leases, case.record.watches, takeovers, finished=finished)
 
 
-def _verdict(found: LeaseResult, fault: LeaseFault) -> tuple[Verdict, tuple[str, ...]]:
-    verdict, findings = bad_if(map(str, found.of_kind(fault)))
-    if verdict is Verdict.PASS and not found.ended:
-        return Verdict.INCONCLUSIVE, ("no lease expiry was observed",)
-    return verdict, findings
+def _check_fault(name: str, found: LeaseResult, fault: LeaseFault, measured: str, threshold: str) -> Check:
+    check = Check.of(name, map(str, found.of_kind(fault)), measured, threshold)
+    return check.needs(found.ended, "no lease expiry was observed")
 
 
 def check_not_early(found: LeaseResult) -> Check:
     """Check that no key was deleted, and no lease reported as expired, while the lease was certainly valid."""
-    verdict, findings = _verdict(found, LeaseFault.EARLY)
     measured = f"{len(found.of_kind(LeaseFault.EARLY))} of {found.held} leases ended early; {found.renewed} renewals"
-    return Check("never-early", verdict, measured, "0 early", findings)
+    return _check_fault("never-early", found, LeaseFault.EARLY, measured, "0 early")
 
 
 def check_together(found: LeaseResult) -> Check:
     """Check that the keys of each lease were deleted in one revision."""
-    verdict, findings = _verdict(found, LeaseFault.APART)
     measured = f"{len(found.of_kind(LeaseFault.APART))} of {found.ended} leases lost their keys one by one"
-    return Check("keys-together", verdict, measured, "one revision for each lease", findings)
+    return _check_fault("keys-together", found, LeaseFault.APART, measured, "one revision for each lease")
 
 
 def check_one_holder(case: Case) -> Check:
     """Check that the lock changed hands, and was never acquired while the previous holder certainly held it."""
     taken, wrong = check_lock(case.record.leases)
-    verdict, findings = bad_if(wrong)
-    if verdict is Verdict.PASS and taken < 2:
-        verdict, findings = Verdict.INCONCLUSIVE, ("the lock never changed hands",)
-    return Check("one-holder", verdict, f"the lock was taken {taken} times", "one holder at a time", findings)
+    check = Check.of("one-holder", wrong, f"the lock was taken {taken} times", "one holder at a time")
+    return check.needs(taken >= 2, "the lock never changed hands")
 
 
 def check_late(case: Case, found: LeaseResult) -> Check:
@@ -186,6 +179,5 @@ def check_enough(case: Case, found: LeaseResult) -> Check:
         if trial in counts:
             counts[trial] += 1
     short = [f"trial {number}: {count} leases ended" for number, count in counts.items() if count < least]
-    verdict, findings = bad_if(short if counts else ["there was no trial"], Verdict.VOID)
     measured = f"at least {min(counts.values(), default=0)} leases ended in each trial"
-    return Check("leases", verdict, measured, f">= {least} leases", findings)
+    return Check.of("leases", short if counts else ["there was no trial"], measured, f">= {least} leases", Verdict.VOID)

@@ -16,7 +16,6 @@ from typing import ClassVar
 from plasmacloud.base.process_info import all_stopped
 from plasmacloud.lab.engine.checks import (
     Case,
-    bad_if,
     check_longest,
     check_stale_reads,
     data_checks,
@@ -139,14 +138,12 @@ def check_old_leader_was_asked(case: Case) -> Check:
     """Check that in every trial the old leader answered reads that were waiting when it resumed."""
     trials = [trial for trial in case.trials if trial.thawed is not None]
     counts = {trial.number: len(exposed_reads(case, trial)) for trial in trials}
-    verdict, findings = bad_if(
-        (f"trial {number}: no read was waiting when the old leader woke up" for number, n in counts.items() if not n),
-        Verdict.INCONCLUSIVE,
-    )
-    if not trials:
-        verdict, findings = Verdict.INCONCLUSIVE, ("no frozen leader was woken up",)
+    findings = [
+        f"trial {number}: no read was waiting when the old leader woke up" for number, n in counts.items() if not n
+    ]
     measured = f"{sum(counts.values())} reads were pending, at least {min(counts.values(), default=0)} per trial"
-    return Check("old-leader-asked", verdict, measured, ">= 1 per trial", findings)
+    check = Check.of("old-leader-asked", findings, measured, ">= 1 per trial", Verdict.INCONCLUSIVE)
+    return check.needs(trials, "no frozen leader was woken up")
 
 
 def step_down_ms(case: Case, trial: Trial) -> float | None:
@@ -191,6 +188,8 @@ def check_frozen_long_enough(case: Case) -> Check:
             findings.append(f"trial {trial.number}: threads were in states {thawed.states_after} after SIGCONT")
         elif thawed.frozen_ms <= limit_ms:
             findings.append(f"trial {trial.number}: frozen for {thawed.frozen_ms:.0f} ms only")
-    verdict, found = bad_if(findings if frozen else ["no leader was frozen"], Verdict.INCONCLUSIVE)
+    problems = findings if frozen else ["no leader was frozen"]
     least = min((trial.thawed.frozen_ms for trial in frozen if trial.thawed), default=0.0)
-    return Check("frozen", verdict, f"for at least {least:.0f} ms, every thread", f"> {limit_ms} ms", found)
+    return Check.of(
+        "frozen", problems, f"for at least {least:.0f} ms, every thread", f"> {limit_ms} ms", Verdict.INCONCLUSIVE
+    )

@@ -18,13 +18,11 @@ import msgspec
 
 from plasmacloud.lab.engine.checks import (
     Case,
-    bad_if,
     check_longest,
     check_rejoin,
     check_stale_reads,
     data_checks,
     experiment_checks,
-    max_verdict,
     write_latencies_ms,
 )
 from plasmacloud.lab.engine.rig import Leadership, Rig
@@ -35,7 +33,7 @@ from plasmacloud.lab.faults.process import EndProcess
 from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.failover import start_under_load
 from plasmacloud.lab.workloads.read_probes import ReadProbes
-from plasmacloud.verify.checks import Check, Verdict, shorten
+from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.history import Op, Outcome
 from plasmacloud.verify.reads import ReadOp
 
@@ -174,11 +172,9 @@ def check_nothing_acknowledged(case: Case) -> Check:
             if each.outcome is Outcome.OK and each.return_ns < alone.end_ns:
                 what = "write of" if isinstance(each, Op) else "read of"
                 findings.append(f"trial {each.trial}: {what} {each.key} was acknowledged by {each.node}")
-    verdict, found = bad_if(findings)
-    if verdict is Verdict.PASS and not (writes and reads):
-        verdict, found = Verdict.INCONCLUSIVE, ("no write, or no read, was attempted without a quorum",)
     measured = f"{len(findings)} of {writes} writes and {reads} reads"
-    return Check("none-acknowledged", verdict, measured, threshold, found)
+    check = Check.of("none-acknowledged", findings, measured, threshold)
+    return check.needs(writes and reads, "no write, or no read, was attempted without a quorum")
 
 
 def refused(each: Op | ReadOp) -> bool:
@@ -202,17 +198,16 @@ def check_clean_failure(case: Case) -> Check:
             asked += 1
             if not refused(each):
                 unclear.append(f"trial {each.trial}: {each.key} to {each.node}: {each.error}")
-    verdict, found = bad_if(late)
+    findings, bad = list(late), Verdict.FAIL
     if len(unclear) > UNCLEAR_SHARE_MAX * asked:
         # If the lab itself stalled, late responses cannot be blamed on the target.
         slow_lab = stall_ms > case.plan.op_timeout_ms / 2
-        note = [f"the lab's own event loop stalled for up to {stall_ms:.0f} ms"] if slow_lab else []
-        verdict = max_verdict(verdict, Verdict.INCONCLUSIVE if slow_lab else Verdict.FAIL)
-        found = shorten([*late, *note, *unclear])
-    elif verdict is Verdict.PASS and not asked:
-        verdict, found = Verdict.INCONCLUSIVE, ("no request was sent to a survivor",)
+        bad = Verdict.INCONCLUSIVE if slow_lab and not late else Verdict.FAIL
+        findings += [f"the lab's own event loop stalled for up to {stall_ms:.0f} ms"] if slow_lab else []
+        findings += unclear
     measured = f"{asked - len(unclear)} of {asked} refused by survivors"
-    return Check("clean-failure", verdict, measured, f"in time; >= {1 - UNCLEAR_SHARE_MAX:.0%} refused", found)
+    check = Check.of("clean-failure", findings, measured, f"in time; >= {1 - UNCLEAR_SHARE_MAX:.0%} refused", bad)
+    return check.needs(asked, "no request was sent to a survivor")
 
 
 def check_resumption(case: Case) -> Check:

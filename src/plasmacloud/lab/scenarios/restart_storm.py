@@ -16,7 +16,6 @@ import msgspec
 
 from plasmacloud.lab.engine.checks import (
     Case,
-    bad_if,
     check_completed,
     check_fault_landed,
     check_longest,
@@ -178,6 +177,6 @@ def check_everyone_was_hit(case: Case) -> Check:
         for node in nodes
         if kills[node] < least or returns[node] < kills[node]
     ]
-    verdict, found = bad_if(findings if nodes else ["no node was observed"], Verdict.INCONCLUSIVE)
+    problems = findings if nodes else ["no node was observed"]
     measured = ", ".join(f"{node}: {kills[node]}" for node in nodes) or "nothing"
-    return Check("everyone-hit", verdict, f"kills {measured}", f">= {least} per node", found)
+    return Check.of("everyone-hit", problems, f"kills {measured}", f">= {least} per node", Verdict.INCONCLUSIVE)

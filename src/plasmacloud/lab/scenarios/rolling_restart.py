@@ -8,7 +8,7 @@ measurement is the longest gap between acknowledgements.
 from collections.abc import Mapping
 from typing import ClassVar
 
-from plasmacloud.lab.engine.checks import Case, bad_if
+from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.process import terminate
@@ -52,13 +52,12 @@ def check_no_failed_write(case: Case) -> Check:
     """Check that every write was eventually acknowledged."""
     failed = [op for op in case.record.history if op.outcome is not Outcome.OK]
     retried = sum(op.attempts > 1 for op in case.record.history)
-    verdict, findings = bad_if(
+    findings = [
         f"trial {op.trial}: {op.key} to {op.node} failed after {op.attempts} attempts: {op.error}" for op in failed
-    )
-    if verdict is Verdict.PASS and not case.record.history:
-        verdict, findings = Verdict.INCONCLUSIVE, ("nothing was written",)
+    ]
     measured = f"{len(failed)} of {case.outcomes.total} failed; {retried} needed another attempt"
-    return Check("no-failed-write", verdict, measured, "0 failed, retried safely", findings)
+    check = Check.of("no-failed-write", findings, measured, "0 failed, retried safely")
+    return check.needs(case.record.history, "nothing was written")
 
 
 def check_rounds(case: Case) -> Check:
@@ -69,7 +68,7 @@ def check_rounds(case: Case) -> Check:
     rounds = case.plan.trials >= case.plan.nodes
     findings = [f"only {len(hit)} of {case.plan.nodes} nodes were restarted"] if len(hit) < case.plan.nodes else []
     findings += [] if leaders or unnamed else ["the leader was never restarted"]
-    verdict, found = bad_if(findings if rounds or not hit else [], Verdict.INCONCLUSIVE)
+    problems = findings if rounds or not hit else []
     measured = f"{len(hit)} nodes restarted" + ("" if unnamed else f", {leaders} times the leader")
     threshold = f"all {case.plan.nodes}" + ("" if unnamed else ", the leader too")
-    return Check("everyone-restarted", verdict, measured, threshold, found)
+    return Check.of("everyone-restarted", problems, measured, threshold, Verdict.INCONCLUSIVE)

@@ -11,7 +11,6 @@ from typing import ClassVar
 
 from plasmacloud.lab.engine.checks import (
     Case,
-    bad_if,
     check_longest,
     data_checks,
     experiment_checks,
@@ -147,11 +146,10 @@ def judge_watches(case: Case) -> WatchResult:
 
 def check_every_event(found: WatchResult) -> Check:
     """Check that every watcher received every event once, in order and in whole revisions."""
-    verdict, findings = bad_if([*map(str, found.findings), *found.behind])
-    if verdict is Verdict.PASS and not found.events:
-        verdict, findings = Verdict.INCONCLUSIVE, ("no watcher received an event",)
+    findings = [*map(str, found.findings), *found.behind]
     measured = f"{len(found.findings) + len(found.behind)} faults in {found.events} events to {found.watchers} watchers"
-    return Check("every-event-once", verdict, measured, "none missing, repeated, torn or out of order", findings)
+    check = Check.of("every-event-once", findings, measured, "none missing, repeated, torn or out of order")
+    return check.needs(found.events, "no watcher received an event")
 
 
 def silences_ms(case: Case) -> list[tuple[int, float]]:
@@ -178,9 +176,8 @@ def check_recovered(case: Case, found: WatchResult) -> Check:
         findings.append(f"watches were resumed only {found.resumed} times")
     if not found.compacted:
         findings.append("no watcher resumed at a compacted revision")
-    verdict, findings_ = bad_if(findings, Verdict.INCONCLUSIVE)
     measured = f"{found.resumed} streams resumed, {found.compacted} of them at a compacted revision"
-    return Check("resumed", verdict, measured, f">= {len(case.trials)}, >= 1", findings_)
+    return Check.of("resumed", findings, measured, f">= {len(case.trials)}, >= 1", Verdict.INCONCLUSIVE)
 
 
 def check_transactions(case: Case) -> Check:
@@ -191,9 +188,9 @@ def check_transactions(case: Case) -> Check:
         if txn.outcome is Outcome.OK and txn.trial in counts:
             counts[txn.trial] += 1
     short = [f"trial {number}: {count} transactions" for number, count in counts.items() if count < least]
-    verdict, findings = bad_if(short if counts else ["there was no trial"], Verdict.VOID)
+    findings = short if counts else ["there was no trial"]
     measured = f"at least {min(counts.values(), default=0)} transactions in each trial"
-    return Check("watched-traffic", verdict, measured, f">= {least} transactions", findings)
+    return Check.of("watched-traffic", findings, measured, f">= {least} transactions", Verdict.VOID)
 
 
 def event_latencies_ms(case: Case) -> list[float]:

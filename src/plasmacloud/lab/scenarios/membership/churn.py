@@ -11,7 +11,6 @@ from typing import ClassVar
 
 from plasmacloud.lab.engine.checks import (
     Case,
-    bad_if,
     check_rto,
     data_checks,
     experiment_checks,
@@ -109,22 +108,21 @@ def check_churn(case: Case) -> Check:
         gone += left
         if not joined or not left:
             findings.append(f"trial {trial.number}: {len(joined)} joined, {len(left)} left")
-    verdict, found = bad_if(findings if case.trials else ["no member joined or left"], Verdict.INCONCLUSIVE)
+    problems = findings if case.trials else ["no member joined or left"]
     measured = f"{len(gone)} members replaced: {' '.join(gone) or 'none'}"
-    return Check("churn", verdict, measured, "one in every trial", found)
+    return Check.of("churn", problems, measured, "one in every trial", Verdict.INCONCLUSIVE)
 
 
 def check_removed_end(case: Case) -> Check:
     """Check that a removed member exits by itself, so that it neither serves clients nor disrupts the cluster."""
     ends = [event for event in case.record.events if isinstance(event, RemovedEnded)]
-    verdict, findings = bad_if(
+    findings = [
         f"trial {event.trial}: {event.node} (process {event.pid}) was still up {REMOVED_ENDS_S:g} s after removal"
         for event in ends
         if event.status is None
-    )
-    if verdict is Verdict.PASS and not ends:
-        verdict, findings = Verdict.INCONCLUSIVE, ("no running member was removed",)
+    ]
     statuses = sorted({event.status for event in ends if event.status is not None})
     ended = sum(event.status is not None for event in ends)
     measured = f"{ended} of {len(ends)} stopped by themselves, with status {', '.join(map(str, statuses)) or 'none'}"
-    return Check("removed-stop", verdict, measured, f"all, within {REMOVED_ENDS_S:g} s", findings)
+    check = Check.of("removed-stop", findings, measured, f"all, within {REMOVED_ENDS_S:g} s")
+    return check.needs(ends, "no running member was removed")

@@ -13,7 +13,6 @@ from typing import ClassVar
 
 from plasmacloud.lab.engine.checks import (
     Case,
-    bad_if,
     check_completed,
     check_fault_landed,
     check_longest,
@@ -32,7 +31,7 @@ from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.invalid_members import REFUSED_ENDS_S, AbandonedLearner, RolledBack, WrongDirectory
 from plasmacloud.lab.faults.membership import DiesHalfWay, Join, NeverStarts
 from plasmacloud.lab.scenarios.base import Scenario
-from plasmacloud.verify.checks import Check, Verdict
+from plasmacloud.verify.checks import Check
 from plasmacloud.verify.events import NodeStarted
 from plasmacloud.verify.observations import MembersSample
 
@@ -175,11 +174,9 @@ def check_dead_weight(case: Case) -> Check:
             missing.append(f"trial {trial.number}: no dead learner was listed, or no other node joined")
         elif not any(_joined_beside(sample, dead, joined) for sample in samples):
             findings.append(f"trial {trial.number}: {', '.join(joined)} did not become a voter beside the dead learner")
-    verdict, found = bad_if(findings)
-    if verdict is Verdict.PASS and (missing or len(trials) < len(DEAD_WEIGHT)):
-        verdict, found = Verdict.INCONCLUSIVE, tuple(missing or ["there was no dead learner"])
     measured = f"{len(trials) - len(findings) - len(missing)} of {len(trials)} joined beside a dead learner"
-    return Check("dead-learners-block-nothing", verdict, measured, "every other join succeeds", found)
+    check = Check.of("dead-learners-block-nothing", findings, measured, "every other join succeeds")
+    return check.needs(not missing and len(trials) >= len(DEAD_WEIGHT), *(missing or ["there was no dead learner"]))
 
 
 def manages_members(case: Case) -> bool:
@@ -221,11 +218,9 @@ def check_refused(case: Case) -> Check:
             findings.append(f"trial {trial.number}: {fault.fault}: still running after {REFUSED_ENDS_S:g} s")
         elif status[0] <= 0:
             findings.append(f"trial {trial.number}: {fault.fault}: ended with status {status[0]}")
-    verdict, found = bad_if(findings)
-    if verdict is Verdict.PASS and len(trials) < len(REFUSED):
-        verdict, found = Verdict.INCONCLUSIVE, ("not every kind of invalid member was tested",)
     measured = f"{len(trials) - len(findings)} of {len(trials)} stopped by themselves"
-    return Check("strangers-refused", verdict, measured, f"all, within {REFUSED_ENDS_S:g} s", found)
+    check = Check.of("strangers-refused", findings, measured, f"all, within {REFUSED_ENDS_S:g} s")
+    return check.needs(len(trials) >= len(REFUSED), "not every kind of invalid member was tested")
 
 
 def dead_members(case: Case, trial: Trial) -> set[int]:

@@ -9,7 +9,6 @@ from typing import ClassVar
 
 from plasmacloud.lab.engine.checks import (
     Case,
-    bad_if,
     check_completed,
     check_longest,
     check_total_traffic,
@@ -91,11 +90,10 @@ def check_held(case: Case) -> Check:
     changes = [
         f"term {term}: leader {leader:x}" if leader else f"term {term}: no leader" for term, leader in sorted(seen)
     ]
-    verdict, findings = bad_if(changes if len(seen) != 1 or any(leader == 0 for _, leader in seen) else [])
+    findings = changes if len(seen) != 1 or any(leader == 0 for _, leader in seen) else []
     polls = [s for s in case.record.statuses if s.answered and began[0] <= s.at_ns <= ended[0]]
     planned = case.plan.nodes * hold_s / CALM_S
-    if verdict is Verdict.PASS and len(polls) < POLLS_SHARE * planned:
-        verdict, findings = Verdict.INCONCLUSIVE, (f"only {len(polls)} of {planned:.0f} planned status polls",)
     seconds = (ended[0] - began[0]) / 1e9
     measured = f"{len(seen)} (leader, term) pairs in {len(polls)} polls over {seconds:.1f} s"
-    return Check("held", verdict, measured, threshold, findings)
+    check = Check.of("held", findings, measured, threshold)
+    return check.needs(len(polls) >= POLLS_SHARE * planned, f"only {len(polls)} of {planned:.0f} planned status polls")

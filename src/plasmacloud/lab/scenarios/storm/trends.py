@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from statistics import median
 from typing import Final
 
-from plasmacloud.lab.engine.checks import Case, bad_if
+from plasmacloud.lab.engine.checks import Case
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.events import MemoryUsed
 
@@ -55,10 +55,8 @@ def check_memory(case: Case) -> Check:
         said.append(f"{node} {first:.0f} -> {last:.0f} MiB")
         if last - first > MEMORY_SPREAD_MIB and each_bytes > limit_bytes:
             findings.append(f"{node} grew by {last - first:.0f} MiB, {each_bytes:.0f} bytes for each write")
-    verdict, found = bad_if(findings)
-    if verdict is Verdict.PASS and min(map(len, samples.values()), default=0) < ROUNDS_MIN:
-        verdict, found = Verdict.INCONCLUSIVE, (f"fewer than {ROUNDS_MIN} rounds",)
-    return Check("memory-trend", verdict, ", ".join(said) or "not measured", f"<= {limit_bytes:g} bytes a write", found)
+    check = Check.of("memory-trend", findings, ", ".join(said) or "not measured", f"<= {limit_bytes:g} bytes a write")
+    return check.needs(min(map(len, samples.values()), default=0) >= ROUNDS_MIN, f"fewer than {ROUNDS_MIN} rounds")
 
 
 def check_recovery(case: Case, rejoin_ms: Sequence[tuple[int, float]]) -> Check:
@@ -90,5 +88,4 @@ def check_recovery(case: Case, rejoin_ms: Sequence[tuple[int, float]]) -> Check:
         measured.append(f"p50 {first:.0f} ms, then {last:.0f} ms{kind}")
         if last > factor * first + RECOVERY_SPREAD_MS + allowance_ms:
             findings.append(f"recoveries{kind} took {first:.0f} ms in the first third and {last:.0f} ms in the last")
-    verdict, found = bad_if(findings)
-    return Check("recovery-trend", verdict, "; ".join(measured), limit, found)
+    return Check.of("recovery-trend", findings, "; ".join(measured), limit)

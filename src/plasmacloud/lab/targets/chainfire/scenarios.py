@@ -16,7 +16,7 @@ from typing import ClassVar
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, ClientError
-from plasmacloud.lab.engine.checks import Case, bad_if
+from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
 from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.engine.workload import KEY_PREFIX
@@ -180,24 +180,21 @@ def check_version(case: Case) -> Check:
                     rose_ns = event.at_ns
             case _:
                 pass
-    verdict, found = bad_if(findings)
     limit_ms, took_ms = case.plan.threshold("rise_max_ms"), (rose_ns - upgraded_ns) / 1e6
-    if verdict is Verdict.PASS and not upgraded_ns:
-        verdict, found = Verdict.INCONCLUSIVE, ("not every node was upgraded",)
-    elif verdict is Verdict.PASS and first < _NEWEST_VERSION and not (rose_ns and took_ms <= limit_ms):
-        verdict, found = Verdict.FAIL, tuple(f"{n}: {programs[n]}, version {versions[n]}" for n in sorted(versions))
     measured = f"{first} to {max(versions.values())}, {took_ms:.0f} ms after the last start" if rose_ns else "no rise"
-    return Check("version-rises-last", verdict, measured, f"after the last upgrade, <= {limit_ms:g} ms", found)
+    check = Check.of("version-rises-last", findings, measured, f"after the last upgrade, <= {limit_ms:g} ms")
+    has_risen = first >= _NEWEST_VERSION or (rose_ns and took_ms <= limit_ms)
+    states = [f"{node}: {programs[node]}, version {versions[node]}" for node in sorted(versions)]
+    return check.needs(upgraded_ns, "not every node was upgraded").needs(has_risen, *states, bad=Verdict.FAIL)
 
 
 def check_leases(case: Case) -> Check:
     """Check that every node grants leases after the upgrade, and that a key expires with its lease."""
     tried = [event for event in case.record.events if isinstance(event, LeaseTried)]
-    verdict, findings = bad_if(f"{event.node}: {event.problem}" for event in tried if event.problem)
-    if verdict is Verdict.PASS and len(tried) < case.plan.nodes:
-        verdict = Verdict.INCONCLUSIVE
+    findings = [f"{event.node}: {event.problem}" for event in tried if event.problem]
     good = sum(not event.problem for event in tried)
-    return Check("leases-work", verdict, f"at {good} of {case.plan.nodes} nodes", f"at all {case.plan.nodes}", findings)
+    check = Check.of("leases-work", findings, f"at {good} of {case.plan.nodes} nodes", f"at all {case.plan.nodes}")
+    return check.needs(len(tried) >= case.plan.nodes)
 
 
 def check_went_back(case: Case) -> Check:

@@ -29,7 +29,7 @@ from plasmacloud.lab.targets.cluster.ups_orders import UPS_ORDERS
 from plasmacloud.lab.targets.cluster.ups_steps import ORDERS, drive_ups
 from plasmacloud.lab.targets.vmc.scenarios import find_qemu
 from plasmacloud.sandbox.network.machines import machines_problem
-from plasmacloud.verify.checks import Check, Verdict, shorten
+from plasmacloud.verify.checks import Check
 from plasmacloud.verify.events import FaultInjected, Observed
 
 _DEADLINE_S = 180.0
@@ -43,9 +43,8 @@ def check_observed(case: Case, name: str) -> Check:
     """Check that there is at least one observation of this name, and no bad one."""
     seen = [event for event in case.record.events if isinstance(event, Observed) and event.what == name]
     wrong = [event.text for event in seen if not event.ok]
-    verdict = Verdict.FAIL if wrong else Verdict.PASS if seen else Verdict.INCONCLUSIVE
     measured = f"{len(seen) - len(wrong)} of {len(seen)}" + (f"; last: {seen[-1].text}" if seen else "")
-    return Check(name, verdict, measured, "all", shorten(wrong))
+    return Check.of(name, wrong, measured, "all").needs(seen)
 
 
 class OperatorSuite(Suite):

@@ -20,7 +20,7 @@ from plasmacloud.lab.scenarios.failover import FailoverScenario, start_under_loa
 from plasmacloud.lab.targets.data_services.clients import ObjectClient
 from plasmacloud.lab.targets.data_services.signature_forms import BODY, PATH, all_forms
 from plasmacloud.lab.targets.data_services.target import DataService, FlareDb
-from plasmacloud.verify.checks import Check, Verdict, shorten
+from plasmacloud.verify.checks import Check
 from plasmacloud.verify.events import Observed
 from plasmacloud.verify.observations import Reading
 
@@ -200,7 +200,7 @@ def observations(case: Case) -> list[Check]:
         own = [event for event in seen if event.what == what]
         wrong = [event.text for event in own if not event.ok]
         said = f"{len(own) - len(wrong)} of {len(own)}; last observation: {own[-1].text}"
-        checks.append(Check(what, Verdict.FAIL if wrong else Verdict.PASS, said, "all", shorten(wrong)))
+        checks.append(Check.of(what, wrong, said, "all"))
     return checks
 
 

@@ -6,9 +6,9 @@ The checks are pure functions of the run's record. A write's revision is the num
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
-from plasmacloud.lab.engine.checks import Case, Outage, bad_if, check_longest
+from plasmacloud.lab.engine.checks import Case, Outage, check_longest
 from plasmacloud.lab.engine.trials import Trial
-from plasmacloud.verify.checks import Check, Verdict
+from plasmacloud.verify.checks import Check
 from plasmacloud.verify.events import ProcessEnded
 from plasmacloud.verify.history import acknowledged
 from plasmacloud.verify.order import backwards
@@ -42,15 +42,14 @@ def check_one_leader_per_epoch(case: Case) -> Check:
     for sample in case.record.statuses:
         if sample.claims_leadership:
             claims[sample.term].add(sample.node)
-    verdict, findings = bad_if(
+    findings = [
         f"epoch {epoch}: {', '.join(sorted(nodes))} each claimed leadership"
         for epoch, nodes in sorted(claims.items())
         if len(nodes) > 1
-    )
-    if not claims:
-        verdict, findings = Verdict.INCONCLUSIVE, ("no server ever claimed leadership",)
+    ]
     measured = f"{len(claims)} epochs in {len(case.record.statuses)} recorded status responses"
-    return Check("one-leader-per-epoch", verdict, measured, "at most 1 leader per epoch", findings)
+    check = Check.of("one-leader-per-epoch", findings, measured, "at most 1 leader per epoch")
+    return check.needs(claims, "no server ever claimed leadership")
 
 
 def check_fence(case: Case) -> Check:
@@ -59,25 +58,22 @@ def check_fence(case: Case) -> Check:
     In other words, once a new leader has written, the old leader's writes are rejected. Runs in O(n log n).
     """
     acked = acknowledged(case.record.history)
-    verdict, findings = bad_if(
+    findings = [
         f"{op.key}: accepted by {op.node} in epoch {op.revision} after {newer.node} had acknowledged "
         f"{newer.key} in epoch {newer.revision}"
         for newer, op in backwards(acked)
-    )
-    if not acked:
-        verdict, findings = Verdict.INCONCLUSIVE, ("no write was acknowledged",)
+    ]
     measured = f"{len(findings)} of {len(acked)} acknowledged writes had a stale epoch"
-    return Check("fence", verdict, measured, "0 stale", findings)
+    return Check.of("fence", findings, measured, "0 stale").needs(acked, "no write was acknowledged")
 
 
 def check_clean_stops(case: Case) -> Check:
     """Check that every server that received SIGTERM exited with a clean status."""
     allowed = case.plan.traits.graceful_statuses
     ends = [end for trial in leader_trials(case, "terminate") for end in trial.ended]
-    verdict, findings = bad_if(_unclean(ends, allowed))
-    if not ends:
-        verdict, findings = Verdict.INCONCLUSIVE, ("no server received SIGTERM",)
-    return Check("clean-stop", verdict, f"{len(ends) - len(findings)} of {len(ends)} clean", "all clean", findings)
+    findings = list(_unclean(ends, allowed))
+    check = Check.of("clean-stop", findings, f"{len(ends) - len(findings)} of {len(ends)} clean", "all clean")
+    return check.needs(ends, "no server received SIGTERM")
 
 
 def _unclean(ends: Iterable[ProcessEnded], allowed: Sequence[int]) -> Iterable[str]:

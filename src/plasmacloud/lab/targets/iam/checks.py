@@ -2,10 +2,10 @@
 
 from collections.abc import Iterator
 
-from plasmacloud.lab.engine.checks import Case, bad_if, check_longest
+from plasmacloud.lab.engine.checks import Case, check_longest
 from plasmacloud.lab.engine.result import DegradedState
 from plasmacloud.lab.targets.iam.observations import Entry, Evidence, Revocation, ServiceRequest, State
-from plasmacloud.verify.checks import Check, Verdict
+from plasmacloud.verify.checks import Check
 from plasmacloud.verify.history import Op, Outcome
 
 
@@ -29,13 +29,12 @@ def check_let_in(evidence: Evidence) -> Check:
     requests = [*good_requests(evidence)]
     away = {state.trial: state.away for state in evidence.states}
     refused = [request for request in requests if request.entry is not Entry.LET_IN]
-    verdict, findings = bad_if(
+    findings = [
         f"trial {each.trial} (unavailable: {away.get(each.trial, 'nothing')}): {each.caller}: {each.problem}"
         for each in refused
-    )
-    if verdict is Verdict.PASS and not requests:
-        verdict = Verdict.INCONCLUSIVE
-    return Check("let-in", verdict, f"{len(requests) - len(refused)} of {len(requests)} admitted", "all", findings)
+    ]
+    check = Check.of("let-in", findings, f"{len(requests) - len(refused)} of {len(requests)} admitted", "all")
+    return check.needs(requests)
 
 
 def refused_after_ms(evidence: Evidence) -> Iterator[tuple[Revocation, float | None]]:
@@ -79,10 +78,9 @@ def check_logins(case: Case, evidence: Evidence) -> Check:
         if landed.get(state.trial, state.mended_ns) < login.sent_ns < state.mended_ns
     ]
     failed = [(state, login) for state, login in found if login.problem]
-    verdict, findings = bad_if(f"trial {state.trial} (without {state.away}): {one.problem}" for state, one in failed)
-    if verdict is Verdict.PASS and not found and states:
-        verdict, findings = Verdict.INCONCLUSIVE, ("no login was attempted",)
-    return Check("log-ins", verdict, f"{len(found) - len(failed)} of {len(found)} logged in", "all", findings)
+    findings = [f"trial {state.trial} (without {state.away}): {one.problem}" for state, one in failed]
+    check = Check.of("log-ins", findings, f"{len(found) - len(failed)} of {len(found)} logged in", "all")
+    return check.needs(found or not states, "no login was attempted")
 
 
 def waiting_changes(case: Case, evidence: Evidence) -> Iterator[tuple[State, Op]]:
@@ -105,11 +103,9 @@ def check_refused_clearly(case: Case, evidence: Evidence) -> Check:
         for (state, op), took in zip(found, times, strict=True)
         if op.outcome is not Outcome.FAIL or took > limit_ms
     ]
-    verdict, findings = bad_if(problems)
-    if verdict is Verdict.PASS and not found and any(state.changes_wait for state in evidence.states):
-        verdict, findings = Verdict.INCONCLUSIVE, ("no change was attempted",)
     measured = f"{len(found) - len(problems)} of {len(found)}, after {max(times, default=0):.0f} ms at most"
-    return Check("refused-clearly", verdict, measured, f"all not executed, <= {limit_ms:g} ms", findings)
+    check = Check.of("refused-clearly", problems, measured, f"all not executed, <= {limit_ms:g} ms")
+    return check.needs(found or not any(state.changes_wait for state in evidence.states), "no change was attempted")
 
 
 def taken_again_ms(case: Case, evidence: Evidence) -> list[tuple[int, float]]:

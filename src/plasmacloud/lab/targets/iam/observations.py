@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from plasmacloud.verify.files import read_lines
+from plasmacloud.verify.files import read_optional_lines
 from plasmacloud.verify.history import Outcome
 
 REQUESTS: Final = "requests.jsonl"
@@ -94,7 +94,7 @@ def load(directory: Path) -> Evidence:
     """Load a scenario's evidence files; missing files count as empty. Raises `UnreadableEvidence`."""
 
     def read(name: str, kind: type[Fact]) -> list[Fact]:
-        return read_lines(directory / name, kind) if (directory / name).exists() else []
+        return read_optional_lines(directory / name, kind)
 
     return Evidence(
         requests=read(REQUESTS, ServiceRequest),

@@ -4,7 +4,6 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
-from plasmacloud.lab.engine.checks import bad_if
 from plasmacloud.lab.targets.kubernetes.observations import (
     CacheReads,
     Compacted,
@@ -13,13 +12,12 @@ from plasmacloud.lab.targets.kubernetes.observations import (
     Streamed,
     Watched,
 )
-from plasmacloud.verify.checks import Check, Verdict
+from plasmacloud.verify.checks import Check
 from plasmacloud.verify.history import Op, acknowledged
 
 
 def _check(name: str, observed: Sequence[object], findings: Iterable[str], measured: str, required: str) -> Check:
-    verdict, found = bad_if(findings)
-    return Check(name, verdict if observed else Verdict.INCONCLUSIVE, measured, required, found)
+    return Check.of(name, findings, measured, required).needs(observed)
 
 
 def check_lists(evidence: Sequence[Observation]) -> Check:

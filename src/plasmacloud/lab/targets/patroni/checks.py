@@ -9,11 +9,11 @@ from collections import defaultdict
 
 import msgspec
 
-from plasmacloud.lab.engine.checks import Case, bad_if, check_longest
+from plasmacloud.lab.engine.checks import Case, check_longest
 from plasmacloud.lab.engine.trials import Trial
 from plasmacloud.lab.targets.patroni.steps import CRASH, SWITCHOVER
 from plasmacloud.lab.targets.patroni.workload import TIMELINE_SHIFT
-from plasmacloud.verify.checks import Check, Verdict, shorten
+from plasmacloud.verify.checks import Check
 from plasmacloud.verify.history import Op, Outcome
 
 
@@ -46,16 +46,17 @@ def losses(case: Case) -> Losses:
 def check_rows(case: Case) -> Check:
     """Check that no acknowledged row is lost, except rows that a crashed primary had not yet replicated."""
     found = losses(case)
-    verdict, findings = bad_if(
+    findings = [
         f"lost {op.key}, acknowledged by {op.node} in trial {op.trial}, not just before its crash" for op in found.lost
-    )
-    if verdict is Verdict.PASS and (case.ledger.unread or not case.record.readings):
-        verdict, findings = Verdict.INCONCLUSIVE, shorten(case.ledger.unread or ["nothing was read back"])
+    ]
     measured = f"{len(found.lost)} of {case.ledger.acknowledged} acknowledged rows lost"
     if found.excused:
         measured += f", and {len(found.excused)} that had not been replicated when their primary crashed"
     limit = f"0, except in the last {case.plan.threshold('unreplicated_max_ms'):g} ms before a crash"
-    return Check("rpo", verdict, measured, limit, findings)
+    check = Check.of("rpo", findings, measured, limit)
+    return check.needs(
+        not case.ledger.unread and case.record.readings, *(case.ledger.unread or ["nothing was read back"])
+    )
 
 
 def check_one_primary(case: Case) -> Check:
@@ -78,10 +79,8 @@ def check_one_primary(case: Case) -> Check:
         later = [n for n, at_ns in begun.items() if n > op.revision >> TIMELINE_SHIFT and at_ns < op.invoke_ns]
         if later:
             findings.append(f"{op.node} accepted {op.key} after timeline {later[0]} had accepted writes")
-    verdict, found = bad_if(findings)
-    if verdict is Verdict.PASS and len(nodes) < 2:
-        verdict, found = Verdict.INCONCLUSIVE, ("the primary never changed",)
-    return Check("one-primary", verdict, f"{len(nodes)} timelines, {len(writes)} writes", "one at a time", found)
+    check = Check.of("one-primary", findings, f"{len(nodes)} timelines, {len(writes)} writes", "one at a time")
+    return check.needs(len(nodes) >= 2, "the primary never changed")
 
 
 def outages_ms(case: Case, fault: str) -> list[tuple[int, float]]:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 
-from plasmacloud.lab.engine.checks import Case, bad_if, check_longest
+from plasmacloud.lab.engine.checks import Case, check_longest
 from plasmacloud.lab.targets.prismnet.observations import Measured
 from plasmacloud.verify.checks import Check
 
@@ -22,5 +22,4 @@ def check_flows(case: Case, measured: Sequence[Measured]) -> Check:
     wrong = [f"trial {each.trial}: {flow} passed before it was allowed" for each in measured for flow in each.early]
     waits = [wait for trial in case.trials for wait in (trial.resumed, trial.caught_up) if wait is not None]
     wrong += [f"trial {wait.trial}: an allowed flow did not resume" for wait in waits if not wait.ok]
-    verdict, findings = bad_if(wrong)
-    return Check("flows", verdict, f"{len(wrong)} violations", "exactly the allowed flows pass", findings)
+    return Check.of("flows", wrong, f"{len(wrong)} violations", "exactly the allowed flows pass")

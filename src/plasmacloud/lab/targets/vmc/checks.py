@@ -18,7 +18,7 @@ from itertools import pairwise
 
 from plasmacloud.base.process_info import none_runs
 from plasmacloud.guests.ticker import find_flaws
-from plasmacloud.lab.engine.checks import Case, bad_if, check_longest
+from plasmacloud.lab.engine.checks import Case, check_longest
 from plasmacloud.lab.targets.vmc.failovers import (
     Evidence,
     Failover,
@@ -56,9 +56,8 @@ def check_rto(case: Case, found: list[Failover], *, elsewhere: bool = True) -> C
     summary = summarize(times)
     if summary.p50 > median:
         problems.append(f"half of the VMs took longer than {median:g} ms")
-    verdict, findings = bad_if(problems)
     measured = f"p50 {summary.p50:.0f} ms, max {summary.maximum:.0f} ms until a write {place}, n {summary.n}"
-    return Check("rto", verdict, measured, threshold, findings)
+    return Check.of("rto", problems, measured, threshold)
 
 
 def _describe_owner(owner: OwnerSeen | None) -> str:
@@ -82,15 +81,14 @@ def lost_ticks(found: list[Failover], evidence: Evidence) -> list[str]:
 
 def check_rpo(found: list[Failover], evidence: Evidence) -> Check:
     """Check that every acknowledged tick is on the disk that the guest was restarted with."""
-    verdict, findings = bad_if(lost := lost_ticks(found, evidence))
+    lost = lost_ticks(found, evidence)
     total = len(acknowledged_ticks(evidence.consoles.values()))
-    unread = [str(each) for each in found if (each.trial, each.vm) not in evidence.disks]
-    silent = [str(each) for each in found if not evidence.consoles.get((each.trial, each.vm))]
-    if verdict is Verdict.PASS and (unread or silent or not found):
-        verdict = Verdict.INCONCLUSIVE
-        findings = shorten([f"{each}: its disk was not saved as evidence" for each in unread])
-        findings += shorten([f"{each}: its console on the failed host is empty" for each in silent])
-    return Check("rpo", verdict, f"{len(lost)} of {total} acknowledged ticks lost", "0 lost", findings)
+    unread = [each for each in found if (each.trial, each.vm) not in evidence.disks]
+    silent = [each for each in found if not evidence.consoles.get((each.trial, each.vm))]
+    gaps = [f"{each}: its disk was not saved as evidence" for each in unread]
+    gaps += [f"{each}: its console on the failed host is empty" for each in silent]
+    check = Check.of("rpo", lost, f"{len(lost)} of {total} acknowledged ticks lost", "0 lost")
+    return check.needs(found and not gaps, *gaps)
 
 
 def check_one_writer(found: list[Failover], evidence: Evidence) -> Check:
@@ -109,12 +107,10 @@ def check_one_writer(found: list[Failover], evidence: Evidence) -> Check:
             for last, tick in pairwise(ticks)
             if boot_of(tick) < boot_of(last) or tick.revision < last.revision
         ]
-    verdict, findings = bad_if(problems)
-    if verdict is Verdict.PASS and (not seen or not evidence.disks or not found):
-        verdict, findings = Verdict.INCONCLUSIVE, ("no disk was saved as evidence",)
     kept = sum(len(log.ring) for log in evidence.disks.values())
     measured = f"{len(problems)} contradictions in {seen} observed ticks and {kept} on saved disks"
-    return Check("one-writer", verdict, measured, "never two instances of a VM", findings)
+    check = Check.of("one-writer", problems, measured, "never two instances of a VM")
+    return check.needs(seen and evidence.disks and found, "no disk was saved as evidence")
 
 
 def check_fenced_first(found: list[Failover], evidence: Evidence) -> Check:
@@ -124,14 +120,11 @@ def check_fenced_first(found: list[Failover], evidence: Evidence) -> Check:
         for each in found
         if each.owner is not None and each.ticked_ns is not None
     ]
-    verdict, findings = bad_if([text for of_one_vm in problems for text in of_one_vm])
+    findings = [text for of_one_vm in problems for text in of_one_vm]
     started = sum(each.ticked_ns is not None for each in found)
     proven = started - sum(map(bool, problems))
-    if not found:
-        verdict = Verdict.INCONCLUSIVE
-    return Check(
-        "fenced-first", verdict, f"{proven} of {started} fenced before the restart", "all fenced first", findings
-    )
+    check = Check.of("fenced-first", findings, f"{proven} of {started} fenced before the restart", "all fenced first")
+    return check.needs(found)
 
 
 def fence_problems(each: Failover, generation: int, evidence: Evidence) -> Iterator[str]:
@@ -163,10 +156,8 @@ def check_generation(found: list[Failover]) -> Check:
         for each in found
         if each.owner is not None and each.ticked_ns is not None and each.owner.generation != each.before.generation + 1
     ]
-    verdict, findings = bad_if(problems)
-    if not found:
-        verdict = Verdict.INCONCLUSIVE
-    return Check("generation", verdict, f"{len(found) - len(problems)} of {len(found)} rose by 1", "by 1", findings)
+    check = Check.of("generation", problems, f"{len(found) - len(problems)} of {len(found)} rose by 1", "by 1")
+    return check.needs(found)
 
 
 def check_runs_once(evidence: Evidence) -> Check:
@@ -182,10 +173,8 @@ def check_runs_once(evidence: Evidence) -> Check:
                 (owner.host, f"{vm}.g{owner.generation}")
             ]:
                 problems.append(f"trial {then.trial}: {vm}: {_describe_owner(owner)}; found {_processes(mine)}")
-    verdict, findings = bad_if(problems)
-    if not seen and not problems:
-        verdict = Verdict.INCONCLUSIVE
-    return Check("runs-once", verdict, f"{seen} processes in {len(evidence.processes)} scans", "1 per VM", findings)
+    check = Check.of("runs-once", problems, f"{seen} processes in {len(evidence.processes)} scans", "1 per VM")
+    return check.needs(seen)
 
 
 def _processes(guests: list[GuestProcess]) -> str:
@@ -211,9 +200,8 @@ def check_unaffected_vms(case: Case, evidence: Evidence, *, everywhere: bool = F
                 problems.append(f"trial {now.trial}: {vm} on {before.host}: {_describe_owner(owner)}")
     if not seen:
         return None
-    verdict, findings = bad_if(problems)
-    return Check(
-        "others-undisturbed", verdict, f"{seen - len(problems)} of {seen} kept running", "all keep running", findings
+    return Check.of(
+        "others-undisturbed", problems, f"{seen - len(problems)} of {seen} kept running", "all keep running"
     )
 
 
@@ -271,11 +259,9 @@ def check_paused(evidence: Evidence) -> Check:
         for vm in next((now.vms for now in evidence.situations if now.trial == back.trial), {})
         if vm not in back.stood_still
     ]
-    verdict, findings = bad_if(problems)
-    if not evidence.store_back:
-        verdict = Verdict.INCONCLUSIVE
     paused = sum(len(back.stood_still) for back in evidence.store_back)
-    return Check("paused", verdict, f"{paused} paused, {len(problems)} not paused", "all", findings)
+    check = Check.of("paused", problems, f"{paused} paused, {len(problems)} not paused", "all")
+    return check.needs(evidence.store_back)
 
 
 def check_leader_too(evidence: Evidence) -> Check:
@@ -303,6 +289,8 @@ def check_frozen(case: Case) -> Check:
         for thaw in thaws
         if thaw.frozen_ms <= lease_ms or not none_runs(thaw.states_before)
     ]
-    verdict, findings = bad_if(problems if thaws else ["no frozen host was resumed"], Verdict.INCONCLUSIVE)
+    findings = problems if thaws else ["no frozen host was resumed"]
     least = min((thaw.frozen_ms for thaw in thaws), default=0)
-    return Check("frozen", verdict, f"every thread, for {least:.0f} ms or more", f"> {lease_ms} ms", findings)
+    return Check.of(
+        "frozen", findings, f"every thread, for {least:.0f} ms or more", f"> {lease_ms} ms", Verdict.INCONCLUSIVE
+    )

@@ -6,7 +6,7 @@ from typing import ClassVar
 import msgspec
 
 from plasmacloud.guests.ticker import Tick
-from plasmacloud.lab.engine.checks import Case, bad_if, check_longest, experiment_checks
+from plasmacloud.lab.engine.checks import Case, check_longest, experiment_checks
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.checks import (
@@ -120,11 +120,10 @@ def check_gap(case: Case, evidence: Evidence) -> Check:
     problems = [f"trial {trial}: {gap_ms:.0f} ms" for trial, gap_ms in gaps if gap_ms > most]
     if summary.p50 > median:
         problems.append(f"half of the VMs stalled for longer than {median:g} ms")
-    verdict, findings = bad_if(problems)
     measured = f"p50 {summary.p50:.0f} ms, max {summary.maximum:.0f} ms between writes, n {summary.n}"
     if pausing:
         measured += f", without the copy: QEMU {pausing} {PAUSES}"
-    return Check("gap", verdict, measured, threshold, findings)
+    return Check.of("gap", problems, measured, threshold)
 
 
 def check_moved(found: list[Failover], evidence: Evidence) -> Check:
@@ -136,10 +135,8 @@ def check_moved(found: list[Failover], evidence: Evidence) -> Check:
             problems.append(f"{each} is still on {each.before.host}")
         elif boots - {each.before.boot}:
             problems.append(f"{each} was restarted")
-    verdict, findings = bad_if(problems)
-    if not found:
-        verdict = Verdict.INCONCLUSIVE
-    return Check("moved", verdict, f"{len(found) - len(problems)} of {len(found)} migrated live", "all", findings)
+    check = Check.of("moved", problems, f"{len(found) - len(problems)} of {len(found)} migrated live", "all")
+    return check.needs(found)
 
 
 def check_live_fence(found: list[Failover], evidence: Evidence) -> Check:
@@ -149,8 +146,5 @@ def check_live_fence(found: list[Failover], evidence: Evidence) -> Check:
     for each in moved:
         assert each.owner is not None
         problems += [f"{each}: {text}" for text in fence_problems(each, each.owner.generation, evidence)]
-    verdict, findings = bad_if(problems)
-    if not moved:
-        verdict = Verdict.INCONCLUSIVE
     measured = f"{len(moved)} migrated, {len(problems)} contradictions"
-    return Check("fenced-first", verdict, measured, "source fenced before the VM resumes", findings)
+    return Check.of("fenced-first", problems, measured, "source fenced before the VM resumes").needs(moved)

@@ -10,7 +10,7 @@ import msgspec
 
 from plasmacloud.base.process_tree import send
 from plasmacloud.client.errors import ClientError
-from plasmacloud.lab.engine.checks import Case, bad_if, check_longest, experiment_checks
+from plasmacloud.lab.engine.checks import Case, check_longest, experiment_checks
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import WriteCounts
@@ -30,7 +30,7 @@ from plasmacloud.lab.targets.vmc.layout import STORE
 from plasmacloud.lab.targets.vmc.observations import ClusterState, StoreBack
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
-from plasmacloud.verify.checks import Check, Verdict
+from plasmacloud.verify.checks import Check
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
 _OUTAGE: Final = "outage_s"
@@ -153,6 +153,5 @@ def _gaps_ms(case: Case, evidence: Evidence) -> list[tuple[int, float]]:
 def check_kept_running(evidence: Evidence) -> Check:
     """Check that every guest was still writing at the end of the store's outage."""
     problems = [f"trial {back.trial}: {vm} did not run" for back in evidence.store_back for vm in back.stood_still]
-    verdict, findings = bad_if(problems)
     measured = f"{len(problems)} stood still in {len(evidence.store_back)} outages"
-    return Check("kept-running", verdict if evidence.store_back else Verdict.INCONCLUSIVE, measured, "none", findings)
+    return Check.of("kept-running", problems, measured, "none").needs(evidence.store_back)

@@ -5,14 +5,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from plasmacloud.lab.engine.checks import (
-    Case,
-    bad_if,
-    check_completed,
-    check_fault_landed,
-    check_longest,
-    check_traffic,
-)
+from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed, check_longest, check_traffic
 from plasmacloud.lab.targets.cluster.acceptance.observations import (
     CLEANUP,
     CLIENT,
@@ -95,24 +88,19 @@ def stalls_ms(case: Case, restarts: Sequence[Failover]) -> list[tuple[int, float
 def check_flushes(results: Sequence[FlushResult], planned_cuts: int) -> Check:
     """Check that every drive has kept every block that it had flushed before its power was cut."""
     advice = "it does not honour flushes, so turn off its volatile write cache or replace it"
-    verdict, findings = bad_if(f"trial {each.trial}: {each}; {advice}" for each in results if each.lost)
+    findings = [f"trial {each.trial}: {each}; {advice}" for each in results if each.lost]
     probed = len({each.trial for each in results if each.flushed or not each.directory})
-    if verdict is Verdict.PASS and probed < planned_cuts:
-        verdict, findings = (
-            Verdict.INCONCLUSIVE,
-            (f"drives were read back after {probed} of {planned_cuts} power cuts",),
-        )
     stopped = {
         f"trial {each.trial}: the probe on {each.machine} stopped before the power cut: {each.stopped_by}"
         for each in results
         if each.stopped_by
     }
-    if stopped:  # A volatile cache had time to write the older blocks back, so they prove nothing.
-        verdict = Verdict.FAIL if verdict is Verdict.FAIL else Verdict.INCONCLUSIVE
-        findings = (*findings, *sorted(stopped))
     measured = f"{sum(each.lost for each in results)} of {sum(each.flushed for each in results)} flushed blocks lost"
     measured += "".join(f"; {each}" for each in results if not each.directory)
-    return Check("flushes", verdict, measured, "0 lost, on every drive", findings)
+    check = Check.of("flushes", findings, measured, "0 lost, on every drive")
+    check = check.needs(probed >= planned_cuts, f"drives were read back after {probed} of {planned_cuts} power cuts")
+    # After a stopped probe, a volatile cache had time to write the older blocks back, so they prove nothing.
+    return replace(check.needs(not stopped), findings=(*check.findings, *sorted(stopped)))
 
 
 def report_speeds(speeds: Sequence[Speed]) -> list[Check]:

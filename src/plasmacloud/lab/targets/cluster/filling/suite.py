@@ -5,7 +5,7 @@ from typing import ClassVar, Final
 
 from plasmacloud import __version__
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.lab.engine.checks import Case, bad_if, check_completed
+from plasmacloud.lab.engine.checks import Case, check_completed
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.run_request import RunRequest
@@ -13,7 +13,7 @@ from plasmacloud.lab.engine.suite import AnyRig
 from plasmacloud.lab.targets.chainfire.target import ChainFire
 from plasmacloud.lab.targets.cluster.storm.journal import Observations, load_observations
 from plasmacloud.lab.targets.cluster.storm.suite import DeploymentSuite
-from plasmacloud.verify.checks import Check, Verdict
+from plasmacloud.verify.checks import Check
 
 _RULES: Final = {
     "warning": ("truth/warning", "the status names each drive and its users before a write is refused"),
@@ -64,7 +64,6 @@ def _check(name: str, journal: Observations) -> Check:
     """Judge one rule. It passes only in a run that has reached its end."""
     prefix, threshold = _RULES[name]
     problems = [each.text for each in journal.findings if each.rule.startswith(prefix)]
-    verdict, findings = bad_if(problems)
     tests = sum(count for rule, count in journal.tests.items() if rule.startswith(prefix))
-    verdict = verdict if problems or (tests and journal.rounds) else Verdict.INCONCLUSIVE
-    return Check(name, verdict, f"{len(problems)} violations in {tests} tests", threshold, findings)
+    measured = f"{len(problems)} violations in {tests} tests"
+    return Check.of(name, problems, measured, threshold).needs(tests and journal.rounds)

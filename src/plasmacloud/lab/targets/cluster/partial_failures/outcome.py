@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.verify.checks import Check, Verdict
-from plasmacloud.verify.files import read_lines
+from plasmacloud.verify.files import read_optional_lines
 
 FILE: Final = "outcomes.jsonl"
 
@@ -52,4 +52,4 @@ def judge_outcome(outcome: Outcome, thresholds: Mapping[str, float]) -> Check:
 
 def load_outcomes(directory: Path) -> list[Outcome]:
     """Read the outcomes of the finished cases. Raises `UnreadableEvidence`."""
-    return read_lines(directory / FILE, Outcome) if (directory / FILE).exists() else []
+    return read_optional_lines(directory / FILE, Outcome)

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.verify.files import encode_lines, read_lines
+from plasmacloud.verify.files import encode_lines, read_optional_lines
 
 PROPERTIES: Final = ("data", "truth", "healing", "restraint", "leftovers")
 TRANSCRIPT: Final = "transcript.txt"
@@ -95,5 +95,5 @@ class Journal:
 
 def load_observations(directory: Path) -> Observations:
     """Read the observations of a storm. Raises `UnreadableEvidence`."""
-    saved: list[Observations] = read_lines(directory / _FILE, Observations) if (directory / _FILE).exists() else []
+    saved: list[Observations] = read_optional_lines(directory / _FILE, Observations)
     return saved[0] if saved else Observations()

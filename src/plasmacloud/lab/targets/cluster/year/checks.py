@@ -4,7 +4,6 @@ from collections.abc import Collection, Sequence
 from statistics import median
 from typing import Final, NamedTuple
 
-from plasmacloud.lab.engine.checks import bad_if
 from plasmacloud.lab.engine.result import Trend
 from plasmacloud.lab.targets.cluster.storm.journal import Observations
 from plasmacloud.lab.targets.cluster.year.calendar import BACKUPS, MONTHS, PATCH_DAY, POWER_CUT, TURNOVER, events_of
@@ -74,25 +73,23 @@ def check_rule(name: str, journal: Observations) -> Check:
     prefix, threshold = _RULES[name]
     problems = [f"month {each.round}: {each.text}" for each in journal.findings if each.rule.startswith(prefix)]
     tests = sum(count for rule, count in journal.tests.items() if rule.startswith(prefix))
-    verdict, findings = bad_if(problems)
     measured = f"{len(problems)} violations in {tests} tests"
-    return Check(name, verdict if tests or problems else Verdict.INCONCLUSIVE, measured, threshold, findings)
+    return Check.of(name, problems, measured, threshold).needs(tests)
 
 
 def check_commands(journal: Observations) -> Check:
     """Check that every command worked at the first attempt, and that the cluster asked for no further one."""
-    verdict, findings = bad_if([f"month {each.round}: {each.text}" for each in journal.interventions])
+    findings = [f"month {each.round}: {each.text}" for each in journal.interventions]
     measured = f"{len(journal.interventions)} of {journal.commands} commands failed or were unplanned"
-    return Check("commands", verdict if journal.commands else Verdict.INCONCLUSIVE, measured, "none", findings)
+    return Check.of("commands", findings, measured, "none").needs(journal.commands)
 
 
 def check_limits(year: YearObservations, parts: Collection[str]) -> Check:
     """Check that the cluster has really aged: each of its scaled limits took effect several times."""
     counts = {limit: year.limits.get(limit, 0) for limit, event in _LIMITS.items() if event in parts}
     rare = [f"the limit '{limit}' took effect {count} times" for limit, count in counts.items() if count < _SEVERAL]
-    verdict, findings = bad_if(rare, Verdict.INCONCLUSIVE)
     measured = ", ".join(f"{limit}: {count}" for limit, count in counts.items())
-    return Check("limits", verdict, measured, f"each is reached {_SEVERAL} times", findings)
+    return Check.of("limits", rare, measured, f"each is reached {_SEVERAL} times", Verdict.INCONCLUSIVE)
 
 
 def trend_of(name: str, values: Sequence[float]) -> Trend:
@@ -124,9 +121,9 @@ def check_power_cut(year: YearObservations, limit_ms: float) -> Check:
     threshold, times = f"{limit_ms / 1000:g} s", year.failovers_ms
     if not times:
         return Check(POWER_CUT, Verdict.INCONCLUSIVE, "no failover was completed", threshold)
-    verdict, findings = bad_if([f"{vm} was down for {ms / 1000:.1f} s" for vm, ms in times.items() if ms > limit_ms])
+    findings = [f"{vm} was down for {ms / 1000:.1f} s" for vm, ms in times.items() if ms > limit_ms]
     measured = f"{len(times)} guests wrote again within {max(times.values()) / 1000:.1f} s"
-    return Check(POWER_CUT, verdict, measured, threshold, findings)
+    return Check.of(POWER_CUT, findings, measured, threshold)
 
 
 def check_calendar(year: YearObservations, months: int, parts: Collection[str]) -> Check:
@@ -135,6 +132,5 @@ def check_calendar(year: YearObservations, months: int, parts: Collection[str]) 
     planned += [(months, POWER_CUT)] if POWER_CUT in parts else []
     finished = {(event.month, event.name) for event in year.events}
     missing = [f"month {month}: {event} did not finish" for month, event in planned if (month, event) not in finished]
-    verdict, findings = bad_if(missing[:1], Verdict.INCONCLUSIVE)
     measured = f"{len(planned) - len(missing)} of {len(planned)} events, with {len(year.reboots_ms)} reboots"
-    return Check("calendar", verdict, measured, "all", findings)
+    return Check.of("calendar", missing[:1], measured, "all", Verdict.INCONCLUSIVE)

@@ -9,7 +9,6 @@ from typing import ClassVar
 from plasmacloud.base.process import free_ports
 from plasmacloud.lab.engine.checks import (
     Case,
-    bad_if,
     check_assumptions,
     check_completed,
     check_fault_landed,
@@ -147,5 +146,4 @@ def _check_epochs(directory: Path) -> Check:
     rows: list[EpochRow] = read_lines(path, EpochRow)
     wrong = [f"epoch {a.epoch} is followed by {b.epoch}" for a, b in pairwise(rows) if b.epoch != a.epoch + 1]
     wrong += [f"epoch {row.epoch} is held by {row.holder_id!r}" for row in rows if row.holder_id not in names.NODES]
-    verdict, findings = bad_if(wrong if rows else ["leader_epochs is empty"])
-    return Check("epochs", verdict, f"{len(rows)} epochs", "no gap", findings)
+    return Check.of("epochs", wrong if rows else ["leader_epochs is empty"], f"{len(rows)} epochs", "no gap")

@@ -3,7 +3,7 @@
 from collections import defaultdict
 from itertools import combinations, pairwise
 
-from plasmacloud.lab.engine.checks import Case, bad_if
+from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.targets.election.epochs import EpochRow
 from plasmacloud.lab.targets.election.val13x import names
 from plasmacloud.lab.targets.election.val13x.checks import backwards
@@ -23,9 +23,9 @@ def check_epochs(evidence: Evidence) -> Check:
     wrong = [f"epoch {a.epoch} is followed by {b.epoch}" for a, b in pairwise(rows) if b.epoch != a.epoch + 1]
     wrong += backwards([(row.timeline, row.epoch) for row in rows])
     wrong += [f"epoch {row.epoch} is held by {row.holder_id!r}" for row in rows if not _holder_is_known(row)]
-    verdict, findings = bad_if(wrong if rows else ["leader_epochs is empty"])
+    findings = wrong if rows else ["leader_epochs is empty"]
     timelines = len({row.timeline for row in rows})
-    return Check("epochs", verdict, f"{len(rows)} epochs on {timelines} timelines", "no gap, no decrease", findings)
+    return Check.of("epochs", findings, f"{len(rows)} epochs on {timelines} timelines", "no gap, no decrease")
 
 
 def _holder_is_known(row: EpochRow) -> bool:
@@ -52,11 +52,9 @@ def check_one_writer_per_epoch(case: Case, evidence: Evidence) -> Check:
         for node in sorted(nodes)
         if evidence.epochs is not None and holders.get(epoch) != node
     ]
-    verdict, findings = bad_if(wrong)
-    if verdict is Verdict.PASS and (not acked or evidence.epochs is None):
-        verdict, findings = Verdict.INCONCLUSIVE, ("no acknowledged writes or no epochs to compare",)
     measured = f"{len(acked)} acknowledged writes in {len(writers)} epochs"
-    return Check("one-writer-per-epoch", verdict, measured, "each epoch's writes by its holder", findings)
+    check = Check.of("one-writer-per-epoch", wrong, measured, "each epoch's writes by its holder")
+    return check.needs(acked and evidence.epochs is not None, "no acknowledged writes or no epochs to compare")
 
 
 def check_never_two_leaders(case: Case) -> Check:
@@ -78,7 +76,5 @@ def check_never_two_leaders(case: Case) -> Check:
             wrong.append(
                 f"{one[0]} (epoch {one[2]}) and {two[0]} (epoch {two[2]}) both led for {overlap_ns / 1e6:.0f} ms"
             )
-    verdict, findings = bad_if(wrong)
-    if not times:
-        verdict, findings = Verdict.INCONCLUSIVE, ("no server ever claimed leadership",)
-    return Check("never-two-leaders", verdict, f"{len(times)} leadership periods", "no overlap", findings)
+    check = Check.of("never-two-leaders", wrong, f"{len(times)} leadership periods", "no overlap")
+    return check.needs(times, "no server ever claimed leadership")

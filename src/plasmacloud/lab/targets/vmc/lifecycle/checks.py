@@ -3,17 +3,16 @@
 from collections.abc import Iterator, Sequence
 
 from plasmacloud.guests import ticker
-from plasmacloud.lab.engine.checks import bad_if
 from plasmacloud.lab.targets.vmc.lifecycle.observations import BootSeen, CommandSeen, DiskSeen, Restore
 from plasmacloud.verify.checks import Check, Verdict
 
 
 def check_boots(boots: Sequence[BootSeen], restores: Sequence[Restore]) -> Check:
     """Check that each boot found every acknowledged tick, or the moment of its snapshot, on all disks alike."""
-    verdict, findings = bad_if(_boot_findings(boots, restores))
-    verdict = verdict if findings or any(boot.last_tick for boot in boots) else Verdict.VOID
     measured = f"{len(boots)} boots, {len(restores)} of them after a rollback or clone"
-    return Check("data-at-boot", verdict, measured, "no acknowledged tick lost; all disks at one moment", findings)
+    threshold = "no acknowledged tick lost; all disks at one moment"
+    check = Check.of("data-at-boot", _boot_findings(boots, restores), measured, threshold)
+    return check.needs(any(boot.last_tick for boot in boots), bad=Verdict.VOID)
 
 
 def lost_ticks(boots: Sequence[BootSeen], restores: Sequence[Restore]) -> int:
@@ -74,13 +73,12 @@ def check_disks(disks: Sequence[DiskSeen]) -> Check:
         if disk.size_bytes != disk.wanted_bytes or not disk.guest_sees_it:
             findings.append(f"{where} does not have {disk.wanted_bytes} bytes in both the export and the guest")
         findings += [f"{where}: {flaw}" for flaw in disk.flaws]
-    verdict, shown = bad_if(findings)
     measured = f"{len(disks)} exports"
-    return Check("disk-contents", verdict if disks else Verdict.VOID, measured, "the right size, and no flaw", shown)
+    return Check.of("disk-contents", findings, measured, "the right size, and no flaw").needs(disks, bad=Verdict.VOID)
 
 
 def check_commands(commands: Sequence[CommandSeen]) -> Check:
     """Check that every command succeeded, including those during which a machine lost power."""
-    verdict, findings = bad_if(f"trial {each.trial}: {each.transcript}" for each in commands if each.status)
+    findings = [f"trial {each.trial}: {each.transcript}" for each in commands if each.status]
     measured = f"{len(commands)} commands, {sum(each.interrupted for each in commands)} of them during a power cut"
-    return Check("commands", verdict, measured, "all succeed", findings)
+    return Check.of("commands", findings, measured, "all succeed")

@@ -5,10 +5,10 @@ from typing import NamedTuple
 
 from plasmacloud.base.units import format_size
 from plasmacloud.guests.linux import Commit
-from plasmacloud.lab.engine.checks import Case, bad_if
+from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.targets.vmc.failovers import Evidence, boot_of
 from plasmacloud.lab.targets.vmc.linux.observations import BootSeen, Inspection, Observations
-from plasmacloud.verify.checks import Check, Verdict, shorten
+from plasmacloud.verify.checks import Check, Verdict
 
 
 class Block(NamedTuple):
@@ -129,11 +129,8 @@ def check_one_guest(evidence: Evidence, boots: Sequence[BootSeen] = ()) -> Check
             newest_boot = max(newest_boot, boot)
             reported.add((boot, op.revision))
         seen += len(commits)
-    verdict, findings = bad_if(problems)
     measured = f"{len(problems)} contradictions in {seen} transactions"
-    return Check(
-        "one-writer", verdict if seen else Verdict.INCONCLUSIVE, measured, "never two instances of a VM", findings
-    )
+    return Check.of("one-writer", problems, measured, "never two instances of a VM").needs(seen)
 
 
 def check_each_replica(
@@ -149,12 +146,9 @@ def check_inspected(
     case: Case, inspections: Sequence[Inspection], name: str, problems: Sequence[str], measured: str, threshold: str
 ) -> Check:
     """Build a check that passes only if there are no problems and a replica was inspected after every fault."""
-    verdict, findings = bad_if(problems)
     read = {inspection.trial for inspection in inspections}
     missed = [f"trial {trial.number}: no replica was inspected" for trial in case.trials if trial.number not in read]
-    if verdict is Verdict.PASS and (missed or not inspections):
-        verdict, findings = Verdict.INCONCLUSIVE, shorten(missed)
-    return Check(name, verdict, measured, threshold, findings)
+    return Check.of(name, problems, measured, threshold).needs(not missed and inspections, *missed)
 
 
 def check_primary_hit(evidence: Evidence) -> Check:
@@ -165,6 +159,6 @@ def check_primary_hit(evidence: Evidence) -> Check:
         for vm, before in now.vms.items()
         if before.host == now.host != before.primary
     ]
-    verdict, findings = bad_if(problems if evidence.situations else ["no fault was injected"], Verdict.INCONCLUSIVE)
+    findings = problems if evidence.situations else ["no fault was injected"]
     measured = f"in {len(evidence.situations) - len(problems)} of {len(evidence.situations)} trials"
-    return Check("primary-too", verdict, measured, "in all trials", findings)
+    return Check.of("primary-too", findings, measured, "in all trials", Verdict.INCONCLUSIVE)

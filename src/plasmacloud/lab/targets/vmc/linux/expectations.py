@@ -5,12 +5,11 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.lab.engine.checks import bad_if
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.failovers import Failover
 from plasmacloud.lab.targets.vmc.linux.observations import Inspection
 from plasmacloud.lab.targets.vmc.rig import VmRig
-from plasmacloud.verify.checks import Check, Verdict
+from plasmacloud.verify.checks import Check
 
 EXPECTATIONS: Final = "expectations.jsonl"
 ANSWERS: Final = "answers.jsonl"
@@ -58,9 +57,8 @@ def check_expectations(expectations: Sequence[Expectation]) -> list[Check]:
     for name in dict.fromkeys(each.name for each in expectations):
         own = [each for each in expectations if each.name == name]
         problems = [f"trial {each.trial}: {each.seen}" for each in own if not each.held]
-        verdict, findings = bad_if(problems)
         measured = f"{len(own) - len(problems)} of {len(own)} times; last: {own[-1].seen}"
-        checks.append(Check(name, verdict, measured, "always", findings))
+        checks.append(Check.of(name, problems, measured, "always"))
     return checks
 
 
@@ -81,12 +79,11 @@ def check_answers(answers: Sequence[Answer], inspections: Sequence[Inspection]) 
             for machine in answer.may_die
             if machines == {machine}
         )
-    verdict, findings = bad_if(problems)
     measured = f"{len(problems)} false among {sum(len(each.may_die) for each in answers)} answers of yes"
-    return Check("may-die", verdict if answers else Verdict.INCONCLUSIVE, measured, "none false", findings)
+    return Check.of("may-die", problems, measured, "none false").needs(answers)
 
 
 def check_no_restart(found: Sequence[Failover]) -> Check:
     """Check that the guests kept running."""
-    verdict, findings = bad_if([f"{each} was restarted" for each in found if each.ticked_ns is not None])
-    return Check("no-restart", verdict, f"{len(findings)} restarts in {len(found)} trials", "none", findings)
+    findings = [f"{each} was restarted" for each in found if each.ticked_ns is not None]
+    return Check.of("no-restart", findings, f"{len(findings)} restarts in {len(found)} trials", "none")

@@ -2,10 +2,10 @@
 
 from collections.abc import Sequence
 
-from plasmacloud.lab.engine.checks import Case, bad_if
+from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.targets.vmc.failovers import Evidence, Failover, changes_of, last_move
 from plasmacloud.lab.targets.vmc.store_records import ReportSeen
-from plasmacloud.verify.checks import Check, Verdict
+from plasmacloud.verify.checks import Check
 from plasmacloud.verify.statistics import summarize
 
 Times = list[tuple[Failover, float | None]]
@@ -50,11 +50,9 @@ def check_times(case: Case, name: str, times: Times, what: str) -> Check:
     problems += [f"{each} {what} after {ms:.0f} ms" for each, ms in times if ms is not None and ms > most]
     values = [ms for _, ms in times if ms is not None]
     if not values:
-        verdict, findings = bad_if(problems)
-        return Check(name, verdict if problems else Verdict.INCONCLUSIVE, f"no VM {what}", threshold, findings)
+        return Check.of(name, problems, f"no VM {what}", threshold).needs(values)
     summary = summarize(values)
     if summary.p50 > median:
         problems.append(f"the median is above {median:g} ms")
-    verdict, findings = bad_if(problems)
     measured = f"the VM {what} after p50 {summary.p50:.0f} ms, max {summary.maximum:.0f} ms, n {summary.n}"
-    return Check(name, verdict, measured, threshold, findings)
+    return Check.of(name, problems, measured, threshold)

@@ -41,7 +41,7 @@ class VmDiskError(scenarios.LinuxSuite):
     may_restart = False
     discards_replicas = False
     """See `DISCARDS_REPLICAS`."""
-    fault = partial(BrokenDisk, SyncAction.ERROR, SyncAction.FAIL)
+    fault = staticmethod(partial(BrokenDisk, SyncAction.ERROR, SyncAction.FAIL))
 
     def missing(self) -> str | None:
         return super().missing() or syncs_problem()
@@ -90,7 +90,7 @@ class VmDiskHang(VmDiskError):
 
     name = "vm-disk-hang"
     must_hold = "a replica's disk hangs or is slow: its server survives, and the guest continues within 10 s"
-    fault = partial(BrokenDisk, SyncAction.HANG, SyncAction.DELAY)
+    fault = staticmethod(partial(BrokenDisk, SyncAction.HANG, SyncAction.DELAY))
 
 
 class VmDiskFull(VmDiskError):

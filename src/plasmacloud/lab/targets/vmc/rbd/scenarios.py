@@ -111,7 +111,7 @@ class RbdUnfenced(RbdHostFreeze):
     target_is = VmSecondCopy.target_is
     must_hold = "must FAIL: without Ceph's blocklist, a stale guest writes to its disk, and the lab must detect that"
     default_trials = 1
-    fault = partial(FreezeAndWakeGuest, unfenced=True)
+    fault = staticmethod(partial(FreezeAndWakeGuest, unfenced=True))
 
 
 RBD_SUITES: Final = (RbdPowerCut(), RbdHostFreeze(), RbdMigration(), RbdUnfenced())

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final
 
-from plasmacloud.lab.engine.checks import Case, bad_if, check_longest
+from plasmacloud.lab.engine.checks import Case, check_longest
 from plasmacloud.lab.targets.vmc.failovers import Evidence, boot_of
 from plasmacloud.lab.targets.vmc.observations import Interruption
-from plasmacloud.verify.checks import Check, Verdict
+from plasmacloud.verify.checks import Check
 
 _STALL_NS: Final = 10**9
 """A ticker that writes nothing for this long has stalled. It normally writes 18 times a second."""
@@ -25,10 +25,8 @@ def check_no_restart(case: Case, evidence: Evidence) -> Check:
             continued += boots == {before.boot}
             if boots - {before.boot}:
                 problems.append(f"trial {now.trial}: {vm} on {before.host} was restarted")
-    verdict, findings = bad_if(problems)
-    if not problems and not 0 < continued == guests:
-        verdict = Verdict.INCONCLUSIVE
-    return Check("no-restart", verdict, f"{continued} of {guests} guests kept their boot", "no restart", findings)
+    check = Check.of("no-restart", problems, f"{continued} of {guests} guests kept their boot", "no restart")
+    return check.needs(0 < continued == guests)
 
 
 def resumed_ms(written_ns: Sequence[int], outage: Interruption, closed_ns: int, limit_ms: float) -> float | None:

@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from plasmacloud.guests.ticker import Tick
-from plasmacloud.lab.engine.checks import bad_if
 from plasmacloud.lab.targets.vmc.zones.sites import ROOM_A, ROOM_B, ZonesSeen
 from plasmacloud.verify.checks import Check, Verdict
 
@@ -39,9 +38,8 @@ def check_zones(trials: Sequence[ZonesSeen]) -> list[Check]:
     ]
 
     def check(name: str, expected: str, problems: list[str], bad: Verdict) -> Check:
-        verdict, findings = bad_if(problems, bad)
         measured = f"{len(problems)} exceptions in {len(trials)} trials"
-        return Check(name, verdict if trials else Verdict.INCONCLUSIVE, measured, expected, findings)
+        return Check.of(name, problems, measured, expected, bad).needs(trials)
 
     return [
         check("zone-spread", "a replica in each room", unspread, Verdict.FAIL),

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from plasmacloud.base.units import format_size
-from plasmacloud.lab.engine.checks import Case, bad_if
+from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.targets.vmc.failovers import Evidence
 from plasmacloud.lab.targets.vmc.linux.checks import acknowledged_blocks, check_each_replica, check_inspected
 from plasmacloud.lab.targets.vmc.linux.observations import Inspection, Observations
@@ -73,11 +73,9 @@ def check_snapshot(case: Case, copies: Sequence[SnapshotCopy]) -> Check:
             problems.append(f"{subject} lacks data that was written before it was taken")
         elif copy.checksum != originals.setdefault(copy.vm, copy.checksum):
             problems.append(f"{subject} differs from the original")
-    verdict, findings = bad_if(problems)
-    if not problems:
-        unread = sorted({0, *(trial.number for trial in case.trials)} - {copy.trial for copy in copies})
-        verdict, findings = bad_if([f"trial {each}: no snapshot was read" for each in unread], Verdict.INCONCLUSIVE)
-    return Check("snapshot", verdict, f"{len(copies) - len(problems)} of {len(copies)} copies intact", "all", findings)
+    unread = sorted({0, *(trial.number for trial in case.trials)} - {copy.trial for copy in copies})
+    check = Check.of("snapshot", problems, f"{len(copies) - len(problems)} of {len(copies)} copies intact", "all")
+    return check.needs(not unread, *(f"trial {each}: no snapshot was read" for each in unread))
 
 
 def check_resyncs(resyncs: Sequence[Resync]) -> Check:
@@ -99,7 +97,6 @@ def check_resyncs(resyncs: Sequence[Resync]) -> Check:
     for kind, full in (("full", True), ("incremental", False)):
         if group := [each for each in resyncs if each.trial and (each.sent_bytes >= each.cold_bytes) == full]:
             parts.append(f"{len(group)} {kind} ({format_size(sum(each.sent_bytes for each in group))} sent)")
-    verdict, findings = bad_if(problems)
     judged = f"{sum(each.had_replica for each in resyncs)} to an old replica, {len(problems)} needlessly full"
     measured = f"{', '.join(parts)}; {judged}" if parts else "no resync after a fault"
-    return Check("resync", verdict, measured, threshold, findings)
+    return Check.of("resync", problems, measured, threshold)
