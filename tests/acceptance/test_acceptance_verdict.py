@@ -151,7 +151,7 @@ def test_an_interrupted_test_is_cancelled_unless_it_has_failed(started_rig, monk
 
 
 def test_the_project_is_removed_although_the_evidence_cannot_be_written(started_rig):
-    started_rig.recorder._append = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
+    started_rig.recorder.append = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
     with pytest.raises(StorageError, match=r"no verdict.*No space left"):
         asyncio.run(started_rig.stop())
     started_rig._projects.remove.assert_awaited_once()

@@ -23,7 +23,6 @@ from plasmacloud.lab.targets.election.val13x.observations import (
     ScenarioStarted,
     StaleAttempt,
     Standby,
-    append_observation,
 )
 from plasmacloud.lab.targets.election.val13x.scenarios import Val13x
 from plasmacloud.verify.events import (
@@ -294,8 +293,7 @@ def good_case() -> Case:
 
 def write_own_files(directory: Path, gathered: Evidence) -> None:
     """Write the suite's evidence files."""
-    for fact in gathered.facts:
-        append_observation(directory, fact)
+    (directory / names.FACTS).write_bytes(encode_lines(gathered.facts))
     (directory / names.EPOCHS).write_bytes(encode_lines(gathered.epochs or []))
     (directory / names.AUDIT).write_bytes(encode_lines(gathered.audit))
 

@@ -14,7 +14,6 @@ from plasmacloud.guests.linux import Boot, Commit, parse_console
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
 from plasmacloud.lab.targets.vmc.guest_load import Counted, GuestLoad
 from plasmacloud.lab.targets.vmc.linux.observations import BOOTS, BootSeen
-from plasmacloud.verify.files import encode_lines
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
 from plasmacloud.vmc.service.host_connection import connect_to_host
 
@@ -52,8 +51,7 @@ class RemoteCommits(GuestLoad):
                 self._take_commit(host, record, now_ns)
                 continue
             self._boots.append(BootSeen(self.trial, self._vm, len(self._boots) + 1, record))
-            with (self._recorder.directory / BOOTS).open("ab") as file:
-                file.write(encode_lines(self._boots[-1:]))
+            self._recorder.append(BOOTS, self._boots[-1])
 
     def _take_commit(self, host: str, commit: Commit, now_ns: int) -> None:
         """Record a commit. A frozen host delivers its last lines late, which must not look like a second writer.

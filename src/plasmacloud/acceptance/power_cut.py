@@ -105,7 +105,7 @@ async def cut_power(rig: AcceptanceRig, machine: str) -> int:
     evidence = f"{machine} stopped answering without a shutdown, and returned with a new boot ID"
     rig.record(FaultProof, fault=_FAULT, landed=True, evidence=evidence)
     for result in await writer.read_back():
-        rig.observe(FLUSHES, result)
+        rig.recorder.append(FLUSHES, result)
         rig.say(f"{machine}: {result}")
     await rig.members.remove_flush_probe(machine)
     return writer.last_ns

@@ -36,7 +36,6 @@ from plasmacloud.operations.health.snapshot_watcher import follow
 from plasmacloud.operations.maintenance.machine import NotNow, Site
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.events import Note, Observed
-from plasmacloud.verify.files import encode_lines
 from plasmacloud.vmc.model.host_health import HISTORIES
 from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.service import vms
@@ -161,11 +160,6 @@ class AcceptanceRig(BaseRig):
             self.record(Note, text=text)
         if self._task is not None:
             self._task.log(text)
-
-    def observe(self, file: str, observation: object) -> None:
-        """Append an observation to a file of the evidence."""
-        with (self.recorder.directory / file).open("ab") as output:
-            output.write(encode_lines([observation]))
 
     def save_commits(self) -> None:
         self.workload.file_ticks([self.project.guest])
@@ -296,4 +290,4 @@ class AcceptanceRig(BaseRig):
         replicas = await inspect_replicas(self.client, self.machine.tls, copy or guest, self.scratch)
         for machine, contents in replicas.items():
             place = f"{machine} (restored from the backup)" if copy else machine
-            self.observe(INSPECTIONS, Inspection(self.trial, guest, place, at_ns, *contents))
+            self.recorder.append(INSPECTIONS, Inspection(self.trial, guest, place, at_ns, *contents))

@@ -12,7 +12,7 @@ async def measure_speed(rig: AcceptanceRig, machine: str) -> None:
     """Record the speeds. Raises `PlasmaError`."""
 
     def report(subject: str, values: dict[str, float]) -> None:
-        rig.observe(SPEEDS, speed := Speed(machine, subject, values))
+        rig.recorder.append(SPEEDS, speed := Speed(machine, subject, values))
         rig.say(f"{machine}: {speed}")
 
     rig.doing(f"measuring {machine}")

@@ -71,7 +71,9 @@ async def _trial(rig: AcceptanceRig, machine: str, step: Step) -> None:
     owner, last = rig.owner, rig.workload.newest[guest]
     before = {guest: VmBefore(owner.host, owner.generation, last.boot, last.counter)}
     hit = machine if step.is_fault else owner.host
-    rig.observe(names.SITUATIONS, ClusterState(rig.trial, time.monotonic_ns(), time.time_ns(), hit, "", "", before))
+    rig.recorder.append(
+        names.SITUATIONS, ClusterState(rig.trial, time.monotonic_ns(), time.time_ns(), hit, "", "", before)
+    )
     rig.workload.longest_gap_ns = 0
     match step:
         case Step.MIGRATION:

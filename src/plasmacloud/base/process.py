@@ -179,6 +179,14 @@ class ManagedProcess:
             self.kill()
             return self.returncode
 
+    async def run(self, timeout_s: float) -> int:
+        """Start the process, and return its exit status. A timeout or a cancellation kills it."""
+        self.start()
+        try:
+            return await self.wait_async(timeout_s)
+        finally:
+            self.kill()
+
     async def stop_async(self, grace: float = 5.0) -> int | None:
         """Stop like `stop`, without blocking the event loop."""
         if not self.running:

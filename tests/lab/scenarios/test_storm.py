@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -15,6 +16,7 @@ from lab_handmade import plan
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine import target as targets_base
+from plasmacloud.lab.engine.base_rig import BaseRig
 from plasmacloud.lab.engine.plan import TARGET_FILE, UNCUT, Traits
 from plasmacloud.lab.engine.recorder import PLAN
 from plasmacloud.lab.faults.partition import CutLinks
@@ -37,6 +39,7 @@ from plasmacloud.lab.scenarios.storm.schedule import (
 from plasmacloud.lab.scenarios.storm.steps import links_of, name_nodes, run_round
 from plasmacloud.sandbox.network.base import DirectedLink, Stopped
 from plasmacloud.sandbox.network.proxies import ProxyNetwork
+from plasmacloud.verify.events import AnyEvent, FaultProof
 
 HEADER = '{"target": "canary", "nodes": 3}\n'
 SERVICE = Traits(term_lags=False, graceful_statuses=(0,), election_timeout_ms=0)
@@ -185,16 +188,18 @@ class Cuts(ProxyNetwork):
         return {way: Stopped(1, 1) for way in self.ways}
 
 
+def rig_on(network: ProxyNetwork, nodes: Sequence[str]) -> tuple[Any, list[AnyEvent]]:
+    """Return a rig without processes, and the list of the events that it records."""
+    events: list[AnyEvent] = []
+    rig: Any = BaseRig(Mock(), Mock(event=events.append))
+    rig.cluster, rig.watcher = SimpleNamespace(network=network, names=nodes, processes=dict), Mock()
+    return rig, events
+
+
 def test_a_link_cut_by_two_faults_heals_when_both_have_ended() -> None:
     nodes = ("n1", "n2", "n3", "n4", "n5")
     network = Cuts(dict.fromkeys(nodes, ()))
-    recorded: list[str] = []
-    rig: Any = SimpleNamespace(
-        cluster=SimpleNamespace(network=network),
-        watcher=SimpleNamespace(fast=lambda wanted: None),
-        doing=lambda what: None,
-        record=lambda make, **facts: recorded.append(make.__name__),
-    )
+    rig, events = rig_on(network, nodes)
     present: list[frozenset[DirectedLink]] = []
     first, second = (
         CutLinks("cut-off", node, links_of(Kind.CUT_OFF, node, "n3", nodes), 1.0, present) for node in ("n1", "n2")
@@ -209,25 +214,19 @@ def test_a_link_cut_by_two_faults_heals_when_both_have_ended() -> None:
         assert not network.ways
 
     asyncio.run(overlap())
-    assert recorded == ["FaultInjected", "FaultProof"] * 2 + ["CutEnded"] * 2
+    assert [type(event).__name__ for event in events] == ["FaultInjected", "FaultProof"] * 2 + ["CutEnded"] * 2
 
 
 def test_a_short_cut_of_idle_links_lasts_until_it_has_blocked_a_packet():
-    nodes, packets, recorded = ("n1", "n2", "n3"), iter([0, 0, 0, 1]), {}
+    nodes, packets = ("n1", "n2", "n3"), iter([0, 0, 0, 1])
 
     class IdleAtFirst(ProxyNetwork):
         async def stopped(self):
             return dict.fromkeys(self.ways, Stopped(count := next(packets), count))
 
-    rig = SimpleNamespace(
-        cluster=SimpleNamespace(network=IdleAtFirst(dict.fromkeys(nodes, ())), names=nodes),
-        watcher=SimpleNamespace(fast=lambda wanted: None),
-        doing=lambda what: None,
-        record=lambda event, **facts: recorded.update({event.__name__: facts}),
-        record_unexpected_exits=lambda: None,
-    )
+    rig, events = rig_on(IdleAtFirst(dict.fromkeys(nodes, ())), nodes)
     asyncio.run(run_round(rig, [PlannedFault(1, 0, Kind.CUT_OFF, "leader", 0.01)], name_nodes("n1", nodes)))
-    assert recorded["FaultProof"]["landed"]
+    assert [event.landed for event in events if isinstance(event, FaultProof)] == [True]
     assert not rig.cluster.network.ways
 
 

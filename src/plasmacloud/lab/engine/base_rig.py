@@ -2,15 +2,26 @@
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Protocol
 
 import msgspec
 
+from plasmacloud.base.process import ManagedProcess
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.server_logs import last_log_line
 from plasmacloud.sandbox.disks.protocol import Dropped
-from plasmacloud.verify.events import AnyEvent, LoopStall, ServiceResumed, UnsyncedDropped
+from plasmacloud.verify.events import (
+    AnyEvent,
+    FaultInjected,
+    FaultProof,
+    LoopStall,
+    Note,
+    ServiceResumed,
+    UnexpectedExit,
+    UnsyncedDropped,
+)
 
 _TRAFFIC_S = 30.0
 _TURN_S = 0.01
@@ -53,6 +64,18 @@ class RecordingRig:
         self.recorder.event(event)
         return event
 
+    def note(self, text: str) -> None:
+        """Add a note for readers of the evidence."""
+        self.record(Note, text=text)
+
+    def record_fault(self, fault: str, *nodes: str) -> int:
+        """Record that a fault is about to hit these nodes, and return the current time in ns."""
+        return self.record(FaultInjected, fault=fault, nodes=nodes).at_ns
+
+    def record_proof(self, fault: str, landed: bool, evidence: str) -> None:
+        """Record whether a fault took effect."""
+        self.record(FaultProof, fault=fault, landed=landed, evidence=evidence)
+
     def record_dropped(self, node: str, dropped: Dropped) -> None:
         """Record which unsynced writes a power cut dropped on a node."""
         self.record(UnsyncedDropped, node=node, **msgspec.structs.asdict(dropped))
@@ -66,6 +89,23 @@ class BaseRig(RecordingRig):
     """A rig whose plan is executed under load."""
 
     workload: Load
+
+    def __init__(self, plan: ScenarioPlan, recorder: Recorder) -> None:
+        super().__init__(plan, recorder)
+        self.ended_pids: set[int] = set()  # processes that the lab has terminated on purpose
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def cancel_tasks(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    def record_unexpected_exits(self, processes: Mapping[str, ManagedProcess]) -> None:
+        """Record each of the named processes that exited unexpectedly, once per process."""
+        for name, process in processes.items():
+            if process.returncode is not None and process.pid not in self.ended_pids:
+                words = last_log_line(process.log_path)
+                self.record(UnexpectedExit, node=name, pid=process.pid, status=process.returncode, words=words)
+                self.ended_pids.add(process.pid)
 
     async def traffic(self, count: int, *, timeout: float | None = None) -> None:
         """Wait for ``count`` more acknowledged writes. A timeout is not an error here: the checks count traffic."""

@@ -151,6 +151,9 @@ class Cluster:
             if node.incarnation and not node.running
         ]
 
+    def processes(self) -> dict[str, ManagedProcess]:
+        return {name: node.process for name, node in self.nodes.items()}
+
     def kill_all(self) -> None:
         """SIGKILL every process that still runs, and reap it."""
         problems: list[str] = []

@@ -17,6 +17,7 @@ from plasmacloud.client.link import Link
 from plasmacloud.client.outcome import Effect, Verdict, judge
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.status import Execution, Metadata, RpcError
+from plasmacloud.verify.history import Outcome
 from plasmacloud.verify.observations import KeyRecord, MemberRecord
 
 _PUT = "/etcdserverpb.KV/Put"
@@ -52,6 +53,11 @@ class AttemptFailed(PlasmaError):
         super().__init__(message)
         self.known = known
         self.answered = answered
+
+    @property
+    def outcome(self) -> Outcome:
+        """The outcome of a write that failed in this way."""
+        return Outcome.FAIL if self.known is AttemptOutcome.NOT_EXECUTED else Outcome.INFO
 
 
 class KeyState(msgspec.Struct, frozen=True):

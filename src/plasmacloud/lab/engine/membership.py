@@ -15,7 +15,7 @@ from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.engine.status_poller import WaitTimeout
-from plasmacloud.verify.events import MembershipChanged, Note, RemovedEnded
+from plasmacloud.verify.events import MembershipChanged, RemovedEnded
 from plasmacloud.verify.observations import MemberRecord, MembersSample
 
 POLL_S = 0.02
@@ -130,7 +130,7 @@ class Membership:
                 if not as_learner or _TOO_MANY_LEARNERS not in str(error):
                     raise
                 as_learner = False
-                self._rig.record(Note, text=f"adding {name} as a voter because the target rejected a learner: {error}")
+                self._rig.note(f"adding {name} as a voter because the target rejected a learner: {error}")
 
         await self._change(lambda: self.find(name) is not None, attempt, what=f"{name} is a member")
         member = self.find(name)

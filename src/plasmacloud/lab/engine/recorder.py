@@ -4,9 +4,8 @@ Events are written immediately, because they are few and explain everything else
 buffered and written between trials, so that the lab's own disk I/O does not disturb the measurements.
 """
 
-from collections.abc import Iterable
+from collections import defaultdict
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
@@ -71,50 +70,37 @@ class Recorder:
         (directory / PLAN).write_bytes(msgspec.json.format(msgspec.json.encode(plan), indent=2) + b"\n")
         for name in (EVENTS, HISTORY, STATUSES, READING_INDEX):
             (directory / name).touch()
-        self._ops: list[Op] = []
-        self._statuses: list[StatusSample] = []
-        self._reads: list[ReadOp] = []
-        self._registers: list[RegisterOp] = []
-        self._transactions: list[WatchedTxn] = []
-        self._watches: list[WatchMessage] = []
-        self._leases: list[LeaseCall] = []
-        self._only_some_scenarios: dict[str, list[Any]] = {
-            READS: self._reads,
-            REGISTERS: self._registers,
-            TRANSACTIONS: self._transactions,
-            WATCHES: self._watches,
-            LEASES: self._leases,
-        }
+        self._buffers: dict[str, list[object]] = defaultdict(list)
 
     def event(self, event: AnyEvent) -> None:
         """Write an event immediately."""
-        self._append(EVENTS, [event])
+        self.append(EVENTS, event)
 
     def op(self, op: Op) -> None:
-        self._ops.append(op)
+        self.buffer(HISTORY, op)
 
     def status(self, sample: StatusSample) -> None:
-        self._statuses.append(sample)
+        self.buffer(STATUSES, sample)
 
     def members(self, sample: MembersSample) -> None:
-        self._append(MEMBERS, [sample])
+        self.append(MEMBERS, sample)
 
     def read(self, read: ReadOp) -> None:
-        self._reads.append(read)
+        self.buffer(READS, read)
 
     def register(self, op: RegisterOp) -> None:
         """Record a finished attempt on a contended key."""
-        self._registers.append(op)
+        self.buffer(REGISTERS, op)
 
     def transaction(self, txn: WatchedTxn) -> None:
-        self._transactions.append(txn)
+        self.buffer(TRANSACTIONS, txn)
 
     def watch(self, message: WatchMessage) -> None:
-        self._watches.append(message)
+        self.buffer(WATCHES, message)
 
     def lease(self, call: LeaseCall) -> None:
         """Record a finished call made by a lease holder."""
-        self._leases.append(call)
+        self.buffer(LEASES, call)
 
     def reading(self, reading: Reading) -> None:
         info = ReadingInfo(
@@ -123,20 +109,20 @@ class Recorder:
         for node, records in reading.nodes.items():
             path = self.directory / READINGS / f"{reading.label}.{node}.jsonl"
             path.write_bytes(encode_lines(records))
-        self._append(READING_INDEX, [info])
+        self.append(READING_INDEX, info)
 
     def flush(self) -> None:
         """Write the buffered observations to disk."""
-        self._append(HISTORY, self._ops)
-        self._append(STATUSES, self._statuses)
-        self._ops.clear()
-        self._statuses.clear()
-        for name, items in self._only_some_scenarios.items():
-            if items:
-                self._append(name, items)
-                items.clear()
+        for name, items in self._buffers.items():
+            self.append(name, *items)
+        self._buffers.clear()
 
-    def _append(self, name: str, items: Iterable[object]) -> None:
+    def buffer(self, name: str, item: object) -> None:
+        """Keep an observation for the file ``name`` until the next `flush`."""
+        self._buffers[name].append(item)
+
+    def append(self, name: str, *items: object) -> None:
+        """Write observations to the file ``name`` immediately."""
         with (self.directory / name).open("ab") as file:
             file.write(encode_lines(items))
 

@@ -17,17 +17,9 @@ from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.lab.engine.server_logs import last_log_line
 from plasmacloud.lab.engine.status_poller import CALM_S, StatusPoller, WaitTimeout
 from plasmacloud.lab.engine.workload import Workload, trial_prefix
-from plasmacloud.verify.events import (
-    CaughtUp,
-    LeaderSeen,
-    NodeStarted,
-    TrialBegan,
-    UnexpectedExit,
-    WindowClosed,
-)
+from plasmacloud.verify.events import CaughtUp, LeaderSeen, NodeStarted, TrialBegan, WindowClosed
 from plasmacloud.verify.observations import KeyRecord, Reading
 
 START_DEADLINE_S = 30.0
@@ -61,10 +53,8 @@ class Rig(BaseRig):
         self.rng = random.Random(f"{plan.seed}/{plan.target}/{plan.scenario}")
         self.workload: Workload = Workload(cluster, recorder, plan)
         self.watcher = StatusPoller(cluster, recorder, untimed=plan.untimed)
-        self.ended_pids: set[int] = set()  # processes that a fault has terminated
         self._barriers = 0
         self._barrier_revision = 0
-        self._stall_watch: asyncio.Task[None] | None = None
 
     # -- start and stop ----------------------------------------------------------------------------------------
 
@@ -82,7 +72,7 @@ class Rig(BaseRig):
 
     async def start(self) -> None:
         """Start all members and the observers, but not the workload."""
-        self._stall_watch = asyncio.create_task(self.watch_stalls())
+        self._tasks.append(asyncio.create_task(self.watch_stalls()))
         self.doing("starting")
         self.watcher.start()
         for name in self.cluster.names:
@@ -90,24 +80,14 @@ class Rig(BaseRig):
 
     async def stop(self) -> None:
         """Stop the observers, the workload and all processes, in any state, and flush the evidence."""
-        if self._stall_watch is not None:
-            self._stall_watch.cancel()
+        self.cancel_tasks()
         try:
             await self.workload.abort()
             await self.watcher.stop()
         finally:
-            self.record_unexpected_exits()
+            self.record_unexpected_exits(self.cluster.processes())
             self.cluster.kill_all()
             self.recorder.flush()
-
-    def record_unexpected_exits(self) -> None:
-        """Record each server that exited unexpectedly, once per process."""
-        for name, node in self.cluster.nodes.items():
-            status = node.process.returncode
-            if node.incarnation and status is not None and node.process.pid not in self.ended_pids:
-                words = last_log_line(node.process.log_path)
-                self.record(UnexpectedExit, node=name, pid=node.process.pid, status=status, words=words)
-                self.ended_pids.add(node.process.pid)
 
     def hopeless(self) -> bool:
         return not self.cluster.running()

@@ -21,19 +21,16 @@ workload but are not included in its counters.
 import asyncio
 import random
 import time
-from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
-from plasmacloud.base.errors import PlasmaError
-from plasmacloud.base.tasks import cancel_all
-from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.connection import Connection
 from plasmacloud.lab.engine.contention import Contenders
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.verify.history import Op, Outcome
+from plasmacloud.lab.engine.write_load import WriteLoad
+from plasmacloud.verify.history import Outcome
 
 KEY_PREFIX = "lab/"
 MAX_OPS = 2_000_000
@@ -82,52 +79,29 @@ class Client:
         workload = self._workload
         if workload.nodes_tried > 1:
             self._at = self._home
-        node = self._next_node()
-        trial = workload.trial
-        workload.under_way[trial] += 1
         self._seq += 1
-        key = f"{trial_prefix(trial)}{self.number:03d}/{self._seq:06d}"
+        key = f"{trial_prefix(workload.trial)}{self.number:03d}/{self._seq:06d}"
         value = f"{self.number}.{self._seq}.{self._rng.getrandbits(48):012x}"
-        invoke_ns = time.monotonic_ns()
-        give_up_ns = invoke_ns + int(workload.retry_for_s * 1e9)
-        outcome, revision, problem, answered, attempts, unsure = Outcome.INFO, 0, "cancelled", False, 0, False
-        try:
-            while outcome is not Outcome.OK:
-                refused = 0 < attempts < workload.nodes_tried and outcome is Outcome.FAIL
+        give_up_ns = time.monotonic_ns() + int(workload.retry_for_s * 1e9)
+        attempts, unsure = 0, False
+        with workload.writing(self.number, self._seq, self._next_node(), key, value) as write:
+            while write.outcome is not Outcome.OK:
+                refused = 0 < attempts < workload.nodes_tried and write.outcome is Outcome.FAIL
                 if attempts and not refused:
                     if time.monotonic_ns() >= give_up_ns:
                         break
                     await asyncio.sleep(RETRY_PAUSE_S)
-                attempts += 1
-                node = self._next_node()
-                outcome, problem, answered = Outcome.INFO, "cancelled", False
+                write.attempts = attempts = attempts + 1
+                write.node = node = self._next_node()
+                write.outcome, write.error, write.answered = Outcome.INFO, "cancelled", False
                 try:
-                    revision = await self._put(node, key, value)
-                    outcome, problem, answered = Outcome.OK, "", True
+                    write.succeed(await self._put(node, key, value))
                 except AttemptFailed as error:
+                    write.fail(error)
                     unsure |= error.known is AttemptOutcome.UNKNOWN
-                    outcome = Outcome.INFO if unsure else Outcome.FAIL
-                    problem, answered = str(error), error.answered
+                    write.outcome = Outcome.INFO if unsure else Outcome.FAIL
                     if node in self.allowed:
                         self._at = self.allowed.index(node) + 1
-        finally:
-            workload.finished(
-                Op(
-                    trial=trial,
-                    client=self.number,
-                    seq=self._seq,
-                    node=node,
-                    key=key,
-                    value=value,
-                    invoke_ns=invoke_ns,
-                    return_ns=time.monotonic_ns(),
-                    outcome=outcome,
-                    revision=revision,
-                    error=problem,
-                    answered=answered,
-                    attempts=max(1, attempts),
-                )
-            )
 
     def _next_node(self) -> str:
         return self.allowed[self._at % len(self.allowed)]
@@ -144,34 +118,24 @@ class Client:
         return self._apis[node]
 
 
-class Workload:
-    """All clients of a scenario, and the counters that scenarios wait on."""
+class Workload(WriteLoad):
+    """All clients of a scenario."""
 
     def __init__(self, cluster: Cluster, recorder: Recorder, plan: ScenarioPlan) -> None:
+        super().__init__(recorder)
         self.cluster = cluster
-        self.trial = 0
         self.stopping = False
         self.op_timeout_s = plan.op_timeout_ms / 1000
         self.clients = plan.clients
         self.period_s = plan.clients / plan.rate_per_s
-        self.under_way: Counter[int] = Counter()  # operations in flight, by trial
         self.nodes_tried = 1 if plan.traits.numbered else plan.nodes
         self.gate = asyncio.Event()
-        self.acknowledged = 0
-        self.unknown = 0
-        self.refused = 0
-        self.newest_invoke_acknowledged_ns = 0
-        self.newest_key, self.newest_revision = "", 0  # the acknowledged write with the highest revision
         self.retry_for_s = 0.0  # if positive, writes are idempotent and are retried for this long
-        self._recorder = recorder
-        self._changes = ChangeSignal()
         self._clients = [
             Client(self, number, random.Random(f"{plan.seed}/{plan.scenario}/{number}"))
             for number in range(plan.clients)
         ]
         self._contenders = Contenders(cluster, plan, recorder.register, self.gate)
-        self._tasks: list[asyncio.Task[None]] = []
-        self._broken: BaseException | None = None
         self.route(cluster.names)
 
     def finishing(self) -> bool:
@@ -186,10 +150,7 @@ class Workload:
 
     def start(self) -> None:
         self.gate.set()
-        self._tasks = [asyncio.create_task(client.run()) for client in self._clients]
-        self._tasks += self._contenders.start()
-        for task in self._tasks:
-            task.add_done_callback(self._client_ended)
+        self._adopt(*(asyncio.create_task(client.run()) for client in self._clients), *self._contenders.start())
 
     def pause(self) -> None:
         """Stop issuing writes. Operations in flight still finish."""
@@ -199,56 +160,15 @@ class Workload:
         self.gate.set()
 
     async def begin_trial(self, trial: int) -> None:
-        """Attribute new operations to ``trial``, and wait until those of earlier trials have finished."""
-        self.trial = self._contenders.trial = trial
-        if not await self.wait(lambda: self.under_way.total() == self.under_way[trial], timeout=30.0):
-            raise PlasmaError(f"operations from before trial {trial} did not finish within 30 s")
+        self._contenders.trial = trial
+        await super().begin_trial(trial)
 
     async def stop(self) -> None:
         """Let the operations in flight finish, then stop the clients."""
         self.stopping = self._contenders.stopping = True
         self.gate.set()
-        if self._tasks:
-            _, late = await asyncio.wait(self._tasks, timeout=self.op_timeout_s + 5.0)
-            for task in late:
-                task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        if self._broken is not None:
-            raise self._broken
+        await self._drain(self.op_timeout_s + 5.0)
 
     async def abort(self) -> None:
-        """Stop immediately. Operations in flight are recorded with an unknown outcome."""
         self.stopping = self._contenders.stopping = True
-        await cancel_all(*self._tasks)
-
-    async def wait(self, condition: Callable[[], bool], *, timeout: float) -> bool:
-        """Wait until ``condition`` holds, re-evaluating it after every operation. Return False on timeout."""
-        return await self._changes.until(lambda: condition() or not self._sound(), timeout=timeout)
-
-    def _sound(self) -> bool:
-        """Return True, or re-raise the exception of a client that has crashed."""
-        if self._broken is not None:
-            raise self._broken
-        return True
-
-    def _client_ended(self, task: asyncio.Task[None]) -> None:
-        # A crashed client is a failure of the lab, not of the target, and must not look like an outage.
-        if not task.cancelled() and task.exception() is not None:
-            self._broken = task.exception()
-            self._changes.notify()
-
-    def finished(self, op: Op) -> None:
-        """Record a finished operation and update the counters."""
-        self.under_way[op.trial] -= 1
-        self._recorder.op(op)
-        match op.outcome:
-            case Outcome.OK:
-                self.acknowledged += 1
-                self.newest_invoke_acknowledged_ns = max(self.newest_invoke_acknowledged_ns, op.invoke_ns)
-                if op.revision >= self.newest_revision:
-                    self.newest_key, self.newest_revision = op.key, op.revision
-            case Outcome.FAIL:
-                self.refused += 1
-            case Outcome.INFO:
-                self.unknown += 1
-        self._changes.notify()
+        await super().abort()

@@ -13,7 +13,7 @@ from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.sandbox.network.base import DirectedLink, isolate
 from plasmacloud.sandbox.network.impairment import Impairment
-from plasmacloud.verify.events import CutEnded, FaultInjected, FaultProof
+from plasmacloud.verify.events import CutEnded
 
 _PROOF_S: Final = 5.0
 _LOOK_S: Final = 0.05
@@ -40,8 +40,7 @@ class ImpairLinks(Fault[Rig]):
         self._ways = frozenset(way for name in names for way in isolate(name, names) if self.node in ("", name))
         rig.doing(f"{self.name}: {self._impairment}")
         rig.watcher.fast(True)
-        at_ns = self._since_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.node,) if self.node else ())
+        at_ns = self._since_ns = rig.record_fault(self.name, *((self.node,) if self.node else ()))
         await network.impair(self._ways, self._impairment)
         deadline = time.monotonic() + rig.plan.allowing_stalls(_PROOF_S)
         landed = False
@@ -53,7 +52,7 @@ class ImpairLinks(Fault[Rig]):
             )
             landed = packets >= _PACKETS and (lost > 0 or not self._impairment.loss)
         said = f"{packets} {network.unit} on {len(carried)} links ({self._impairment}), {lost} lost"
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"{network.kind}: {said}")
+        rig.record_proof(self.name, landed, f"{network.kind}: {said}")
         return at_ns
 
     async def undo(self, rig: Rig) -> None:
@@ -79,8 +78,7 @@ class Flapping(Fault[Rig]):
     async def inject(self, rig: Rig) -> int:
         rig.doing(f"flapping the link of {self.node}")
         rig.watcher.fast(True)
-        at_ns = self._since_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.node,))
+        at_ns = self._since_ns = rig.record_fault(self.name, self.node)
         self._task = asyncio.create_task(self._come_and_go(rig))
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._proven.wait(), _PROOF_S)
@@ -89,7 +87,7 @@ class Flapping(Fault[Rig]):
         evidence = (
             f"{network.kind}: {self.node} was cut off {self._times} times; {self._stopped} {network.unit} stopped"
         )
-        rig.record(FaultProof, fault=self.name, landed=self._proven.is_set(), evidence=evidence)
+        rig.record_proof(self.name, self._proven.is_set(), evidence)
         return at_ns
 
     async def undo(self, rig: Rig) -> None:

@@ -20,7 +20,7 @@ from plasmacloud.lab.engine.target import NodeSpec
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.membership import JOIN_DEADLINE_S
 from plasmacloud.lab.faults.process import terminate
-from plasmacloud.verify.events import FaultInjected, FaultProof, ProcessEnded
+from plasmacloud.verify.events import ProcessEnded
 
 REFUSED_ENDS_S = 15.0
 
@@ -37,11 +37,10 @@ class AbandonedLearner(Fault[Rig]):
 
     async def inject(self, rig: Rig) -> int:
         rig.doing(f"adding {self.node}, which never starts, and waiting for its automatic removal")
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.node,))
+        rig.record_fault(self.name, self.node)
         member = await self._roster.add(self.node, learner=False)
         landed = member.learner and not member.started
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=self._roster.describe())
+        rig.record_proof(self.name, landed, self._roster.describe())
         await self._roster.until(
             lambda: self._roster.find(self.node) is None,
             timeout=self._deadline_s,
@@ -68,13 +67,12 @@ class WrongDirectory(Fault[Rig]):
         rig.doing(f"bootstrapping a separate cluster on {self.node}")
         await _found_elsewhere(rig, spec)
         rig.doing(f"joining {self.node} with another cluster's data")
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.node,))
+        at_ns = rig.record_fault(self.name, self.node)
         seeds = [cluster[other].spec for other in cluster.running()]
         cluster.prepare(self.node, target.join_argv(spec, {}, seeds))
         rig.start_node(self.node)
         evidence = await _await_refusal(rig, self.node)
-        rig.record(FaultProof, fault=self.name, landed=True, evidence=f"{evidence}; {self._roster.describe()}")
+        rig.record_proof(self.name, landed=True, evidence=f"{evidence}; {self._roster.describe()}")
         return at_ns
 
     async def undo(self, rig: Rig) -> None:
@@ -105,11 +103,10 @@ class RolledBack(Fault[Rig]):
         shutil.rmtree(directory)
         copy.rename(directory)
         rig.doing(f"{self.node} starts with an old copy of its disk")
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.node,))
+        at_ns = rig.record_fault(self.name, self.node)
         rig.start_node(self.node)
         evidence = await _await_refusal(rig, self.node)
-        rig.record(FaultProof, fault=self.name, landed=True, evidence=evidence)
+        rig.record_proof(self.name, landed=True, evidence=evidence)
         return at_ns
 
     async def undo(self, rig: Rig) -> None:

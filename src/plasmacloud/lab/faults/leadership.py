@@ -1,12 +1,9 @@
 """A requested leadership transfer, without a crash. It is proven when every node reports the new leader."""
 
-import time
-
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
 from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.faults.base import Fault
-from plasmacloud.verify.events import FaultInjected, FaultProof
 
 _DEADLINE_S = 5.0
 
@@ -27,8 +24,7 @@ class MoveLeader(Fault[Rig]):
         sample = rig.watcher.latest.get(self.to)
         address = rig.cluster[self.leadership.node].spec.client
         api = NodeApi(address.host, address.port)
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.leadership.node,))
+        at_ns = rig.record_fault(self.name, self.leadership.node)
         evidence = f"{self.to} did not respond before the leadership transfer"
         landed = False
         try:
@@ -43,7 +39,7 @@ class MoveLeader(Fault[Rig]):
             evidence = str(error)
         finally:
             await api.close()
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=evidence)
+        rig.record_proof(self.name, landed, evidence)
         return at_ns
 
     async def undo(self, rig: Rig) -> None:

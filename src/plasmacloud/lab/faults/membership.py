@@ -4,14 +4,12 @@ The proof is the linearizable member list and, for a killed node, the status fro
 """
 
 import asyncio
-import time
 from collections.abc import Sequence
 
 from plasmacloud.lab.engine.membership import Membership
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.process import kill
-from plasmacloud.verify.events import FaultInjected, FaultProof
 
 JOIN_DEADLINE_S = 30.0
 _APPEAR_DEADLINE_S = 15.0
@@ -30,11 +28,10 @@ class Join(Fault[Rig]):
 
     async def inject(self, rig: Rig) -> int:
         rig.doing(f"joining {', '.join(self.nodes)}")
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=self.nodes)
+        at_ns = rig.record_fault(self.name, *self.nodes)
         await self._roster.join(self.nodes, timeout=JOIN_DEADLINE_S)
         landed = self._roster.votes(*rig.cluster.members)
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=self._roster.describe())
+        rig.record_proof(self.name, landed, self._roster.describe())
         return at_ns
 
     async def undo(self, rig: Rig) -> None:
@@ -52,14 +49,13 @@ class NeverStarts(Fault[Rig]):
 
     async def inject(self, rig: Rig) -> int:
         rig.doing(f"adding {self.node}, which never starts")
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.node,))
+        at_ns = rig.record_fault(self.name, self.node)
         member = await self._roster.add(self.node, learner=not rig.cluster.target.promotes_by_itself)
         answers = await listens(rig, self.node)
         peer = rig.cluster[self.node].spec.peer
         evidence = f"{peer} {'accepts' if answers else 'refuses'} connections; {self._roster.describe()}"
         landed = member.learner and not member.started and not answers
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=evidence)
+        rig.record_proof(self.name, landed, evidence)
         return at_ns
 
     async def undo(self, rig: Rig) -> None:
@@ -77,8 +73,7 @@ class DiesHalfWay(Fault[Rig]):
 
     async def inject(self, rig: Rig) -> int:
         rig.doing(f"killing {self.node} while it joins")
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.node,))
+        at_ns = rig.record_fault(self.name, self.node)
         await self._roster.begin_join(self.node)
         await self._roster.until(
             lambda: self._roster.find(self.node) is not None,
@@ -90,7 +85,7 @@ class DiesHalfWay(Fault[Rig]):
         await end.inject(rig)  # records a separate fault and proof
         member = await self._roster.fresh(self.node)
         landed = member is not None and member.learner
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=self._roster.describe())
+        rig.record_proof(self.name, landed, self._roster.describe())
         return at_ns
 
     async def undo(self, rig: Rig) -> None:

@@ -1,12 +1,10 @@
 """The base class of faults that affect a single node."""
 
-import time
 from abc import abstractmethod
 
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.process import restart_if_exited
-from plasmacloud.verify.events import FaultInjected, FaultProof
 
 
 class NodeFault(Fault[Rig]):
@@ -27,11 +25,10 @@ class NodeFault(Fault[Rig]):
     async def inject(self, rig: Rig) -> int:
         rig.doing(f"{self.name}: {self.node}")
         rig.watcher.fast(True)
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.node,))
+        at_ns = rig.record_fault(self.name, self.node)
         self._pid = rig.cluster[self.node].process.pid
         landed, evidence = await self.begin(rig)
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"{self.node}: {evidence}")
+        rig.record_proof(self.name, landed, f"{self.node}: {evidence}")
         return at_ns
 
     async def undo(self, rig: Rig) -> None:

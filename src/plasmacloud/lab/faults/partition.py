@@ -10,7 +10,7 @@ from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.sandbox.network.base import DirectedLink, isolate
-from plasmacloud.verify.events import CutEnded, FaultInjected, FaultProof
+from plasmacloud.verify.events import CutEnded
 
 _PROOF_S = 5.0
 _LOOK_S = 0.05
@@ -29,14 +29,13 @@ class CutOff(Fault[Rig]):
         assert network is not None, "the scenario did not request a network that can be partitioned"
         rig.doing(f"isolating {self.node}")
         rig.watcher.fast(True)
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.node,))
+        at_ns = rig.record_fault(self.name, self.node)
         await network.cut(isolate(self.node, rig.cluster.names))
         async for _ in Polling(_PROOF_S, _LOOK_S):
             landed, evidence = await network.proof()
             if landed:
                 break
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=evidence)
+        rig.record_proof(self.name, landed, evidence)
         return at_ns
 
     async def undo(self, rig: Rig) -> None:
@@ -66,15 +65,14 @@ class CutLinks(Fault[Rig]):
         assert network is not None, "the scenario did not request a network that can be partitioned"
         rig.doing(f"{self.name}: {self.node}")
         rig.watcher.fast(True)
-        at_ns = self._since_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.node,))
+        at_ns = self._since_ns = rig.record_fault(self.name, self.node)
         self._present.append(self._ways)
         await network.cut(self._ways)
         async for _ in Polling(self._lasts_s, _LOOK_S):
             landed, said = await self.proof(rig)
             if landed:
                 break
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"{network.kind}: {said}")
+        rig.record_proof(self.name, landed, f"{network.kind}: {said}")
         return at_ns
 
     async def proof(self, rig: Rig) -> tuple[bool, str]:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from plasmacloud.base.process import ManagedProcess, ProcessError
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
-from plasmacloud.verify.events import FaultInjected, FaultProof, NodeRestarted, ProcessEnded
+from plasmacloud.verify.events import FaultInjected, NodeRestarted, ProcessEnded
 
 END_DEADLINE_S = 15.0
 
@@ -38,7 +38,7 @@ class EndProcess(Fault[Rig]):
             last_ns = self.send(list(processes.values()))
         except ProcessError as error:
             rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=self.nodes)
-            rig.record(FaultProof, fault=self.name, landed=False, evidence=str(error))
+            rig.record_proof(self.name, landed=False, evidence=str(error))
             return at_ns
         spread_us = (last_ns - at_ns) / 1e3
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=self.nodes)
@@ -47,7 +47,7 @@ class EndProcess(Fault[Rig]):
         if len(self.nodes) > 1:
             evidence += f"; all signals sent within {spread_us:.0f} us"
         evidence = "; ".join([evidence, *await self.after_end(rig)])
-        rig.record(FaultProof, fault=self.name, landed=all(ok for ok, _ in proofs), evidence=evidence)
+        rig.record_proof(self.name, all(ok for ok, _ in proofs), evidence)
         return at_ns
 
     def send(self, processes: Sequence[ManagedProcess]) -> int:

@@ -117,7 +117,7 @@ async def storm(rig: Rig, strikes: Sequence[Strike]) -> int:
     for number, (at_s, what, node) in enumerate(steps):
         await asyncio.sleep(max(0.0, began + at_s - loop.time()))
         if what == "kill":
-            rig.record_unexpected_exits()
+            rig.record_unexpected_exits(rig.cluster.processes())
             faults[node] = kill(node)
             await faults[node].inject(rig)
         else:

@@ -29,7 +29,7 @@ from plasmacloud.lab.scenarios.failover import start_under_load
 from plasmacloud.lab.workloads.watched_range import WatchedRange
 from plasmacloud.lab.workloads.watchers import WatcherMode, WatchReaders
 from plasmacloud.verify.checks import Check, Verdict
-from plasmacloud.verify.events import Note, WatcherStarted
+from plasmacloud.verify.events import WatcherStarted
 from plasmacloud.verify.history import Outcome
 from plasmacloud.verify.watches import PREFIX, MessageKind, WatchResult, check_watches, longest_silence_ms
 
@@ -74,7 +74,7 @@ class WatchRecovery(Scenario):
         if network is not None:
             await network.start()
         else:
-            rig.record(Note, text="network partitions are unavailable here: nodes are frozen instead")
+            rig.note("network partitions are unavailable here: nodes are frozen instead")
         await start_under_load(rig)
         watched = WatchedRange(rig)
         async with WatchReaders(rig, PREFIX, HABITS, lambda: watched.compacted) as readers:

@@ -9,7 +9,7 @@ import time
 from collections import deque
 
 from plasmacloud.base.tasks import cancel_all
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome, NodeApi
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.verify.events import Compacted
 from plasmacloud.verify.history import Outcome
@@ -90,8 +90,7 @@ class WatchedRange:
             outcome, problem, answered = Outcome.OK, "", True
             self.newest_revision = max(self.newest_revision, revision)
         except AttemptFailed as error:
-            outcome = Outcome.INFO if error.known is AttemptOutcome.UNKNOWN else Outcome.FAIL
-            problem, answered = str(error), error.answered
+            outcome, problem, answered = error.outcome, str(error), error.answered
         finally:
             self._rig.recorder.transaction(
                 WatchedTxn(

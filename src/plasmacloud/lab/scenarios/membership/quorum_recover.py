@@ -25,7 +25,7 @@ from plasmacloud.lab.faults.process import EndProcess, terminate
 from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.failover import start_under_load
 from plasmacloud.verify.checks import Check, Verdict, shorten
-from plasmacloud.verify.events import FaultInjected, FaultProof, Recovered
+from plasmacloud.verify.events import Recovered
 from plasmacloud.verify.history import Op, Outcome
 
 COMMAND_DEADLINE_S = 30.0
@@ -89,12 +89,12 @@ class _Nothing:
 async def destroy(rig: Rig, victims: list[str]) -> None:
     """Kill the nodes at the same instant and delete their data directories."""
     await EndProcess("kill-majority", signal.SIGKILL, victims).inject(rig)
-    rig.record(FaultInjected, fault="destroy", nodes=tuple(victims))
+    rig.record_fault("destroy", *victims)
     for name in victims:
         rig.cluster.wipe(name)
     left = [name for name in victims if rig.cluster[name].spec.data_dir.exists()]
     evidence = f"data directories remaining: {', '.join(left) or 'none'}"
-    rig.record(FaultProof, fault="destroy", landed=not left, evidence=evidence)
+    rig.record_proof("destroy", not left, evidence)
 
 
 async def recover(rig: Rig, survivor: str) -> int:

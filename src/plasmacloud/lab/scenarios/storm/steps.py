@@ -49,7 +49,7 @@ async def run_round(rig: Rig, faults: Sequence[PlannedFault], named: Mapping[str
         for planned in course:
             fault = _fault(rig, planned, named, present)
             await asyncio.sleep(began + planned.at_s - time.monotonic())
-            rig.record_unexpected_exits()
+            rig.record_unexpected_exits(rig.cluster.processes())
             await fault.inject(rig)
             await asyncio.sleep(began + planned.end_s - time.monotonic())
             await fault.undo(rig)

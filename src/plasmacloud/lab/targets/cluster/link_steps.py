@@ -9,7 +9,6 @@ from typing import Final
 from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
 from plasmacloud.lab.targets.cluster.workloads import check_ticks, until_ticking
 from plasmacloud.sandbox.network.extra_links import ExtraLinks
-from plasmacloud.verify.events import FaultInjected
 
 _CLUSTER, _SECOND, _STORAGE = range(3)
 _VMS: Final = {"web": "h1", "db": "h2"}
@@ -49,7 +48,7 @@ async def drive_links(rig: ClusterRig) -> None:
     await _drain_over_storage_network(rig, links)
     await _change_address(rig)
 
-    rig.record(FaultInjected, fault="broken-pair", nodes=("h1", "h2"))
+    rig.record_fault("broken-pair", "h1", "h2")
     for link in flags.values():
         links.drop(link, src="h1", dst="h2")
     await _until_named(rig, "h1 cannot reach h2, although each is running")
@@ -60,7 +59,7 @@ async def drive_links(rig: ClusterRig) -> None:
 async def _survive(rig: ClusterRig, finding: str, inject: Callable[[], None]) -> None:
     """Inject a fault, which the status must name with ``finding`` while the guests keep writing."""
     boots, stalls = _boots(rig), dict.fromkeys(_VMS, 0.0)
-    rig.record(FaultInjected, fault="link-fault", nodes=(finding.split()[0],))
+    rig.record_fault("link-fault", finding.split()[0])
     inject()
     watcher = asyncio.create_task(_watch_stalls(rig, stalls))
     try:

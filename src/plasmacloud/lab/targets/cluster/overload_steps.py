@@ -13,7 +13,6 @@ from typing import Final
 from plasmacloud.base.tasks import run_all
 from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
 from plasmacloud.lab.targets.cluster.workloads import check_ticks, until_ticking
-from plasmacloud.verify.events import FaultInjected, FaultProof
 
 STARVED_S: Final = 30
 _VMS: Final = ("web", "db", "mail")
@@ -34,7 +33,7 @@ async def drive_overload(rig: ClusterRig) -> None:
     idle = await _connection_rate(rig, _SAMPLE_S)
 
     rig.progress.doing = "starving the machines"
-    rig.record(FaultInjected, fault="cpu-starved", nodes=NAMES)
+    rig.record_fault("cpu-starved", *NAMES)
     await run_all(_check_connections(rig, "during", STARVED_S, idle), *(starve(rig, host) for host in NAMES))
     ended_s = time.monotonic()
     for vm in _VMS:
@@ -57,7 +56,7 @@ async def starve(rig: ClusterRig, host: str) -> None:
         await asyncio.sleep(_RUNS_S)
     share = 1 - paused_s / (time.monotonic() - began_s)
     text = f"{host} could run for at most {share:.0%} of the time"
-    rig.record(FaultProof, fault="cpu-starved", landed=share <= _MOST_RUNNING, evidence=text)
+    rig.record_proof("cpu-starved", share <= _MOST_RUNNING, text)
     rig.observe("starved", text, ok=share <= _MOST_RUNNING)
 
 

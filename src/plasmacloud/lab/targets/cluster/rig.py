@@ -23,7 +23,6 @@ from plasmacloud.sandbox.cloud.local_cloud import CloudError, LocalCloud
 from plasmacloud.sandbox.cloud.plan import LONG_TIMERS, CloudPlan, MachinePlan, roles
 from plasmacloud.sandbox.cloud.server import Server
 from plasmacloud.sandbox.network.machines import Machines
-from plasmacloud.verify.events import FaultInjected
 
 NAMES: Final = ("h1", "h2", "h3")
 _STATUS_S: Final = 2.0
@@ -234,7 +233,7 @@ class ClusterRig(OperatorRig):
         for proof in await self._cloud.power_off(*self.names):
             if not wipe:
                 self.record_dropped(proof.host, proof.dropped)
-        self.record(FaultInjected, fault="destroy" if wipe else "reboot", nodes=self.names)
+        self.record_fault("destroy" if wipe else "reboot", *self.names)
         self._keep_logs()
         self._boots += 1
         for host in self.names:
@@ -245,7 +244,7 @@ class ClusterRig(OperatorRig):
     async def cut_power(self, host: str) -> None:
         (proof,) = await self._cloud.power_off(host)
         self.record_dropped(host, proof.dropped)
-        self.record(FaultInjected, fault="power-cut", nodes=(host,))
+        self.record_fault("power-cut", host)
 
     async def boot(self, host: str) -> None:
         """Switch a machine on, and wait until its roles are ready."""

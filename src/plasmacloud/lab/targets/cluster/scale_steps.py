@@ -12,7 +12,6 @@ from plasmacloud.guests.scribe import SLOW_BOOT_SECTOR, Report, disk_content, re
 from plasmacloud.lab.targets.cluster.overload_steps import starve
 from plasmacloud.lab.targets.cluster.releases import PACKAGED_RELEASE, current_package
 from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
-from plasmacloud.verify.events import FaultInjected
 
 _LOST = "h3"
 _ZONES = 3
@@ -60,7 +59,7 @@ async def drive_scale(rig: ClusterRig) -> None:
     await _upgrade(rig, vms)
     await rig.plasma("h1", "cluster", "failover", "reset")
 
-    rig.record(FaultInjected, fault="cpu-starved", nodes=rig.names)
+    rig.record_fault("cpu-starved", *rig.names)
     await run_all(*(starve(rig, host) for host in rig.names))
     await _until_running(rig, vms)
     for vm in vms:

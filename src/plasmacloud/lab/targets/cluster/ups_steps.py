@@ -11,7 +11,6 @@ from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
 from plasmacloud.lab.targets.cluster.ups_orders import DARK_S, UPS_ORDERS, UpsOrder
 from plasmacloud.lab.targets.cluster.workloads import printed_ticks, until_ticking
 from plasmacloud.sandbox.network.cables import Cables
-from plasmacloud.verify.events import FaultInjected
 
 ORDERS: Final = "orders"
 """The plan option that lists the orders."""
@@ -31,7 +30,7 @@ async def drive_ups(rig: ClusterRig) -> None:
     for name in rig.plan.options[ORDERS].split(","):
         order = UPS_ORDERS[name]
         await _place_guests(rig, order)
-        rig.record(FaultInjected, fault=f"ups-{name}", nodes=NAMES)
+        rig.record_fault(f"ups-{name}", *NAMES)
         if order.is_switch_dark:
             await _darken_switch(rig, name)
         boots, shutdowns, printed = _printed(rig, b"boot"), _printed(rig, b"off"), printed_ticks(rig, _TICKER)

@@ -113,12 +113,8 @@ class DataService(ServiceTarget):
         """Run an operator command of the service. Raises `WaitTimeout` if it fails."""
         endpoints = ",".join(self._store(node)[0] for node in nodes)
         child = ManagedProcess("plasma", [*PROGRAM, self.command, *words, "--endpoints", endpoints], log_path=log)
-        child.start()
-        try:
-            if await child.wait_async(60):
-                raise WaitTimeout(f"plasma {self.command} {' '.join(words)} failed: see {log}")
-        finally:
-            child.kill()
+        if await child.run(60):
+            raise WaitTimeout(f"plasma {self.command} {' '.join(words)} failed: see {log}")
 
     def _store(self, node: NodeSpec) -> list[str]:
         if node.name not in self._store_ports:

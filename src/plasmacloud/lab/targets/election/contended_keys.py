@@ -56,7 +56,7 @@ async def put(api: ServerApi, key: str, value: str, *, timeout: float) -> Put:
     try:
         answer = await api.link.request("PUT", path, {"value": value}, timeout=timeout)
     except AttemptFailed as error:
-        outcome = Outcome.FAIL if error.known is AttemptOutcome.NOT_EXECUTED else Outcome.INFO
+        outcome = error.outcome
         return Put(outcome, said=str(error), answered=error.answered)
     if 200 <= answer.status < 300:
         try:

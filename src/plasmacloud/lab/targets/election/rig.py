@@ -26,14 +26,11 @@ from plasmacloud.postgres.sessions import NotReady
 from plasmacloud.verify.events import (
     CaughtUp,
     FaultInjected,
-    FaultProof,
     LeaderSeen,
     NodeRestarted,
     NodeStarted,
-    Note,
     ProcessEnded,
     TrialBegan,
-    UnexpectedExit,
     WindowClosed,
 )
 from plasmacloud.verify.observations import KeyRecord, Reading
@@ -73,13 +70,7 @@ class ElectionRig(BaseRig):
         self.workload: FencedWrites = FencedWrites({s.name: (s.host, s.port) for s in servers}, recorder, plan)
         self.watcher = StatusWatcher(self.servers, recorder, untimed=plan.untimed)
         self._data = data
-        self._ended_pids: set[int] = set()  # processes that the lab stopped on purpose
-        self._tasks: list[asyncio.Task[None]] = []
         self._programs = 0
-
-    def note(self, text: str) -> None:
-        """Add a note for readers of the evidence."""
-        self.record(Note, text=text)
 
     # -- start and stop ----------------------------------------------------------------------------------------
 
@@ -123,13 +114,12 @@ class ElectionRig(BaseRig):
 
     async def stop(self) -> None:
         """Stop observers, writes and processes, and remove the database, whatever state they are in."""
-        for task in self._tasks:
-            task.cancel()
+        self.cancel_tasks()
         try:
             await self.workload.abort()
             await self.watcher.stop()
         finally:
-            self._record_unexpected_exits()
+            self.record_unexpected_exits({name: server.process for name, server in self.servers.items()})
             problems = self._kill_all()
             self.recorder.flush()
         if problems:
@@ -143,12 +133,6 @@ class ElectionRig(BaseRig):
             except (ProcessError, OSError) as error:
                 problems.append(error)
         return problems
-
-    def _record_unexpected_exits(self) -> None:
-        for name, server in self.servers.items():
-            status = server.process.returncode
-            if server.session >= 0 and status is not None and server.process.pid not in self._ended_pids:
-                self.record(UnexpectedExit, node=name, pid=server.process.pid, status=status)
 
     # -- conditions --------------------------------------------------------------------------------------------
 
@@ -203,7 +187,7 @@ class ElectionRig(BaseRig):
     def signal_server(self, name: str, signum: signal.Signals, fault: str) -> int:
         """Send a terminating signal to a server and record the fault. Returns the monotonic time just before, in ns."""
         process = self.servers[name].process
-        self._ended_pids.add(process.pid)
+        self.ended_pids.add(process.pid)
         at_ns = time.monotonic_ns()
         process.signal(signum)
         self.record(FaultInjected, at_ns=at_ns, fault=fault, nodes=(name,))
@@ -217,13 +201,13 @@ class ElectionRig(BaseRig):
         except ProcessError:
             process.kill()
             text = f"{name} (process {process.pid}) ignored {signum.name} for {END_DEADLINE_S:g} s"
-            self.record(FaultProof, fault=fault, landed=False, evidence=text)
+            self.record_proof(fault, landed=False, evidence=text)
             return False
         self.record(ProcessEnded, node=name, pid=process.pid, status=status)
         landed = status == -signum if signum is signal.SIGKILL else True
         cause = signal.Signals(-status).name if status < 0 else f"exit status {status}"
         text = f"waitpid: {name} (process {process.pid}) ended by {cause} after {signum.name}; {self._state(name)}"
-        self.record(FaultProof, fault=fault, landed=landed, evidence=text)
+        self.record_proof(fault, landed, text)
         return landed
 
     def _state(self, name: str) -> str:
@@ -236,14 +220,13 @@ class ElectionRig(BaseRig):
         """
         postgres = self.postgres
         pid = postgres.process.pid
-        at_ns = time.monotonic_ns()
-        self.record(FaultInjected, at_ns=at_ns, fault=fault, nodes=(POSTGRES,))
+        at_ns = self.record_fault(fault, POSTGRES)
         status = await postgres.stop(mode)
         self.record(ProcessEnded, node=POSTGRES, pid=pid, status=status)
         answers = await self._postgres_answers()
         text = f"waitpid: postgres (process {pid}) exited with status {status} after {mode.value.name}; port "
         text += f"{postgres.port} {'still accepts connections' if answers else 'refuses connections'}"
-        self.record(FaultProof, fault=fault, landed=not answers, evidence=text)
+        self.record_proof(fault, not answers, text)
         return at_ns
 
     async def _postgres_answers(self) -> bool:
@@ -276,11 +259,7 @@ class ElectionRig(BaseRig):
         output = self._data / f"program-{self._programs}.out"
         env = {**self.postgres.environment(), "COLUMNS": "100", "NO_COLOR": "1"}
         child = ManagedProcess(" ".join(arguments), [*PLASMA, *arguments], log_path=output, env=env)
-        child.start()
-        try:
-            status = await child.wait_async(_CLI_TIMEOUT_S)
-        finally:
-            child.kill()
+        status = await child.run(_CLI_TIMEOUT_S)
         printed = output.read_text(errors="replace").rstrip("\n")
         return f"$ plasma {' '.join(arguments)}\n{printed}\nexit status {status}\n"
 

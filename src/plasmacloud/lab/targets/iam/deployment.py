@@ -77,11 +77,7 @@ class Site:
         log = self._data / f"command-{self._commands}.out"
         env = {**os.environ, "XDG_CONFIG_HOME": str(self._data), "COLUMNS": "100", "NO_COLOR": "1"}
         child = ManagedProcess("plasma", [*PROGRAM, *words], log_path=log, env=env)
-        child.start()
-        try:
-            status = await child.wait_async(_COMMAND_S)
-        finally:
-            child.kill()
+        status = await child.run(_COMMAND_S)
         return status, log.read_text(errors="replace").strip()
 
     async def initialize(self) -> tuple[int, str]:

@@ -13,7 +13,7 @@ from plasmacloud.lab.targets.iam.deployment import SERVERS, SERVICE
 from plasmacloud.lab.targets.iam.rig import IamRig
 from plasmacloud.sandbox.clocks.wall_clock import clocks_problem
 from plasmacloud.sandbox.network.base import DirectedLink, isolate
-from plasmacloud.verify.events import CutEnded, FaultInjected, FaultProof, ProcessEnded
+from plasmacloud.verify.events import CutEnded, ProcessEnded
 
 _END_S: Final = 10.0
 _PROOF_S: Final = 5.0
@@ -45,9 +45,8 @@ class Killed(IamFault):
         self._victims = await self.choose(rig)
         rig.doing(f"killing {', '.join(self._victims)}")
         victims = {name: rig.site.processes()[name] for name in self._victims}
-        rig.killed |= {process.pid for process in victims.values()}
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=tuple(victims))
+        rig.ended_pids |= {process.pid for process in victims.values()}
+        at_ns = rig.record_fault(self.name, *victims)
         for process in victims.values():
             process.signal(signal.SIGKILL)
         rig.site.listening -= set(self._victims)
@@ -56,7 +55,7 @@ class Killed(IamFault):
             rig.record(ProcessEnded, node=name, pid=victims[name].pid, status=status)
         said = ", ".join(f"{name} (process {victims[name].pid}) with status {status}" for name, status in ends.items())
         landed = all(status == -signal.SIGKILL for status in ends.values())
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"waitpid: reaped {said}")
+        rig.record_proof(self.name, landed, f"waitpid: reaped {said}")
         return at_ns
 
     async def undo(self, rig: IamRig) -> None:
@@ -122,8 +121,7 @@ class CutOff(IamFault):
     async def inject(self, rig: IamRig) -> int:
         rig.doing(f"cutting off {', '.join(self.hosts)}")
         network = rig.site.network
-        at_ns = self._since_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=self.hosts)
+        at_ns = self._since_ns = rig.record_fault(self.name, *self.hosts)
         await network.cut(self.ways(rig))
         async for _ in Polling(_PROOF_S, _LOOK_S):
             stopped = {way: each.packets for way, each in (await network.stopped()).items() if each.packets}
@@ -131,7 +129,7 @@ class CutOff(IamFault):
             if landed:
                 break
         said = "; ".join(f"{way}: {count} {network.unit} stopped" for way, count in sorted(stopped.items()))
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"{network.kind}: {said or 'nothing stopped'}")
+        rig.record_proof(self.name, landed, f"{network.kind}: {said or 'nothing stopped'}")
         return at_ns
 
     async def undo(self, rig: IamRig) -> None:
@@ -179,13 +177,12 @@ class KeysReplaced(IamFault):
     async def inject(self, rig: IamRig) -> int:
         rig.doing("replacing the signing keys")
         before = await rig.keys()
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=SERVERS)
+        at_ns = rig.record_fault(self.name, *SERVERS)
         status, printed = await rig.site.plasma("token", "replace-keys")
         after = await rig.keys()
         landed = status == 0 and bool(after) and not before & after
         evidence = f"plasma token replace-keys: {printed}; keys before: {_list(before)}; after: {_list(after)}"
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=evidence)
+        rig.record_proof(self.name, landed, evidence)
         return at_ns
 
 
@@ -198,8 +195,7 @@ class KeysRotated(IamFault):
     async def inject(self, rig: IamRig) -> int:
         rig.doing("waiting for key rotation")
         before = await rig.signing_key()
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=SERVERS)
+        at_ns = rig.record_fault(self.name, *SERVERS)
         await rig.age_keys(days=29.5)
 
         async def another() -> bool:
@@ -209,7 +205,7 @@ class KeysRotated(IamFault):
         await rig.age_keys(days=1.1)  # a new key signs after one day; token times are whole seconds
         after = await rig.signing_key()
         evidence = f"signed with {before} before, with {after} now; known: {_list(await rig.keys())}"
-        rig.record(FaultProof, fault=self.name, landed=before != after, evidence=evidence)
+        rig.record_proof(self.name, before != after, evidence)
         return at_ns
 
 
@@ -224,10 +220,9 @@ class ClockAhead(IamFault):
         self._clock = ShiftedClock(self.seconds)
 
     async def inject(self, rig: IamRig) -> int:
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(SERVICE,))
+        at_ns = rig.record_fault(self.name, SERVICE)
         landed, evidence = await self._clock.begin(rig.site.programs[SERVICE])
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"{SERVICE}: {evidence}")
+        rig.record_proof(self.name, landed, f"{SERVICE}: {evidence}")
         return at_ns
 
     async def undo(self, rig: IamRig) -> None:

@@ -4,11 +4,11 @@ import asyncio
 import time
 from base64 import urlsafe_b64decode
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 import msgspec
 
-from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.waiting import wait_until
 from plasmacloud.client import Client, Txn, mod_revision, put
 from plasmacloud.common.authorization.records import Project
@@ -17,9 +17,8 @@ from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.http_connection import HttpLink
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.lab.engine.server_logs import last_log_line
 from plasmacloud.lab.engine.status_poller import WaitTimeout
-from plasmacloud.lab.targets.iam.administrators import KEY_PREFIX, NAME, Administrator, Administrators, outcome_of
+from plasmacloud.lab.targets.iam.administrators import KEY_PREFIX, NAME, Administrator, Administrators
 from plasmacloud.lab.targets.iam.callers import Caller, Callers
 from plasmacloud.lab.targets.iam.deployment import SERVERS, SERVICE, Site
 from plasmacloud.lab.targets.iam.observations import (
@@ -33,9 +32,8 @@ from plasmacloud.lab.targets.iam.observations import (
     State,
 )
 from plasmacloud.lab.targets.iam.servers import Login
-from plasmacloud.lab.targets.stores import find_leader
-from plasmacloud.verify.events import LeaderSeen, NodeRestarted, NodeStarted, UnexpectedExit
-from plasmacloud.verify.files import encode_lines
+from plasmacloud.lab.targets.stores import wait_for_leader
+from plasmacloud.verify.events import LeaderSeen, NodeRestarted, NodeStarted
 from plasmacloud.verify.history import Outcome
 from plasmacloud.verify.observations import KeyRecord, Reading
 
@@ -64,15 +62,12 @@ class IamRig(BaseRig):
         self._login = Login(site.servers(), NAME, site.password)
         self.workload: Administrators = Administrators(site.servers, self._login, recorder, plan, site.slowdown)
         self._slowdown = site.slowdown
-        self.callers = Callers(site.ports[SERVICE], _PERIOD_S * self._slowdown, self._record_request)
+        self.callers = Callers(site.ports[SERVICE], _PERIOD_S * self._slowdown, partial(recorder.buffer, REQUESTS))
         self.known: list[Caller] = []
         """The callers that the service must admit."""
         self.administrator = Administrator(site.servers(), self._login, _ASK_S * self._slowdown)
         self.client = Client(site.endpoints)
-        self.killed: set[int] = set()  # processes that a fault killed
         self.newest_login = LoginAttempt(0, 0, 0, "no login has completed yet")
-        self._unflushed: list[object] = []
-        self._tasks: list[asyncio.Task[None]] = []
 
     # -- start and stop ----------------------------------------------------------------------------------------
 
@@ -124,23 +119,16 @@ class IamRig(BaseRig):
 
     async def stop(self) -> None:
         """Stop all workloads and processes, whatever state they are in."""
-        for task in self._tasks:
-            task.cancel()
+        self.cancel_tasks()
         try:
-            await self.workload.stop()
+            await self.workload.abort()
             await self.callers.stop()
             self.administrator.close()
             await self.client.close()
         finally:
-            for name, process in self.site.processes().items():
-                self._record_end(name, process)
+            self.record_unexpected_exits(self.site.processes())
             self.site.close()
-            self.flush()
-
-    def _record_end(self, name: str, process: ManagedProcess) -> None:
-        if process.returncode is not None and process.pid not in self.killed:
-            words = last_log_line(process.log_path)
-            self.record(UnexpectedExit, node=name, pid=process.pid, status=process.returncode, words=words)
+            self.recorder.flush()
 
     def _must(self, done: tuple[int, str]) -> None:
         status, printed = done
@@ -149,24 +137,9 @@ class IamRig(BaseRig):
 
     # -- observations ------------------------------------------------------------------------------------------
 
-    def _record_request(self, request: object) -> None:
-        self._unflushed.append(request)
-
-    def observe(self, name: str, fact: object) -> None:
-        """Append an observation to the evidence file ``name``."""
-        with (self.recorder.directory / name).open("ab") as file:
-            file.write(encode_lines([fact]))
-
     def state(self, state: State) -> None:
         """Record the period of a fault."""
-        self.observe(STATES, state)
-
-    def flush(self) -> None:
-        """Write buffered observations to the evidence."""
-        with (self.recorder.directory / REQUESTS).open("ab") as file:
-            file.write(encode_lines(self._unflushed))
-        self._unflushed.clear()
-        self.recorder.flush()
+        self.recorder.append(STATES, state)
 
     async def _login_loop(self) -> None:
         """Log in with a password at regular intervals."""
@@ -180,7 +153,7 @@ class IamRig(BaseRig):
             except AttemptFailed as failed:
                 problem = str(failed)
             self.newest_login = LoginAttempt(self.trial, sent_ns, time.monotonic_ns(), problem)
-            self.observe(LOGINS, self.newest_login)
+            self.recorder.append(LOGINS, self.newest_login)
             await asyncio.sleep(max(0.0, begun + _LOGIN_PERIOD_S * self._slowdown - loop.time()))
 
     # -- administration ----------------------------------------------------------------------------------------
@@ -204,8 +177,10 @@ class IamRig(BaseRig):
         try:
             await self.administrator.ask("POST", f"/v1/users/{caller.name}/disable")
         except AttemptFailed as failed:
-            outcome, problem = outcome_of(failed), str(failed)
-        self.observe(REVOCATIONS, Revocation(self.trial, caller.name, sent_ns, time.monotonic_ns(), outcome, problem))
+            outcome, problem = failed.outcome, str(failed)
+        self.recorder.append(
+            REVOCATIONS, Revocation(self.trial, caller.name, sent_ns, time.monotonic_ns(), outcome, problem)
+        )
         return outcome is Outcome.OK
 
     async def keys(self) -> frozenset[str]:
@@ -251,17 +226,9 @@ class IamRig(BaseRig):
 
     async def store_leader(self) -> str:
         """Wait for the store to have a leader and return its name. Raises `WaitTimeout`."""
-        found = ""
-
-        async def led() -> bool:
-            nonlocal found
-            if leader := await find_leader(self.site.store):
-                found, status = leader
-                self.record(LeaderSeen, node=found, member=status.leader, term=status.raftTerm)
-            return leader is not None
-
-        await self.poll(led, what="the store has a leader")
-        return found
+        name, status = await wait_for_leader(self.site.store, START_S)
+        self.record(LeaderSeen, node=name, member=status.leader, term=status.raftTerm)
+        return name
 
     async def serving(self, *names: str) -> None:
         """Wait until the named processes respond to ``/livez``."""

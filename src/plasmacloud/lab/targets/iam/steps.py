@@ -24,10 +24,10 @@ async def drive(rig: IamRig) -> None:
     for number in range(1, rig.plan.trials + 1):
         rig.trial = rig.progress.trial = rig.workload.trial = rig.callers.trial = number
         await _trial(rig, number)
-        rig.flush()
+        rig.recorder.flush()
     rig.trial = rig.workload.trial = rig.callers.trial = 0
     rig.doing("reading back")
-    await rig.workload.stop()
+    await rig.workload.abort()
     await rig.read_back()
 
 

@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.verify.files import read_optional_lines
+from plasmacloud.verify.files import read_lines
 
 FILE: Final = "kubernetes.jsonl"
 
@@ -55,4 +55,4 @@ Observation = Listed | Streamed | Watched | Compacted | CacheReads
 
 def load(directory: Path) -> list[Observation]:
     """Load the observations; a missing file counts as empty. Raises `UnreadableEvidence`."""
-    return read_optional_lines(directory / FILE, Observation)
+    return read_lines(directory / FILE, Observation) if (directory / FILE).exists() else []

@@ -6,11 +6,12 @@ import signal
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from plasmacloud.base.process import ManagedProcess, free_ports
-from plasmacloud.base.waiting import Polling, wait_until
+from plasmacloud.base.waiting import wait_until
 from plasmacloud.client import Client, ClientError
 from plasmacloud.client import Compacted as RevisionCompacted
 from plasmacloud.lab.engine.base_rig import BaseRig
@@ -23,21 +24,10 @@ from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.target import Target
 from plasmacloud.lab.targets.kubernetes import program
 from plasmacloud.lab.targets.kubernetes.api import CONFIG_MAPS, KubernetesApi
-from plasmacloud.lab.targets.kubernetes.observations import FILE, CacheReads, Compacted, Observation, Streamed
+from plasmacloud.lab.targets.kubernetes.observations import FILE, CacheReads, Compacted, Streamed
 from plasmacloud.lab.targets.kubernetes.workload import API_SERVER, KEY_PREFIX, KubernetesWorkload
-from plasmacloud.lab.targets.stores import find_leader
-from plasmacloud.verify.events import (
-    CaughtUp,
-    FaultInjected,
-    FaultProof,
-    NodeRestarted,
-    NodeStarted,
-    ProcessEnded,
-    TrialBegan,
-    UnexpectedExit,
-    WindowClosed,
-)
-from plasmacloud.verify.files import encode_lines
+from plasmacloud.lab.targets.stores import wait_for_leader
+from plasmacloud.verify.events import CaughtUp, NodeRestarted, NodeStarted, ProcessEnded, TrialBegan, WindowClosed
 from plasmacloud.verify.observations import KeyRecord, Reading
 
 _START_S: Final = 180.0
@@ -57,14 +47,13 @@ class KubernetesRig(BaseRig):
         super().__init__(plan, recorder)
         logs, self._files = recorder.directory / LOGS, data / API_SERVER
         self.store = Cluster(store, plan.nodes, data / "store", logs)
+        self._observe = partial(recorder.buffer, FILE)
         self.workload = KubernetesWorkload(recorder, plan, self._observe)
         (self._port,) = free_ports(1)
         urls = [node.spec.client.url for node in self.store.nodes.values()]
         argv = program.command_line(server, self._files, self._port, urls)
         self._server = ManagedProcess(API_SERVER, argv, log_path=logs / f"{API_SERVER}.log")
         self._api: KubernetesApi | None = None
-        self._killed: set[int] = set()
-        self._unflushed: list[Observation] = []
 
     @property
     def api(self) -> KubernetesApi:
@@ -76,14 +65,14 @@ class KubernetesRig(BaseRig):
         self.doing("starting the store")
         for name, node in self.store.nodes.items():
             self.record(NodeStarted, node=name, pid=node.start(), incarnation=1)
-        await self._leader()
+        await wait_for_leader(self.store, _START_S)
         token = program.prepare(self._files)
         self._api = KubernetesApi(self._port, self._files / "ca.crt", token)
         self.workload.start(self.api, await self._start_api_server(1))
         for number in range(1, self.plan.trials + 1):
             self.trial = self.progress.trial = self.workload.trial = number
             await self._trial()
-            self._flush()
+            self.recorder.flush()
         self.trial = self.workload.trial = 0
         await self.workload.finish()
         await self._count_cache_reads()
@@ -94,42 +83,37 @@ class KubernetesRig(BaseRig):
     async def stop(self) -> None:
         """Stop the workload and all processes, whatever state they are in."""
         try:
-            await self.workload.stop()
+            await self.workload.abort()
             if self._api is not None:
                 await self._api.close()
         finally:
-            for process in (self._server, *(node.process for node in self.store.nodes.values())):
-                if process.returncode is not None and process.pid not in self._killed:
-                    words = last_log_line(process.log_path)
-                    self.record(
-                        UnexpectedExit, node=process.name, pid=process.pid, status=process.returncode, words=words
-                    )
+            self.record_unexpected_exits({API_SERVER: self._server, **self.store.processes()})
             try:
                 self._server.kill()
             finally:
                 self.store.kill_all()
-                self._flush()
+                self.recorder.flush()
 
     # -- steps -------------------------------------------------------------------------------------------------
 
     async def _trial(self) -> None:
-        leader, member, term = await self._leader()
-        self.record(TrialBegan, leader=leader, leader_member=member, term=term)
+        leader, seen = await wait_for_leader(self.store, _START_S)
+        self.record(TrialBegan, leader=leader, leader_member=seen.leader, term=seen.raftTerm)
         self.doing("creating objects")
         await self.traffic(self.plan.min_traffic + 10)
         self.doing(f"killing {leader}")
         node = self.store[leader]
         old_pid = node.process.pid
-        self.record(FaultInjected, fault=_FAULT, nodes=(leader,))
+        self.record_fault(_FAULT, leader)
         status = await self._kill(leader, node.process)
         evidence = f"waitpid: reaped {leader} (process {old_pid}) with status {status}"
-        self.record(FaultProof, fault=_FAULT, landed=status == -signal.SIGKILL, evidence=evidence)
+        self.record_proof(_FAULT, status == -signal.SIGKILL, evidence)
         if not await self.resumed(time.monotonic_ns()):
             raise WaitTimeout(f"no object could be created within {self.plan.recovery_deadline_s:g} s of the fault")
         await self._stream_list()
         self.record(WindowClosed)
         self.doing(f"restarting {leader}")
-        began_ns, revision = time.monotonic_ns(), self.workload.written_revision
+        began_ns, revision = time.monotonic_ns(), self.workload.newest_revision
         self.record(NodeRestarted, node=leader, old_pid=old_pid, new_pid=node.start())
         async with Client([str(node.spec.client)], timeout=_ASK_S) as client:
 
@@ -172,18 +156,11 @@ class KubernetesRig(BaseRig):
         return int(listed["metadata"]["resourceVersion"])
 
     async def _kill(self, name: str, process: ManagedProcess) -> int | None:
-        self._killed.add(process.pid)
+        self.ended_pids.add(process.pid)
         process.signal(signal.SIGKILL)
         status = await process.wait_async(_ASK_S)
         self.record(ProcessEnded, node=name, pid=process.pid, status=status)
         return status
-
-    async def _leader(self) -> tuple[str, int, int]:
-        """Wait for the store's leader, and return its name, member ID and term."""
-        async for _ in Polling(_START_S, _POLL_S):
-            if (found := await find_leader(self.store)) is not None:
-                return found[0], found[1].leader, found[1].raftTerm
-        raise WaitTimeout(f"the store had no leader for {_START_S:g} s")
 
     async def _poll(self, condition: Callable[[], Awaitable[bool]], timeout_s: float) -> bool:
         return await wait_until(condition, timeout_s, _POLL_S)
@@ -228,13 +205,4 @@ class KubernetesRig(BaseRig):
                 KeyRecord(about["name"], value, int(about["resourceVersion"]), int(about["resourceVersion"]), 1)
                 for about, value in found
             ]
-        self.recorder.reading(Reading("final", KEY_PREFIX, self.workload.written_revision, began_ns, nodes, missing))
-
-    def _observe(self, observation: Observation) -> None:
-        self._unflushed.append(observation)
-
-    def _flush(self) -> None:
-        with (self.recorder.directory / FILE).open("ab") as file:
-            file.write(encode_lines(self._unflushed))
-        self._unflushed.clear()
-        self.recorder.flush()
+        self.recorder.reading(Reading("final", KEY_PREFIX, self.workload.newest_revision, began_ns, nodes, missing))

@@ -2,71 +2,48 @@
 
 import asyncio
 import random
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 from typing import Final
 
-from plasmacloud.base.tasks import cancel_all
-from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.write_load import WriteLoad
 from plasmacloud.lab.targets.kubernetes.api import CONFIG_MAPS, KubernetesApi
 from plasmacloud.lab.targets.kubernetes.observations import Listed, Observation, Watched
-from plasmacloud.verify.history import Op, Outcome
+from plasmacloud.verify.history import Outcome
 
 KEY_PREFIX: Final = "lab-"
 API_SERVER: Final = "apiserver"
 _AGAIN_S: Final = 0.2
 
 
-class KubernetesWorkload:
-    """All clients, and the counters that the steps wait on."""
+class KubernetesWorkload(WriteLoad):
+    """All clients, and the watch."""
 
     def __init__(self, recorder: Recorder, plan: ScenarioPlan, observe: Callable[[Observation], None]) -> None:
-        self.trial = 0
-        self.acknowledged = 0
-        self.newest_invoke_acknowledged_ns = 0
+        super().__init__(recorder)
         self.created: list[str] = []
-        self.written_revision = 0
         self.watched_revision = 0
-        self._recorder = recorder
         self._plan = plan
         self._observe = observe
-        self._changes = ChangeSignal()
         self._finishing = False
         self._writers: list[asyncio.Task[None]] = []
-        self._watchers: list[asyncio.Task[None]] = []
 
     def start(self, api: KubernetesApi, revision: int) -> None:
         """Start the clients, and a watch of the changes after ``revision``."""
         self.watched_revision = revision
-        self._watchers = [asyncio.create_task(self._watch(api))]
         self._writers = [asyncio.create_task(self._write(api, number)) for number in range(self._plan.clients)]
-
-    async def wait(self, condition: Callable[[], bool], *, timeout: float) -> bool:
-        """Wait until ``condition`` holds, evaluating it after every change. Re-raises a crashed client's exception."""
-
-        def holds() -> bool:
-            for task in (*self._writers, *self._watchers):
-                if task.done():
-                    task.result()
-            return condition()
-
-        return await self._changes.until(holds, timeout=timeout)
+        self._adopt(asyncio.create_task(self._watch(api)), *self._writers)
 
     async def finish(self) -> None:
         """Stop writing, and give the watch time to deliver everything that was acknowledged."""
         self._finishing = True
         await asyncio.wait(self._writers, timeout=self._plan.recovery_deadline_s)
-        await self.wait(lambda: self.watched_revision >= self.written_revision, timeout=self._plan.recovery_deadline_s)
-        await self.stop()
-
-    async def stop(self) -> None:
-        """Stop immediately. In-flight writes are recorded with an unknown outcome."""
-        await cancel_all(*self._writers, *self._watchers)
+        await self.wait(lambda: self.watched_revision >= self.newest_revision, timeout=self._plan.recovery_deadline_s)
+        await self.abort()
 
     async def _write(self, api: KubernetesApi, number: int) -> None:
         rng = random.Random(f"{self._plan.seed}/config-maps/{number}")
@@ -82,26 +59,15 @@ class KubernetesWorkload:
                     self._observe(Listed(self.trial, key, bool(found["items"])))
 
     async def _create(self, api: KubernetesApi, number: int, seq: int, key: str, value: str) -> bool:
-        trial, invoke_ns = self.trial, time.monotonic_ns()
         body = {"metadata": {"name": key, "labels": {"key": key}}, "data": {"value": value}}
-        revision, problem, answered = 0, "cancelled", False
-        try:
-            created = await api.json(CONFIG_MAPS, body, timeout=self._plan.op_timeout_ms / 1000)
-            revision, problem, answered = int(created["metadata"]["resourceVersion"]), "", True
-        except AttemptFailed as failed:
-            problem, answered = str(failed), failed.answered
-        finally:
-            outcome, now_ns = Outcome.OK if revision else Outcome.INFO, time.monotonic_ns()
-            self._recorder.op(
-                Op(trial, number, seq, API_SERVER, key, value, invoke_ns, now_ns, outcome, revision, problem, answered)
-            )
-        if revision:
-            self.acknowledged += 1
-            self.created.append(key)
-            self.written_revision = max(self.written_revision, revision)
-            self.newest_invoke_acknowledged_ns = max(self.newest_invoke_acknowledged_ns, invoke_ns)
-        self._changes.notify()
-        return bool(revision)
+        with self.writing(number, seq, API_SERVER, key, value) as write:
+            try:
+                created = await api.json(CONFIG_MAPS, body, timeout=self._plan.op_timeout_ms / 1000)
+                write.succeed(int(created["metadata"]["resourceVersion"]))
+                self.created.append(key)
+            except AttemptFailed as failed:
+                write.error, write.answered = str(failed), failed.answered  # The outcome stays unknown.
+        return write.outcome is Outcome.OK
 
     async def _watch(self, api: KubernetesApi) -> None:
         """Watch as an informer does, resuming from the last event, but without ever listing again."""

@@ -10,29 +10,26 @@ from pathlib import Path
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.process import ManagedProcess, free_ports
-from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.base_rig import BaseRig
 from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
-from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.patroni.node import HOST, SCOPE, NodePlan, PatroniNode
 from plasmacloud.lab.targets.patroni.observations import Primaries
 from plasmacloud.lab.targets.patroni.programs import INSTALL, find_patroni
 from plasmacloud.lab.targets.patroni.workload import CREATE, KEY_PREFIX, READ, RowWriters
-from plasmacloud.lab.targets.stores import STORES, find_leader
+from plasmacloud.lab.targets.stores import STORES, wait_for_leader
 from plasmacloud.postgres import find_usable
 from plasmacloud.postgres.errors import PostgresError
 from plasmacloud.postgres.sessions import ask, command, open_session
 from plasmacloud.sandbox.network.pid_namespace import kill_all
-from plasmacloud.verify.events import CaughtUp, LeaderSeen, NodeStarted, Note, TrialBegan, UnexpectedExit
+from plasmacloud.verify.events import CaughtUp, LeaderSeen, NodeStarted, TrialBegan
 from plasmacloud.verify.observations import KeyRecord, Reading
 
 STORE = "store"
 BOOTSTRAP_S = 120.0
 _STORE_S = 30.0
 _CONTROL_S = 60.0
-_POLL_S = 0.05
 _READ_S = 20.0
 
 
@@ -71,16 +68,14 @@ class PatroniRig(BaseRig):
         urls = {name: node.url for name, node in self.nodes.items()}
         self.workload: RowWriters = RowWriters(urls, self.passfile, recorder, plan)
         self.primaries = Primaries(urls, self.passfile, recorder)
-        self.killed: set[int] = set()  # processes that a fault killed
         self._data = data
-        self._stalls: asyncio.Task[None] | None = None
         self._commands = 0
 
     # -- start and stop ----------------------------------------------------------------------------------------
 
     async def start_all(self) -> None:
         """Start the store and all nodes, wait until two replicas stream from a primary, and start the clients."""
-        self._stalls = asyncio.create_task(self.watch_stalls())
+        self._tasks.append(asyncio.create_task(self.watch_stalls()))
         self.doing("starting the store")
         for name in self.store.names:
             self.start_member(name)
@@ -91,7 +86,7 @@ class PatroniRig(BaseRig):
             self.start_node(name)
         began_ns = time.monotonic_ns()
         await self.settled(timeout=BOOTSTRAP_S)
-        self.record(Note, text=f"bootstrapped in {(time.monotonic_ns() - began_ns) / 1e9:.1f} s")
+        self.note(f"bootstrapped in {(time.monotonic_ns() - began_ns) / 1e9:.1f} s")
         await self._on_primary(CREATE)
         self.workload.start()
 
@@ -107,13 +102,13 @@ class PatroniRig(BaseRig):
 
     async def stop(self) -> None:
         """Stop observers, clients and processes, whatever state they are in."""
-        if self._stalls is not None:
-            self._stalls.cancel()
+        self.cancel_tasks()
         try:
             await self.workload.abort()
             await self.primaries.stop()
         finally:
-            self._record_unexpected_exits()
+            self.record_unexpected_exits({name: node.process for name, node in self.nodes.items()})
+            self.record_unexpected_exits(self.store.processes())
             for node in self.nodes.values():
                 if node.process.running:
                     with suppress(PlasmaError):
@@ -122,21 +117,11 @@ class PatroniRig(BaseRig):
             self.store.kill_all()
             self.recorder.flush()
 
-    def _record_unexpected_exits(self) -> None:
-        processes = [node.process for node in self.nodes.values()]
-        processes += [node.process for node in self.store.nodes.values()]
-        for process in processes:
-            if process.returncode is not None and process.pid not in self.killed:
-                self.record(UnexpectedExit, node=process.name, pid=process.pid, status=process.returncode)
-
     # -- conditions --------------------------------------------------------------------------------------------
 
     async def store_leader(self) -> str:
         """Wait for the store to have a leader and return its name. Raises `WaitTimeout`."""
-        async for _ in Polling(_STORE_S, _POLL_S):
-            if leader := await find_leader(self.store):
-                return leader[0]
-        raise WaitTimeout(f"the store did not elect a leader within {_STORE_S:g} s")
+        return (await wait_for_leader(self.store, _STORE_S))[0]
 
     async def settled(self, *, timeout: float | None = None) -> str:
         """Wait until all replicas stream from one primary, and return its name."""
@@ -203,13 +188,9 @@ class PatroniRig(BaseRig):
         log = self._data / f"patronictl-{self._commands}.out"
         argv = [self.patroni.control, "-c", str(node.file), *words]
         child = ManagedProcess("patronictl", argv, log_path=log, env=node.environment)
-        child.start()
-        try:
-            status = await child.wait_async(_CONTROL_S)
-        finally:
-            child.kill()
+        status = await child.run(_CONTROL_S)
         printed = log.read_text(errors="replace").strip()
-        self.record(Note, text=f"$ patronictl {' '.join(words)}\n{printed}\nexit status {status}")
+        self.note(f"$ patronictl {' '.join(words)}\n{printed}\nexit status {status}")
         return status, printed
 
     async def switch_to(self, old: str, new: str) -> tuple[int, str]:

@@ -6,7 +6,7 @@ import time
 from plasmacloud.lab.targets.patroni.rig import PatroniRig
 from plasmacloud.sandbox.disks.power_cuts import describe
 from plasmacloud.sandbox.network.pid_namespace import kill_all
-from plasmacloud.verify.events import FaultInjected, FaultProof, NodeRestarted, WindowClosed
+from plasmacloud.verify.events import FaultInjected, NodeRestarted, WindowClosed
 
 SWITCHOVER = "switchover"
 CRASH = "crash"
@@ -35,12 +35,12 @@ async def _switch_over(rig: PatroniRig, old: str) -> None:
     """Switch over to a randomly chosen replica with patronictl."""
     new = rig.rng.choice([name for name in rig.nodes if name != old])
     rig.doing(f"switching over from {old} to {new}")
-    rig.record(FaultInjected, fault=SWITCHOVER, nodes=(old,))
+    rig.record_fault(SWITCHOVER, old)
     status, printed = await rig.switch_to(old, new)
     found = await rig.promoted(old)
     said = printed.splitlines()[0] if printed else "nothing"
     evidence = f"patronictl exited with status {status} and printed: {said}; {found} is the primary"
-    rig.record(FaultProof, fault=SWITCHOVER, landed=status == 0 and found == new, evidence=evidence)
+    rig.record_proof(SWITCHOVER, status == 0 and found == new, evidence)
 
 
 async def _crash(rig: PatroniRig, primary: str, *, with_store: bool) -> None:
@@ -49,22 +49,21 @@ async def _crash(rig: PatroniRig, primary: str, *, with_store: bool) -> None:
     rig.doing(f"killing {primary}" + (f" and {member}, which leads the store" if member else ""))
     process = rig.nodes[primary].process
     old_pid = process.pid
-    rig.killed.add(old_pid)
+    rig.ended_pids.add(old_pid)
     rig.primaries.forget(primary)
-    at_ns = time.monotonic_ns()
-    rig.record(FaultInjected, at_ns=at_ns, fault=CRASH, nodes=(primary,))
+    at_ns = rig.record_fault(CRASH, primary)
     if member is not None:
         store = rig.store[member].process
-        rig.killed.add(store.pid)
+        rig.ended_pids.add(store.pid)
         rig.record(FaultInjected, at_ns=at_ns, fault=STORE_CRASH, nodes=(member,))
         store.signal(signal.SIGKILL)
     landed, evidence = await kill_all(process)
     evidence += f"; {await _drop_unsynced(rig, primary)}"
-    rig.record(FaultProof, fault=CRASH, landed=landed, evidence=evidence)
+    rig.record_proof(CRASH, landed, evidence)
     if member is not None:
         status = await store.wait_async(10.0)
         evidence = f"waitpid: {member} exited with status {status}; {await _drop_unsynced(rig, member)}"
-        rig.record(FaultProof, fault=STORE_CRASH, landed=status == -signal.SIGKILL, evidence=evidence)
+        rig.record_proof(STORE_CRASH, status == -signal.SIGKILL, evidence)
     await rig.promoted(primary)
     await _wait_for_writes(rig, at_ns)
     if member is not None:

@@ -17,7 +17,6 @@ from plasmacloud.lab.targets.prismnet.deployment import SUPERVISOR
 from plasmacloud.lab.targets.prismnet.machines import GUESTS
 from plasmacloud.lab.targets.prismnet.rig import ROUTER, NetworkRig
 from plasmacloud.sandbox.network.base import DirectedLink, both
-from plasmacloud.verify.events import FaultInjected
 
 _OVN_FILES = "the databases of OVN and Open vSwitch (not tracked)"
 Role = Literal["nb", "sb", "gateway"]
@@ -44,7 +43,7 @@ class NetworkFault(Fault[NetworkRig]):
         return gateways(state)[ROUTER] if self.role == "gateway" else votes(state, self.role)[0]
 
     async def inject(self, rig: NetworkRig) -> int:
-        at_ns = rig.record(FaultInjected, fault=self.name, nodes=(rig.victim,)).at_ns
+        at_ns = rig.record_fault(self.name, rig.victim)
         await self.begin(rig)
         return at_ns
 

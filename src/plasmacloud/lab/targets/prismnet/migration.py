@@ -30,15 +30,7 @@ from plasmacloud.lab.targets.prismnet.scenarios import NetworkSuite
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.scenarios import find_qemu
 from plasmacloud.lab.targets.vmc.store_records import MoveSeen
-from plasmacloud.verify.events import (
-    CaughtUp,
-    FaultInjected,
-    FaultProof,
-    Note,
-    ServiceResumed,
-    TrialBegan,
-    WindowClosed,
-)
+from plasmacloud.verify.events import CaughtUp, ServiceResumed, TrialBegan, WindowClosed
 
 IMAGE: Final = "PLASMA_LINUX_IMAGE"
 VM: Final = "vm"
@@ -68,7 +60,7 @@ class MigrationRig(CloudRig):
         """Run a `plasma` command. Raises `WaitTimeout` if it fails."""
         status, output = await self.cloud.run(*words)
         transcript = f"$ plasma {' '.join(words)}\n{output.rstrip()}\nexit status {status}"
-        self.record(Note, text=transcript)
+        self.note(transcript)
         if status:
             raise WaitTimeout(transcript)
 
@@ -158,7 +150,7 @@ class NetworkMigration(NetworkSuite):
             began = rig.record(TrialBegan, leader=host, leader_member=hosts.index(host) + 1, term=number)
             await rig.workload.carry(FLOWS, began.at_ns + _SECOND_NS, timeout=rig.plan.recovery_deadline_s)
             await rig.traffic(rig.plan.min_traffic)
-            at_ns = rig.record(FaultInjected, fault=names.MIGRATE, nodes=(host,)).at_ns
+            at_ns = rig.record_fault(names.MIGRATE, host)
             host = hosts[hosts.index(host) - 1]
             rig.doing(f"migrating to {host}")
             await rig.plasma("vm", "migrate", VM, "--to", host)
@@ -167,7 +159,7 @@ class NetworkMigration(NetworkSuite):
             )
             rig.expect(Expectation(number, [*FLOWS], paused_ms=await rig.paused_ms()))
             where = [each for each in hosts for _ in rig.cloud.running(each, f"guest={VM}")]
-            rig.record(FaultProof, fault=names.MIGRATE, landed=where == [host], evidence=f"/proc: QEMU runs on {where}")
+            rig.record_proof(names.MIGRATE, where == [host], f"/proc: QEMU runs on {where}")
             rig.record(ServiceResumed, ok=ok, waited_ms=(time.monotonic_ns() - at_ns) / 1e6)
             rig.record(WindowClosed)
             rig.record(CaughtUp, ok=ok, revision=number, waited_ms=0.0)

@@ -24,7 +24,6 @@ from plasmacloud.lab.targets.prismnet.observations import EXPECTATIONS, Expectat
 from plasmacloud.lab.targets.prismnet.probe import PORTS
 from plasmacloud.sandbox.cloud.local_cloud import CloudError
 from plasmacloud.verify.events import NodeStarted, UnexpectedExit
-from plasmacloud.verify.files import encode_lines
 
 ROUTER: Final = "gw"
 TOPOLOGY: Final = Topology(
@@ -50,7 +49,6 @@ class CloudRig(BaseRig):
         """The host that the current trial's fault strikes."""
         self.client = Client(self.cloud.endpoints, tls=self.cloud.tls)
         self.workload: Flows = Flows(recorder)
-        self._tasks: list[asyncio.Task[None]] = []
 
     async def start_hosts(self) -> None:
         """Start the store and OVN on all hosts, and wait until OVN is healthy."""
@@ -71,8 +69,7 @@ class CloudRig(BaseRig):
 
     def expect(self, expectation: Expectation) -> None:
         """Record a trial's expectations for the checks."""
-        with (self.recorder.directory / EXPECTATIONS).open("ab") as file:
-            file.write(encode_lines([expectation]))
+        self.recorder.append(EXPECTATIONS, expectation)
 
     def record_ends(self) -> None:
         """Record processes that exited unexpectedly. Call this between trials."""

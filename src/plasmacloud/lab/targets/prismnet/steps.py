@@ -10,7 +10,7 @@ from plasmacloud.lab.targets.prismnet.machines import GUESTS
 from plasmacloud.lab.targets.prismnet.observations import Expectation
 from plasmacloud.lab.targets.prismnet.probe import PORTS
 from plasmacloud.lab.targets.prismnet.rig import BETWEEN, OUTWARDS, ROUTER, STEADY, NetworkRig
-from plasmacloud.verify.events import CaughtUp, FaultProof, ServiceResumed, TrialBegan, WindowClosed
+from plasmacloud.verify.events import CaughtUp, ServiceResumed, TrialBegan, WindowClosed
 
 _BEFORE_NS: Final = 500_000_000
 _HELD_NS: Final = 4_000_000_000
@@ -49,7 +49,7 @@ async def _trial(rig: NetworkRig, number: int, fault: NetworkFault) -> None:
         [*expected.opened, *expected.steady, *expected.failing_over], at_ns + _HELD_NS, timeout=deadline_s
     )
     landed, evidence = await fault.proof(rig)
-    rig.record(FaultProof, fault=fault.name, landed=landed, evidence=evidence)
+    rig.record_proof(fault.name, landed, evidence)
     rig.record(ServiceResumed, ok=ok, waited_ms=(time.monotonic_ns() - at_ns) / 1e6)
     closed_ns = rig.record(WindowClosed).at_ns
 

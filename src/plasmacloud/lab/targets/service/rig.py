@@ -19,7 +19,7 @@ from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.service.definition import milliseconds
 from plasmacloud.lab.targets.service.setup_step import run_setup
 from plasmacloud.lab.targets.service.target import ServiceTarget
-from plasmacloud.verify.events import CaughtUp, Note
+from plasmacloud.verify.events import CaughtUp
 
 _LOOK_S: Final = 0.25
 _ASK_S: Final = 0.05
@@ -42,12 +42,12 @@ class ServiceRig(Rig):
         """Start all nodes, run the setup step, and wait until each is ready."""
         self._logs = asyncio.create_task(self._keep_logs_short())
         await super().start()
-        self.record(Note, text=f"keys are sent with hyphens for slashes and the suffix -{self._target.context.mark}")
+        self.note(f"keys are sent with hyphens for slashes and the suffix -{self._target.context.mark}")
         if self._lighter:
-            self.record(Note, text=self._lighter)
+            self.note(self._lighter)
         if self._target.definition.setup_step is not None:
             self.doing("running the setup step")
-            self.record(Note, text=f"setup: {await run_setup(self._target, self.cluster)}")
+            self.note(f"setup: {await run_setup(self._target, self.cluster)}")
         self.doing("waiting until every node is ready")
 
         def ready() -> bool:
@@ -70,7 +70,7 @@ class ServiceRig(Rig):
             left = self._orphans.end()
             self._shorten_logs()
             if left:
-                self.record(Note, text=f"killed processes {left}, which had daemonized")
+                self.note(f"killed processes {left}, which had daemonized")
 
     def agreed_leader(self) -> Leadership | None:
         running = self.cluster.running()
@@ -123,4 +123,4 @@ class ServiceRig(Rig):
         for node in self.cluster.nodes.values():
             if shorten(node.process.log_path) and node.name not in self._loud:
                 self._loud.add(node.name)
-                self.record(Note, text=f"the log of {node.name} grew too large and was truncated")
+                self.note(f"the log of {node.name} grew too large and was truncated")

@@ -1,7 +1,6 @@
 """VM suites for disk placement: on the hosts themselves, in a shared directory, or unreachable from one host."""
 
 import random
-import time
 from typing import ClassVar
 
 from msgspec.structs import replace
@@ -16,7 +15,6 @@ from plasmacloud.lab.targets.vmc.migration_faults import Drain, Migrate
 from plasmacloud.lab.targets.vmc.migration_scenarios import VmLiveMigration
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
-from plasmacloud.verify.events import FaultInjected, FaultProof
 
 
 class _MoveWithDisks(Migrate):
@@ -24,8 +22,7 @@ class _MoveWithDisks(Migrate):
 
     async def inject(self, rig: VmRig) -> int:
         await all_in_sync(rig)
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(rig.victim,))
+        at_ns = rig.record_fault(self.name, rig.victim)
         commands = (
             [("vm", "migrate", vm, "--with-disk") for vm in rig.victim_vms]
             if rig.trial % 2
@@ -42,7 +39,7 @@ class _MoveWithDisks(Migrate):
         # The lab's watch may lag behind the command.
         landed = await rig.store.until(moved, timeout=rig.plan.allowing_stalls(0.0))
         where = {vm: serving(rig, vm) for vm in rig.vms}
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"the disks are served from {where}")
+        rig.record_proof(self.name, landed, f"the disks are served from {where}")
         return at_ns
 
     async def undo(self, rig: VmRig) -> None:

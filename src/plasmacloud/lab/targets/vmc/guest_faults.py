@@ -9,7 +9,6 @@ from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.host_faults import HostFault
 from plasmacloud.lab.targets.vmc.observations import AgentBack, ClusterState
 from plasmacloud.lab.targets.vmc.rig import VmRig
-from plasmacloud.verify.events import FaultInjected, FaultProof
 
 _GONE_S = 10.0
 _BACK_S = 30.0
@@ -22,10 +21,9 @@ class KillGuests(HostFault):
 
     async def inject(self, rig: VmRig) -> int:
         pids = [guest.pid for guest in rig.hosts.guests() if guest.host == rig.victim]
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(rig.victim,))
+        at_ns = rig.record_fault(self.name, rig.victim)
         landed, text = await kill_processes(rig, pids)
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
+        rig.record_proof(self.name, landed, text)
         for vm in rig.victim_vms:
             rig.keep_console(vm, rig.victim)
         return at_ns
@@ -47,10 +45,9 @@ class KillAgent(HostFault):
 
     async def inject(self, rig: VmRig) -> int:
         self._killed = rig.hosts.agents(rig.victim)
-        self._at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=self._at_ns, fault=self.name, nodes=(rig.victim,))
+        self._at_ns = rig.record_fault(self.name, rig.victim)
         landed, text = await kill_processes(rig, self._killed)
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
+        rig.record_proof(self.name, landed, text)
         return self._at_ns
 
     async def is_over(self, rig: VmRig, before: ClusterState) -> bool:
@@ -59,7 +56,7 @@ class KillAgent(HostFault):
 
         back = await rig.happens(is_back, timeout=_BACK_S)
         took_ms = (time.monotonic_ns() - self._at_ns) / 1e6 if back else None
-        rig.observe(names.AGENTS, AgentBack(rig.trial, rig.victim, took_ms))
+        rig.recorder.append(names.AGENTS, AgentBack(rig.trial, rig.victim, took_ms))
         return back
 
     async def undo(self, rig: VmRig) -> None:

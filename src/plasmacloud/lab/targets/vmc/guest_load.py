@@ -16,7 +16,6 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lab.engine.change_signal import ChangeSignal, observer_started
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.targets.vmc.names import OTHER_TICKS
-from plasmacloud.verify.files import encode_lines
 from plasmacloud.verify.history import Op, Outcome
 
 POLL_S = 0.02
@@ -62,8 +61,7 @@ class GuestLoad(ABC):
         for vm, op in self._kept:
             if vm in mine:
                 self._recorder.op(op)
-        with (self._recorder.directory / OTHER_TICKS).open("ab") as file:
-            file.write(encode_lines(op for vm, op in self._kept if vm not in mine))
+        self._recorder.append(OTHER_TICKS, *(op for vm, op in self._kept if vm not in mine))
         self._kept.clear()
 
     async def wait(self, condition: Callable[[], bool], *, timeout: float) -> bool:

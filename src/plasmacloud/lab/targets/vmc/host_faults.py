@@ -4,14 +4,14 @@ Faults of individual processes are in `guest_faults` and `keeper_faults`.
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.observations import ClusterState, GuestProcess, OldCopy
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.sandbox.network import isolate
-from plasmacloud.verify.events import FaultInjected, FaultProof, NodeRestarted, NodeThawed, ProcessEnded
+from plasmacloud.verify.events import FaultInjected, NodeRestarted, NodeThawed, ProcessEnded
 
 _END_S = 30.0
 
@@ -35,6 +35,10 @@ class HostFault(Fault[VmRig]):
             lambda: all(rig.workload.newest[vm].boot > boot for vm, boot in hit.items()),
             timeout=rig.plan.recovery_deadline_s,
         )
+
+
+NewFault = Callable[[], HostFault]
+"""Creates a suite's fault for one run."""
 
 
 class PowerCut(HostFault):
@@ -62,10 +66,9 @@ class Freeze(HostFault):
         self._frozen_ns = 0
 
     async def inject(self, rig: VmRig) -> int:
-        self._frozen_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=self._frozen_ns, fault=self.name, nodes=(rig.victim,))
+        self._frozen_ns = rig.record_fault(self.name, rig.victim)
         proof = await rig.machines.freeze(rig.victim)
-        rig.record(FaultProof, fault=self.name, landed=proof.landed, evidence=proof.text)
+        rig.record_proof(self.name, proof.landed, proof.text)
         return self._frozen_ns
 
     async def undo(self, rig: VmRig) -> None:
@@ -96,14 +99,13 @@ class CutOff(HostFault):
     lost: tuple[str, ...] = names.HOSTS
 
     async def inject(self, rig: VmRig) -> int:
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(rig.victim,))
+        at_ns = rig.record_fault(self.name, rig.victim)
         await rig.machines.cut(isolate(rig.victim, self.lost))
         return at_ns
 
     async def undo(self, rig: VmRig) -> None:
         landed, text = await rig.machines.proof()
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
+        rig.record_proof(self.name, landed, text)
         old = guests_on(rig, rig.victim)
         at_ns = time.monotonic_ns()
         await rig.machines.heal()
@@ -128,7 +130,7 @@ async def cut_power(rig: VmRig, fault: str, hosts: Sequence[str]) -> int:
         rig.record(ProcessEnded, at_ns=proof.gone_ns, node=proof.host, pid=pids[proof.host], status=proof.status)
         rig.record_dropped(proof.host, proof.dropped)
     evidence = "; ".join(proof.text for proof in proofs)
-    rig.record(FaultProof, fault=fault, landed=all(proof.landed for proof in proofs), evidence=evidence)
+    rig.record_proof(fault, all(proof.landed for proof in proofs), evidence)
     return proofs[0].at_ns
 
 
@@ -152,10 +154,10 @@ async def wait_for_stale_guests(rig: VmRig, old: Sequence[GuestProcess], since_n
         now = rig.hosts.guests()
         for guest in [guest for guest in there if guest not in now]:
             took_ms = (time.monotonic_ns() - since_ns) / 1e6
-            rig.observe(names.OLD_COPIES, OldCopy(rig.trial, guest.name, guest.host, took_ms))
+            rig.recorder.append(names.OLD_COPIES, OldCopy(rig.trial, guest.name, guest.host, took_ms))
             there.remove(guest)
         return not there
 
     if not await rig.happens(ended, timeout=_END_S):
         for guest in there:
-            rig.observe(names.OLD_COPIES, OldCopy(rig.trial, guest.name, guest.host, None))
+            rig.recorder.append(names.OLD_COPIES, OldCopy(rig.trial, guest.name, guest.host, None))

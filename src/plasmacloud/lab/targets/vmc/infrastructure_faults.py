@@ -1,7 +1,6 @@
 """Faults of the infrastructure that all VMs depend on: the storage servers and the control plane."""
 
 import asyncio
-import time
 from typing import Final
 
 from plasmacloud.lab.targets.vmc import names
@@ -12,7 +11,6 @@ from plasmacloud.lab.targets.vmc.observations import ClusterState
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.store_records import CopiesSeen
 from plasmacloud.sandbox.network.base import both
-from plasmacloud.verify.events import FaultInjected, FaultProof
 
 _IN_SYNC_S: Final = 60.0
 _CUT_S: Final = 5.0
@@ -51,15 +49,14 @@ class StorageCutOff(HostFault):
     name = names.STORAGE_CUT_OFF
 
     async def inject(self, rig: VmRig) -> int:
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(rig.victim,))
+        at_ns = rig.record_fault(self.name, rig.victim)
         await rig.machines.cut(both(rig.victim, names.STORAGE))
         await asyncio.sleep(_CUT_S)
         stopped = sum(each.packets for each in (await rig.machines.stopped()).values())
         evidence = (
             f"{stopped} {rig.machines.unit} between {rig.victim} and {names.STORAGE} were dropped in {_CUT_S:g} s"
         )
-        rig.record(FaultProof, fault=self.name, landed=stopped > 0, evidence=evidence)
+        rig.record_proof(self.name, stopped > 0, evidence)
         await rig.machines.heal()
         return at_ns
 
@@ -78,12 +75,11 @@ class RestartControlPlane(HostFault):
     async def inject(self, rig: VmRig) -> int:
         agents = [pid for each in names.HOSTS for pid in rig.hosts.agents(each)]
         members = rig.hosts.mark_for_kill(STORE, names.HOSTS)
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=names.HOSTS)
+        at_ns = rig.record_fault(self.name, *names.HOSTS)
         gone, _ = await kill_processes(rig, [*members, *agents])
         text = f"killed the agents {', '.join(map(str, agents))} and the members {', '.join(map(str, members))}"
         landed = gone and len(agents) == len(members) == len(names.HOSTS)
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
+        rig.record_proof(self.name, landed, text)
         return at_ns
 
     async def is_over(self, rig: VmRig, before: ClusterState) -> bool:

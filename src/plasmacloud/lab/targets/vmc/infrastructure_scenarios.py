@@ -18,6 +18,7 @@ from plasmacloud.lab.targets.vmc.checks import (
     tick_gaps_ms,
 )
 from plasmacloud.lab.targets.vmc.failovers import failovers
+from plasmacloud.lab.targets.vmc.host_faults import NewFault
 from plasmacloud.lab.targets.vmc.infrastructure_faults import RestartControlPlane, StorageCutOff, StorageDeath
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
 from plasmacloud.lab.targets.vmc.service_restart import COMPONENTS, RestartServices
@@ -57,7 +58,7 @@ class VmReplicaFailover(_NoRestartSuite):
     )
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 10_000}
     storages: tuple[str, ...] = names.STORAGES
-    fault = StorageDeath
+    fault: NewFault = StorageDeath
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = self.load(case, directory)
@@ -82,7 +83,7 @@ class VmControlPlaneRestart(_NoRestartSuite):
     name = "vm-control-plane-restart"
     must_hold = "all agents and store members are killed at once: all VMs keep running, none is restarted or duplicated"
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 10_000}
-    fault = RestartControlPlane
+    fault: NewFault = RestartControlPlane
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
         return self.ticks_seen(case, directory)

@@ -11,7 +11,6 @@ from plasmacloud.lab.targets.vmc.guest_faults import kill_processes
 from plasmacloud.lab.targets.vmc.host_faults import HostFault, guests_on, wait_for_stale_guests
 from plasmacloud.lab.targets.vmc.layout import HOST
 from plasmacloud.lab.targets.vmc.rig import VmRig
-from plasmacloud.verify.events import FaultInjected, FaultProof
 
 _STOPPED_S: Final = 5.0
 
@@ -23,10 +22,9 @@ class KillKeeper(HostFault):
 
     async def inject(self, rig: VmRig) -> int:
         keepers = rig.hosts.mark_for_kill(HOST, [rig.victim])
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(rig.victim,))
+        at_ns = rig.record_fault(self.name, rig.victim)
         landed, text = await kill_processes(rig, keepers)
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
+        rig.record_proof(self.name, landed, text)
         for vm in rig.victim_vms:
             rig.keep_console(vm, rig.victim)
         return at_ns
@@ -42,8 +40,7 @@ class FreezeKeeper(HostFault):
 
     async def inject(self, rig: VmRig) -> int:
         keepers = rig.hosts.role_pids(HOST, [rig.victim])
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(rig.victim,))
+        at_ns = rig.record_fault(self.name, rig.victim)
         for pid in keepers:
             os.kill(pid, signal.SIGSTOP)
 
@@ -52,7 +49,7 @@ class FreezeKeeper(HostFault):
 
         landed = await rig.happens(stopped, timeout=_STOPPED_S)
         states = "; ".join(f"threads of process {pid}: {thread_states(pid)}" for pid in keepers)
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"/proc: {states or 'no keeper process found'}")
+        rig.record_proof(self.name, landed, f"/proc: {states or 'no keeper process found'}")
         return at_ns
 
     async def undo(self, rig: VmRig) -> None:

@@ -8,7 +8,6 @@ import asyncio
 import os
 import random
 import signal
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
@@ -18,7 +17,6 @@ from plasmacloud.lab.targets.vmc.infrastructure_faults import all_in_sync, servi
 from plasmacloud.lab.targets.vmc.observations import ClusterState
 from plasmacloud.lab.targets.vmc.rig import RUNNING, VmRig
 from plasmacloud.sandbox.network import isolate
-from plasmacloud.verify.events import FaultInjected, FaultProof
 
 MIGRATING: Final = "migrating"
 _OLD_COPY_S: Final = 10.0
@@ -35,8 +33,7 @@ class Migrate(HostFault):
     name = names.MIGRATE
 
     async def inject(self, rig: VmRig) -> int:
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(rig.victim,))
+        at_ns = rig.record_fault(self.name, rig.victim)
         for vm in rig.victim_vms:
             rig.note(await rig.plasma("vm", "migrate", vm))
         # The lab's watch may lag behind the command.
@@ -44,7 +41,7 @@ class Migrate(HostFault):
             lambda: rig.victim not in map(rig.host_of, rig.victim_vms), timeout=rig.plan.allowing_stalls(0.0)
         )
         moved = [vm for vm in rig.victim_vms if rig.host_of(vm) != rig.victim]
-        rig.record(FaultProof, fault=self.name, landed=bool(moved), evidence=f"migrated: {', '.join(moved) or 'none'}")
+        rig.record_proof(self.name, bool(moved), f"migrated: {', '.join(moved) or 'none'}")
         return at_ns
 
     async def is_over(self, rig: VmRig, before: ClusterState) -> bool:
@@ -66,13 +63,12 @@ class Drain(Migrate):
     name = names.DRAIN
 
     async def inject(self, rig: VmRig) -> int:
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(rig.victim,))
+        at_ns = rig.record_fault(self.name, rig.victim)
         said = await _on_host(rig, "drain", rig.victim, "--wait", "0")
         landed = await rig.store.until(
             lambda: rig.victim in rig.store.names("drains"), timeout=rig.deadline_s(_BEGINS_S)
         )
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=said)
+        rig.record_proof(self.name, landed, said)
         return at_ns
 
     async def undo(self, rig: VmRig) -> None:
@@ -111,11 +107,10 @@ class MigrateAndFail(HostFault):
         await asyncio.sleep(delay_s)
         owner = rig.owner(vm)
         target = owner.next_host if owner is not None and owner.next_host else rig.host_of(vm)
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(rig.victim,))
+        at_ns = rig.record_fault(self.name, rig.victim)
         said = await failure(rig, rig.victim, target)
         evidence = f"{vm} was {_phase(rig, vm)}, {delay_s * 1e3:.0f} ms after it began migrating to {target}; {said}"
-        rig.record(FaultProof, fault=self.name, landed=begun, evidence=evidence)
+        rig.record_proof(self.name, begun, evidence)
         rig.note(await migration)
         return at_ns
 

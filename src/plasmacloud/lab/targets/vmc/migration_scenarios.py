@@ -18,6 +18,7 @@ from plasmacloud.lab.targets.vmc.checks import (
     tick_gaps_ms,
 )
 from plasmacloud.lab.targets.vmc.failovers import Evidence, Failover, boot_of, failovers
+from plasmacloud.lab.targets.vmc.host_faults import NewFault
 from plasmacloud.lab.targets.vmc.migration_faults import Drain, Migrate, MigrateAndFail
 from plasmacloud.lab.targets.vmc.paused_copy import PAUSES, pausing_qemu
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
@@ -46,7 +47,7 @@ class VmLiveMigration(_MigrationSuite):
     must_hold = "a VM is live-migrated: its guest is not restarted, loses no write, and pauses only briefly"
     default_trials = 10
     thresholds: ClassVar[dict[str, float]] = {"gap_p50_ms": 300, "gap_max_ms": 1000}
-    fault = Migrate
+    fault: NewFault = Migrate
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = self.load(case, directory)

@@ -29,8 +29,7 @@ from plasmacloud.lab.targets.vmc.store_records import (
 )
 from plasmacloud.lab.targets.vmc.ticker_reader import Ticks
 from plasmacloud.sandbox.network.machines import Machines
-from plasmacloud.verify.events import LeaderSeen, NodeStarted, Note, UnexpectedExit
-from plasmacloud.verify.files import encode_lines
+from plasmacloud.verify.events import LeaderSeen, NodeStarted, UnexpectedExit
 
 START_S = 60.0
 RUNNING = "running"
@@ -67,16 +66,11 @@ class VmRig(BaseRig):
         self.store = StoreWatch(self.client, self.directory / names.RECORDS)
         self.workload: GuestLoad = Ticks(self.vms, hosts.disks, self.host_of, self._served_from, recorder)
         self._members = {host: NodeApi("127.0.0.1", port, tls) for host, port in hosts.ports.items()}
-        self._tasks: list[asyncio.Task[None]] = []
 
     def vm_names(self, plan: ScenarioPlan) -> tuple[str, ...]:
         """Return the names of the VMs, which differ from those of earlier scenarios on the same cluster."""
         count = int(plan.options["vms"])
         return names.vm_names(count, first=1 + count * len(self.hosts.scenarios))
-
-    def note(self, text: str) -> None:
-        """Add a note for readers of the evidence."""
-        self.record(Note, text=text)
 
     # -- start and stop ----------------------------------------------------------------------------------------
 
@@ -119,8 +113,7 @@ class VmRig(BaseRig):
 
     async def stop(self) -> None:
         """Stop observers and machines, whatever state they are in."""
-        for task in self._tasks:
-            task.cancel()
+        self.cancel_tasks()
         try:
             self.record_ends()
             await self.workload.stop()
@@ -246,12 +239,12 @@ class VmRig(BaseRig):
         found = ClusterState(
             self.trial, time.monotonic_ns(), time.time_ns(), host, store_leader, controller, vms, also_hit
         )
-        self.observe(names.SITUATIONS, found)
+        self.recorder.append(names.SITUATIONS, found)
         self.victim, self.victim_vms = host, [vm for vm, was in vms.items() if found.hits(was.host)]
         return found
 
     def record_processes(self) -> None:
-        self.observe(names.PROCESSES, Processes(self.trial, time.monotonic_ns(), self.hosts.guests()))
+        self.recorder.append(names.PROCESSES, Processes(self.trial, time.monotonic_ns(), self.hosts.guests()))
 
     def keep_console(self, vm: str, host: str) -> None:
         """Save a VM's console log on a host as evidence."""
@@ -264,11 +257,6 @@ class VmRig(BaseRig):
 
     async def finish_trial(self) -> None:
         """Make the last observations of a trial, once the cluster is whole again. A ticker needs none."""
-
-    def observe(self, name: str, fact: object) -> None:
-        """Append an observation to the evidence file ``name``."""
-        with (self.directory / name).open("ab") as file:
-            file.write(encode_lines([fact]))
 
     # -- waiting -----------------------------------------------------------------------------------------------
 

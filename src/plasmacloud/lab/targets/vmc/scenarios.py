@@ -5,7 +5,7 @@ import functools
 import importlib.metadata
 import subprocess
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import ClassVar
 
@@ -40,7 +40,7 @@ from plasmacloud.lab.targets.vmc.checks import (
 from plasmacloud.lab.targets.vmc.failovers import PARTS, Evidence, acknowledged_ticks, failovers, load
 from plasmacloud.lab.targets.vmc.guest_faults import KillAgent, KillGuests
 from plasmacloud.lab.targets.vmc.headline import headline
-from plasmacloud.lab.targets.vmc.host_faults import CutOff, Freeze, HostFault, Isolate, PowerCut
+from plasmacloud.lab.targets.vmc.host_faults import CutOff, Freeze, Isolate, NewFault, PowerCut
 from plasmacloud.lab.targets.vmc.hosts import Hosts
 from plasmacloud.lab.targets.vmc.keeper_faults import FreezeKeeper, KillKeeper
 from plasmacloud.lab.targets.vmc.layout import Layout
@@ -88,8 +88,7 @@ class VmHostDeath(Suite):
     small_disks = False
     has_restart_delay = False
     has_second_link = False
-    fault: Callable[[], HostFault] = PowerCut
-    """Creates the fault for one run."""
+    fault: NewFault = PowerCut
     event = "host lost"
     """What the headline calls the fault. If it is empty, there is no headline."""
 

@@ -4,7 +4,6 @@ Recovery is verified by an end-to-end probe that needs every component: it logs 
 the VM's page in the web console, and deletes the VM.
 """
 
-import time
 from http import HTTPStatus
 from typing import Final
 
@@ -20,7 +19,6 @@ from plasmacloud.lab.targets.vmc.infrastructure_faults import all_tick
 from plasmacloud.lab.targets.vmc.observations import ClusterState
 from plasmacloud.lab.targets.vmc.rig import START_S, VmRig
 from plasmacloud.sandbox.cloud.local_cloud import ADMINISTRATOR
-from plasmacloud.verify.events import FaultInjected, FaultProof
 
 COMPONENTS: Final = ("store", "pool", "agents", "identity", "api", "console")
 _SESSION_COOKIE: Final = "plasma-access"
@@ -42,10 +40,9 @@ class RestartServices(HostFault):
             pids = [pid for each in names.HOSTS for pid in rig.hosts.agents(each)]
         else:
             pids = rig.hosts.mark_for_kill(component, rig.hosts.layout.servers)
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(component,))
+        at_ns = rig.record_fault(self.name, component)
         landed, text = await kill_processes(rig, pids)
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"{component}: {text}")
+        rig.record_proof(self.name, landed, f"{component}: {text}")
         return at_ns
 
     async def is_over(self, rig: VmRig, before: ClusterState) -> bool:

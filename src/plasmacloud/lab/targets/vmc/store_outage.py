@@ -31,7 +31,6 @@ from plasmacloud.lab.targets.vmc.observations import ClusterState, StoreBack
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
 from plasmacloud.verify.checks import Check
-from plasmacloud.verify.events import FaultInjected, FaultProof
 
 _OUTAGE: Final = "outage_s"
 _SHORTEST_S: Final = 8.0
@@ -56,8 +55,7 @@ class LoseStore(HostFault):
         for each in lost:
             rig.hosts.cloud.servers[each].prevent_restarts()
         pids = rig.hosts.mark_for_kill(STORE, lost) if rig.trial % 2 else rig.hosts.role_pids(STORE, lost)
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=lost)
+        at_ns = rig.record_fault(self.name, *lost)
         send(signal.SIGKILL if rig.trial % 2 else signal.SIGSTOP, pids)
 
         async def refuses_reads() -> bool:
@@ -70,7 +68,7 @@ class LoseStore(HostFault):
         landed = await rig.happens(refuses_reads, timeout=_STOPPED_S)
         evidence = f"{'killed' if rig.trial % 2 else 'froze'} {', '.join(map(str, pids))}"
         evidence += f"; the store {'answers no' if landed else 'still answers'} reads"
-        rig.record(FaultProof, fault=self.name, landed=landed and len(pids) == len(lost), evidence=evidence)
+        rig.record_proof(self.name, landed and len(pids) == len(lost), evidence)
         return at_ns
 
     async def is_over(self, rig: VmRig, before: ClusterState) -> bool:
@@ -84,7 +82,7 @@ class LoseStore(HostFault):
         await rig.store_leader()
         began_ns = time.monotonic_ns()
         ok = await rig.ticks(1, timeout=rig.plan.recovery_deadline_s)
-        rig.observe(
+        rig.recorder.append(
             names.STORE_BACK, StoreBack(rig.trial, still, (time.monotonic_ns() - began_ns) / 1e6 if ok else None)
         )
         await asyncio.sleep(_AFTERMATH_S)

@@ -15,7 +15,6 @@ from plasmacloud.lab.targets.cluster.storm.faults import equipment_for
 from plasmacloud.lab.targets.cluster.storm.faults.repetition import repeating
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, RoundFailed, Storm
 from plasmacloud.sandbox.cloud.plan import LONG_TIMERS
-from plasmacloud.verify.files import encode_lines
 
 _UNUSED_ROLES: Final = ("objects", "metrics", "backup", "identity")
 _STORE_TIMERS: Final = {name: value for name, value in LONG_TIMERS.items() if "CHAINFIRE" in name}
@@ -68,8 +67,7 @@ class PartialFailureRig(DeploymentRig):
         await clear_scene(storm, case)
 
     def _report(self, outcome: Outcome) -> None:
-        with (self._recorder.directory / FILE).open("ab") as file:
-            file.write(encode_lines([outcome]))
+        self._recorder.append(FILE, outcome)
         check = judge_outcome(outcome, self.plan.thresholds)
         text = "\n      ".join([f"{check.verdict.value}  {check.name:22} {check.measured}", *check.findings])
         self._journal.write(text)

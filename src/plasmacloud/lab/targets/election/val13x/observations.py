@@ -10,7 +10,7 @@ import msgspec
 
 from plasmacloud.lab.targets.election.epochs import EpochRow
 from plasmacloud.lab.targets.election.val13x import names
-from plasmacloud.verify.files import encode_lines, read_lines
+from plasmacloud.verify.files import read_lines
 from plasmacloud.verify.history import Outcome
 
 
@@ -153,12 +153,6 @@ class Evidence(msgspec.Struct, frozen=True):
     facts: list[AnyFact]
     epochs: list[EpochRow] | None
     audit: list[AuditRow]
-
-
-def append_observation(directory: Path, fact: AnyFact) -> None:
-    """Append an observation to the evidence file immediately."""
-    with (directory / names.FACTS).open("ab") as file:
-        file.write(encode_lines([fact]))
 
 
 def load_evidence(directory: Path) -> Evidence:

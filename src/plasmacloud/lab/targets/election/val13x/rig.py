@@ -8,35 +8,27 @@ import asyncio
 import contextlib
 import signal
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from plasmacloud.base.process import ManagedProcess, ProcessError
-from plasmacloud.base.process_info import all_stopped, thread_states
-from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
 from plasmacloud.lab.engine.status_poller import WaitTimeout
+from plasmacloud.lab.faults.pause import prove_frozen, thaw
 from plasmacloud.lab.targets.election.api import HEALTHY, ServerApi
 from plasmacloud.lab.targets.election.contended_keys import ContendedKeys, Put, put
 from plasmacloud.lab.targets.election.rig import END_DEADLINE_S, ElectionRig
 from plasmacloud.lab.targets.election.servers import ElectionServer
 from plasmacloud.lab.targets.election.val13x import names
-from plasmacloud.lab.targets.election.val13x.observations import (
-    AnyFact,
-    Followed,
-    QuorumReport,
-    StaleAttempt,
-    append_observation,
-)
+from plasmacloud.lab.targets.election.val13x.observations import AnyFact, Followed, QuorumReport, StaleAttempt
 from plasmacloud.postgres import PostgresError, PostgresServer
 from plasmacloud.sandbox.disks.power_cuts import PowerCuts, describe
 from plasmacloud.sandbox.network import DirectedLink, Network
-from plasmacloud.verify.events import FaultInjected, FaultProof, NodeStarted, NodeThawed, ProcessEnded
+from plasmacloud.verify.events import FaultInjected, NodeStarted, ProcessEnded
 from plasmacloud.verify.history import Outcome
 
-_STATE_DEADLINE_S = 10.0
 _POLL_S = 0.02
 STALE_PREFIX = "stale."
 MIN_SYNC = "--min-sync-replicas"
@@ -109,7 +101,7 @@ class Val13xRig(ElectionRig):
             self.network.close()
 
     def observe(self, fact: AnyFact) -> None:
-        append_observation(self.directory, fact)
+        self.recorder.append(names.FACTS, fact)
 
     async def begin_trial(self, leader: str) -> None:
         await super().begin_trial(leader)
@@ -128,7 +120,7 @@ class Val13xRig(ElectionRig):
     async def retire(self, name: str) -> None:
         """Stop a server gracefully, without recording a fault."""
         process = self.servers[name].process
-        self._ended_pids.add(process.pid)
+        self.ended_pids.add(process.pid)
         process.signal(signal.SIGTERM)
         status = await process.wait_async(END_DEADLINE_S)
         self.record(ProcessEnded, node=name, pid=process.pid, status=status)
@@ -217,45 +209,26 @@ class Val13xRig(ElectionRig):
     async def freeze(self, name: str) -> int:
         """Send SIGSTOP and record the thread states as proof. Returns the time just before the signal, in ns."""
         process = self.servers[name].process
-        at_ns = time.monotonic_ns()
-        self.record(FaultInjected, at_ns=at_ns, fault=names.FREEZE, nodes=(name,))
+        at_ns = self.record_fault(names.FREEZE, name)
         process.signal(signal.SIGSTOP)
         self._frozen_ns[name] = at_ns
-        states = await _wait_for_states(process.pid, lambda states: all_stopped(states))
-        text = f"/proc: threads of {name} (process {process.pid}) are in states {states or 'none'}"
-        self.record(FaultProof, fault=names.FREEZE, landed=all_stopped(states), evidence=text)
+        await prove_frozen(self, names.FREEZE, name, process)
         return at_ns
 
     async def thaw(self, name: str) -> int:
         """Send SIGCONT and return the time just before the signal, in ns."""
-        process = self.servers[name].process
-        before = thread_states(process.pid)
-        at_ns = time.monotonic_ns()
-        process.signal(signal.SIGCONT)
-        frozen_ms = (at_ns - self._frozen_ns.pop(name)) / 1e6
-        after = await _wait_for_states(process.pid, lambda states: "T" not in states)
-        self.record(
-            NodeThawed,
-            at_ns=at_ns,
-            node=name,
-            pid=process.pid,
-            frozen_ms=frozen_ms,
-            states_before=before,
-            states_after=after,
-        )
-        return at_ns
+        return await thaw(self, name, self.servers[name].process, self._frozen_ns.pop(name))
 
     async def cut(self, name: str, ways: Iterable[DirectedLink]) -> int:
         """Cut the given network paths and return the time just before, in ns. `heal` records the proof."""
-        at_ns = time.monotonic_ns()
-        self.record(FaultInjected, at_ns=at_ns, fault=names.CUT, nodes=(name,))
+        at_ns = self.record_fault(names.CUT, name)
         await self.network.cut(ways)
         return at_ns
 
     async def heal(self) -> int:
         """Record the packet counters as proof, heal the partition, and return the time just before healing, in ns."""
         landed, text = await self.network.proof()
-        self.record(FaultProof, fault=names.CUT, landed=landed, evidence=text)
+        self.record_proof(names.CUT, landed, text)
         at_ns = time.monotonic_ns()
         await self.network.heal()
         self.note("the partition was healed")
@@ -267,8 +240,7 @@ class Val13xRig(ElectionRig):
         The proof is the postmaster's exit status and that its port refuses connections.
         """
         pid = database.process.pid
-        at_ns = time.monotonic_ns()
-        self.record(FaultInjected, at_ns=at_ns, fault=fault, nodes=(database.name,))
+        at_ns = self.record_fault(fault, database.name)
         status = await database.kill()
         self.record(ProcessEnded, node=database.name, pid=pid, status=status)
         dropped = await self._power_cuts.drop_unsynced(database.name)
@@ -276,7 +248,7 @@ class Val13xRig(ElectionRig):
         answers = await _answers(database)
         text = f"waitpid: {database.name} (process {pid}) exited with status {status} after SIGKILL; port "
         text += f"{database.port} {'still accepts' if answers else 'refuses'} connections; {describe(dropped)}"
-        self.record(FaultProof, fault=fault, landed=status == -signal.SIGKILL and not answers, evidence=text)
+        self.record_proof(fault, status == -signal.SIGKILL and not answers, text)
         return at_ns
 
     async def start_database(self, database: PostgresServer) -> None:
@@ -295,7 +267,7 @@ class Val13xRig(ElectionRig):
         """
         timeline, number = map(int, epoch.split("."))
         text = f"leadership_state has {stored} after the epoch was raised to {epoch}"
-        self.record(FaultProof, fault=names.OVERTAKE, landed=stored >= [(timeline, number)], evidence=text)
+        self.record_proof(names.OVERTAKE, stored >= [(timeline, number)], text)
 
     # -- attempts ----------------------------------------------------------------------------------------------
 
@@ -356,19 +328,11 @@ class Val13xRig(ElectionRig):
         if self.min_sync and not self.standby.running and self.standby.data_dir.exists():
             await self.standby.start()
         for name, server in self.servers.items():
-            self._ended_pids.add(server.process.pid)
+            self.ended_pids.add(server.process.pid)
             server.process.kill()
             self.start_server(name)
             await self.answering(name)
         await self.leader()
-
-
-async def _wait_for_states(pid: int, reached: Callable[[str], bool]) -> str:
-    async for _ in Polling(_STATE_DEADLINE_S, 0.001):
-        states = thread_states(pid)
-        if reached(states):
-            break
-    return states
 
 
 async def _answers(database: PostgresServer) -> bool:

@@ -10,7 +10,6 @@ import msgspec
 from plasmacloud.lab.targets.election.val13x import names
 from plasmacloud.lab.targets.election.val13x.observations import CommandResult
 from plasmacloud.lab.targets.election.val13x.rig import Val13xRig
-from plasmacloud.verify.events import FaultInjected, FaultProof
 
 _STEAL_S = 10.0
 _LOCK = """
@@ -33,13 +32,12 @@ async def _forged_holder(rig: Val13xRig, transcript: Path) -> None:
     leader = await rig.leader()
     await rig.begin_trial(leader)
     rig.doing("forging the lock holder")
-    at_ns = time.monotonic_ns()
-    rig.record(FaultInjected, at_ns=at_ns, fault=names.FORGE_HOLDER, nodes=(leader,))
+    rig.record_fault(names.FORGE_HOLDER, leader)
     rows = await rig.postgres.fetch(
         "UPDATE leadership_state SET holder_id = $1, lock_pid = 1 RETURNING holder_id", names.INTRUDER
     )
     text = f"UPDATE leadership_state: holder_id is now {rows}, and {leader} holds the lock"
-    rig.record(FaultProof, fault=names.FORGE_HOLDER, landed=rows == [(names.INTRUDER,)], evidence=text)
+    rig.record_proof(names.FORGE_HOLDER, rows == [(names.INTRUDER,)], text)
     await run_command(rig, transcript, "detect")
     await run_as_operator(rig, transcript, "recover", "--strategy", "promote-leader", "--reason", "a forged holder")
     await rig.leader()
@@ -61,14 +59,13 @@ async def _stolen_lock(rig: Val13xRig, transcript: Path) -> None:
         pid = await thief.fetchval("SELECT pg_backend_pid()")
         stealing = asyncio.create_task(thief.execute(f"SELECT pg_advisory_lock({key})", timeout=_STEAL_S))
         await asyncio.sleep(1.0)  # candidates requeue after 0.5 s, which puts the thief first
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=names.STEAL_LOCK, nodes=(leader,))
+        rig.record_fault(names.STEAL_LOCK, leader)
         await rig.postgres.fetch("SELECT pg_terminate_backend($1)", lock_pid)
         with contextlib.suppress(Exception):  # the proof below records whether it got the lock
             await stealing
         held = await rig.postgres.fetch(_HELD_BY, pid)
         text = f"pg_locks: session {pid}, which is not a candidate, {'holds' if held else 'does not hold'} the lock"
-        rig.record(FaultProof, fault=names.STEAL_LOCK, landed=bool(held), evidence=text)
+        rig.record_proof(names.STEAL_LOCK, bool(held), text)
         await run_command(rig, transcript, "detect")
         await run_as_operator(rig, transcript, "recover", "--strategy", "manual-reconcile", "--reason", "a stolen lock")
     finally:

@@ -85,7 +85,7 @@ class LifecycleRig(VmRig):
             process.kill()
         await super().stop()
         for boot in self.guests.boots:
-            self.observe(BOOTS, boot)
+            self.recorder.append(BOOTS, boot)
 
     def begin(self, *words: str, avoiding: str = "") -> ManagedProcess:
         """Start a `plasma` command that prefers the store members on other machines than ``avoiding``."""
@@ -108,7 +108,7 @@ class LifecycleRig(VmRig):
         printed = self._output(self._commands.index(process)).read_text(errors="replace").rstrip("\n")
         transcript = f"$ plasma {process.name}\n{printed}\nexit status {status}"
         self.note(transcript)
-        self.observe(COMMANDS, CommandSeen(self.trial, transcript, status, interrupted))
+        self.recorder.append(COMMANDS, CommandSeen(self.trial, transcript, status, interrupted))
         return status == 0
 
     async def run(self, *words: str) -> bool:
@@ -124,7 +124,9 @@ class LifecycleRig(VmRig):
                 data = files[disk].read_bytes()
                 files[disk].unlink()
                 flaws = disk_flaws(data, acknowledged, first_ticks.get(position, 1))
-                self.observe(DISKS, DiskSeen(self.trial, vm, disk, wanted, len(data), wanted in dict(seen), flaws))
+                self.recorder.append(
+                    DISKS, DiskSeen(self.trial, vm, disk, wanted, len(data), wanted in dict(seen), flaws)
+                )
 
     def _output(self, number: int) -> Path:
         return self.hosts.data / f"command-{number}.out"

@@ -123,7 +123,7 @@ class Lifecycle:
 
     def _expect(self, vm: str, snapshot: Restore) -> None:
         index = len(self._rig.guests.boots_of(vm))
-        self._rig.observe(RESTORES, msgspec.structs.replace(snapshot, vm=vm, boot_index=index))
+        self._rig.recorder.append(RESTORES, msgspec.structs.replace(snapshot, vm=vm, boot_index=index))
 
     async def _perform(self, step: _Step, when: str, done: Callable[[], Awaitable[None]] | None = None) -> None:
         """Run a step with a power cut ``when`` it, or with none. ``done`` is called once its command has ended."""

@@ -10,7 +10,6 @@ from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.guest_load import POLL_S, Counted, GuestLoad
 from plasmacloud.lab.targets.vmc.linux.observations import BOOTS, BootSeen
-from plasmacloud.verify.files import encode_lines
 
 
 class Commits(GuestLoad):
@@ -51,8 +50,7 @@ class Commits(GuestLoad):
             for record in self._new_records(host, vm):
                 if isinstance(record, Boot):
                     boots.append(BootSeen(self.trial, vm, len(boots) + 1, record))
-                    with (self._recorder.directory / BOOTS).open("ab") as file:
-                        file.write(encode_lines(boots[-1:]))
+                    self._recorder.append(BOOTS, boots[-1])
                 else:
                     ordinals = (boot.ordinal for boot in reversed(boots) if boot.reported.number == record.boot)
                     yield next(ordinals, record.boot), record.number, host

@@ -20,7 +20,6 @@ from plasmacloud.lab.targets.vmc.observations import ClusterState
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.store_records import ServerSeen
 from plasmacloud.sandbox.disks.protocol import SyncAction, Syncs
-from plasmacloud.verify.events import FaultInjected, FaultProof
 
 HEAL_S: Final = 120.0
 _HIT_S: Final = 60.0
@@ -51,14 +50,8 @@ class StorageFault(HostFault):
 
     async def is_over(self, rig: VmRig, before: ClusterState) -> bool:
         over = await all_tick(rig)
-        rig.observe(ANSWERS, Answer(rig.trial, await ask_what_if(rig)))
+        rig.recorder.append(ANSWERS, Answer(rig.trial, await ask_what_if(rig)))
         return over
-
-    def begin(self, rig: VmRig, *machines: str) -> int:
-        """Record the start of the fault, and return its time."""
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=machines)
-        return at_ns
 
 
 class BrokenDisk(StorageFault):
@@ -83,7 +76,7 @@ class BrokenDisk(StorageFault):
         action, positions = self.choose(rig, rig.victim_vms[0])
         self._broken = [rig.replicas(rig.victim_vms[0])[position] for position in positions]
         self._server_pids = {machine: rig.hosts.role_pid(machine, POOL) for machine in self._broken}
-        at_ns = self.begin(rig, *self._broken)
+        at_ns = rig.record_fault(self.name, *self._broken)
         for machine in self._broken:
             await rig.hosts.disk_fault(machine, action, delay_ms=_SLOW_MS)
         if action is SyncAction.FULL:  # Its database may go on for minutes without needing new space.
@@ -100,7 +93,7 @@ class BrokenDisk(StorageFault):
         landed = await rig.happens(hit, timeout=_HIT_S)
         roles = " and ".join(_ROLES[min(position, 1)] for position in positions)
         evidence = f"{action.value} under the {roles} on {' and '.join(self._broken)} hit {sum(await affected())} calls"
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=evidence)
+        rig.record_proof(self.name, landed, evidence)
         if action is SyncAction.DELAY:
             await asyncio.sleep(_SLOW_S)
             await self._repair(rig)
@@ -149,9 +142,9 @@ class FullDisk(StorageFault):
 
     async def inject(self, rig: VmRig) -> int:
         self._full = rig.replicas(rig.victim_vms[0])[(rig.trial - 1) % 2]
-        at_ns = self.begin(rig, self._full)
+        at_ns = rig.record_fault(self.name, self._full)
         free = await asyncio.to_thread(rig.hosts.fill_disk, self._full)
-        rig.record(FaultProof, fault=self.name, landed=free == 0, evidence=f"{self._full} has {free} bytes free")
+        rig.record_proof(self.name, free == 0, f"{self._full} has {free} bytes free")
         await rig.hosts.type(rig.host_of(rig.victim_vms[0]), rig.victim_vms[0], "fill")
         gone = await rig.store.until(
             lambda: self._full not in rig.replicas(rig.victim_vms[0]), timeout=rig.deadline_s(_HIT_S)

@@ -33,7 +33,7 @@ class Answer(msgspec.Struct, frozen=True):
 
 def expect(rig: VmRig, name: str, held: bool, seen: str) -> None:
     """Record an expectation in the evidence."""
-    rig.observe(EXPECTATIONS, Expectation(rig.trial, name, held, seen))
+    rig.recorder.append(EXPECTATIONS, Expectation(rig.trial, name, held, seen))
 
 
 async def ask_what_if(rig: VmRig) -> tuple[str, ...]:

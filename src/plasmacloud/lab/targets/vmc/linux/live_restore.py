@@ -15,7 +15,6 @@ from plasmacloud.lab.targets.vmc.linux.disk_faults import HEAL_S, StorageFault, 
 from plasmacloud.lab.targets.vmc.linux.expectations import expect
 from plasmacloud.lab.targets.vmc.linux.faults import PrimaryPowerCut
 from plasmacloud.lab.targets.vmc.rig import VmRig
-from plasmacloud.verify.events import FaultProof
 
 _CHUNK_S: Final = 1.5
 _RESTORING: Final = "restoring from the backup"
@@ -62,7 +61,7 @@ class InterruptedLiveRestore(StorageFault):
         await _run(rig, "backup", "destination", "create", "default", str(rig.hosts.data / "nas"), "--key-file", key)
 
     async def inject(self, rig: VmRig) -> int:
-        (vm,), at_ns = rig.vms, self.begin(rig, rig.victim)
+        (vm,), at_ns = rig.vms, rig.record_fault(self.name, rig.victim)
         await _run(rig, "vm", "stop", vm, "--force")
         await _run(rig, "vm", "backup", "create", vm)
         await _run(rig, "vm", "delete", vm, "--force")
@@ -79,7 +78,7 @@ class InterruptedLiveRestore(StorageFault):
             expect(rig, "status", _RESTORING in shown and "live restore" in listed, "it shows the restore and the hold")
             machine, left = rig.host_of(vm), len(throttle.held)
             evidence = f"the guest commits on {machine}, and {left} of {throttle.total} chunks are unread"
-            rig.record(FaultProof, fault=self.name, landed=left > 0, evidence=evidence)
+            rig.record_proof(self.name, left > 0, evidence)
             await cut_power(rig, names.POWER_OFF, [machine])
             await rig.until(lambda: rig.host_of(vm) not in ("", machine), what=f"{vm} fails over")
             await rig.all_settled(timeout=HEAL_S)

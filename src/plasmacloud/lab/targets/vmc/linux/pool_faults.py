@@ -15,7 +15,6 @@ from plasmacloud.lab.targets.vmc.layout import POOL
 from plasmacloud.lab.targets.vmc.linux.disk_faults import HEAL_S, StorageFault, all_healthy
 from plasmacloud.lab.targets.vmc.linux.expectations import ask_what_if, expect
 from plasmacloud.lab.targets.vmc.rig import VmRig
-from plasmacloud.verify.events import FaultProof
 
 _FILL_BYTES: Final = 16 << 20
 """What the guest's command ``fill`` writes."""
@@ -46,11 +45,9 @@ class InterruptedResync(StorageFault):
     async def inject(self, rig: VmRig) -> int:
         vm = rig.victim_vms[0]
         restarted, other = rig.replicas(vm)[:: 1 if rig.trial % 2 else -1]
-        at_ns, before = self.begin(rig, restarted), _allocated(rig, restarted, vm)
+        at_ns, before = rig.record_fault(self.name, restarted), _allocated(rig, restarted, vm)
         await _stop_server(rig, restarted, vm)
-        rig.record(
-            FaultProof, fault=self.name, landed=True, evidence=f"the server on {restarted} was killed and dropped"
-        )
+        rig.record_proof(self.name, landed=True, evidence=f"the server on {restarted} was killed and dropped")
         may_die = await ask_what_if(rig)
         expect(rig, "only-replica", other not in may_die, f"{other} had the only replica; may die: {may_die}")
         await rig.hosts.start_server(restarted)
@@ -75,11 +72,11 @@ class UnmountedDisk(StorageFault):
 
     async def inject(self, rig: VmRig) -> int:
         machine = self._machine = rig.replicas(rig.victim_vms[0])[0]
-        directory, at_ns = rig.hosts.pool_directory(machine), self.begin(rig, machine)
+        directory, at_ns = rig.hosts.pool_directory(machine), rig.record_fault(self.name, machine)
         await _stop_server(rig, machine, rig.victim_vms[0])
         directory.rename(directory.with_name(f"unmounted-{rig.trial}"))
         directory.mkdir()
-        rig.record(FaultProof, fault=self.name, landed=True, evidence=f"the pool directory of {machine} is empty")
+        rig.record_proof(self.name, landed=True, evidence=f"the pool directory of {machine} is empty")
         rig.hosts.expect_exit(machine, POOL)
         await rig.hosts.start_server(machine)
 
@@ -117,15 +114,13 @@ class Trim(StorageFault):
 
     async def inject(self, rig: VmRig) -> int:
         vm, machines = rig.victim_vms[0], rig.replicas(rig.victim_vms[0])
-        at_ns, sizes = self.begin(rig, *machines), []
+        at_ns, sizes = rig.record_fault(self.name, *machines), []
         for command in ("trim", "fill", "trim"):
             await rig.hosts.type(rig.victim, vm, command)
             sizes.append([_allocated(rig, machine, vm) for machine in machines])
         empty, filled, trimmed = sizes
         grew = all(then - now >= 0.9 * _FILL_BYTES for now, then in zip(empty, filled, strict=True))
-        rig.record(
-            FaultProof, fault=self.name, landed=grew, evidence=f"the replicas grew from {empty} to {filled} bytes"
-        )
+        rig.record_proof(self.name, grew, f"the replicas grew from {empty} to {filled} bytes")
         freed = [then - now for then, now in zip(filled, trimmed, strict=True)]
         expect(rig, "trimmed", min(freed) >= 0.9 * _FILL_BYTES, f"fstrim freed {freed} bytes on {machines}")
         return at_ns
@@ -144,11 +139,15 @@ class ManyDisks(StorageFault):
         return [f"more{rig.trial}x{number}" for number in range(_MORE_VMS)]
 
     async def inject(self, rig: VmRig) -> int:
-        at_ns, more, file = self.begin(rig, *rig.hosts.storages), self._vms(rig), rig.hosts.data / "more.toml"
+        at_ns, more, file = (
+            rig.record_fault(self.name, *rig.hosts.storages),
+            self._vms(rig),
+            rig.hosts.data / "more.toml",
+        )
         file.write_text("".join(f'[vm.{vm}]\nimage = "{names.IMAGE}"\ndisk = "128MiB"\n' for vm in more))
         rig.note(await rig.plasma("vm", "apply", str(file)))
         landed = await rig.store.until(lambda: all(len(rig.replicas(vm)) == 2 for vm in more), timeout=HEAL_S)
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"{len(more)} VMs were launched")
+        rig.record_proof(self.name, landed, f"{len(more)} VMs were launched")
         counts = Counter(machine for vm in (*more, *rig.vms) for machine in rig.replicas(vm))
         even = landed and all(3 <= counts[machine] <= 5 for machine in rig.hosts.storages)
         expect(rig, "spread", even, f"replicas by machine: {dict(sorted(counts.items()))}")

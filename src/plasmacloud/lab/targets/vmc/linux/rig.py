@@ -49,7 +49,7 @@ class LinuxRig(VmRig):
             self.doing("checking the file system, the database and the data volume")
             await self._set_state(vm, "pause", "paused")
             for inspection in await self._inspect(vm, time.monotonic_ns()):
-                self.observe(INSPECTIONS, inspection)
+                self.recorder.append(INSPECTIONS, inspection)
             await self._set_state(vm, "resume", RUNNING)
 
     async def _set_state(self, vm: str, command: str, state: str) -> None:

@@ -20,6 +20,7 @@ from plasmacloud.lab.engine.suite import WriteCounts
 from plasmacloud.lab.targets.vmc import checks as vm_checks
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.failovers import Evidence, Failover, failovers
+from plasmacloud.lab.targets.vmc.host_faults import NewFault
 from plasmacloud.lab.targets.vmc.layout import Layout
 from plasmacloud.lab.targets.vmc.linux import checks
 from plasmacloud.lab.targets.vmc.linux.faults import PrimaryPowerCut, ReplicatedMigration, TotalPowerCut
@@ -70,7 +71,7 @@ class LinuxSuite(VmHostDeath):
         "client_p50_ms": 35_000,
         "client_max_ms": 50_000,
     }
-    fault = PrimaryPowerCut
+    fault: NewFault = PrimaryPowerCut
 
     def substitutions(self) -> list[str]:
         problem = guest_problem()
@@ -279,7 +280,7 @@ class VmMigrationUnderLoad(LinuxSuite):
         "client_p50_ms": 5000,
         "client_max_ms": 10_000,
     }
-    fault = ReplicatedMigration
+    fault: NewFault = ReplicatedMigration
 
     def running_times(self, recoveries: list[Failover], evidence: Evidence) -> Times:
         return paused_by_migration(recoveries, evidence)

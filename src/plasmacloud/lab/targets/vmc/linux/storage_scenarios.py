@@ -14,6 +14,7 @@ from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.targets.vmc import checks as vm_checks
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.failovers import failovers
+from plasmacloud.lab.targets.vmc.host_faults import NewFault
 from plasmacloud.lab.targets.vmc.linux import checks, expectations, scenarios
 from plasmacloud.lab.targets.vmc.linux.disk_faults import BrokenDisk, DiskStorm, FullDisk, TwoBrokenDisks
 from plasmacloud.lab.targets.vmc.linux.live_restore import InterruptedLiveRestore
@@ -41,7 +42,7 @@ class VmDiskError(scenarios.LinuxSuite):
     may_restart = False
     discards_replicas = False
     """See `DISCARDS_REPLICAS`."""
-    fault = staticmethod(partial(BrokenDisk, SyncAction.ERROR, SyncAction.FAIL))
+    fault: NewFault = staticmethod(partial(BrokenDisk, SyncAction.ERROR, SyncAction.FAIL))
 
     def missing(self) -> str | None:
         return super().missing() or syncs_problem()

@@ -10,7 +10,7 @@ from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.targets.vmc import checks
 from plasmacloud.lab.targets.vmc.failovers import Evidence, Failover
-from plasmacloud.lab.targets.vmc.host_faults import PowerCut
+from plasmacloud.lab.targets.vmc.host_faults import NewFault, PowerCut
 from plasmacloud.lab.targets.vmc.layout import Layout
 from plasmacloud.lab.targets.vmc.linux.checks import check_one_guest
 from plasmacloud.lab.targets.vmc.linux.expectations import EXPECTATIONS, Expectation, check_expectations
@@ -58,7 +58,7 @@ class RbdPowerCut(_OnCeph):
     name = "vm-rbd-power-cut"
     must_hold = "the host of a VM on Ceph loses power: the VM runs elsewhere within 6 s, with every acknowledged write"
     thresholds: ClassVar[dict[str, float]] = {**LinuxSuite.thresholds, "running_max_ms": 6000}
-    fault = PowerCut
+    fault: NewFault = PowerCut
 
     def checks_of_fault(self, recoveries: list[Failover], evidence: Evidence) -> list[Check]:
         return [checks.check_fenced_first(recoveries, evidence), checks.check_leader_too(evidence)]
@@ -74,7 +74,7 @@ class RbdHostFreeze(RbdPowerCut):
     must_hold = "the host of a VM on Ceph freezes: the VM runs elsewhere within 6 s, and the stale guest cannot write"
     all_roles = False
     thresholds: ClassVar[dict[str, float]] = {**RbdPowerCut.thresholds, "old_copy_max_ms": 10_000}
-    fault = FreezeAndWakeGuest
+    fault: NewFault = FreezeAndWakeGuest
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = self.load(case, directory)

@@ -14,7 +14,7 @@ from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.sandbox.cloud.plan import NEW_RESTART_DELAY_S
 from plasmacloud.sandbox.network import isolate
 from plasmacloud.sandbox.network.cables import Cables
-from plasmacloud.verify.events import FaultInjected, FaultProof
+from plasmacloud.verify.events import FaultInjected
 
 UNPLUGGED_S: Final = (10, 5, 3)
 """How long the cable is out in each trial."""
@@ -61,8 +61,8 @@ class ReplugCable(HostFault):
         await self._wait(UNPLUGGED_S[(rig.trial - 1) % len(UNPLUGGED_S)])
         proof = await cables.plug()
         landed = proof.landed and proof.seconds < NEW_RESTART_DELAY_S
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=proof.text)
-        rig.observe(names.INTERRUPTIONS, Interruption(rig.trial, proof.began_ns, proof.ended_ns))
+        rig.record_proof(self.name, landed, proof.text)
+        rig.recorder.append(names.INTERRUPTIONS, Interruption(rig.trial, proof.began_ns, proof.ended_ns))
         return self._began_ns
 
     async def is_over(self, rig: VmRig, before: ClusterState) -> bool:
@@ -108,8 +108,8 @@ class RebootSwitch(ReplugCable):
             landed, ended_ns = landed and was_blocked, time.monotonic_ns()
             await rig.machines.heal()
             evidence += f"; the port of {rig.victim} forwarded {late_s} s later; {counters}"
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=evidence)
-        rig.observe(names.INTERRUPTIONS, Interruption(rig.trial, proof.began_ns, ended_ns))
+        rig.record_proof(self.name, landed, evidence)
+        rig.recorder.append(names.INTERRUPTIONS, Interruption(rig.trial, proof.began_ns, ended_ns))
         return self._began_ns
 
 

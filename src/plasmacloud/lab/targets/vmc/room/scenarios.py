@@ -12,6 +12,7 @@ from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.targets.vmc import checks as vm_checks
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.failovers import Evidence, failovers
+from plasmacloud.lab.targets.vmc.host_faults import NewFault
 from plasmacloud.lab.targets.vmc.observations import Interruption
 from plasmacloud.lab.targets.vmc.room import checks
 from plasmacloud.lab.targets.vmc.room.faults import (
@@ -47,7 +48,7 @@ class VmNeighbourDeath(VmHostDeath):
         "rto_max_ms": 25_000,
         "others_max_ms": _OTHERS_MAX_MS,
     }
-    fault = PowerCutBesideGuests
+    fault: NewFault = PowerCutBesideGuests
 
     def plan(self, request: RunRequest) -> ScenarioPlan:
         plan, vms = super().plan(request), len(names.HOSTS)
@@ -80,7 +81,7 @@ class VmCableReplug(VmNeighbourDeath):
     goes_first = True
     thresholds: ClassVar[dict[str, float]] = {"writing_max_ms": 3000, "others_max_ms": _OTHERS_MAX_MS}
     event = "cable replugged"
-    fault = ReplugCable
+    fault: NewFault = ReplugCable
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = self.load(case, directory)

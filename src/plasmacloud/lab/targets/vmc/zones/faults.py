@@ -11,7 +11,6 @@ from plasmacloud.lab.targets.vmc.infrastructure_faults import all_tick
 from plasmacloud.lab.targets.vmc.observations import ClusterState
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.zones.sites import ROOM_A, ROOM_B, ZONES, links_between, zone_of
-from plasmacloud.verify.events import FaultInjected, FaultProof
 
 _HOLD_S: Final = 25.0
 """How long guests must keep running: longer than leases, grants, and the wait before leadership leaves a witness."""
@@ -68,14 +67,13 @@ class LinkCut(ZoneFault):
         return (ROOM_A, ROOM_B) if trial % 2 else (ROOM_B, ROOM_A)
 
     async def inject(self, rig: VmRig) -> int:
-        at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=names.HOSTS)
+        at_ns = rig.record_fault(self.name, *names.HOSTS)
         await rig.machines.cut(links_between(ROOM_A, ROOM_B))
         return at_ns
 
     async def undo(self, rig: VmRig) -> None:
         landed, evidence = await rig.machines.proof()
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=evidence)
+        rig.record_proof(self.name, landed, evidence)
         stale = [guest for guest in rig.hosts.guests() if guest.host in ZONES[zone_of(rig.victim)]]
         at_ns = time.monotonic_ns()
         await rig.machines.heal()

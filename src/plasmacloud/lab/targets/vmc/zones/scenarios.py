@@ -1,6 +1,7 @@
 """The zone suites: two rooms and a witness, with delay between the three sites."""
 
 import dataclasses
+from collections.abc import Callable
 from pathlib import Path
 from typing import ClassVar
 
@@ -27,7 +28,13 @@ from plasmacloud.lab.targets.vmc.layout import Layout
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
 from plasmacloud.lab.targets.vmc.zones.checks import check_zones, last_stay
-from plasmacloud.lab.targets.vmc.zones.faults import LinkCut, LinkCutUnderWitness, RoomPowerCut, WitnessPowerCut
+from plasmacloud.lab.targets.vmc.zones.faults import (
+    LinkCut,
+    LinkCutUnderWitness,
+    RoomPowerCut,
+    WitnessPowerCut,
+    ZoneFault,
+)
 from plasmacloud.lab.targets.vmc.zones.sites import OBSERVATIONS, ZoneRig, ZonesSeen
 from plasmacloud.lab.targets.vmc.zones.steps import drive
 from plasmacloud.verify.checks import Check
@@ -45,7 +52,7 @@ class ZonePowerCut(VmHostDeath):
     goes_first = False
     storages = names.HOSTS
     thresholds: ClassVar[dict[str, float]] = {"rto_p50_ms": 10_000, "rto_max_ms": 10_000, "gap_max_ms": 10_000}
-    fault = RoomPowerCut
+    fault: Callable[[], ZoneFault] = RoomPowerCut
     event = "zone lost"
 
     def rig_class(self, plan: ScenarioPlan) -> type[VmRig]:
@@ -125,7 +132,7 @@ class WitnessLost(ZonePowerCut):
     must_hold = "the witness loses power: all VMs keep running, and the cluster says that no other zone may die"
     default_trials = 2
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 3000}
-    fault = WitnessPowerCut
+    fault: Callable[[], ZoneFault] = WitnessPowerCut
 
     def recovery_checks(self, case: Case, evidence: Evidence) -> list[Check]:
         return []

@@ -83,7 +83,7 @@ async def _trial(rig: ZoneRig, fault: ZoneFault, number: int) -> None:
     rig.record(WindowClosed)
     rig.workload.file_ticks(hit or rig.vms)
     dispensable = await rig.dispensable_zones(ZONES[ROOM_B if zone == ROOM_A else ROOM_A][0])
-    rig.observe(OBSERVATIONS, ZonesSeen(number, replica_zones, dispensable, delayed_frames))
+    rig.recorder.append(OBSERVATIONS, ZonesSeen(number, replica_zones, dispensable, delayed_frames))
     rig.recorder.flush()
 
     rig.doing(f"restoring {zone}")

@@ -115,7 +115,7 @@ class ReferenceRig(LinuxRig):
         self._record_resyncs()
         for vm in self.vms:
             for copy in await self._read_snapshots(vm):
-                self.observe(SNAPSHOTS, copy)
+                self.recorder.append(SNAPSHOTS, copy)
 
     async def _all_replicated(self) -> None:
         await self.until(
@@ -145,4 +145,4 @@ class ReferenceRig(LinuxRig):
             self._machine_of_server[server] = "".join(self._hosts_of(server))
         logs = (self.hosts.role_log(machine, POOL).read_text(errors="replace") for machine in self.hosts.storages)
         for resync in self._resyncs.read(logs, self._machine_of_server):
-            self.observe(RESYNCS, resync)
+            self.recorder.append(RESYNCS, resync)
