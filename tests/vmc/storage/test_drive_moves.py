@@ -19,7 +19,9 @@ from replica_rig import OPEN, BadSectors, checksum, write
 from plasmacloud.base.files.identity import accept_replacement
 from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.model.snapshots import new_snapshot_id
+from plasmacloud.vmc.storage.builtin.drives import move
 from plasmacloud.vmc.storage.builtin.drives.mover import Mover
+from plasmacloud.vmc.storage.builtin.engine.sidecar_copy import SidecarCopy
 from plasmacloud.vmc.storage.builtin.files import health
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
 from plasmacloud.vmc.storage.builtin.files.drive_set import VolumeRequest
@@ -466,3 +468,46 @@ def test_a_move_finishes_with_an_unreadable_block_but_first_reads_it_again(tmp_p
     server.move("b", lambda _: recovers and unreadable.clear())
     assert (server.drives_with_data(), server.volume.read(4096, SIZE - 4096)) == (["b"], DATA[4096:])
     assert server.volume.read_intact(0, 4096) == (DATA[:4096] if recovers else None)
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+@pytest.mark.parametrize("meanwhile", ["nothing", "overwritten", "returned"])
+def test_the_zeros_that_replace_an_unreadable_block_never_pass_for_an_interrupted_write(
+    tmp_path, monkeypatch, meanwhile, is_resumed
+):
+    server, unreadable = Server(tmp_path).fill(), BadSectors(monkeypatch).blocks
+    volume, block = server.volume, {"overwritten": b"n" * 4096, "returned": DATA[:4096]}.get(meanwhile)
+    unreadable.add((volume.path.stat().st_ino, 0))
+    volume.checksums.flag(0, 1)
+    copy_sidecars = SidecarCopy.copy
+
+    def before_the_switch(_):
+        monkeypatch.setattr(SidecarCopy, "copy", copy_sidecars)
+        if meanwhile == "overwritten":
+            assert not write(server.files.group, 0, block)
+        elif meanwhile == "returned":
+            unreadable.clear()
+            assert volume.read_blocks(0, 4096)[0] == block
+
+    monkeypatch.setattr(SidecarCopy, "copy", before_the_switch)
+    if is_resumed:
+        volume.tend()
+        volume.tend()
+        monkeypatch.setattr(move, "_BUSY_S", -1)
+        with pytest.raises(OSError, match="keeps using"):
+            server.move("b")
+    server.move("b")
+    assert (server.drives_with_data(), volume.read(4096, SIZE - 4096)) == (["b"], DATA[4096:])
+    with contextlib.nullcontext() if block else pytest.raises(OSError, match="intact data at offset 0"):
+        assert volume.read(0, 4096) == block
+
+
+def test_an_unreadable_change_log_fails_only_one_attempt_of_a_move(tmp_path, monkeypatch):
+    server, unreadable = Server(tmp_path).fill(), BadSectors(monkeypatch).blocks
+    server.files.group.checkpoint()
+    old = server.volume.changes.file  # While it is open, no new file gets its inode.
+    unreadable.add((os.fstat(old.fileno()).st_ino, 8192 + (4 << 20)))
+    with pytest.raises(OSError, match="Input/output"):
+        server.move("b")
+    server.move("b")
+    assert (server.drives_with_data(), server.volume.read(0, SIZE)) == (["b"], DATA)

@@ -23,6 +23,7 @@ class Bookmark(msgspec.Struct, frozen=True, kw_only=True):
     period: int = 0
     offset: int = 0
     copied_bytes: int = 0
+    unread: dict[int, bytes] = {}  # by block for which the draft has only a placeholder: the CRC that marks it as bad
 
     @property
     def target(self) -> Path | None:

@@ -86,7 +86,13 @@ class SidecarCopy:
             source, unsynced_bytes = self._sources[suffix].fileno(), 0
             for offset, length in split_extents(sorted({journal.popleft() for _ in range(len(journal))})):
                 reserve.require(copy.fileno(), length)
-                data = read_at(source, offset, length)
+                try:
+                    data = read_at(source, offset, length)
+                except OSError:
+                    if suffix == ".changes":  # Nothing else may ever read this page, so every attempt would fail.
+                        with self._volume.lock:
+                            self._volume.forget_changes()
+                    raise
                 copy.write(offset, length, None if data == bytes(length) else data)
                 if (unsynced_bytes := unsynced_bytes + length) >= SYNC_BYTES:
                     unsynced_bytes = 0
