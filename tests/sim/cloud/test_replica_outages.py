@@ -84,3 +84,13 @@ def test_a_replica_returns_although_a_sync_fails_while_it_prepares_for_its_resyn
 
     run(scenario)
     assert failed
+
+
+def test_a_guest_writes_after_a_rollback_while_it_repeats_its_first_reads():
+    async def scenario(cloud, _):
+        (vm,) = cloud.vms
+        await vm.roll_back(0.0)
+        vm.guest._recovery_reads = 1000
+        await cloud.outlast_fault(random.Random(1), "hung", PRIMARY)
+
+    assert "rollback" in run(scenario)[0]

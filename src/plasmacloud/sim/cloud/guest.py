@@ -206,7 +206,9 @@ class Guest:
         if self.is_quiet or not self._recovery_reads or not self.has_read_all:
             return self.unread
         self._recovery_reads -= not self._burst
-        return [it.extent for it in self.oracle.recent if it.guest is not self and it.acknowledged_s == math.inf]
+        # The writes of a rollback have no guest. They cover the whole disk, so their reads would keep out every write.
+        earlier = (it for it in self.oracle.recent if it.guest not in (self, None))
+        return [it.extent for it in earlier if it.acknowledged_s == math.inf]
 
     def _change_habits(self) -> None:
         rng = self._rng
