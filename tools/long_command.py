@@ -4,8 +4,9 @@ import contextlib
 import os
 import signal
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import IO
 
 ROOT = Path(__file__).resolve().parents[1]
 _STOP_S = 60.0
@@ -17,14 +18,14 @@ def interrupt_on_signals() -> None:
         signal.signal(number, signal.default_int_handler)
 
 
-def run(command: Sequence[str], limit_s: float) -> bool:
-    """Return whether the command succeeded within the limit. No process of its group outlives this call."""
-    process = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.DEVNULL, start_new_session=True)
+@contextlib.contextmanager
+def started(command: Sequence[str], log: IO[bytes] | None = None) -> Iterator[subprocess.Popen[bytes]]:
+    """Start the command. No process of its group outlives the block."""
+    process = subprocess.Popen(
+        command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+    )
     try:
-        return process.wait(limit_s) == 0
-    except subprocess.TimeoutExpired:
-        print(f"the command did not end within {limit_s:.0f} s", flush=True)
-        return False
+        yield process
     finally:
         try:
             with contextlib.suppress(ProcessLookupError, subprocess.TimeoutExpired):
@@ -34,3 +35,13 @@ def run(command: Sequence[str], limit_s: float) -> bool:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait(_STOP_S)
+
+
+def run(command: Sequence[str], limit_s: float) -> bool:
+    """Return whether the command succeeded within the limit."""
+    with started(command) as process:
+        try:
+            return process.wait(limit_s) == 0
+        except subprocess.TimeoutExpired:
+            print(f"the command did not end within {limit_s:.0f} s", flush=True)
+            return False

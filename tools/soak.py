@@ -2,6 +2,7 @@
 
 The stages take turns until the time is over or one of them fails. Each prints the command that repeats it. The evidence
 of a storm is kept only if the storm fails or is interrupted. Ctrl-C stops the current stage and all its processes.
+The stage `scenarios` runs only if you name it, or ask for at least six hours.
 
 Exit status: 0 if nothing was found, 1 if a stage failed, 130 after Ctrl-C.
 """
@@ -20,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tools.long_command import ROOT, interrupt_on_signals, run
+from tools.release_steps import FOR_THE_SOAK
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.units import parse_duration
@@ -27,7 +29,7 @@ from plasmacloud.base.units import parse_duration
 PLASMA = (sys.executable, "-m", "plasmacloud")
 LONGEST_TURN_S = 600.0
 SHORTEST_TURN_S = 6.0  # the shortest storm that the lab accepts
-_OVERRUN_S = 900.0
+_WITH_SCENARIOS_S = 6 * 3600.0
 
 
 @dataclass(frozen=True)
@@ -49,10 +51,11 @@ class Turn:
 
 @dataclass(frozen=True)
 class Stage:
-    """One kind of search."""
+    """One kind of search. ``overrun_s`` is how much longer than three times its share a turn may take."""
 
     description: str
     command: Callable[[Turn], Sequence[str]]
+    overrun_s: float = 900.0
 
 
 def _storm(turn: Turn, *options: str, scenario: str = "storm") -> Sequence[str]:
@@ -102,6 +105,11 @@ STAGES = {
     "ansible": Stage(
         "the Ansible example, which must change nothing the second time", lambda turn: _client("ansible", turn)
     ),
+    "scenarios": Stage(
+        "the scenarios that the release check leaves out, and the planted bugs; one turn takes about three hours",
+        lambda _: (sys.executable, "-m", "tools.release_check", *FOR_THE_SOAK),
+        overrun_s=8 * 3600.0,
+    ),
 }
 
 
@@ -118,7 +126,7 @@ def soak(names: Sequence[str], duration_s: float, seed: int, out: Path) -> int:
         turn = Turn(max(min(share_s, left_s), SHORTEST_TURN_S), chance.randrange(1 << 40), out / f"{number}-{name}")
         command = STAGES[name].command(turn)
         print(f"soak: turn {number}, {name}: {shlex.join(command)}", flush=True)
-        if not run(command, 3 * turn.seconds + _OVERRUN_S):
+        if not run(command, 3 * turn.seconds + STAGES[name].overrun_s):
             print(f"soak: {name} FAILED; repeat it with: {shlex.join(command)}")
             return 1
         shutil.rmtree(turn.out, ignore_errors=True)
@@ -148,7 +156,8 @@ def main() -> int:
     interrupt_on_signals()
     out = given.out.absolute() / time.strftime(f"soak-%Y%m%d-%H%M%S-{os.getpid()}")
     try:
-        return soak(given.only or list(STAGES), given.duration, given.seed, out)
+        names = given.only or [name for name in STAGES if name != "scenarios" or given.duration >= _WITH_SCENARIOS_S]
+        return soak(names, given.duration, given.seed, out)
     except KeyboardInterrupt:
         print("soak: interrupted")
         return 130

@@ -1,10 +1,13 @@
 """`./dev release-check` covers everything that CI leaves out, and resumes only what has passed on the same sources."""
 
 import json
+import runpy
 import subprocess
 
 import pytest
-from tools.release_check import PARTS, all_steps, check, preparation, select, sources_digest
+from tools.other_load import VERDICT_ONLY
+from tools.release_check import check, sources_digest
+from tools.release_steps import FOR_THE_SOAK, PARTS, all_steps, is_benchmark, preparation, runs_alone, select
 from tools.run_canary import MUST_FAIL, main
 
 from plasmacloud.lab.registry.scenarios import SCENARIOS
@@ -16,6 +19,43 @@ def test_every_marked_test_and_every_lab_scenario_has_a_step():
     steps = all_steps()
     assert {command[-1] for command in steps.values()} >= {*RELEASE_PARTS, *SUITES, *SCENARIOS}
     assert select(steps, list(PARTS)) == steps
+
+
+def test_the_soak_runs_every_check_that_the_release_check_leaves_out():
+    steps = all_steps()
+    left_out = {step for step in steps.keys() - select(steps, []).keys() if not is_benchmark(step)}
+    assert left_out == set(FOR_THE_SOAK) <= set(runpy.run_module("tools.soak")["STAGES"]["scenarios"].command(None))
+
+
+def test_a_release_needs_a_year_a_long_storm_and_an_upgrade_that_each_have_the_machine_to_themselves():
+    steps = select(all_steps(), [])
+    assert all(step in steps and runs_alone(step) for step in ("lab/cluster-year", "lab/cluster-upgrade"))
+    assert runs_alone("lab/cluster-storm")
+    assert "--minutes=10" in steps["lab/cluster-storm"]
+    assert not [word for command in steps.values() for word in command if word.startswith("--seed")]
+
+
+def test_the_results_page_is_written_last_from_the_scenarios_of_the_same_run():
+    *others, last = steps = select(all_steps(), [])
+    assert last == "figures/results"
+    assert {word for word in steps[last] if word.startswith("lab/")} == {it for it in others if it.startswith("lab/")}
+
+
+def test_two_steps_share_the_machine_and_a_measured_one_waits_for_both(tmp_path):
+    def meet(own, other):
+        wait = f'for _ in $(seq 600); do [ -e "$0/{other}.began" ] && break; sleep 0.1; done'
+        return f'echo $PLASMA_PORT_RANGE >"$0/{own}.began"; {wait}; [ -e "$0/{other}.began" ] && touch "$0/{own}.ended"'
+
+    scripts = {
+        "a": meet("a", "b"),
+        "b": meet("b", "a"),
+        "lab/pause": '[ -e "$0/a.ended" ] && [ -e "$0/b.ended" ] && sleep 0.3 && touch "$0/measured"',
+        "c": '[ -e "$0/measured" ]',
+    }
+    steps = {name: ["sh", "-c", script, str(tmp_path)] for name, script in scripts.items()}
+    assert check(steps, tmp_path, "same", resume=False)
+    assert (tmp_path / "a.began").read_text() != (tmp_path / "b.began").read_text()
+    assert "shared the machine" in (tmp_path / "a" / VERDICT_ONLY).read_text()
 
 
 @pytest.mark.parametrize("name", [name for name, suite in SUITES.items() if "canary" in suite.target])
@@ -46,7 +86,7 @@ def test_a_step_is_left_out_only_when_resuming_after_it_passed_on_the_same_sourc
     assert not check(steps, tmp_path, "same", resume=False)
     log.unlink()
     assert not check(steps, tmp_path, sources, resume=resume)
-    assert log.read_text().split() == repeated.split()
+    assert sorted(log.read_text().split()) == repeated.split()
 
 
 def test_an_uncommitted_change_counts_as_other_sources(tmp_path):
