@@ -17,6 +17,7 @@ from plasmacloud.vmc.storage.builtin.engine.volume import Fault
 from plasmacloud.vmc.storage.builtin.engine.volume_repair import read_local, recover_chunk, share_findings
 from plasmacloud.vmc.storage.builtin.files import drive_reads
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs
+from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images.protocol import BadBlock
 from plasmacloud.vmc.storage.shared.nbd import wire
@@ -401,3 +402,24 @@ def test_a_scrub_leaves_the_page_cache_as_it_is(replicas, is_cached):
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
     before = cached_pages(descriptor, 0, SIZE)
     assert (replicas.scrub(), cached_pages(descriptor, 0, SIZE)) == ({}, before)
+
+
+@pytest.mark.parametrize("action", ["read", "write"])
+def test_a_failed_second_read_does_not_condemn_a_block_without_a_checksum(replicas, monkeypatch, action):
+    forget_checksums(volume := replicas.primary)
+    sectors, derive = BadSectors(monkeypatch), OldChecksums.crcs
+
+    def derive_during_an_error(*arguments):
+        sectors.blocks.add((volume.path.stat().st_ino, BLOCK))
+        try:
+            return derive(*arguments)
+        finally:
+            sectors.blocks.clear()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(OldChecksums, "crcs", derive_during_an_error)
+        if action == "write":
+            assert not write(replicas.group, BLOCK, DATA[BLOCK : BLOCK + 512])
+        else:
+            assert volume.read(BLOCK, BLOCK) == DATA[BLOCK : 2 * BLOCK]
+    assert (volume.read(0, len(DATA)), volume.damage.blocks) == (DATA, {})

@@ -167,7 +167,8 @@ def read_chunk(volume: Volume, chunk: int, *, cached: bool = False) -> ChunkCopy
     blocks: list[bytes | None] = []
     with contextlib.suppress(OSError):
         blocks += split(read_at(file.fileno(), offset, length), BLOCK_BYTES) if cached else ()
-    blocks, expected = blocks or read_blocks(file.fileno(), offset, length), checksums.expected(offset, length)
+    blocks = blocks or read_blocks(file.fileno(), offset, length)
+    expected = checksums.expected(offset, length, blocks)
     crcs, trust = list[bytes | None](expected), []
     for index, block in enumerate(blocks):
         number = chunk * CHUNK_BLOCKS + index

@@ -13,6 +13,7 @@ import msgspec
 from awscrt.checksums import crc32c
 
 from plasmacloud.vmc.storage.builtin.files.block_crcs import (
+    BLOCK_BYTES,
     CHUNK_BLOCKS,
     CRC_BYTES,
     LOST_CRC,
@@ -73,20 +74,26 @@ class OldChecksums:
         """Return the chunks that hold data according to the old checksums."""
         return {chunk for chunk, (_, checksum) in self._digests(chunks).items() if checksum}
 
-    def crcs(self, descriptor: int, offset: int, length: int, *, strict: bool = False) -> bytes:
-        """Return the CRCs of a range. An unreadable block gets `LOST_CRC`, or raises ``OSError`` with ``strict``."""
+    def crcs(
+        self, descriptor: int, offset: int, length: int, seen: Sequence[bytes | None] = (), *, strict: bool = False
+    ) -> bytes:
+        """Return the CRCs of a range. An unreadable block gets `LOST_CRC`, or raises ``OSError`` with ``strict``.
+
+        A caller that has just read the blocks passes them as ``seen``, so that a failed second read condemns none.
+        """
+        known = dict(enumerate(seen, offset // BLOCK_BYTES))
         digests, crcs = self._digests(chunks_of(offset, length)), []
         for chunk in chunks_of(offset, length):
             try:
-                data = read_at(descriptor, chunk * CHUNK_BYTES, CHUNK_BYTES)
+                parts = [read_at(descriptor, chunk * CHUNK_BYTES, CHUNK_BYTES)]
             except OSError:
                 if strict:
                     raise
-                blocks = read_blocks(descriptor, chunk * CHUNK_BYTES, CHUNK_BYTES)
-                crcs += [block_crcs(block) if block else LOST_CRC for block in blocks]
-            else:
-                is_bad = chunk in digests and not matches(data[: digests[chunk][0]], digests[chunk][1])
-                crcs.append(LOST_CRC * CHUNK_BLOCKS if is_bad else block_crcs(data))
+                blocks = enumerate(read_blocks(descriptor, chunk * CHUNK_BYTES, CHUNK_BYTES), chunk * CHUNK_BLOCKS)
+                parts = [block or known.get(number) or b"" for number, block in blocks]
+            if chunk in digests and all(parts) and not matches(b"".join(parts)[: digests[chunk][0]], digests[chunk][1]):
+                parts = [b""] * CHUNK_BLOCKS
+            crcs += [block_crcs(part) if part else LOST_CRC for part in parts]
         return b"".join(crcs)[crc_slice(offset % CHUNK_BYTES, length)]
 
     def _digests(self, chunks: range) -> dict[int, tuple[int, bytes]]:
