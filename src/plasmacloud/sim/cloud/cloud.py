@@ -49,6 +49,7 @@ class Cloud(ABC):
         self.store_losses: dict[str, float] = {}
         """The share of messages that need a retransmission, for each process or under "" for all."""
         self.tasks: list[asyncio.Task[object]] = []
+        self.link_faults: list[asyncio.Task[object]] = []
 
     @abstractmethod
     async def start(self) -> None:
@@ -85,7 +86,7 @@ class Cloud(ABC):
         """Count that the run has reached a state."""
         self.kernel.trace.count(state)
 
-    def in_background(self, work: Coroutine[Any, Any, object]) -> None:
+    def in_background(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         """Let ``work`` overlap with the following steps. An exception in it fails the run."""
 
         def check(task: asyncio.Task[object]) -> None:
@@ -95,6 +96,7 @@ class Cloud(ABC):
 
         self.tasks.append(asyncio.create_task(work))
         self.tasks[-1].add_done_callback(check)
+        return self.tasks[-1]
 
     async def eventually(self, rule: str, problem: Callable[[], str], within_s: float) -> None:
         """Wait until ``problem`` returns nothing. Raises a `Violation` of ``rule`` after ``within_s``."""

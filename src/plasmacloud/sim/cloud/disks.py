@@ -194,7 +194,16 @@ class DiskCloud(ServerCloud):
             successor = next(servers[0] for name, _, servers in replicas(self) if name == disk)
             oracle.check_copy("the promoted replica", areas := successor.contents(disk, oracle.areas), since_s, lost_s)
             oracle.flush(oracle.begin_overwrite(areas))
-        await self._recover()  # The old primary has diverged, so the operator has to confirm the choice.
+            operator.cancel()
+            try:
+                oracle.check_copy("the promoted replica", areas, lost_s, lost_s)
+            except Violation:  # It lacks flushed writes, which the old primary must keep until the operator chooses.
+                self.note("replicas-diverged")
+                self._down_until_s.clear()
+                await asyncio.sleep(_MASKED_WITHIN_S)
+                oracle.check_copy("the diverged replica", primary.contents(disk, oracle.areas), lost_s, lost_s)
+        operator = asyncio.create_task(keep_promoting())
+        await self._recover()
         operator.cancel()
         return outage
 

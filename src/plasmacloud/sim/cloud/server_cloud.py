@@ -49,6 +49,7 @@ class ServerCloud(Cloud):
         self._hosts: list[Machine] = []
         self._loop, self._logged, self._damage = asyncio.get_running_loop(), asyncio.Event(), Damage(self)
         self._down_until_s: dict[StorageServer, float] = {}
+        self._committed = asyncio.Event()  # is set when a disk's record changes
         self._armed_until_s = 0.0  # A fault may still wait for its sync until then.
         self._client = self.connect()
         self.store_delay_s = kernel.rng.choice((0.001, 0.001, 0.05))
@@ -92,6 +93,7 @@ class ServerCloud(Cloud):
         super()._observe_change(method, body)
         if COPIES.encode() in body:
             self._loop.call_soon_threadsafe(self._check_replicas)
+            self._loop.call_soon_threadsafe(self._committed.set)
 
     async def _aim(self, rng: random.Random) -> None:
         """Wait for a moment at which a fault matters: while a server changes its state, or requests are in flight."""
@@ -133,6 +135,13 @@ class ServerCloud(Cloud):
     async def _power_cut_all(self, rng: random.Random) -> str:
         await self._aim(rng)
         return self._cut_power_of(self.servers, rng)
+
+    async def _damaging_power_cut(self, rng: random.Random) -> str:
+        """Cut the power of one or all servers, and damage blocks at rest, as SSDs without power-loss protection do."""
+        await self._aim(rng)
+        damage, servers = await self._inflict(FLIPPED_BIT, rng), rng.choice((self.servers, [choose_server(self, rng)]))
+        await asyncio.sleep(0.001)
+        return f"{self._cut_power_of(servers, rng)}; {damage}"
 
     def _take_out(self, server: StorageServer, how: str, lasts_s: float, rng: random.Random) -> str:
         """Begin one of the `OUTAGES`."""
@@ -198,6 +207,39 @@ class ServerCloud(Cloud):
             self.kernel.network.cut(machine, other)
             self._loop.call_later(lasts_s, self.kernel.network.heal, machine, other)
         return f"{machine.name} from {', '.join(other.name for other in others)} for {lasts_s} s"
+
+    async def _fail_link(self, rng: random.Random) -> str:
+        """Let a machine's link to the other servers fail for long. Its messages to the store may be delayed too."""
+        machine, network, lasts_s = choose_server(self, rng).machine, self.kernel.network, rng.randint(15, 45)
+        how, delays_store = rng.choice(("is lossy", "flaps", "is down")), rng.random() < 0.5
+        delayed = [str(it) for it in machine.processes if delays_store and it.name in ("pool", "agent")]
+
+        def for_peers(change: Callable[[Machine, Machine], None]) -> None:
+            for server in self.servers:
+                change(machine, server.machine)
+
+        async def fail() -> None:
+            self.store_losses.update(dict.fromkeys(delayed, 0.8))
+            try:
+                if how == "is lossy":
+                    network.losses[machine] = rng.choice((0.1, 0.3, 0.3))
+                    await asyncio.sleep(lasts_s)
+                while how != "is lossy":
+                    self._committed.clear()
+                    await wait_for_event(self._committed, rng.uniform(0, 10) if how == "flaps" else 0.0)
+                    for_peers(network.cut)
+                    await asyncio.sleep(rng.uniform(0, 6) if how == "flaps" else lasts_s)
+                    for_peers(network.heal)
+            finally:
+                for_peers(network.heal)
+                network.losses.pop(machine, None)
+                for name in delayed:
+                    self.store_losses.pop(name, None)
+
+        self.link_faults.append(task := self.in_background(fail()))
+        self._loop.call_later(lasts_s, task.cancel)
+        await asyncio.sleep(rng.uniform(0, 10))
+        return f"{machine.name} {how} for {lasts_s} s{', with delays to the store' * delays_store}"
 
     async def _read_all(self, _rng: random.Random) -> None:
         for guest in self.guests():
@@ -275,12 +317,14 @@ class ServerCloud(Cloud):
         "read-all": (1, _read_all),
         "power-cut": (3, _power_cut),
         "power-cut-all": (2, _power_cut_all),
+        "damaging-power-cut": (2, _damaging_power_cut),
         "cut-at-sync": (3, lambda cloud, rng: cloud._fail_at_sync(rng, "off")),
         "fail-at-sync": (4, lambda cloud, rng: cloud._fail_at_sync(rng, rng.choice(OUTAGES[2:]))),
         "kill-server": (2, lambda cloud, rng: cloud._end_server(rng, Process.kill)),
         "stop-server": (2, lambda cloud, rng: cloud._end_server(rng, Process.terminate)),
         "freeze-server": (1, _freeze_server),
         "partition": (3, _partition),
+        "fail-link": (4, _fail_link),
         "long-outage": (0.3, _long_outage),
         "recover": (2, lambda cloud, _: cloud._recover()),
         "flip-bit": (2, lambda cloud, rng: cloud._inflict(FLIPPED_BIT, rng)),

@@ -153,6 +153,8 @@ STEPS: dict[str, tuple[float, Action]] = {
 def heal(cloud: Cloud) -> None:
     """End the faults of all drives, and the loss of packets."""
     cloud.store_losses.clear()
+    while cloud.link_faults:
+        cloud.link_faults.pop().cancel()
     for server in cloud.servers:
         for drive in server.machine.drives.values():
             drive.heal()

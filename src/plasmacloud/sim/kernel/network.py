@@ -20,6 +20,8 @@ class Network:
         self.world, self.rng = world, rng
         self.latency_ns = 200_000
         self.stalled: list[Flow] = []
+        self.losses: dict[Machine, float] = {}
+        """The share of each machine's packets that need a retransmission."""
         self._cuts: set[tuple[Machine, Machine]] = set()
         self._flows: dict[tuple[str, Machine], Flow] = {}
 
@@ -58,10 +60,14 @@ class Flow:
         self._network, self._source, self._target = network, source, target
         self._boot_id = source.boot_id
         self._packets: deque[tuple[int, Callable[[], object]]] = deque()
+        self.sent = self.lost = 0
 
     def send(self, arrive: Callable[[], object]) -> None:
-        network = self._network
+        network, losses = self._network, self._network.losses
         delay_ns = 0 if self._source is self._target else int(network.latency_ns * (0.5 + network.rng.random()))
+        self.sent += 1
+        if losses and delay_ns and network.rng.random() < losses.get(self._source, losses.get(self._target, 0.0)):
+            self.lost, delay_ns = self.lost + 1, delay_ns + _RETRANSMIT_NS // 2
         if not self._packets:
             network.world.after(delay_ns, self.deliver)
         self._packets.append((network.world.now_ns + delay_ns, arrive))

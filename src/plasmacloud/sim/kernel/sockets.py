@@ -5,6 +5,7 @@ import functools
 import os
 import socket
 import stat
+import struct
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Self
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 _WINDOW_BYTES = 1 << 20
 _SPLIT_SHARE = 0.1
 _CONNECT_NS = 127_000_000_000
+_TCP_INFO = struct.Struct("=100xI52xI72x")  # Only tcpi_total_retrans and tcpi_data_segs_out are filled in.
 
 
 class Socket(Descriptor):
@@ -88,7 +90,9 @@ class Socket(Descriptor):
     def setsockopt(self, *_option: object) -> None:
         """Ignore an option."""
 
-    def getsockopt(self, level: int, option: int, *_size: int) -> int:
+    def getsockopt(self, level: int, option: int, *size: int) -> int | bytes:
+        if (level, option) == (socket.IPPROTO_TCP, socket.TCP_INFO) and self._flow is not None:
+            return _TCP_INFO.pack(self._flow.lost, self._flow.sent)[: size[0]]
         if (level, option) != (socket.SOL_SOCKET, socket.SO_ERROR):
             raise os_error(errno.ENOPROTOOPT)
         return self._error
