@@ -18,7 +18,6 @@ from plasmacloud.vmc.storage.builtin.decisions.volume_steps import (
 from plasmacloud.vmc.storage.builtin.engine.arrivals import Arrivals, begin_restore
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport, guest_volumes
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
-from plasmacloud.vmc.storage.builtin.engine.moment import checkpoint_text
 from plasmacloud.vmc.storage.shared.disks.volume_changes import RemoveVolume, Restore
 from plasmacloud.vmc.storage.shared.nbd import wire
 from support.wait import DEADLINE_S
@@ -117,7 +116,7 @@ def test_restore_in_place_needs_only_the_chunks_written_since_the_backup(tmp_pat
     disk.root.write(0, MIB, b"o" * MIB)
     disk.group.checkpoint()
     disk.root.write(64 * KIB, 512, b"r" * 512)
-    arrivals = disk.begin(checkpoint_text(disk.root.checkpoints()[-1]))
+    arrivals = disk.begin(f"{disk.root.checkpoints()[-1]:016x}")
     assert arrivals.list_missing("", 0, disk.size_bytes, is_empty=False)[0] == [(64 * KIB, 64 * KIB)]
     arrivals.fill("", [(64 * KIB, 64 * KIB)], None)
     assert arrivals.state == disk.load().state == ""

@@ -398,7 +398,7 @@ def test_a_block_that_was_unreadable_while_its_region_was_settled_is_not_damaged
 
 
 def test_writes_of_the_previous_release_are_noticed_after_a_crash_between_saving_checksums_and_log(replicas):
-    replicas.primary.checksums.save(replicas.primary._log.end_period())
+    replicas.primary.checksums.save(replicas.primary.changes.end_period())
     replicas.restart(0)
     with mock.patch.object(volume_checksums.VolumeChecksums, "open"):
         assert not write(replicas.group, 0, b"new".ljust(BLOCK))
@@ -432,7 +432,7 @@ def test_a_write_that_fails_halfway_is_not_damage(replicas):
 
 def test_an_old_volume_is_verified_against_its_digests_and_converted(replicas):
     volume, old = replicas.primary, replicas.paths[0].with_suffix(".sums")
-    log = volume._log
+    log = volume.changes
     replicas.group.close()
     write_old_digests(volume.path, log.identity, log.saved_below)
     volume.checksums.path.unlink()
@@ -532,7 +532,7 @@ def test_a_scrub_clears_a_resolved_conflict_on_the_secondary(replicas):
 @pytest.mark.parametrize("then", ["pause", "close"])
 def test_an_error_of_the_change_log_does_not_approve_damage(replicas, then):
     flip(replicas.paths[0], 0)
-    with mock.patch.object(replicas.primary._log, "mark_batch", side_effect=OSError(errno.ENOSPC, "injected")):
+    with mock.patch.object(replicas.primary.changes, "mark_batch", side_effect=OSError(errno.ENOSPC, "injected")):
         assert not write(replicas.group, BLOCK, b"new")
     if then == "close":
         replicas.group.close()
@@ -558,7 +558,7 @@ def test_a_move_syncs_the_modification_time_of_the_old_file_before_the_log_recor
     with (
         shutil.copyfile(replicas.paths[0], tmp_path / "copy").open("rb") as copy,
         mock.patch("os.fsync", calls.fsync),
-        mock.patch.object(replicas.primary._log, "close", calls.close_log),
+        mock.patch.object(replicas.primary.changes, "close", calls.close_log),
     ):
         replicas.primary.replace_file(copy, lambda: None)
     assert calls.mock_calls == [mock.call.fsync(old), mock.call.close_log(mock.ANY, mock.ANY)]

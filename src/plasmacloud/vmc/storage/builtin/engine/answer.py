@@ -1,6 +1,7 @@
 """The reply and error types of a primary's own requests to a secondary. Their bases cannot be compiled."""
 
 import concurrent.futures
+import errno
 from typing import Final, TypeVar
 
 import msgspec
@@ -25,9 +26,9 @@ class Answer(concurrent.futures.Future[bytes]):
         """Wait for the reply. Raises ``OSError``."""
         return self.result(ANSWER_S)
 
-    def decode(self, kind: type[T]) -> T:
-        """Wait for the reply to a control message. Raises ``OSError``."""
+    def decode(self, kind: type[T], within_s: float = ANSWER_S) -> T:
+        """Wait for the reply to a control message or a query. Raises ``OSError``, also if the reply is nil."""
         try:
-            return msgspec.msgpack.decode(self.get(), type=kind)
+            return msgspec.msgpack.decode(self.result(within_s), type=kind)
         except msgspec.MsgspecError as error:
-            raise ConnectionError(f"the secondary sent an invalid reply: {error}") from error
+            raise OSError(errno.EIO, "a secondary replica cannot read its file") from error

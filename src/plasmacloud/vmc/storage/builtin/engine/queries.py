@@ -5,13 +5,12 @@ A secondary that cannot answer replies with nil, because an NBD error would end 
 """
 
 import contextlib
-import errno
 import os
 from typing import Final, TypeVar
 
 import msgspec
 
-from plasmacloud.vmc.storage.builtin.engine.link import ANSWER_S, Answer, Link
+from plasmacloud.vmc.storage.builtin.engine.link import Answer, Link
 from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy, Trust
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.files.block_crcs import (
@@ -105,14 +104,6 @@ _decoder: Final = msgspec.msgpack.Decoder(Query)
 def send(link: Link, query: Query) -> Answer:
     payload = wire.encode(query)
     return link.ask(wire.QUERY, 0, len(payload), payload)
-
-
-def receive(answer: Answer, kind: type[T], within_s: float = ANSWER_S) -> T:
-    """Wait for the reply to a query. Raises ``OSError``."""
-    try:
-        return msgspec.msgpack.decode(answer.result(within_s), type=kind)
-    except msgspec.MsgspecError as error:
-        raise OSError(errno.EIO, "a secondary replica cannot read its file") from error
 
 
 def respond(volume: Volume, payload: bytes, *, is_current: bool, has_flushed: bool, is_partial: bool) -> object:

@@ -65,7 +65,7 @@ class SidecarCopy:
         switch()
         for suffix in self._copies if data_path(self._volume.path) != self._volume.path else ():
             self._volume.path.with_suffix(suffix).unlink(missing_ok=True)
-            sync_directory(self._home)
+            sync_directory(self._volume.path.parent)
 
     def close(self) -> None:
         copies, self._copies = self._copies, {}
@@ -73,10 +73,6 @@ class SidecarCopy:
             self._sources[suffix].journal = None
         for suffix in copies:
             self._unfinished(suffix).unlink(missing_ok=True)
-
-    @property
-    def _home(self) -> Path:
-        return self._volume.path.parent
 
     def _unfinished(self, suffix: str) -> Path:
         return self._draft.with_suffix(f"{suffix}-new")

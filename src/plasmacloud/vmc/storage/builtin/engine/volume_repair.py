@@ -139,7 +139,7 @@ def reconcile_chunk(volume: Volume, links: Sequence[Link], chunk: int) -> None:
         if repairs := {at: block for at, block in repairs.items() if local.trust_in(at) is not Trust.DOUBTFUL}:
             _send_blocks(link, chunk, repairs)
             link.ask(wire.FLUSH).result(_ANSWER_S)
-            again = queries.receive(queries.send(link, queries.ReadChunk(chunk)), ChunkCopy, _ANSWER_S)
+            again = queries.send(link, queries.ReadChunk(chunk)).decode(ChunkCopy, _ANSWER_S)
             if any(again.blocks[index] != block for index, block in repairs.items()):
                 link.fail("its drive does not return repaired data")
                 raise OSError(errno.EIO, f"the drive of the secondary at {link.peer} does not return repaired data")
@@ -300,7 +300,7 @@ def read_secondaries(volume: Volume, links: Sequence[Link], chunk: int, *, cache
     copies = {}
     for link, is_identical, is_in_sync, answer in asked:
         with contextlib.suppress(OSError):
-            copy = queries.receive(answer, ChunkCopy, max(0.0, deadline - time.monotonic()))
+            copy = answer.decode(ChunkCopy, max(0.0, deadline - time.monotonic()))
             has_flushed = is_in_sync and copy.has_flushed and not link.diverged
             is_current = (is_identical or (is_in_sync and copy.is_current)) and not link.diverged
             is_current |= has_flushed and volume.checksums.has_rebooted  # No guest relies on unflushed writes then.

@@ -1,6 +1,7 @@
 """Computes the CRC32C of each block of some data."""
 
 import struct
+from collections.abc import Iterator
 from typing import Final
 
 from awscrt.checksums import crc32c
@@ -34,6 +35,17 @@ def bad_blocks(offset: int, data: Buffer, crcs: bytes) -> list[int]:
         return []
     expected = split(crcs)
     return [offset + index * BLOCK_BYTES for index, crc in enumerate(split(actual)) if crc != expected[index]]
+
+
+def split_at_bad_blocks(offset: int, data: bytes, crcs: bytes) -> Iterator[tuple[int, bytes, bytes]]:
+    """Yield the offset and the data of each intact run and each bad block. Only a bad block comes with its CRC."""
+    start = 0
+    for at in [*bad_blocks(0, data, crcs), len(data)]:
+        if start < at:
+            yield offset + start, data[start:at], b""
+        start = at + BLOCK_BYTES
+        if at < len(data):
+            yield offset + at, data[at:start], crcs[crc_slice(at, BLOCK_BYTES)]
 
 
 def crc_slice(offset: int, length: int) -> slice:

@@ -31,6 +31,7 @@ from plasmacloud.vmc.storage.builtin.files.block_crcs import (
     CRC_BYTES,
     bad_blocks,
     block_crcs,
+    crc_slice,
     split,
 )
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path, crc_position
@@ -228,9 +229,7 @@ class StoredFile:
             self._read_intact(it * CHUNK_BYTES, CHUNK_BYTES) or self._repair(it) for it in chunks_of(offset, length)
         )
         (data, crcs), skipped = map(b"".join, zip(*chunks, strict=True)), offset % CHUNK_BYTES
-        return data[skipped:][:length], crcs[skipped // BLOCK_BYTES * CRC_BYTES :][
-            : -(-length // BLOCK_BYTES) * CRC_BYTES
-        ]
+        return data[skipped:][:length], crcs[crc_slice(skipped, length)]
 
     def answer(self, question: Question) -> Reply:
         self._check_not_lost()

@@ -274,7 +274,7 @@ class Mirror:
 
 def _check_kept_power(link: Link) -> None:
     """Refuse a secondary that has lost unflushed writes, because it would confirm their flush before its resync."""
-    copy = queries.receive(queries.send(link, queries.ReadChunk(0, cached=True)), ChunkCopy, 3 * _OPEN_S)
+    copy = queries.send(link, queries.ReadChunk(0, cached=True)).decode(ChunkCopy, 3 * _OPEN_S)
     if copy.has_flushed and not copy.is_current:
         raise ConnectionError("it has lost power, and with it the unflushed writes")
 

@@ -27,11 +27,11 @@ def walk_volume(group: VolumeGroup, volume: Volume, links: Sequence[Link], first
     the write lock.
     """
     answers = [queries.send(link, queries.BeginScrub()) for link in links]
-    regions = set(volume.regions(0)).union(*(queries.receive(answer, list[int]) for answer in answers))
+    regions = set(volume.regions(0)).union(*(answer.decode(list[int]) for answer in answers))
     for region, chunks in _steps(sorted(regions), first_region, volume.size_bytes):
         answers = [queries.send(link, queries.Inspect(chunks.start, chunks.stop)) for link in links]
         inspections = [queries.inspect(volume, chunks)]
-        inspections += [queries.receive(answer, queries.Inspection) for answer in answers]
+        inspections += [answer.decode(queries.Inspection) for answer in answers]
         for chunk in chunks:
             digests = {each.digests.get(chunk, b"") for each in inspections}
             if len(digests) > 1 or any(chunk in each.suspects for each in inspections):

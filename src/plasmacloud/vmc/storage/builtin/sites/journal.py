@@ -71,7 +71,6 @@ class Journal:
         self.header, self._end = _read_header(self._volume), self._volume.size_bytes
         if self.header.parts_end:
             self._apply()
-            self.discard()
 
     def keep(self, accept: Callable[[int, Part], bool]) -> None:
         """Keep the uncommitted parts, up to the first one that is damaged or that ``accept`` refuses."""
@@ -105,7 +104,6 @@ class Journal:
         self.flush(self._volume)
         self.save(replace(self.header, contents=contents, parts_end=self._end, copied={}))
         self._apply()
-        self.discard()
 
     def discard(self, start: int = _PARTS_AT) -> None:
         """Free the space of parts that are applied, or that will never be committed."""
@@ -133,6 +131,7 @@ class Journal:
                 self.flush(volume)
             applied_end, parts_end = (position, end) if position < end else (0, 0)
             self.save(replace(self.header, applied_end=applied_end, parts_end=parts_end))
+        self.discard()
 
     def write(self, volume: Volume, writes: Sequence[Write]) -> None:
         """Write to all replicas, and wait for them. Bad blocks are written last."""

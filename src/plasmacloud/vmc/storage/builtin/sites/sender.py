@@ -85,7 +85,7 @@ class _RoundView(VolumeView):
     def _writes(self, offset: int, length: int) -> Iterator[Write]:
         """Yield the writes that copy whole blocks. Unlike `read_blocks`, this rarely reads the rest of their chunk."""
         data, chunks = self._volume.read_intact(offset, length), chunks_of(offset, length)
-        if data is None or 1 in self._preserved[chunks.start : chunks.stop]:
+        if data is None or not self._is_live(chunks):
             return writes_of(offset, *self.read_blocks(offset, length))
         self._check()
         return sparse_parts(offset, data)
