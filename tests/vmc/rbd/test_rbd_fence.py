@@ -21,7 +21,6 @@ from plasmacloud.vmc.storage.rbd import grants, guest_users
 from plasmacloud.vmc.storage.rbd.access_check import check_access
 from plasmacloud.vmc.storage.rbd.data import disk_cleanup
 from plasmacloud.vmc.storage.rbd.data.snapshots import group_of
-from plasmacloud.vmc.storage.rbd.data.usage import Usage
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
 from plasmacloud.vmc.storage.rbd.ownership import check_owner
 from plasmacloud.vmc.storage.shared.ceph import fence
@@ -31,6 +30,7 @@ from plasmacloud.vmc.storage.shared.ceph.fence import read_blocklist
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError, Locker
 from plasmacloud.vmc.storage.shared.ceph.librbd import create_image, open_image
 from plasmacloud.vmc.storage.shared.ceph.owned_images import delete_owned, planned_image
+from plasmacloud.vmc.storage.shared.disks.usage import Usage
 from support.wait import wait_until
 
 

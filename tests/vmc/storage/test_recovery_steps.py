@@ -25,7 +25,6 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     StepDown,
 )
 from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
-from plasmacloud.vmc.storage.builtin.decisions.volume_steps import recorded_sizes
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Make, Note, Open, Remove, Vm, Write
 from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec, MakeVolume, RemoveVolume, Restore
@@ -55,7 +54,7 @@ SERVER = PoolView(name="s1", pool="default", address="a:1", incarnation="i", sto
 def settle(stored, own, spec=SPEC, owner=OWNER, server=SERVER, **state):
     """Apply the steps that change only records and metadata. Return the records, and the step that follows."""
     vm = Vm(name="web", spec=spec, owner=owner, copies=stored)
-    copy = replace(ReplicaState(sizes=recorded_sizes(own), history=own.history, record=own), **state)
+    copy = replace(ReplicaState(sizes=own.sizes, history=own.history, record=own), **state)
     disk = DiskState(exists=True, generation=3)
     for _ in range(20):
         match step := next_step(vm, disk, copy, server):
@@ -79,7 +78,7 @@ def settle(stored, own, spec=SPEC, owner=OWNER, server=SERVER, **state):
 @pytest.mark.parametrize(("peers_generation", "expected"), [(0, Open(3)), (3, Open(3)), (4, None)])
 def test_the_roll_call_keeps_a_replaced_guest_fenced(peers_generation, expected):
     waiting = replace(BACKUP, holders=("s1", "s2"), store_id=SERVER.store_id, awaited=("s2",))
-    replica = ReplicaState(sizes=recorded_sizes(BACKUP), history=BACKUP.history, record=BACKUP)
+    replica = ReplicaState(sizes=BACKUP.sizes, history=BACKUP.history, record=BACKUP)
     vm, disk = (
         Vm(name="web", spec=SPEC, owner=OWNER, copies=waiting),
         DiskState(exists=True, generation=peers_generation),
@@ -102,7 +101,7 @@ PAIRED = replace(BACKUP, replica="s2", in_sync=True, holders=("s1", "s2"), joine
 @pytest.mark.parametrize("own", [PAIRED, replace(PAIRED, history=(("", 0), ("a", 6)))], ids=["equal", "newer"])
 @pytest.mark.parametrize("mirror", [MirrorState.READY, MirrorState.BROKEN])
 def test_a_serving_primary_does_not_continue_without_a_secondary_that_may_have_replaced_it(own, mirror):
-    replica = ReplicaState(sizes=recorded_sizes(own), history=own.history, record=own, term=5, shared=True)
+    replica = ReplicaState(sizes=own.sizes, history=own.history, record=own, term=5, shared=True)
     replica = replace(replica, mirrors={"s2": MirrorView(5, mirror)})
     vm, disk = Vm(name="web", spec=SPEC, owner=OWNER, copies=PAIRED), DiskState(exists=True, generation=3, open=OPEN)
     waiting = next_step(vm, disk, replica, SERVER).copies
@@ -112,7 +111,7 @@ def test_a_serving_primary_does_not_continue_without_a_secondary_that_may_have_r
 
 
 def test_a_serving_primary_does_not_wait_for_a_secondary_that_it_has_dropped():
-    replica = ReplicaState(sizes=recorded_sizes(PAIRED), history=PAIRED.history, record=PAIRED, term=5)
+    replica = ReplicaState(sizes=PAIRED.sizes, history=PAIRED.history, record=PAIRED, term=5)
     vm, disk = Vm(name="web", spec=SPEC, owner=OWNER, copies=PAIRED), DiskState(exists=True, generation=3, open=OPEN)
     assert next_step(vm, disk, replica, SERVER).copies.awaited == ()
 
@@ -125,7 +124,7 @@ def test_a_linked_secondary_does_not_take_over_from_a_primary_that_may_have_drop
 
 def test_a_primary_that_cannot_note_a_published_generation_waits_and_keeps_the_proof():
     record = replace(BACKUP, store_id=SERVER.store_id, before="s2")
-    replica = ReplicaState(sizes=recorded_sizes(record), history=record.history, record=record, term=record.term)
+    replica = ReplicaState(sizes=record.sizes, history=record.history, record=record, term=record.term)
     vm = Vm(name="web", spec=SPEC, owner=OWNER, copies=record, export=Export(uuid="u", generation=3, name="x"))
     assert next_step(vm, DiskState(exists=True), replica, SERVER) == Note(3)
     assert next_step(vm, DiskState(exists=True, problem="EIO", problem_of=3), replica, SERVER) is None
@@ -137,7 +136,7 @@ def test_a_replica_that_reclaims_the_disk_reports_its_generation():
 
 def test_a_primary_that_cannot_note_a_reported_generation_says_so_and_stays_closed():
     record = replace(BACKUP, store_id=SERVER.store_id, seen_generation=4)
-    replica = ReplicaState(sizes=recorded_sizes(record), history=record.history, record=record, term=record.term)
+    replica = ReplicaState(sizes=record.sizes, history=record.history, record=record, term=record.term)
     vm, disk = Vm(name="web", spec=SPEC, owner=OWNER, copies=record), DiskState(exists=True, generation=3)
     assert next_step(vm, disk, replica, SERVER) == Note(5)
     export = next_step(vm, failing := replace(disk, problem="EIO", problem_of=3), replica, SERVER).export
@@ -285,7 +284,7 @@ def test_a_newer_replica_that_returns_after_a_promotion_is_kept_until_the_operat
 
 def test_a_primary_that_lost_power_hands_over_only_to_a_secondary_that_did_not():
     copies = replace(BACKUP, replica="s2", in_sync=True, holders=("s1", "s2"), store_id=2)
-    replica = ReplicaState(sizes=recorded_sizes(copies), history=copies.history, record=copies, shared=True)
+    replica = ReplicaState(sizes=copies.sizes, history=copies.history, record=copies, shared=True)
     peer = frozenset({"s2"})
 
     def next_primary(lost_generation=3, **changes):

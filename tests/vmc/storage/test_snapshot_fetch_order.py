@@ -21,9 +21,14 @@ def test_only_the_newest_snapshot_is_fetched_and_only_after_the_resync(tmp_path,
         SimpleNamespace(value=encode_record(copies)),
     )
     follower = SnapshotFollower(None, "p", server, SnapshotFiles(tmp_path), None, bool)
-    follower._start = lambda snapshot_id, *_: follower._users.update([snapshot_id])
+    running = {}
+
+    def start(snapshot_id, *_):
+        running.setdefault(snapshot_id, follower.in_use(snapshot_id)).__enter__()
+
+    follower._start = start
     follower._look(view, SNAPSHOTS, {it.id: ("v-u", frozenset([""])) for it in SNAPSHOTS if server == "a"})
-    assert list(follower._users) == fetched
+    assert list(running) == fetched
     assert follower.uncopied == (("v-u",) if server == "a" else ())
 
 

@@ -16,7 +16,7 @@ from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.builtin.snapshots.manager import SnapshotManager
 from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import temporary_name
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, TakeSnapshot
-from plasmacloud.vmc.storage.shared.images.snapshot_reservation import reserve_snapshot
+from plasmacloud.vmc.storage.shared.images.snapshot_records import reserve_snapshot
 from support.virtual_time import in_virtual_time, running
 
 

@@ -82,7 +82,7 @@ class LiveSource:
     async def overwrite(self, spec: VmSpec, manifest: Manifest, volumes: Iterable[str]) -> VmSpec:
         """Request the restore of these volumes of a stopped VM and its start, and return the new spec."""
         _, copies = await find_copies(self._client, spec)
-        sizes, deleted = {ROOT: copies.size_bytes, **copies.volumes}, {it.name for it in spec.volumes if it.deleted}
+        sizes, deleted = copies.sizes, {it.name for it in spec.volumes if it.deleted}
         names = [it for it in volumes if it not in deleted and sizes.get(it, -1) >= manifest.files[it].size_bytes]
         if not names:  # The request could not be told from one for the root disk, whose name is empty.
             raise ConfigError(f"{spec.name} no longer has that disk", hint="restore the backup as a new VM")

@@ -29,7 +29,6 @@ from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import CloudInit, VmSpec, decode_record
 from plasmacloud.vmc.model.site_roles import JOURNAL
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image
-from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.disk_reader import OpenDisk, find_copies, open_disk
 from plasmacloud.vmc.storage.shared.chunks import joined
@@ -136,7 +135,7 @@ def check_complete(
     A standby is read between two rounds, without its journal.
     """
     deleted = {volume.name for volume in spec.volumes if volume.deleted}
-    for volume, size_bytes in {ROOT: copies.size_bytes, **copies.volumes}.items():
+    for volume, size_bytes in copies.sizes.items():
         if volume not in (JOURNAL, *deleted, *excluded) and sizes.get(volume, -1) < size_bytes:
             problem = f"has only {sizes[volume]} of {size_bytes} bytes" if volume in sizes else "is missing"
             raise ImageRefused(

@@ -185,6 +185,11 @@ class Copies(msgspec.Struct, frozen=True, kw_only=True):
         return max(self.term, self.joined_in(secondary))
 
     @property
+    def sizes(self) -> dict[str, int]:
+        """The sizes of the volumes that every in-sync replica has, including the root volume."""
+        return {ROOT: self.size_bytes, **self.volumes}
+
+    @property
     def total_bytes(self) -> int:
         """The sum of the sizes of all volumes."""
         return self.size_bytes + sum(self.volumes.values())

@@ -191,13 +191,13 @@ async def save_unsent(client: Client, spec: VmSpec, committed: Contents, tls: Tl
 
 async def prepare_volumes(client: Client, spec: VmSpec, sizes: Mapping[str, int]) -> VmSpec:
     """Add and grow volumes, and wait until they and the journal exist."""
-    copies = decode((await client.get(COPIES + spec.disk)).first, Copies)
+    existing = await _existing_sizes(client, spec)
     for volume in spec.volumes:
-        if volume.deleted and volume.name in sizes and copies is not None and volume.name in copies.volumes:
+        if volume.deleted and volume.name in sizes and volume.name in existing:
             raise SiteError(f"an earlier disk {volume.name} of the standby is still being deleted")
-    spec = await update(client, spec, lambda now: _with_volumes(now, sizes, _sizes_of(copies)))
+    spec = await update(client, spec, lambda now: _with_volumes(now, sizes, existing))
     async for _ in Polling(_VOLUMES_S, 0.2):
-        existing = _sizes_of(decode((await client.get(COPIES + spec.disk)).first, Copies))
+        existing = await _existing_sizes(client, spec)
         if JOURNAL in existing and all(existing.get(name, -1) >= size for name, size in sizes.items()):
             return spec
     raise SiteError(f"the pool has not created the volumes of the standby; see `plasma vm show {spec.name}` there")
@@ -205,7 +205,7 @@ async def prepare_volumes(client: Client, spec: VmSpec, sizes: Mapping[str, int]
 
 async def replaced_volumes(client: Client, spec: VmSpec, committed: Contents, offered: Contents) -> set[str]:
     """Return the volumes that the source has deleted and replaced by smaller ones, because a volume cannot shrink."""
-    sizes = _sizes_of(decode((await client.get(COPIES + spec.disk)).first, Copies))
+    sizes = await _existing_sizes(client, spec)
     larger = {name for name, size in offered.sizes.items() if name != ROOT and sizes.get(name, 0) > size}
     replaced = {name for name, known in committed.volume_ids.items() if offered.volume_ids.get(name, known) != known}
     return larger - (committed.sizes.keys() - replaced) if committed.definition else larger
@@ -216,8 +216,9 @@ def without_volumes(spec: VmSpec, names: set[str]) -> VmSpec:
     return replace(spec, volumes=volumes, devices=attached_to(spec.devices, {it.name for it in volumes} - names))
 
 
-def _sizes_of(copies: Copies | None) -> dict[str, int]:
-    return {} if copies is None else {ROOT: copies.size_bytes, **copies.volumes}
+async def _existing_sizes(client: Client, spec: VmSpec) -> dict[str, int]:
+    copies = decode((await client.get(COPIES + spec.disk)).first, Copies)
+    return {} if copies is None else copies.sizes
 
 
 def _with_volumes(spec: VmSpec, sizes: Mapping[str, int], existing: Mapping[str, int]) -> VmSpec:

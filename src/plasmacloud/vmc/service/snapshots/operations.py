@@ -11,10 +11,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
-from plasmacloud.client import Txn, mod_revision, put
 from plasmacloud.client.errors import after_commit
 from plasmacloud.common.tasks.recorder import recording
-from plasmacloud.control.record_rewrite import rewrite, swap_record
 from plasmacloud.vmc.model.bad_blocks import describe_bad_ranges
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import COPIES, VMS, VmSpec, decode_record
@@ -29,6 +27,7 @@ from plasmacloud.vmc.service.vms.errors import staging_only
 from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import LEASE_S, temporary_name
 from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint
 from plasmacloud.vmc.storage.shared.images.protocol import TakeSnapshot
+from plasmacloud.vmc.storage.shared.images.snapshot_records import amend_snapshot
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles
@@ -37,7 +36,6 @@ if TYPE_CHECKING:
 MAX_SNAPSHOTS: Final = 64
 _DESCRIPTION_CHARACTERS: Final = 1000
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
-_ATTEMPTS: Final = 10
 _SECONDARIES_S: Final = 10.0
 """How much longer than the primary the secondaries may take, before a snapshot is reported without them."""
 
@@ -230,8 +228,8 @@ async def _take(
         request = functools.partial(TakeSnapshot, disk=disk, id=snapshot_id, name=name, description=description)
         async with Connection(place) as server:
             _, quiesced = await while_frozen(client, spec, lambda frozen: server.ask_first(request(quiesced=frozen)))
-            if not quiesced:
-                await _record_thaw(client, keys[-1])
+            if not quiesced:  # The guest may have been thawed before the moment was fixed.
+                await amend_snapshot(client, keys[-1], lambda it: msgspec.structs.replace(it, quiesced=False))
             if counted:
                 await check_snapshot_quota(client, spec, keys[-1])
             await server.follow(await server.send(b""), lambda answer: progress(answer.done_bytes, answer.total_bytes))
@@ -245,15 +243,6 @@ async def _take(
         raise
 
 
-async def _record_thaw(client: "Client", key: str) -> None:
-    """Correct the record of a snapshot whose guest was thawed before the moment was fixed."""
-    for _ in range(_ATTEMPTS):
-        found = decode_snapshots(stored := await client.get(key))
-        if not found or not found[0].quiesced:
-            return
-        await swap_record(client, key, stored.first, msgspec.structs.replace(found[0], quiesced=False))
-
-
 async def _refuse_while_copying(client: "Client", spec: VmSpec) -> None:
     """Raise `Busy` while a cloned or restored disk is missing, because a snapshot would lack its data."""
     _, copies = await find_copies(client, spec)
@@ -264,19 +253,10 @@ async def _refuse_while_copying(client: "Client", spec: VmSpec) -> None:
 
 async def _delete(client: "Client", key: str, *, unless_finished: bool = False) -> Snapshot | None:
     """Mark a record as deleted. With ``unless_finished``, return a usable snapshot instead."""
-    for _ in range(_ATTEMPTS):
-        stored = await client.get(key)
-        found = decode_snapshots(stored)
-        if stored.first is None or not found or found[0].deleted:
-            return None
-        if unless_finished and found[0].sizes:
-            return found[0]
-        deleted = rewrite(stored.first, msgspec.structs.replace(found[0], deleted=True))
-        if (
-            await client.txn(Txn().when(mod_revision(key) == stored.first.mod_revision).then(put(key, deleted)))
-        ).succeeded:
-            return None
-    raise Busy("the deletion of a snapshot kept conflicting with concurrent changes", hint="try again")
+    after = await amend_snapshot(
+        client, key, lambda it: it if unless_finished and it.sizes else msgspec.structs.replace(it, deleted=True)
+    )
+    return None if after is None or after.deleted else after
 
 
 async def _read_snapshots(client: "Client", spec: VmSpec) -> list[Snapshot]:

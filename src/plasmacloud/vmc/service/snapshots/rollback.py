@@ -30,7 +30,6 @@ from plasmacloud.vmc.model.records import (
     decode_record,
 )
 from plasmacloud.vmc.model.snapshots import MASK_PREFIX, Snapshot, next_rollback, rollback_number
-from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.disk_reader import find_copies, on_primary, refuse_during_rollback
 from plasmacloud.vmc.service.images import image_servers
@@ -152,7 +151,7 @@ def check_volumes(spec: VmSpec, snapshot: Snapshot, copies: Copies) -> None:
 
     Leaving one out would restore half of a file system that spans several. CDs and firmware state do not count.
     """
-    sizes = {ROOT: copies.size_bytes, **copies.volumes}
+    sizes = copies.sizes
     deleted = {volume.name for volume in spec.volumes if volume.deleted}
     for volume, size_bytes in snapshot.sizes.items():
         if volume.startswith((CD_PREFIX, MASK_PREFIX)) or volume in (TPM_VOLUME, *VARIABLES_VOLUMES.values()):

@@ -27,13 +27,13 @@ from plasmacloud.vmc.storage.rbd.data.image_requests import ImageRequests
 from plasmacloud.vmc.storage.rbd.data.library import Library
 from plasmacloud.vmc.storage.rbd.data.library_cleanup import LibraryCleanup
 from plasmacloud.vmc.storage.rbd.data.snapshot_requests import SnapshotRequests
-from plasmacloud.vmc.storage.rbd.data.usage import Usage
 from plasmacloud.vmc.storage.rbd.data.volume_steps import TrustStore, next_step
 from plasmacloud.vmc.storage.rbd.data.volumes import VolumeWriter
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.shared.ceph.disk_record import DiskRecord
 from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import delete_abandoned
+from plasmacloud.vmc.storage.shared.disks.usage import Usage
 from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.shared.images.catalog import with_images

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from plasmacloud.vmc.model.records import Copies, Export, Phase, VmSpec
+from plasmacloud.vmc.model.records import Copies, Export, Phase
 from plasmacloud.vmc.model.site_roles import AWAITS_PEER
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.decisions.phases import Health, Role, Situation
@@ -27,12 +27,11 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
 from plasmacloud.vmc.storage.builtin.decisions.volume_steps import (
     is_unfinished,
     next_volume_step,
-    recorded_sizes,
     with_volumes_left_on,
     with_volumes_of,
 )
 from plasmacloud.vmc.storage.shared.disks import membership, steps
-from plasmacloud.vmc.storage.shared.disks.steps import Close, Note, Remove, Vm
+from plasmacloud.vmc.storage.shared.disks.steps import Close, Note, Remove
 
 
 def serve(now: Situation) -> Step | None:
@@ -176,7 +175,7 @@ def _export_step(now: Situation, *, hands_over: bool) -> Step | None:
         address=server.address,
         tls=server.tls,
         moving=hands_over and (not server.guest_is_idle or (published is not None and published.moving)),
-        volumes=recorded_sizes(now.copies) | {ROOT: now.copies.size_bytes or now.replica.sizes.get(ROOT, 0)},
+        volumes=now.copies.sizes | {ROOT: now.copies.size_bytes or now.replica.sizes.get(ROOT, 0)},
         volume_problem=now.replica.task_problem,
     )
 
@@ -192,7 +191,8 @@ def _admit_guest(now: Situation, opening: Step | None, move: Commit | None) -> S
             return Attach(copies.link_epoch(name), name, server.peer(name).address, name in copies.synced)
     if replica.mirrors_in(MirrorState.CONNECTING).intersection(copies.synced):
         return None
-    spec, has_run = with_journal(_live_spec(now.vm), copies, replica, server.store_id), _guest_has_run(now)
+    live = spec if (spec := now.vm.current_spec) is not None and not spec.deleted else None
+    spec, has_run = with_journal(live, copies, replica, server.store_id), _guest_has_run(now)
     if volume_step := next_volume_step(spec, copies, replica, guest_has_run=has_run):
         return volume_step
     if opening is not None and not has_run and not may_start(spec, now.owner, server.store_id):
@@ -202,10 +202,6 @@ def _admit_guest(now: Situation, opening: Step | None, move: Commit | None) -> S
     if move is not None and (server.guest_is_idle or not move.takes_over):
         return move
     return _replicate(copies, replica, server)
-
-
-def _live_spec(vm: Vm) -> VmSpec | None:
-    return vm.spec if vm.spec is not None and vm.spec.uuid == vm.uuid and not vm.spec.deleted else None
 
 
 def _guest_has_run(now: Situation) -> bool:

@@ -8,9 +8,8 @@ A rollback is recorded before its first write, so that whichever replica is used
 
 from msgspec.structs import replace
 
-from plasmacloud.vmc.model.devices import CD_PREFIX
 from plasmacloud.vmc.model.live_restores import ARRIVALS, parse_live_restore
-from plasmacloud.vmc.model.records import Copies, VmSpec, Volume
+from plasmacloud.vmc.model.records import Copies, VmSpec
 from plasmacloud.vmc.model.site_roles import JOURNAL
 from plasmacloud.vmc.model.snapshots import is_rollback_pending, rollback_number
 from plasmacloud.vmc.model.storage_records import ROOT
@@ -30,14 +29,10 @@ from plasmacloud.vmc.storage.shared.disks.volume_changes import (
     RemoveVolume,
     Restore,
     after_deletion_of,
+    with_recovered_volumes,
 )
 
 _NEW_MAP_BYTES = 1 << 20
-
-
-def recorded_sizes(copies: Copies) -> dict[str, int]:
-    """Return the sizes of the volumes that every in-sync replica has."""
-    return {ROOT: copies.size_bytes, **copies.volumes}
 
 
 def is_usable(copies: Copies | None, disk: DiskState, replica: ReplicaState) -> bool:
@@ -102,12 +97,8 @@ def _wanted_rollback(spec: VmSpec | None, copies: Copies) -> str:
 
 
 def _list_recovered(spec: VmSpec, copies: Copies) -> Step:
-    """Add the recovered volumes to the spec as detached disks. A CD is only a copy of an image, so it is deleted."""
-    volumes = {volume.name: volume for volume in spec.volumes}
-    for name in sorted((copies.volumes.keys() & copies.recovered) - {JOURNAL, ARRIVALS}):
-        if name not in volumes or volumes[name].deleted:
-            volumes[name] = Volume(name=name, size_bytes=copies.volumes[name], deleted=name.startswith(CD_PREFIX))
-    amended = replace(spec, volumes=tuple(volumes.values()))
+    names = sorted((copies.volumes.keys() & copies.recovered) - {JOURNAL, ARRIVALS})
+    amended = with_recovered_volumes(spec, {name: copies.volumes[name] for name in names})
     amended = after_deletion_of(amended, set(copies.recovered) - copies.volumes.keys())
     return AmendSpec(amended) if amended != spec else Commit(replace(copies, recovered=()))
 
@@ -128,14 +119,14 @@ def next_volume_step(spec: VmSpec | None, copies: Copies, replica: ReplicaState,
         return _list_recovered(spec, copies)
     gone = {volume.name for volume in spec.volumes if volume.deleted} - {ROOT}
     settled = replica.mirrors_in(MirrorState.READY).issuperset(copies.synced)
-    sizes, rollback = recorded_sizes(copies), _wanted_rollback(spec, copies)
+    sizes, rollback = copies.sizes, _wanted_rollback(spec, copies)
     is_live = parse_live_restore(rollback) is not None
     if replica.live_restore == "" and not is_live and (settled or ARRIVALS not in sizes):
         gone.add(ARRIVALS)
     if settled:  # Only its content decides whether a map is needed, so it is recorded wherever it is found.
         sizes |= {name: replica.sizes[name] for name in replica.sizes.keys() & {*sizes, *replica.made, ARRIVALS}}
     sizes = {name: size for name, size in sizes.items() if name not in gone}
-    if sizes != recorded_sizes(copies):
+    if sizes != copies.sizes:
         return Commit(replace(copies, size_bytes=sizes.pop(ROOT), volumes=sizes))
     if rollback and replica.restored == rollback:
         restored = max(rollback, copies.restored, key=rollback_number)

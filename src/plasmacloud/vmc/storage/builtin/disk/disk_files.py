@@ -27,7 +27,6 @@ from plasmacloud.vmc.model.disk_history import spliced
 from plasmacloud.vmc.model.records import Copies, disk_name
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.model.vm_definitions import VmDefinition
-from plasmacloud.vmc.storage.builtin.decisions.volume_steps import recorded_sizes
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup, Writer
 from plasmacloud.vmc.storage.builtin.engine.volume import Fault, Volume
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
@@ -214,7 +213,7 @@ class DiskFiles:
 
     def resize_for_resync(self, name: str, volume: Volume, size_bytes: int) -> None:
         """Give a secondary's volume its primary's size. Growth keeps the change log, unless it was truncated."""
-        if self.record is not None and recorded_sizes(self.record).get(name) == volume.size_bytes:
+        if self.record is not None and self.record.sizes.get(name) == volume.size_bytes:
             volume.grow(size_bytes)
         volume.resize_for_resync(size_bytes)
 

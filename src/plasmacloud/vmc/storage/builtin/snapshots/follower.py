@@ -1,12 +1,11 @@
 """Watches the records of snapshots, and executes the steps that `steps` chooses for this server."""
 
 import asyncio
-import collections
 import contextlib
 import errno
 import os
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -43,6 +42,7 @@ from plasmacloud.vmc.storage.shared.disks.snapshot_steps import (
     next_step,
 )
 from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import delete_abandoned, lease_of
+from plasmacloud.vmc.storage.shared.disks.usage import Usage
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, open_volumes
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ReadSnapshot
@@ -82,26 +82,15 @@ class SnapshotFollower:
         self._peers = peers
         self._has_replica = has_replica
         self._servers = f"{SERVERS}{pool}/"
-        self._users = collections.Counter[str]()  # by snapshot ID
+        self._users = Usage()
+        self.in_use = self._users.using
+        """Takes no step for a snapshot while its files are being written or sent."""
         self._writers: set[str] = set()  # the IDs of the snapshots whose draft has a writer
-        self._releases = 0
         self._awaits_clones = False  # whether a clone, which may be on any server, still needs a local snapshot
-        self._wake = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self._errors: dict[str, ErrorThrottle] = {}
         self._retry_at: dict[str, float] = {}
         self._sweeping: dict[str, asyncio.Task[None]] = {}  # by snapshot ID
-
-    @contextlib.contextmanager
-    def in_use(self, snapshot_id: str) -> Iterator[None]:
-        """Take no step for a snapshot while its files are being written or sent."""
-        self._users[snapshot_id] += 1
-        try:
-            yield
-        finally:
-            self._users -= collections.Counter([snapshot_id])
-            self._releases += 1
-            self._wake.set()
 
     def is_in_use(self, snapshot_id: str) -> bool:
         return snapshot_id in self._users or snapshot_id in self._sweeping
@@ -145,8 +134,8 @@ class SnapshotFollower:
             idle_with: object = None  # the files with which the previous view called for no step
             foreign_due_at = 0.0
             while True:
-                self._wake.clear()
-                releases = self._releases
+                self._users.cleanup_due.clear()
+                releases = self._users.releases
                 is_due = changes.is_due() or idle_with is None or time.monotonic() >= foreign_due_at
                 if is_new := changes.has_changed and is_due:
                     changes.has_changed = changes.is_urgent = False
@@ -163,7 +152,7 @@ class SnapshotFollower:
                     log.warning("cannot list the snapshots", problem=str(error))
                 else:
                     # After a release, files may have changed during the listing.
-                    if releases == self._releases and stored != idle_with:
+                    if releases == self._users.releases and stored != idle_with:
                         if changes.has_changed and not is_due:  # A step needs the latest records.
                             idle_with = None
                             continue
@@ -174,7 +163,7 @@ class SnapshotFollower:
                 await delete_abandoned(self._client, temporary)
                 await asyncio.sleep(_PAUSE_S)
                 changes.wants_all = not while_any or idle_with is None or self._awaits_clones
-                await run_until_first_ends(changes.wait(_LOOK_S), self._wake.wait())
+                await run_until_first_ends(changes.wait(_LOOK_S), self._users.cleanup_due.wait())
 
     def _sweep(self, drafts: list[str]) -> None:
         """Start to delete the drafts that have no writer. Such drafts remain when a drive fails during a deletion."""

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -20,7 +19,6 @@ from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client
-from plasmacloud.control.record_rewrite import swap_record
 from plasmacloud.vmc.model.snapshots import MASK_PREFIX, SNAPSHOTS, Snapshot, decode_snapshots, rollback_snapshot
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
@@ -47,10 +45,8 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     TakeSnapshot,
 )
 from plasmacloud.vmc.storage.shared.images.session import Session
-from plasmacloud.vmc.storage.shared.images.snapshot_reservation import reserve_snapshot
+from plasmacloud.vmc.storage.shared.images.snapshot_records import amend_snapshot, reserve_snapshot
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource, reflink
-
-_ATTEMPTS: Final = 10
 
 log = get_logger("pool")
 
@@ -133,9 +129,8 @@ class SnapshotManager:
         saved = {volume: self._files.path(request.id, volume) for volume in source.sizes}
         bad = await asyncio.to_thread(self._verifier.bad_ranges, saved)
         session.check_connected()
-        if not await self._amend(
-            snapshot, sizes=dict(source.sizes), checkpoint=source.checkpoint, holders=(self._server,), bad_ranges=bad
-        ):
+        taken = {"sizes": dict(source.sizes), "checkpoint": source.checkpoint, "holders": (self._server,)}
+        if not await amend_snapshot(self._client, snapshot.key, lambda it: replace(it, **taken, bad_ranges=bad)):
             raise ImageRefused(f"the snapshot {request.name} was deleted while it was being taken")
         log.info("took a snapshot", disk=request.disk, snapshot=request.name, copied_bytes=progress.done_bytes)
 
@@ -189,18 +184,8 @@ class SnapshotManager:
                 allocated = list(intersection(allocated, data)) if snapshot.is_patch else allocated
                 needed += rollback_bytes(data, allocated, changed, reflinks=reflinks)
         if fingerprints:
-            await self._amend(snapshot, fingerprints=fingerprints)
+            await amend_snapshot(self._client, snapshot.key, lambda it: replace(it, fingerprints=fingerprints))
         return needed
-
-    async def _amend(self, snapshot: Snapshot, **changes: object) -> bool:
-        """Change a snapshot's record, and return False if it has been deleted."""
-        for _ in range(_ATTEMPTS):
-            stored = await self._client.get(snapshot.key)
-            if not (found := decode_snapshots(stored)) or found[0].deleted:
-                break
-            if await swap_record(self._client, snapshot.key, stored.first, replace(found[0], **changes)):
-                return True
-        return False
 
     def _has_reflinks(self, snapshot_id: str) -> bool:
         directory = self._files.path(snapshot_id, ROOT).parent

@@ -12,7 +12,6 @@ from plasmacloud.vmc.storage.rbd.data.calls import call
 from plasmacloud.vmc.storage.rbd.data.checkpoints import obsolete_snapshots
 from plasmacloud.vmc.storage.rbd.data.snapshot_records import read_snapshots, read_uses, swap_snapshot
 from plasmacloud.vmc.storage.rbd.data.snapshots import commit, delete_snapshot, group_of
-from plasmacloud.vmc.storage.rbd.data.usage import Usage
 from plasmacloud.vmc.storage.rbd.data.volumes import retire
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
@@ -20,6 +19,7 @@ from plasmacloud.vmc.storage.shared.ceph.disk_record import RbdImage
 from plasmacloud.vmc.storage.shared.ceph.fence import break_abandoned_lock
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError
 from plasmacloud.vmc.storage.shared.ceph.owned_images import delete_owned, open_owned
+from plasmacloud.vmc.storage.shared.disks.usage import Usage
 
 
 class DiskCleanup:

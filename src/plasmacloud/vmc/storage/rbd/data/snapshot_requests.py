@@ -17,13 +17,13 @@ from plasmacloud.vmc.storage.rbd.data.library import Library, LibraryRecord
 from plasmacloud.vmc.storage.rbd.data.reading import open_source
 from plasmacloud.vmc.storage.rbd.data.snapshot_records import find_snapshot, open_snapshot, swap_snapshot
 from plasmacloud.vmc.storage.rbd.data.snapshots import marker_name, saved_volumes, take_snapshot
-from plasmacloud.vmc.storage.rbd.data.usage import Usage
 from plasmacloud.vmc.storage.rbd.data.writing import check_space
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.shared.ceph.disk_record import Fenced, RbdImage, RbdSnapshot
 from plasmacloud.vmc.storage.shared.ceph.librados import CephError
 from plasmacloud.vmc.storage.shared.ceph.librbd import Image, create_image
 from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
+from plasmacloud.vmc.storage.shared.disks.usage import Usage
 from plasmacloud.vmc.storage.shared.images.importing import UPLOAD_IDLE_S, Parts, receive_writes
 from plasmacloud.vmc.storage.shared.images.protocol import (
     GAVE_WAY,
@@ -40,7 +40,7 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     WriteExtents,
 )
 from plasmacloud.vmc.storage.shared.images.session import Session
-from plasmacloud.vmc.storage.shared.images.snapshot_reservation import reserve_snapshot
+from plasmacloud.vmc.storage.shared.images.snapshot_records import reserve_snapshot
 
 _CAPTURE_S: Final = 50.0
 """A host thaws a guest's file systems after a minute, so a later snapshot would not be quiesced."""

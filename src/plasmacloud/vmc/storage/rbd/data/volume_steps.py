@@ -3,12 +3,18 @@
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.vmc.model.devices import CD_PREFIX
 from plasmacloud.vmc.model.records import VmSpec, Volume
 from plasmacloud.vmc.model.snapshots import is_rollback_pending, rollback_number
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.shared.ceph.disk_record import DiskRecord
-from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec, Grow, MakeVolume, RemoveVolume, Restore
+from plasmacloud.vmc.storage.shared.disks.volume_changes import (
+    AmendSpec,
+    Grow,
+    MakeVolume,
+    RemoveVolume,
+    Restore,
+    with_recovered_volumes,
+)
 
 
 class TrustStore(msgspec.Struct, frozen=True):
@@ -23,7 +29,7 @@ Step = AmendSpec | TrustStore | MakeVolume | Grow | RemoveVolume | Restore
 def next_step(spec: VmSpec, record: DiskRecord, store_id: int) -> Step | None:
     """Return the next step. ``store_id`` is the cluster ID of the store from which ``spec`` was read."""
     if record.store_id != store_id:
-        recovered = _with_recovered_volumes(spec, record)
+        recovered = with_recovered_volumes(spec, record.sizes)
         return TrustStore(store_id) if recovered == spec else AmendSpec(recovered)
     if ROOT not in record.volumes:
         return MakeVolume(ROOT, spec.image, spec.disk_bytes)
@@ -41,12 +47,3 @@ def next_step(spec: VmSpec, record: DiskRecord, store_id: int) -> Step | None:
         return AmendSpec(replace(spec, rollback=""))
     missing = (volume for volume in further if not volume.deleted and volume.name not in record.volumes)
     return next((MakeVolume(volume.name, volume.image, volume.size_bytes) for volume in missing), None)
-
-
-def _with_recovered_volumes(spec: VmSpec, record: DiskRecord) -> VmSpec:
-    """List the volumes that a restored spec lacks as detached disks. Its deletions may concern their predecessors."""
-    volumes = {volume.name: volume for volume in spec.volumes}
-    for name, size_bytes in record.sizes.items():
-        if name != ROOT and (name not in volumes or volumes[name].deleted):
-            volumes[name] = Volume(name=name, size_bytes=size_bytes, deleted=name.startswith(CD_PREFIX))
-    return replace(spec, volumes=tuple(volumes.values()))

@@ -18,7 +18,6 @@ from plasmacloud.vmc.storage.rbd.data.library import BASE_SNAPSHOT, read_library
 from plasmacloud.vmc.storage.rbd.data.reading import VolumeReader, open_source
 from plasmacloud.vmc.storage.rbd.data.snapshot_records import find_snapshot, open_snapshot
 from plasmacloud.vmc.storage.rbd.data.snapshots import commit, marker_name, saved_volumes
-from plasmacloud.vmc.storage.rbd.data.usage import Usage
 from plasmacloud.vmc.storage.rbd.data.writing import create_copy, roll_back
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
@@ -26,6 +25,7 @@ from plasmacloud.vmc.storage.shared.ceph.disk_record import DiskRecord, RbdImage
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
 from plasmacloud.vmc.storage.shared.ceph.librbd import clone_image, create_image
 from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned, planned_image
+from plasmacloud.vmc.storage.shared.disks.usage import Usage
 from plasmacloud.vmc.storage.shared.disks.volume_changes import Grow, MakeVolume, RemoveVolume, Restore
 from plasmacloud.vmc.storage.shared.images.formats import VOLUME_ENDING, ImageError
 from plasmacloud.vmc.storage.shared.images.linux_image import obtain_linux_image

@@ -56,7 +56,7 @@ def promised_by_class(spec: VmSpec, copies: Copies | None) -> Counter[str]:
 
 def promised_sizes(spec: VmSpec | None, copies: Copies | None) -> dict[str, int]:
     """Return the size to which each volume may grow."""
-    sizes = {"": copies.size_bytes, **copies.volumes} if copies else {}
+    sizes = copies.sizes if copies else {}
     if spec is not None:
         asked = {"": spec.disk_bytes, **{it.name: it.size_bytes for it in spec.volumes if not it.deleted}}
         sizes |= {name: max(size, sizes.get(name, 0)) for name, size in asked.items()}

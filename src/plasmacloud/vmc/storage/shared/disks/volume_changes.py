@@ -1,13 +1,14 @@
 """The steps with which any pool changes the volumes of a disk."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 import msgspec
 
 from plasmacloud.vmc.model.adopted_images import ADOPTED
 from plasmacloud.vmc.model.devices import CD_PREFIX
-from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.records import VmSpec, Volume
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image
+from plasmacloud.vmc.model.storage_records import ROOT
 
 
 class AmendSpec(msgspec.Struct, frozen=True):
@@ -41,6 +42,18 @@ class Restore(msgspec.Struct, frozen=True):
     """Start to write a snapshot's content to all replicas. ``rollback`` is the value of `VmSpec.rollback`."""
 
     rollback: str
+
+
+def with_recovered_volumes(spec: VmSpec, sizes: Mapping[str, int]) -> VmSpec:
+    """List those of these volumes that a restored spec lacks as detached disks.
+
+    Its deletions may concern their predecessors. A CD is only a copy of an image, so it is deleted.
+    """
+    volumes = {volume.name: volume for volume in spec.volumes}
+    for name, size_bytes in sizes.items():
+        if name != ROOT and (name not in volumes or volumes[name].deleted):
+            volumes[name] = Volume(name=name, size_bytes=size_bytes, deleted=name.startswith(CD_PREFIX))
+    return msgspec.structs.replace(spec, volumes=tuple(volumes.values()))
 
 
 def after_deletion_of(spec: VmSpec, names: Collection[str]) -> VmSpec:

@@ -11,6 +11,7 @@ class Usage:
 
     def __init__(self) -> None:
         self.cleanup_due = asyncio.Event()
+        self.releases = 0
         self._users = collections.Counter[str]()
 
     def __contains__(self, name: str) -> bool:
@@ -23,4 +24,5 @@ class Usage:
             yield
         finally:
             self._users -= collections.Counter(names)
+            self.releases += 1
             self.cleanup_due.set()

@@ -1,13 +1,18 @@
-"""Reserves the name of a snapshot before it is taken."""
+"""Creates and changes the records of snapshots. The functions raise `ImageRefused` and `ClientError`."""
 
 import time
+from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
 from plasmacloud.client import Client, Txn, missing, mod_revision, put
+from plasmacloud.control.record_rewrite import swap_record
 from plasmacloud.vmc.model.records import COPIES, Copies, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
 from plasmacloud.vmc.storage.shared.images.protocol import GAVE_WAY, NOT_HERE, ImageRefused, TakeSnapshot
+
+_ATTEMPTS: Final = 10
 
 
 async def reserve_snapshot(client: Client, server: str, request: TakeSnapshot) -> Snapshot:
@@ -24,3 +29,13 @@ async def reserve_snapshot(client: Client, server: str, request: TakeSnapshot) -
     if not (await client.txn(txn.then(put(snapshot.key, msgspec.json.encode(snapshot))))).succeeded:
         raise ImageRefused(GAVE_WAY)
     return snapshot
+
+
+async def amend_snapshot(client: Client, key: str, change: Callable[[Snapshot], Snapshot]) -> Snapshot | None:
+    """Change a record, and return the result, or None if the snapshot was already deleted."""
+    for _ in range(_ATTEMPTS):
+        if not (found := decode_snapshots(stored := await client.get(key))) or found[0].deleted:
+            return None
+        if (changed := change(found[0])) == found[0] or await swap_record(client, key, stored.first, changed):
+            return changed
+    raise ImageRefused("the change of a snapshot kept conflicting with concurrent changes", hint="try again")
