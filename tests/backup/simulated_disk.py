@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from plasmacloud.backup.chunks import region_copy
-from plasmacloud.backup.chunks.extents import split, without
+from plasmacloud.backup.chunks.extents import without
 from plasmacloud.backup.chunks.manifest import Manifest
 from plasmacloud.backup.chunks.reader import ChunkDamaged
 from plasmacloud.backup.chunks.writer import ChunkWriter
@@ -16,6 +16,7 @@ from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.records import Backup
 from plasmacloud.backup.services.vms import save_volumes
 from plasmacloud.base.errors import StorageError
+from plasmacloud.vmc.storage.shared.block_set import pieces
 from plasmacloud.vmc.storage.shared.chunks import digest, joined
 from plasmacloud.vmc.storage.shared.images.connection import RemoteVolumes
 from plasmacloud.vmc.storage.shared.images.protocol import Answer
@@ -26,11 +27,9 @@ KEY, BLOCK = bytes(32), 64 << 10
 class Opened(RemoteVolumes):
     """A source's volumes on a server that gives up whatever it is told to."""
 
-    quiesced = True
-
     def __init__(self, source):
         opened = Answer(sizes=source.sizes, tracked=source.incremental, checkpoint="checkpoint", verifies=True)
-        super().__init__(None, opened)
+        super().__init__(None, opened, quiesced=True)
         self.source, self.released, self.narrowed = source, {}, {}
 
     async def _list(self, request):
@@ -43,7 +42,7 @@ class Opened(RemoteVolumes):
             self.narrowed[volume] = joined(sorted([*kept, *(_whole_blocks(*each) for each in changes)]))
 
     async def read_unknown(self, volume, ranges, known):
-        blocks = [await self.read(volume, *each) for each in split(ranges, region_copy.BLOCK_BYTES)]
+        blocks = [await self.read(volume, *each) for each in pieces(ranges, region_copy.BLOCK_BYTES)]
         omitted = [index for index, each in enumerate(known) if digest(blocks[index])[:16] == each]
         return omitted, b"".join(block for index, block in enumerate(blocks) if index not in omitted)
 

@@ -9,12 +9,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from plasmacloud.backup.chunks.extents import Range
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
 from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.common.s3_protocol.accounts import S3Path
 from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
+from plasmacloud.vmc.storage.shared.chunks import Range
 
 _METADATA_BYTES = 64 << 10
 """Smaller files may use the floor of a full file system, so that backups can still be pruned."""

@@ -2,13 +2,12 @@
 
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TypeVar
 
-Range = tuple[int, int]
-"""An offset and a length."""
+from plasmacloud.vmc.storage.shared.block_set import grouped, pieces
+from plasmacloud.vmc.storage.shared.chunks import Range
+
 Extent = tuple[int, int, int, int]
 """An offset in a file, a length, the index of a chunk, and the position in that chunk. Unmapped bytes are zero."""
-T = TypeVar("T", Range, Extent)
 
 
 def overlay(base: Sequence[Extent], changed: Iterable[Range], written: Iterable[Extent]) -> list[Extent]:
@@ -34,34 +33,11 @@ def without(ranges: Iterable[Range], removed: Iterable[Range]) -> list[Range]:
     return [each[:2] for each in overlay([(*each, 0, 0) for each in ranges], removed, ())]
 
 
-def split(ranges: Iterable[Range], size: int) -> Iterator[Range]:
-    """Split ranges so that none crosses a multiple of ``size``."""
-    for offset, length in ranges:
-        at, end = offset, offset + length
-        while at < end:
-            until = min(end, at - at % size + size)
-            yield at, until - at
-            at = until
-
-
-def grouped(pieces: Iterable[T], most_bytes: int) -> Iterator[list[T]]:
-    """Group ranges or extents, of which none is longer than ``most_bytes``, into lists of at most that length."""
-    group, total = list[T](), 0
-    for piece in pieces:
-        if group and total + piece[1] > most_bytes:
-            yield group
-            group, total = [], 0
-        group.append(piece)
-        total += piece[1]
-    if group:
-        yield group
-
-
 def batches(ranges: Iterable[Range], size: int, *, aligned: bool) -> Iterator[list[Range]]:
     """Divide sorted ranges into lists of at most ``size`` bytes. An ``aligned`` one crosses no multiple of that."""
     if not aligned:
-        return grouped(split(ranges, size), size)
-    return (list(each) for _, each in itertools.groupby(split(ranges, size), lambda it: it[0] // size))
+        return grouped(pieces(ranges, size), size)
+    return (list(each) for _, each in itertools.groupby(pieces(ranges, size), lambda it: it[0] // size))
 
 
 def non_zero(data: bytes, block: int) -> Iterator[Range]:

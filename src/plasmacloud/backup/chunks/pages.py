@@ -5,8 +5,9 @@ from collections.abc import Iterable, Sequence, Set
 from typing import Final
 
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
-from plasmacloud.backup.chunks.extents import Extent, split
+from plasmacloud.backup.chunks.extents import Extent
 from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, VERIFY_EVERY_NS, Chunk, Page, Paging
+from plasmacloud.vmc.storage.shared.block_set import pieces
 
 SMALLEST_REGION_BYTES = 64 << 20
 _LARGEST_REGION_BYTES: Final = 1 << 30
@@ -46,7 +47,7 @@ def split_page(whole: Page, region_bytes: int) -> dict[int, Page]:
     """Divide the extents of a file that has no regions."""
     regions = collections.defaultdict[int, list[Extent]](list)
     for offset, length, index, position in whole.extents:
-        for start, count in split([(offset, length)], region_bytes):
+        for start, count in pieces([(offset, length)], region_bytes):
             regions[start // region_bytes].append((start, count, index, position + start - offset))
     return {number: make_page(extents, whole.chunks) for number, extents in regions.items()}
 

@@ -8,11 +8,11 @@ from pathlib import Path
 from urllib.parse import unquote_plus
 
 from plasmacloud.backup.chunks.blobs import BucketBlobs, range_header
-from plasmacloud.backup.chunks.extents import Range
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.s3_protocol.accounts import S3Path
 from plasmacloud.common.s3_protocol.client import S3Client
 from plasmacloud.common.s3_protocol.documents import parse
+from plasmacloud.vmc.storage.shared.chunks import Range
 
 READ_ONLY = "a destination with ?at=TIME can only be read"
 

@@ -14,10 +14,12 @@ import msgspec
 from plasmacloud.backup.chunks.blobs import Blobs
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
 from plasmacloud.backup.chunks.codec import FRAME_BYTES, read_frames, unpack
-from plasmacloud.backup.chunks.extents import Extent, Range, grouped, split
+from plasmacloud.backup.chunks.extents import Extent
 from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, Chunk, Manifest, Page, Region
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.tasks import overlapped, run_overlapped
+from plasmacloud.vmc.storage.shared.block_set import grouped, pieces
+from plasmacloud.vmc.storage.shared.chunks import Range
 
 CHUNKS_AT_ONCE: Final = min(12, 2 + len(os.sched_getaffinity(0)))
 _WINDOW_BYTES: Final = 64 << 20
@@ -149,12 +151,12 @@ class ChunkReader:
 
     async def _read_extents(self, chunk: Chunk, extents: list[Extent], lost: OnLoss) -> tuple[list[Range], bytes]:
         ranges, parts = [each[:2] for each in extents], [(at, size) for _, size, _, at in extents]
-        pieces, data = [(*divmod(at, FRAME_BYTES), size) for at, size in split(parts, FRAME_BYTES)], b""
-        numbers = {number for number, _, _ in pieces}
+        spans, data = [(*divmod(at, FRAME_BYTES), size) for at, size in pieces(parts, FRAME_BYTES)], b""
+        numbers = {number for number, _, _ in spans}
         if chunk.frames and len(numbers) <= min(_MOST_FRAMES, chunk.size_bytes // FRAME_BYTES // 2):
             with contextlib.suppress(PlasmaError):  # Reading the whole chunk shows what is wrong.
                 if frames := await read_frames(self._blobs, chunk, numbers, self._key):
-                    return ranges, b"".join(frames[number][at : at + size] for number, at, size in pieces)
+                    return ranges, b"".join(frames[number][at : at + size] for number, at, size in spans)
         with _reporting(lost, ranges):
             data = await self._chunk(chunk)
             if [size for _, size in parts] != [len(data)]:

@@ -4,12 +4,13 @@ import asyncio
 from collections.abc import Mapping
 from typing import Final
 
-from plasmacloud.backup.chunks.extents import Extent, Range, batches, split, without
+from plasmacloud.backup.chunks.extents import Extent, batches, without
 from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, Page
 from plasmacloud.backup.chunks.reader import CHUNKS_AT_ONCE, ChunkReader
 from plasmacloud.backup.chunks.writer import BLOCK_BYTES, ChunkWriter, Packer
 from plasmacloud.base.tasks import overlapped
-from plasmacloud.vmc.storage.shared.chunks import digest, intersection, joined
+from plasmacloud.vmc.storage.shared.block_set import pieces
+from plasmacloud.vmc.storage.shared.chunks import Range, digest, intersection, joined
 from plasmacloud.vmc.storage.shared.images.connection import RemoteVolumes
 
 _DIGEST_BYTES: Final = 16
@@ -49,7 +50,7 @@ class RegionCopy:
         self, batch: list[Range], unlisted: list[Range], is_coarse: bool
     ) -> tuple[list[Range], list[tuple[int, bytes]]]:
         """Return the unchanged blocks of a batch, and the offset and data of each run of the others."""
-        blocks = list(split(batch, BLOCK_BYTES))
+        blocks = list(pieces(batch, BLOCK_BYTES))
         known = [self._old.get(offset, b"") for offset, _ in blocks] if is_coarse and (self._old or unlisted) else []
         omitted, data = await self._disk.read_unknown(self._volume, batch, known)
         self._writer.count_read(len(data), sum(blocks[index][1] for index in omitted))
@@ -68,15 +69,15 @@ class RegionCopy:
         spared = list(intersection(list(intersection(bad, batch)), unlisted))
         if lacking := without(bad, spared):
             self._disk.bad_ranges[self._volume] = lacking
-        return {offset - offset % BLOCK_BYTES for offset, _ in split(spared, BLOCK_BYTES)}
+        return {offset - offset % BLOCK_BYTES for offset, _ in pieces(spared, BLOCK_BYTES)}
 
     def digests_after(self, replaced: list[Range], unlisted: list[Range]) -> dict[int, bytes]:
         """Return the digests of the new page, and count the ``unlisted`` blocks that have changed."""
         digests = dict(self._old)
-        for offset, _ in split(replaced, BLOCK_BYTES) if digests else ():
+        for offset, _ in pieces(replaced, BLOCK_BYTES) if digests else ():
             digests.pop(offset, None)
         digests |= {offset: found for offset, found in self._new.items() if found}
-        for offset, length in split(intersection(replaced, unlisted), BLOCK_BYTES):
+        for offset, length in pieces(intersection(replaced, unlisted), BLOCK_BYTES):
             if self._old.get(offset) not in (digests.get(offset), _UNKNOWN):
                 self._writer.missed_bytes += length
         return digests
@@ -89,7 +90,7 @@ async def complete_digests(reader: ChunkReader, page: Page, size_bytes: int) -> 
         missing = {
             offset: (position + offset - start, length)
             for start, count, _, position in extents
-            for offset, length in split([(start, count)], BLOCK_BYTES)
+            for offset, length in pieces([(start, count)], BLOCK_BYTES)
             if offset - offset % BLOCK_BYTES not in digests
         }
         digests |= {offset - offset % BLOCK_BYTES: _UNKNOWN for offset in missing}

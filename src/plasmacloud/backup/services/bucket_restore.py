@@ -10,7 +10,6 @@ from urllib.parse import parse_qsl
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.backup.chunks.extents import split
 from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, StoredFile
 from plasmacloud.backup.chunks.reader import ChunkDamaged, ChunkReader
 from plasmacloud.backup.destinations import BackupDestination
@@ -35,6 +34,7 @@ from plasmacloud.lightningstor.records import Bucket, Version
 from plasmacloud.lightningstor.rules.lifecycle import expiry
 from plasmacloud.lightningstor.rules.policies import ARN
 from plasmacloud.lightningstor.rules.values import read_time
+from plasmacloud.vmc.storage.shared.block_set import pieces
 
 _LOCK: Final = "x-amz-object-lock-"
 _LEGACY_PART_BYTES: Final = 1 << 30
@@ -122,7 +122,7 @@ async def _upload(s3: S3Client, path: S3Path, saved: Version, reader: ChunkReade
     file, headers = reader.manifest.files[item], {VERSION_HEADER: b64encode(records.pack(saved)).decode()}
     parts = file.parts
     if not file.record and saved.size > _LEGACY_PART_BYTES:
-        parts = list(enumerate((size for _, size in split([(0, saved.size)], _LEGACY_PART_BYTES)), 1))
+        parts = list(enumerate((size for _, size in pieces([(0, saved.size)], _LEGACY_PART_BYTES)), 1))
     if not parts:
         await s3.put_stream(path, reader.read(item, None, CHUNK_BYTES), saved.size, headers, **{SUBRESOURCE: ""})
         return

@@ -4,7 +4,6 @@ import contextlib
 from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
-from plasmacloud.backup.chunks.extents import split
 from plasmacloud.backup.chunks.reader import ChunkDamaged, ChunkReader
 from plasmacloud.backup.services.vms import checkpoint_of
 from plasmacloud.base.logging import get_logger
@@ -15,7 +14,7 @@ from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.images import image_servers
-from plasmacloud.vmc.storage.shared.block_set import BlockSet
+from plasmacloud.vmc.storage.shared.block_set import BlockSet, pieces
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images.connection import RemoteVolumes
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
@@ -55,7 +54,7 @@ async def find_differences(
                 return None
             report = throttled(say)
             for volume in (it for it in volumes if disk.verifies and (verify or it in disk.damaged)):
-                for window in split([(0, size_bytes := disk.sizes.get(volume, 0))], _LISTED_BYTES):
+                for window in pieces([(0, size_bytes := disk.sizes.get(volume, 0))], _LISTED_BYTES):
                     report(f"checking the disk {volume or ROOT_DISK} for damage: {100 * window[0] // size_bytes} %")
                     bad[volume].update(BlockSet.of(await disk.bad_chunks(volume, window), CHUNK_BYTES))
         async with open_disk(client, spec, tls, since=since) as disk:
@@ -69,7 +68,7 @@ async def _of_volume(disk: RemoteVolumes, reader: ChunkReader, volume: str, bad:
     """Return the changes since the backup if the disk knows them, and otherwise compare the digests of its data."""
     bad = bad or BlockSet(unit_bytes=CHUNK_BYTES)
     listed = BlockSet(bad.bits, CHUNK_BYTES)
-    for window in split([(0, disk.sizes.get(volume, 0))], _LISTED_BYTES):
+    for window in pieces([(0, disk.sizes.get(volume, 0))], _LISTED_BYTES):
         for extent in await disk.extents(volume, changed=volume in disk.incremental, within=window):
             listed.add(*extent)
     if volume in disk.incremental:
@@ -77,12 +76,12 @@ async def _of_volume(disk: RemoteVolumes, reader: ChunkReader, volume: str, bad:
     differing = BlockSet(listed.bits, CHUNK_BYTES)
     async for page in reader.pages(volume):
         differing.update(BlockSet.of((extent[:2] for extent in page.extents), CHUNK_BYTES))
-    async with contextlib.aclosing(reader.read_allocated(volume, only=listed.without(bad).within)) as pieces:
-        async for ranges, data in pieces:
+    async with contextlib.aclosing(reader.read_allocated(volume, only=listed.without(bad).within)) as stream:
+        async for ranges, data in stream:
             position = 0
             for offset, length in ranges:
                 saved = data[position : (position := position + length)]
-                live = await disk.read_like(volume, offset, saved)
+                live, _ = await disk.read_blocks(volume, offset, saved, with_crcs=False)
                 for at in range(-offset % CHUNK_BYTES, length - CHUNK_BYTES + 1, CHUNK_BYTES):
                     if live[at : at + CHUNK_BYTES] == saved[at : at + CHUNK_BYTES]:
                         differing.remove(offset + at, CHUNK_BYTES)

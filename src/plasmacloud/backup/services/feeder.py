@@ -14,7 +14,6 @@ from typing import Final, NamedTuple
 import msgspec
 
 from plasmacloud.backup.catalog.registry import Destination, Destinations, existing_home
-from plasmacloud.backup.chunks.extents import Range, grouped, split
 from plasmacloud.backup.chunks.manifest import StoredFile
 from plasmacloud.backup.chunks.reader import ChunkReader
 from plasmacloud.backup.destinations import BackupDestination
@@ -32,8 +31,8 @@ from plasmacloud.client import Client, KeyValue
 from plasmacloud.vmc.model.live_restores import LiveRestore, parse_live_restore
 from plasmacloud.vmc.model.records import SERVERS, DiskServer, decode_record
 from plasmacloud.vmc.service.images import image_servers
-from plasmacloud.vmc.storage.shared.block_set import BlockSet
-from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, joined
+from plasmacloud.vmc.storage.shared.block_set import BlockSet, grouped, pieces
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, Range, joined
 from plasmacloud.vmc.storage.shared.images import feeding
 from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint
 from plasmacloud.vmc.storage.shared.images.protocol import READ_BYTES, FeedDisk, ImageRefused
@@ -224,8 +223,8 @@ class _Transfer:
         lost: list[Range] = []
         while offset < end:
             listed = await self._primary.call(feeding.ListMissing(volume, offset, end, is_empty))
-            async with contextlib.aclosing(_blocks(self._reader, volume, listed.missing, lost)) as pieces:
-                while piece := await asyncio.wait_for(anext(pieces, None), _STALLED_S):
+            async with contextlib.aclosing(_blocks(self._reader, volume, listed.missing, lost)) as stream:
+                while piece := await asyncio.wait_for(anext(stream, None), _STALLED_S):
                     await self._primary.call(feeding.Fill(volume, *piece, is_wanted))
                     if not is_wanted:
                         self._done_bytes += len(piece[1] or b"")
@@ -265,12 +264,12 @@ async def _blocks(
     """
     wanted, zeros, partial = BlockSet.of(missing), BlockSet.of(missing), dict[int, bytearray]()
     span = (missing[0][0], sum(missing[-1]) - missing[0][0]) if missing else (0, 0)
-    async with contextlib.aclosing(reader.read_allocated(volume, lost.append, wanted.within, span=span)) as pieces:
-        async for ranges, data in pieces:
+    async with contextlib.aclosing(reader.read_allocated(volume, lost.append, wanted.within, span=span)) as stream:
+        async for ranges, data in stream:
             whole, parts, position = list[Range](), list[memoryview](), 0
             for offset, length in ranges:
                 zeros.remove(offset, length)
-                for at, count in split([(offset, length)], BLOCK_BYTES if (offset | length) % BLOCK_BYTES else _END):
+                for at, count in pieces([(offset, length)], BLOCK_BYTES if (offset | length) % BLOCK_BYTES else _END):
                     part = memoryview(data)[position : (position := position + count)]
                     if count % BLOCK_BYTES:  # The block is the last one, or continues in another chunk.
                         block = partial.setdefault(at - at % BLOCK_BYTES, bytearray(BLOCK_BYTES))

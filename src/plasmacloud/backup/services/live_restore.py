@@ -18,12 +18,13 @@ from plasmacloud.control import cluster_level
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.live_restores import ARRIVALS, STILL_RESTORING, LiveRestore, parse_live_restore
-from plasmacloud.vmc.model.records import VmSpec, Volume
+from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.snapshots import next_rollback
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service.disk_reader import find_copies
 from plasmacloud.vmc.service.pool_capacity import PoolFull
 from plasmacloud.vmc.service.snapshots.rollback import request_live_restore
+from plasmacloud.vmc.service.snapshots.upload import created_from
 from plasmacloud.vmc.service.vms import read_allocator
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
@@ -62,20 +63,12 @@ class LiveSource:
 
     async def for_new_vm(self, spec: VmSpec, manifest: Manifest) -> tuple[VmSpec, Txn]:
         """Return ``spec`` with blank volumes and the request, and the transaction to commit with the new VM."""
-        known, files = {volume.name: volume for volume in spec.volumes}, manifest.files
-        restored = [known.get(name, Volume(name=name)) for name in sorted(files.keys() - {ROOT})]
-        blank = [it.copied_from("", max(it.size_bytes, files[it.name].size_bytes)) for it in restored if not it.deleted]
-        names = [ROOT, *(volume.name for volume in blank)]
+        files = manifest.files
+        spec = created_from(spec, "", {name: file.size_bytes for name, file in files.items()})
+        names = [ROOT, *(volume.name for volume in spec.volumes if volume.name in files)]
         source, hold = await self._prepare(spec, manifest, names)
         rollback = next_rollback("", str(source), time.time_ns() // 10**6)
-        spec = replace(
-            spec,
-            image="",
-            disk_bytes=max(spec.disk_bytes, files[ROOT].size_bytes),
-            volumes=(*blank, *(each for each in spec.volumes if each.name not in files and not each.deleted)),
-            rollback=rollback,
-            last_rollback=rollback,
-        )
+        spec = replace(spec, rollback=rollback, last_rollback=rollback)
         await self._check_space(spec, sum(files[name].data_bytes for name in names))
         return spec, hold
 

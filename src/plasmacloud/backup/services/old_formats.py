@@ -21,8 +21,9 @@ from plasmacloud.vmc.model.origins import RESTORE_PREFIX
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.service.images import delete_everywhere, image_servers, import_everywhere, until_known
+from plasmacloud.vmc.storage.shared.images.formats import recognise
 from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES, ImportImage
-from plasmacloud.vmc.storage.shared.images.provisioning import make_disk
+from plasmacloud.vmc.storage.shared.images.qemu_img import convert_to_raw
 
 T = TypeVar("T")
 
@@ -43,18 +44,10 @@ def take_settings(path: Path, kind: type[T]) -> T:
 
 async def verify_disk(file: Path) -> None:
     """Convert the disk that `take_settings` has left, in its directory. Raises `PlasmaError`."""
-    image = await asyncio.to_thread(file.rename, file.with_name("saved.qcow2"))
-    with image.open("rb") as lock:
-        await make_disk(
-            find_qemu(),
-            file.parent,
-            "saved",
-            0,
-            file.with_name("disk"),
-            progress=lambda _: None,
-            lock=lock.fileno(),
-            must_boot=False,
-        )
+    try:
+        await convert_to_raw(find_qemu(), recognise(file), file.with_name("converted.raw"), lambda _: None)
+    except OSError as error:
+        raise StorageError(f"cannot convert the backup's disk: {error.strerror}") from error
 
 
 def restore_images_of(spec: VmSpec) -> list[str]:

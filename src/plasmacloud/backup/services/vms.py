@@ -30,8 +30,9 @@ from plasmacloud.vmc.model.records import CloudInit, VmSpec, decode_record
 from plasmacloud.vmc.model.site_roles import JOURNAL
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 from plasmacloud.vmc.service import vms as vm_service
-from plasmacloud.vmc.service.disk_reader import OpenDisk, find_copies, open_disk
+from plasmacloud.vmc.service.disk_reader import find_copies, open_disk
 from plasmacloud.vmc.storage.shared.chunks import joined
+from plasmacloud.vmc.storage.shared.images.connection import RemoteVolumes
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 
 _RETRY_PAUSES_S: Final = (1.0, 5.0)
@@ -156,7 +157,7 @@ def checkpoint_of(manifest: Manifest, spec: VmSpec) -> str:
     return manifest.checkpoint if is_same else ""
 
 
-async def save_volumes(disk: OpenDisk, writer: ChunkWriter, head: Manifest) -> dict[str, StoredFile]:
+async def save_volumes(disk: RemoteVolumes, writer: ChunkWriter, head: Manifest) -> dict[str, StoredFile]:
     """Store a disk's volumes. Meanwhile its server keeps only the overwritten data that has yet to be read."""
     files: dict[str, StoredFile] = {}
     disk.skips_bad = writer.is_paged = True

@@ -24,7 +24,6 @@ from plasmacloud.vmc.storage.shared.images.connection import (
 from plasmacloud.vmc.storage.shared.images.protocol import (
     GAVE_WAY,
     NOT_HERE,
-    Answer,
     ImageRefused,
     ReadDisk,
     ReadSnapshot,
@@ -43,30 +42,19 @@ _SILENCE_S: Final = 3.0
 T = TypeVar("T")
 
 
-class OpenDisk(RemoteVolumes):
-    """All volumes of a VM at one crash-consistent moment. ``quiesced`` says that its file systems were frozen.
-
-    ``checkpoint`` names this moment. ``incremental`` lists the volumes whose changes after ``since`` are known.
-    """
-
-    def __init__(self, connection: Connection, opened: Answer, *, quiesced: bool) -> None:
-        super().__init__(connection, opened)
-        self.quiesced = quiesced
-
-
 @contextlib.asynccontextmanager
 async def open_disk(
     client: "Client", spec: VmSpec, tls: "TlsFiles | None", *, since: str = "", keep_checkpoint: bool = True
-) -> AsyncIterator[OpenDisk]:
+) -> AsyncIterator[RemoteVolumes]:
     """Fix a point in time of all volumes. Raises `ImageRefused`, also from a read that a failover interrupts."""
     await refuse_during_rollback(client, spec)
     async with contextlib.AsyncExitStack() as stack:
 
-        async def attempt(place: ImageEndpoint, disk: str) -> OpenDisk:
+        async def attempt(place: ImageEndpoint, disk: str) -> RemoteVolumes:
             request = ReadDisk(disk=disk, since=since, keep_checkpoint=keep_checkpoint)
             connection = await stack.enter_async_context(Connection(place))
             opened, quiesced = await while_frozen(client, spec, lambda _: connection.ask_first(request))
-            return OpenDisk(connection, opened, quiesced=quiesced)
+            return RemoteVolumes(connection, opened, quiesced=quiesced)
 
         yield await on_primary(client, spec, tls, attempt)
 

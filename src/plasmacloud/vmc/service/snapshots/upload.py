@@ -54,13 +54,13 @@ async def upload_for_new_vm(
     warn: Callable[[str], None] = lambda _: None,
 ) -> AsyncIterator[tuple[VmSpec, Txn]]:
     """Yield ``spec`` with the uploaded volumes, and a transaction that the block must commit with the new VM."""
-    planned = _created_from(spec, imported_snapshot_id(""), content.sizes)
+    planned = created_from(spec, imported_snapshot_id(""), content.sizes)
     primary = await _future_primary(client, planned, servers, content.data_bytes, warn)
     started = await asyncio.gather(*(_find_upload(each, content) for each in servers))
     primary = next((server for server, upload in zip(servers, started, strict=True) if upload), primary)
     async with upload_snapshot(primary, spec, content) as snapshot:
         record = put(snapshot.key, msgspec.json.encode(replace(snapshot, deleted=True)))
-        yield _created_from(spec, snapshot.id, content.sizes), Txn().then(record)
+        yield created_from(spec, snapshot.id, content.sizes), Txn().then(record)
 
 
 @contextlib.asynccontextmanager
@@ -119,17 +119,21 @@ async def _future_primary(
     return (fitting or ranked or servers)[0]
 
 
-def _created_from(spec: VmSpec, snapshot_id: str, sizes: Mapping[str, int]) -> VmSpec:
-    """Return the spec with the uploaded volumes. One that was still to grow when it was read gets its new size."""
+def created_from(spec: VmSpec, snapshot_id: str, sizes: Mapping[str, int]) -> VmSpec:
+    """Return the spec with the uploaded volumes, or with blank ones if there is no ``snapshot_id``.
+
+    A volume that was still to grow when it was read gets its new size.
+    """
+    images = {name: snapshot_id and snapshot_image(snapshot_id, name) for name in sizes}
     known = {volume.name: volume for volume in spec.volumes}
     uploaded = [
-        volume.copied_from(snapshot_image(snapshot_id, volume.name), max(volume.size_bytes, sizes[volume.name]))
+        volume.copied_from(images[volume.name], max(volume.size_bytes, sizes[volume.name]))
         for volume in (known.get(name, Volume(name=name)) for name in sorted(sizes.keys() - {ROOT}))
         if not volume.deleted
     ]
     return replace(
         spec,
-        image=snapshot_image(snapshot_id, ROOT),
+        image=images[ROOT],
         disk_bytes=max(spec.disk_bytes, sizes[ROOT]),
         volumes=(*uploaded, *(each for each in spec.volumes if each.name not in sizes and not each.deleted)),
     )

@@ -2,13 +2,14 @@
 
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Final
+from typing import Final, TypeVar
 
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, REGION_BYTES, Range
 
 REGION_BLOCKS: Final = REGION_BYTES // BLOCK_BYTES
 _BATCH_BYTES: Final = 1 << 20
 _BATCH_RANGES: Final = 64
+T = TypeVar("T", bound=tuple[int, ...])
 
 
 class BlockSet:
@@ -108,21 +109,25 @@ def _compress(bits: int) -> bytes:
 
 
 def pieces(ranges: Iterable[Range], unit_bytes: int) -> Iterator[Range]:
-    """Cut ranges at the multiples of a unit."""
+    """Cut ranges at the multiples of a unit, and leave out the empty ones."""
     for offset, length in ranges:
-        for at in range(offset - offset % unit_bytes, offset + length, unit_bytes):
+        for at in range(offset - offset % unit_bytes, offset + length, unit_bytes) if length > 0 else ():
             yield max(at, offset), min(at + unit_bytes, offset + length) - max(at, offset)
+
+
+def grouped(ranges: Iterable[T], most_bytes: int, most_ranges: int | None = None) -> Iterator[list[T]]:
+    """Group ranges, of which none is longer than ``most_bytes``, into lists of at most that length."""
+    group, size_bytes = list[T](), 0
+    for each in ranges:
+        if group and (len(group) == most_ranges or size_bytes + each[1] > most_bytes):
+            yield group
+            group, size_bytes = [], 0
+        group.append(each)
+        size_bytes += each[1]
+    if group:
+        yield group
 
 
 def batches(ranges: Iterable[Range]) -> Iterator[list[Range]]:
     """Group ranges into steps that are short enough for a guest's write to wait behind one."""
-    batch: list[Range] = []
-    size_bytes = 0
-    for piece in pieces(ranges, _BATCH_BYTES):
-        if len(batch) == _BATCH_RANGES or size_bytes + piece[1] > _BATCH_BYTES:
-            yield batch
-            batch, size_bytes = [], 0
-        batch.append(piece)
-        size_bytes += piece[1]
-    if batch:
-        yield batch
+    return grouped(pieces(ranges, _BATCH_BYTES), _BATCH_BYTES, _BATCH_RANGES)

@@ -43,7 +43,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import Condition
 from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet
 from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
-from plasmacloud.vmc.storage.shared.images.volume_io import write_draft
+from plasmacloud.vmc.storage.shared.images.volume_io import sync_path
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}")
 _VOLUME = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}")
@@ -293,7 +293,12 @@ class PoolDirectory:
         """Replace a file beside a disk atomically and durably. Raises ``OSError``."""
         self.check_lock()
         draft = self.path(disk).with_suffix(f"{suffix}.new")
-        write_draft(draft, data)
+        try:
+            draft.write_bytes(data)
+            sync_path(draft)
+        except OSError:
+            draft.unlink(missing_ok=True)
+            raise
         draft.rename(draft.with_suffix(""))
         self.sync()
 

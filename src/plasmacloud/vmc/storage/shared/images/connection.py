@@ -161,12 +161,15 @@ def failure_of_change(results: Sequence[Answer | BaseException]) -> BaseExceptio
 
 
 class RemoteVolumes:
-    """A `VolumeSource` on a storage server. Its methods raise `ImageRefused`, and may be called concurrently."""
+    """A `VolumeSource` on a storage server. Its methods raise `ImageRefused`, and may be called concurrently.
 
-    def __init__(self, connection: Connection, opened: Answer) -> None:
+    For a VM's disk, ``checkpoint`` names its moment, and ``quiesced`` says that its file systems were frozen.
+    """
+
+    def __init__(self, connection: Connection, opened: Answer, *, quiesced: bool = False) -> None:
         self.sizes = opened.sizes
         self.incremental = frozenset(opened.tracked)
-        self.checkpoint = opened.checkpoint
+        self.checkpoint, self.quiesced = opened.checkpoint, quiesced
         self.bytes_read = 0
         self.damaged, self.verifies = frozenset(opened.damaged), opened.verifies
         self.skips_bad = False
@@ -230,10 +233,6 @@ class RemoteVolumes:
     async def read(self, volume: str, offset: int, length: int) -> bytes:
         """Read a range that lies within the volume."""
         return b"".join([(await self._read(volume, [each]))[1] for each in split_extents([(offset, length)])])
-
-    async def read_like(self, volume: str, offset: int, similar: bytes) -> bytes:
-        """Return the data of `read_blocks`. A bad block is an error."""
-        return (await self.read_blocks(volume, offset, similar, with_crcs=False))[0]
 
     async def read_blocks(
         self, volume: str, offset: int, similar: bytes, *, with_crcs: bool = True

@@ -36,7 +36,7 @@ from plasmacloud.vmc.storage.shared.images.volume_io import (
     Verifier,
     copy_volume,
     finish_file,
-    verify_file,
+    split_extents,
 )
 
 BUILT_IN: Final = {"ticker": (ticker.IMAGE, ticker.DISK_BYTES), "caller": (caller.IMAGE, 1 << 20)}
@@ -116,7 +116,7 @@ async def make_disk(
             path = _find(directory, name)
             reader = image_at(path) and verifier  # A file in the inbox has no checksums.
             with path.open("rb"):  # It stays there while it is open.
-                image = await _verify(path, reader)
+                image = recognise(path) if reader is None else await _verify(path, reader)
                 if verifier and not reader:  # QEMU would read the missing part of a truncated file as zeros.
                     await asyncio.to_thread(check_complete, qemu, image)
                 size_bytes = volume_size(name, await asyncio.to_thread(disk_size, qemu, image), size_bytes)
@@ -145,13 +145,13 @@ def _find(directory: Path, name: str) -> Path:
     return files[0]
 
 
-async def _verify(path: Path, verifier: Verifier | None) -> Image:
+async def _verify(path: Path, verifier: Verifier) -> Image:
     """Verify what QEMU will read of an image. A raw image is verified while it is copied."""
-    if verifier is not None:
-        await asyncio.to_thread(verifier.read, path, 0, PART_BYTES)  # The header decides the format.
+    await asyncio.to_thread(verifier.read, path, 0, PART_BYTES)  # The header decides the format.
     image = recognise(path)
     if image.format != "raw":
-        await verify_file(image.path, verifier)
+        for extent in split_extents(await FileSource({"": path}, verifier).extents(""), PART_BYTES):
+            await asyncio.to_thread(verifier.read, path, *extent)
     return image
 
 

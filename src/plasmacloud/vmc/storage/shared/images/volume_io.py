@@ -15,13 +15,12 @@ from typing import Final, Protocol, Self
 
 from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.base.units import format_size
-from plasmacloud.vmc.storage.shared.chunks import joined
+from plasmacloud.vmc.storage.shared.chunks import joined, sparse_parts, write_at
 from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES, READ_BYTES, Extent, ImageRefused
 from plasmacloud.vmc.storage.shared.page_cache import DropBehind
 
 SYNC_BYTES: Final = 64 << 20
 """A copy syncs this often, because syncing gigabytes at once would stall the guests."""
-_BLOCK_BYTES: Final = 64 << 10
 _FICLONE: Final = 0x40049409
 _NO_REFLINKS: Final = (errno.EOPNOTSUPP, errno.ENOTTY, errno.EXDEV, errno.EINVAL, errno.ENOSYS)
 
@@ -167,13 +166,6 @@ def check_space(directory: Path, size_bytes: int, subject: str = "the copy") -> 
         raise ImageRefused(f"{subject} needs {format_size(size_bytes)}, but {format_size(free)} is free", hint=hint)
 
 
-async def verify_file(path: Path, verifier: Verifier | None) -> None:
-    """Read and repair a whole file before the kernel or another program copies it. Raises `OSError`."""
-    if verifier is not None:
-        for offset, length in split_extents(await FileSource({"": path}, verifier).extents(""), PART_BYTES):
-            await asyncio.to_thread(verifier.read, path, offset, length)
-
-
 async def copy_volume(
     source: VolumeSource, volume: str, target: Path, progress: CopyProgress, *, keep_reserve: bool = True
 ) -> None:
@@ -198,13 +190,11 @@ async def copy_volume(
 
 
 def write_sparse(path: Path, offset: int, data: bytes) -> None:
-    """Write into a hole of an existing file, and leave out the blocks of zeros. Blocks."""
+    """Write into a hole of an existing file, and leave out the chunks of zeros. Blocks."""
     with path.open("r+b") as file:
-        for start in range(0, len(data), _BLOCK_BYTES):
-            block = data[start : start + _BLOCK_BYTES]
-            if block != bytes(len(block)):
-                file.seek(offset + start)
-                file.write(block)
+        for start, length, part in sparse_parts(offset, data):
+            if part is not None:
+                write_at(file.fileno(), start, length, part)
 
 
 def create_sparse(path: Path, size_bytes: int) -> None:
@@ -223,15 +213,3 @@ def finish_file(path: Path, size_bytes: int) -> None:
     with path.open("r+b") as file:
         file.truncate(max(size_bytes, file.seek(0, os.SEEK_END)))
         os.fsync(file.fileno())
-
-
-def write_draft(path: Path, data: bytes) -> None:
-    """Write and sync a file. On ``OSError``, no file is left."""
-    try:
-        with path.open("wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
-    except OSError:
-        path.unlink(missing_ok=True)
-        raise
