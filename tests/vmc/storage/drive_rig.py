@@ -13,7 +13,7 @@ from plasmacloud.vmc.storage.builtin.drives.manager import DriveManager
 from plasmacloud.vmc.storage.builtin.drives.move import Move
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.builtin.files.drive_set import VolumeRequest
-from plasmacloud.vmc.storage.builtin.files.health import DiskHealth
+from plasmacloud.vmc.storage.builtin.files.health import DriveHealth
 from plasmacloud.vmc.storage.builtin.settings import DriveSetting
 
 SIZE = 3 << 20
@@ -29,9 +29,8 @@ class Server:
         for setting in settings:
             setting.path.mkdir(parents=True, exist_ok=True)
         with contextlib.closing(PoolDirectory(root / "home")) as pool:
-            self.manager = DriveManager(
-                SimpleNamespace(files=pool, limit=None, stored=None), "s", settings, DiskHealth(pool.directory), {}
-            )
+            (health := DriveHealth(pool.directory)).update_space()
+            self.manager = DriveManager(SimpleNamespace(files=pool, limit=None, stored=None), "s", settings, health, {})
         self.check()
         self.drives = pool.drives
         self.drives.request_of = lambda *_: VolumeRequest(first_drive)

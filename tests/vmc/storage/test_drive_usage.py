@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 from plasmacloud.vmc.storage.builtin.drives.usage import UsageMeter
-from plasmacloud.vmc.storage.builtin.files.health import DiskHealth
+from plasmacloud.vmc.storage.builtin.files.health import DriveHealth
 
 
 def test_a_deleted_replica_or_snapshot_leaves_the_report_although_the_free_space_is_unchanged(tmp_path):
@@ -16,7 +16,8 @@ def test_a_deleted_replica_or_snapshot_leaves_the_report_although_the_free_space
         path.write_text("web")
     disks, drives = {"web": SimpleNamespace(name="web", volumes=lambda: {"": volume})}, mock.Mock(all=())
     drives.links.scan.side_effect = lambda: {path: path for path in tmp_path.rglob("*.raw")}
-    meter = UsageMeter(tmp_path, DiskHealth(tmp_path), drives, disks)
+    (health := DriveHealth(tmp_path)).update_space()
+    meter = UsageMeter(tmp_path, health, drives, disks)
 
     def reported():
         asyncio.run(meter.refresh())

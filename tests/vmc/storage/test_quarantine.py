@@ -11,7 +11,7 @@ from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
-from plasmacloud.vmc.storage.builtin.files.health import DiskHealth
+from plasmacloud.vmc.storage.builtin.files.health import DriveHealth
 from plasmacloud.vmc.storage.builtin.peers.peer_monitor import PeerMonitor
 from plasmacloud.vmc.storage.builtin.server.quarantine import QUARANTINE_S, Quarantine
 from plasmacloud.vmc.storage.builtin.server.server import PoolServer
@@ -39,7 +39,7 @@ async def test_a_server_keeps_a_replica_that_was_replaced_in_its_absence_until_t
 ):
     monkeypatch.setattr(workers, "spawn", lambda job: job())
     monkeypatch.setattr(f"{Quarantine.__module__}.QUARANTINE_S", quarantine_s)
-    monkeypatch.setattr(DiskHealth, "run", AsyncMock())  # A full drive would end the quarantine.
+    monkeypatch.setattr(DriveHealth, "run", AsyncMock())  # A full drive would end the quarantine.
     monkeypatch.setattr(PeerMonitor, "survey", lambda _, view, **__: view.with_peers("ab", answers=True))
     monkeypatch.setattr(PeerMonitor, "for_disk", lambda _, _vm, _disk, _replica, view, _placement: view)
     cloud = VirtualCloud(edit(COPIES_KEY, epoch=3, holders=["a", "b", "x"], store_id=1))

@@ -227,12 +227,11 @@ def test_a_suspended_vm_is_deleted_without_touching_any_replica_of_its_successor
     assert (vm.export.disk_removed, vm.copies.holders) == (True, ())
 
 
-def test_the_wait_for_a_peer_ends_by_command_or_by_timeout():
+def test_the_wait_for_a_peer_ends_by_command():
     shared = replace(BACKUP, replica="s2", in_sync=True, holders=("s1", "s2"))
     vm, step = settle(shared, shared)
     assert (step, vm.copies.awaited) == (None, ("s2",))
     assert settle(plan_promotion(vm.copies, ["s1"], "", is_unusable=False)[1], shared)[1] == Open(3)
-    assert settle(vm.copies, shared, server=replace(SERVER, awaits_peers=False))[1] == Open(3)
 
 
 @pytest.mark.parametrize(("stored_peers", "own_peers"), [((), ("s2",)), (("s2",), ()), (("s2",), ("s3",))])

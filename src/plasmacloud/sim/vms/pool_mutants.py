@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from plasmacloud.sim.vms.restored_store import without_waiting
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     Attach,
     Commit,
@@ -122,7 +123,7 @@ def compares_only_epochs(vm: Vm, disk: DiskState, replica: ReplicaState, server:
 
 
 def does_not_wait_after_a_restore(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
-    return next_step(vm, disk, replica, replace(server, awaits_peers=False))
+    return without_waiting(next_step)(vm, disk, replica, server)
 
 
 def reconnects_under_its_guest(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:

@@ -82,7 +82,6 @@ class Store(_State, frozen=True):
     export: tuple[int, int]  # the generation, and the server that opened it
     drained: str = ""  # the server that the disk must leave
     cluster_id: int = 1
-    awaits_peers: bool = True  # whether the servers wait for each other after a restore
     requested: frozenset[int] = NOTHING  # the tasks that the spec asks for
 
     @property
@@ -363,7 +362,6 @@ def _decided(
             may_discard=True,
             incarnation=f"{name}/{server.incarnation}",
             store_id=seen.cluster_id,
-            awaits_peers=seen.awaits_peers,
         ),
     )
 

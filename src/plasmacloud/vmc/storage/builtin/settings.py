@@ -16,6 +16,8 @@ AUTOMATIC_RATE: Final = -1
 """The resync rate that follows the speed of the server's link."""
 DEFAULT_SCRUB_RATE: Final = 50 << 20
 DEFAULT_SCRUB_INTERVAL_S: Final = 30 * 86_400.0
+LOOK_S: Final = 2.0
+"""How often background tasks look for work, and retry failed work."""
 LEASE_S: Final = 3
 _MAX_WORKERS: Final = 64
 

@@ -158,8 +158,6 @@ class PoolView(msgspec.Struct, frozen=True, kw_only=True):
     incarnation: str = ""
     """The `DiskHandle.incarnation`, from which the marks in the history are derived."""
     store_id: int = 0
-    awaits_peers: bool = True
-    """Whether this server still waits for the servers in `Copies.awaited`."""
     starting: bool = False
     """Whether this process has only just registered. Unlike ``settled``, this is not reset by a new lease."""
 

@@ -36,7 +36,7 @@ from plasmacloud.vmc.storage.builtin.disk.disk_files import FileStatus
 from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.disk.replica import Replica
-from plasmacloud.vmc.storage.builtin.disk.volume_tasks import VolumeTasks
+from plasmacloud.vmc.storage.builtin.disk.volume_tasks import RETRY_S, VolumeTasks
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.moment import Moment, parse_checkpoint
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata
@@ -49,8 +49,6 @@ from plasmacloud.vmc.storage.shared.disks.steps import DiskState
 from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec, Grow, MakeVolume, RemoveVolume, Restore
 from plasmacloud.vmc.storage.shared.workers import in_thread, spawn
 
-RETRY_S = 2.0
-"""The delay before a failed step is retried."""
 _QUICK_S = 0.5
 """A disk that is created within this time is published without a progress report."""
 
@@ -213,7 +211,8 @@ class Disk:
                 case steps.Close(generations, rest):
                     await self._close(generations)
                     if rest:
-                        await self._close_files()
+                        with contextlib.suppress(OSError):  # The replica has been told of the fault.
+                            await in_thread(self._files.group.close)
                 case steps.Make(image, size_bytes):
                     self._making = asyncio.create_task(self._make(image, size_bytes, generation))
                     await asyncio.wait({self._making}, timeout=_QUICK_S)
@@ -375,10 +374,6 @@ class Disk:
         for generation in generations:
             del self.pool.exports[self._exports.pop(generation).name]
         self._closed, self._closed_ns = max(generations, default=self._closed), time.time_ns()
-
-    async def _close_files(self) -> None:
-        with contextlib.suppress(OSError):  # The replica has been told of the fault.
-            await in_thread(self._files.group.close)
 
     async def _step_down(self, generations: frozenset[int], *, reconnects: bool) -> None:
         """Disconnect the hosts first, so that no write that only this server has is acknowledged."""

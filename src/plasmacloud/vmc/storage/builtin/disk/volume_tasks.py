@@ -27,7 +27,8 @@ from plasmacloud.vmc.storage.shared.disks.volume_changes import Grow, MakeVolume
 from plasmacloud.vmc.storage.shared.images.formats import SECTOR_BYTES
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
-_RETRY_S: Final = 2.0
+RETRY_S: Final = 2.0
+"""The delay before a failed step or task is retried."""
 _QUICK_S: Final = 0.2
 """A task that ends within this time is not reported as progress."""
 
@@ -60,8 +61,8 @@ class VolumeTasks:
             state,
             made=self._made,
             task=self._progress,
-            task_problem=self._problem if self._progress or since_s < 3 * _RETRY_S else "",
-            task_may_retry=since_s >= _RETRY_S,
+            task_problem=self._problem if self._progress or since_s < 3 * RETRY_S else "",
+            task_may_retry=since_s >= RETRY_S,
             restored=self._restored,
         )
 

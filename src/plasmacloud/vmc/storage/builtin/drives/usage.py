@@ -15,6 +15,7 @@ from plasmacloud.base.files.shared_blocks import Portion, apportion
 from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.vmc.model.drives import FileSystemUsage
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
+from plasmacloud.vmc.storage.builtin.files.directory import read_json
 from plasmacloud.vmc.storage.builtin.files.drive import Drive
 from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet
 from plasmacloud.vmc.storage.builtin.files.health import CHECK_S, DriveHealth
@@ -77,8 +78,7 @@ class UsageMeter:
         )
 
     async def run(self) -> None:
-        with contextlib.suppress(OSError, msgspec.MsgspecError):
-            self._history = msgspec.json.decode(await in_thread(self._file.read_bytes), type=dict[str, Samples])
+        self._history = await in_thread(read_json, self._file, dict[str, Samples]) or {}
         while True:
             await asyncio.sleep(until_tick_s(CHECK_S))
             with contextlib.suppress(OSError):  # `DriveHealth` reports a drive that fails or hangs.

@@ -105,6 +105,14 @@ class DiskMetadata(msgspec.Struct, frozen=True, kw_only=True):
         return cls(vm=vm, uuid=uuid, shared=True, suspect=True, marks=history[-1:])
 
 
+def read_json(path: Path, kind: type[T]) -> T | None:
+    """Return the content of a JSON file, or None if it is missing or unreadable."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=kind)
+    except (OSError, ValueError, msgspec.MsgspecError):
+        return None
+
+
 def open_lock(directory: Path) -> int:
     """Create the directory and open its lock file, without locking it. Raises `ConfigError`."""
     try:
@@ -283,11 +291,7 @@ class PoolDirectory:
         os.fdatasync(file.fileno())
 
     def read_beside(self, disk: str, suffix: str, kind: type[T]) -> T | None:
-        """Return the content of a JSON file beside a disk, or None if it is missing or unreadable."""
-        try:
-            return msgspec.json.decode(self.path(disk).with_suffix(suffix).read_bytes(), type=kind)
-        except (OSError, ValueError, msgspec.MsgspecError):
-            return None
+        return read_json(self.path(disk).with_suffix(suffix), kind)
 
     def write_beside(self, disk: str, suffix: str, data: bytes) -> None:
         """Replace a file beside a disk atomically and durably. Raises ``OSError``."""

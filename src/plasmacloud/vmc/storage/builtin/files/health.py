@@ -93,7 +93,7 @@ class DriveHealth:
         try:
             if problem := self._check_mount():
                 return problem
-            self._measure()
+            self.update_space()
             reserve.reclaim_if_low(self._directory / "disks")
             if self.problem or time.monotonic() > self._written_at + _WRITE_EVERY_S:
                 self._write()
@@ -104,7 +104,7 @@ class DriveHealth:
             self._refuses_writes, self.level = True, Fullness.FULL
         return ""
 
-    def _measure(self) -> None:
+    def update_space(self) -> None:
         self.total_bytes, self.free_bytes = measure(self._directory / "disks")
         self.level = Fullness.FULL if self._refuses_writes else self.space.level(self.level)
         if (device := self._directory.stat().st_dev) != self.device:
@@ -121,11 +121,3 @@ class DriveHealth:
             new.write(bytes(4096))
         if not self.is_full and not (self._directory / FLOOR_MARKER).exists():
             (self._directory / FLOOR_MARKER).touch(0o600)
-
-
-class DiskHealth(DriveHealth):
-    """The health of the data directory, whose space is known from the start."""
-
-    def __init__(self, directory: Path) -> None:
-        super().__init__(directory)
-        self._measure()

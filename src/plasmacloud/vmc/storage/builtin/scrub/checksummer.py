@@ -16,12 +16,11 @@ from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit, pause_s
 from plasmacloud.vmc.storage.builtin.engine.sidecar_copy import SidecarCopy
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.files.links import data_path
+from plasmacloud.vmc.storage.builtin.settings import LOOK_S
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
-LOOK_S: Final = 2.0
-"""How often the tasks that verify data look for work."""
 _RETRY_S: Final = 600.0
 
 
@@ -30,7 +29,7 @@ async def convert_pool(pool: Pool) -> None:
     stored, limit = pool.stored, pool.checksum_limit
     errors = ErrorThrottle("convert checksums")
     while True:  # A drive may be away or full.
-        with contextlib.suppress(OSError):  # `DiskHealth` reports a failing drive.
+        with contextlib.suppress(OSError):  # `DriveHealth` reports a failing drive.
             await in_thread(stored.require_checksums)
             for subject in await in_thread(stored.scan):
                 job = stored.convert(subject)

@@ -37,7 +37,6 @@ from plasmacloud.vmc.storage.builtin.scrub.bad_blocks import check_connected
 from plasmacloud.vmc.storage.builtin.scrub.disk_scrub import find_volume
 from plasmacloud.vmc.storage.shared.images.connection import Connection
 from plasmacloud.vmc.storage.shared.images.protocol import ListBadBlocks
-from plasmacloud.vmc.storage.shared.tls import PoolTls
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _MAX_BLOCKS: Final = 1000
@@ -48,11 +47,11 @@ Blocks = dict[int, bytes]
 
 class OriginRepairs:
     def __init__(
-        self, client: Client, server: DiskServer, disks: Mapping[str, DiskHandle], stored: StoredFiles, tls: PoolTls
+        self, client: Client, server: DiskServer, disks: Mapping[str, DiskHandle], stored: StoredFiles, peers: Peers
     ) -> None:
         self._client, self._server, self._disks, self._stored = client, server, disks, stored
         self._recorded: dict[ScrubSubject, int] = {}  # the number of repaired chunks when a snapshot was found whole
-        self._peers = Peers(client, server.pool, server.name, tls)
+        self._peers = peers
 
     async def repair(self) -> list[ScrubSubject]:
         """Try to repair each damaged snapshot and clone on this server, and return those that are whole or gone."""

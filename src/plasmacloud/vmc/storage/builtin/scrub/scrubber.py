@@ -21,7 +21,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.base.units import format_size
 from plasmacloud.base.waiting import until_tick_s
-from plasmacloud.client import Client, ClientError, KeyValue
+from plasmacloud.client import Client, ClientError
 from plasmacloud.vmc.model.records import COPIES, Copies, DiskServer, decode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.model.scrubs import (
@@ -37,17 +37,18 @@ from plasmacloud.vmc.model.scrubs import (
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
+from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.engine.pacing import pause_s
+from plasmacloud.vmc.storage.builtin.files.directory import read_json
 from plasmacloud.vmc.storage.builtin.images.peers import Peers
-from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.scrub import bad_blocks, disk_scrub, origins
-from plasmacloud.vmc.storage.builtin.scrub.checksummer import LOOK_S
 from plasmacloud.vmc.storage.builtin.scrub.disk_scrub import follow_walk
 from plasmacloud.vmc.storage.builtin.scrub.offers import Offers, use_offer
-from plasmacloud.vmc.storage.builtin.scrub.state import load_state
+from plasmacloud.vmc.storage.builtin.scrub.state import ScrubState
 from plasmacloud.vmc.storage.builtin.scrub.walks import walk_file
-from plasmacloud.vmc.storage.builtin.settings import PoolSettings
+from plasmacloud.vmc.storage.builtin.settings import LOOK_S, PoolSettings
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.shared.disks.record_view import decoded
 from plasmacloud.vmc.storage.shared.images.connection import Connection
 from plasmacloud.vmc.storage.shared.images.protocol import (
     NOT_HERE,
@@ -60,7 +61,6 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
 )
 from plasmacloud.vmc.storage.shared.images.session import Session
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress
-from plasmacloud.vmc.storage.shared.tls import PoolTls
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _PROGRESS_S: Final = 3.0
@@ -73,28 +73,21 @@ log = get_logger("pool")
 
 
 class Scrubber:
-    """The scrubs of ``server``, whose pool has this ``directory``. ``disks`` is by name."""
+    """The scrubs of ``server``. ``disks`` is by name."""
 
     def __init__(
-        self,
-        client: Client,
-        server: DiskServer,
-        directory: Path,
-        disks: Mapping[str, DiskHandle],
-        stored: StoredFiles,
-        settings: PoolSettings,
-        tls: PoolTls,
+        self, client: Client, server: DiskServer, pool: Pool, disks: Mapping[str, DiskHandle], settings: PoolSettings
     ) -> None:
-        self._peers = Peers(client, server.pool, server.name, tls)
-        self.origins = origins.OriginRepairs(client, server, disks, stored, tls)
+        self._peers = Peers(client, server.pool, server.name, pool.tls)
+        self.origins = origins.OriginRepairs(client, server, disks, pool.stored, self._peers)
         self.offers = Offers(server.name, self._peers)
         self._client = client
         self._server = server
         self._disks = disks
-        self._stored = stored
+        self._stored = pool.stored
         self._settings = settings
-        self._path = directory / "scrub.json"
-        self._state = load_state(self._path)
+        self._path = pool.files.directory / "scrub.json"
+        self._state = read_json(self._path, ScrubState) or ScrubState()
         self._task: asyncio.Task[None] | None = None
         self._labels: dict[ScrubSubject, str] = {}
         self._saved_at = 0.0
@@ -102,7 +95,7 @@ class Scrubber:
         self._progress_at = 0.0
         for each in self._state.damage:  # Clones must not use these files unread.
             if each.subject.kind != "disk" and each.problem is not Problem.TRUNCATED:
-                stored.damage_of(each.subject).record_state(each.offset // CHUNK_BYTES, each.problem)
+                self._stored.damage_of(each.subject).record_state(each.offset // CHUNK_BYTES, each.problem)
 
     def status(self) -> ScrubStatus:
         """Return what to publish. The progress changes only now and then, because many processes watch the record."""
@@ -172,7 +165,7 @@ class Scrubber:
                 async with self._client.mirror([SCRUB_REQUESTS]) as mirror:
                     while True:
                         revision = mirror.revision
-                        await self._decide(_decode_request(mirror.view.get(SCRUB_REQUESTS + self._server.pool)))
+                        await self._decide(decoded(mirror.view.get(SCRUB_REQUESTS + self._server.pool), ScrubRequest))
                         await self._label_damage()
                         await mirror.changed(revision, until_tick_s(LOOK_S))
             await asyncio.sleep(LOOK_S)
@@ -350,10 +343,3 @@ class Scrubber:
 def _skip(run: ScrubRun, subject: ScrubSubject | str, reason: str) -> None:
     log.warning("a scrub could not check a file completely", file=str(subject), reason=reason)
     run.skipped = (*run.skipped, f"{subject}: {reason}")[:_MAX_REPORTED]
-
-
-def _decode_request(stored: KeyValue | None) -> ScrubRequest | None:
-    try:
-        return None if stored is None else msgspec.json.decode(stored.value, type=ScrubRequest)
-    except msgspec.MsgspecError:
-        return None

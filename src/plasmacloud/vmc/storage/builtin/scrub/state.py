@@ -1,7 +1,6 @@
 """What a server remembers about its scrubs across restarts, in ``DIR/scrub.json``."""
 
 import time
-from pathlib import Path
 
 import msgspec
 
@@ -36,11 +35,3 @@ class ScrubState(msgspec.Struct, kw_only=True):
     def is_due(self, now_ns: int, interval_s: float) -> bool:
         """Return whether a scheduled scrub should start. A clock that was once far ahead does not postpone it."""
         return self.running is None and 0 < interval_s <= abs(now_ns - self.interval_from_ns) / 1e9
-
-
-def load_state(path: Path) -> ScrubState:
-    """Return the saved state, or a new one if there is none or it is unreadable."""
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=ScrubState)
-    except (OSError, msgspec.MsgspecError):
-        return ScrubState()

@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.vmc.storage.builtin.files.directory import read_json
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
 QUARANTINE_S: Final = 24 * 3600.0
@@ -26,9 +27,7 @@ class Quarantine:
     def __init__(self, file: Path, now_s: float) -> None:
         self._file = file
         self._exempt: set[str] = set()
-        self._saved: _Terms = {}
-        with contextlib.suppress(OSError, msgspec.MsgspecError):
-            self._saved = msgspec.json.decode(file.read_bytes(), type=_Terms)
+        self._saved = read_json(file, _Terms) or {}
         self._earlier = _rebased(self._saved, now_s)
         self._terms: _Terms = {}
 

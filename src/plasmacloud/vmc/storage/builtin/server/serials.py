@@ -27,6 +27,7 @@ from plasmacloud.vmc.model.store_identity import (
 )
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
+from plasmacloud.vmc.storage.builtin.files.directory import read_json
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
@@ -79,10 +80,7 @@ class Serials:
         self._reported = reported
 
     async def _check_receipt(self, stored_revision: int) -> None:
-        try:
-            content = await in_thread(self._receipt.read_bytes) if self._receipt else b""
-            receipt = msgspec.json.decode(content, type=_Receipt)
-        except (OSError, msgspec.MsgspecError):
+        if self._receipt is None or (receipt := await in_thread(read_json, self._receipt, _Receipt)) is None:
             return
         self._stores = [*receipt.earlier, receipt.identity]
         if stored_revision < receipt.revision:

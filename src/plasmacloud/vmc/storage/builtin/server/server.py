@@ -41,7 +41,7 @@ from plasmacloud.vmc.storage.builtin.drives.usage import UsageMeter
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
-from plasmacloud.vmc.storage.builtin.files.health import DiskHealth
+from plasmacloud.vmc.storage.builtin.files.health import DriveHealth
 from plasmacloud.vmc.storage.builtin.files.shared_directory import watch_lock
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.peers.peer_monitor import PeerMonitor
@@ -125,7 +125,8 @@ class PoolServer:
             limit=self._rate.limit,
             checksum_limit=RateLimit(settings.scrub_rate),
         )
-        self._health = DiskHealth(files.directory)
+        self._health = DriveHealth(files.directory)
+        self._health.update_space()
         self._guest_authorities = frozenset[str]()
         self._workers = None if spawner is None else WorkerPool(spawner, self._pool, listener, self._view_for_workers)
         self._disk_set = self._workers or LocalDisks(self._pool, lambda: self._monitor.silent())
@@ -133,7 +134,7 @@ class PoolServer:
         self._drives = DriveManager(self._pool, self._server, settings.drives, self._health, self.disks)
         self._usage = UsageMeter(files.directory, self._health, files.drives, self.disks)
         self._rebalancer = Rebalancer(client, own.pool)
-        self.scrubber = Scrubber(client, own, files.directory, self.disks, self.stored, settings, tls)
+        self.scrubber = Scrubber(client, own, self._pool, self.disks, settings)
         self._monitor: PeerMonitor = PeerMonitor(client, self._server, tls, self.disks, self._wake.set)
         self._registration = Registration(client, own, files.images, settings, self._describe)
         self.feeders = FeederSessions(self.disks)

@@ -30,6 +30,7 @@ from plasmacloud.vmc.storage.builtin.files.snapshot_files import (
 )
 from plasmacloud.vmc.storage.builtin.images.fetching import fetch_volume
 from plasmacloud.vmc.storage.builtin.images.peers import Peers
+from plasmacloud.vmc.storage.builtin.settings import LOOK_S
 from plasmacloud.vmc.storage.builtin.snapshots.change_filter import ChangeFilter
 from plasmacloud.vmc.storage.shared.disks.record_view import Record, decoded
 from plasmacloud.vmc.storage.shared.disks.snapshot_steps import (
@@ -47,7 +48,6 @@ from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, open_volumes
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ReadSnapshot
 
-_LOOK_S: Final = 2.0
 _FOREIGN_S: Final = 60.0
 """The longest delay of a pass over the changes that concern only other servers."""
 _PAUSE_S: Final = 0.05
@@ -124,7 +124,7 @@ class SnapshotFollower:
                     await self._follow([SNAPSHOTS], while_any=False)
                     await self._follow([SNAPSHOTS, VMS, COPIES, self._servers], while_any=True)
                 except ClientError:  # The storage server logs that the store is unreachable.
-                    await asyncio.sleep(_LOOK_S)
+                    await asyncio.sleep(LOOK_S)
         finally:
             await cancel_all(*self._tasks, *self._sweeping.values())
 
@@ -163,7 +163,7 @@ class SnapshotFollower:
                 await delete_abandoned(self._client, temporary)
                 await asyncio.sleep(_PAUSE_S)
                 changes.wants_all = not while_any or idle_with is None or self._awaits_clones
-                await run_until_first_ends(changes.wait(_LOOK_S), self._users.cleanup_due.wait())
+                await run_until_first_ends(changes.wait(LOOK_S), self._users.cleanup_due.wait())
 
     def _sweep(self, drafts: list[str]) -> None:
         """Start to delete the drafts that have no writer. Such drafts remain when a drive fails during a deletion."""
@@ -252,7 +252,7 @@ class SnapshotFollower:
                 str(error)
             )
             now, is_full = time.monotonic(), isinstance(error, OSError) and error.errno == errno.ENOSPC
-            self._retry_at[snapshot_id] = now + _LOOK_S + (_REST_FACTOR * (now - began) if is_full else 0)
+            self._retry_at[snapshot_id] = now + LOOK_S + (_REST_FACTOR * (now - began) if is_full else 0)
         else:
             if self._retry_at.pop(snapshot_id, None) is not None:
                 self._errors.pop(snapshot_id).succeeded()

@@ -31,7 +31,7 @@ RETRY_S: Final = 0.2
 _CATCH_UP_S: Final = 1.0
 
 log = get_logger("pool")
-Record = TypeVar("Record", VmSpec, Owner, Export, Copies)
+Record = TypeVar("Record", bound=msgspec.Struct)
 Written = Export | Copies | VmSpec | None
 BeforeWrite = Callable[[str, object, Iterable[Compare]], Awaitable[None]]
 
