@@ -113,9 +113,8 @@ async def delete_everywhere(places: list[ImageEndpoint], name: str) -> None:
     answers = await asyncio.gather(
         *(ask(place, DeleteImage(name=name)) for place in having or places), return_exceptions=True
     )
-    failed = [place for place, answer in zip(having or places, answers, strict=True) if not isinstance(answer, Answer)]
     # A server that follows the catalog may have been quicker than the request.
-    if any(len(failed) == len(answers) or not place.server for place in failed):
+    if not any(isinstance(answer, Answer) for answer in answers):
         raise failure_of_change(answers)
 
 
@@ -132,10 +131,10 @@ async def import_everywhere(
         async def finish(server: Connection) -> Answer:
             return await server.follow(await server.send((0).to_bytes(4)), lambda _: None)
 
-        holes = all(answer.holes for answer in await asyncio.gather(*(server.ask(request) for server in servers)))
+        await asyncio.gather(*(server.ask(request) for server in servers))
         arrived = 0
         async for part in ByteStream(data).parts():
-            is_hole = holes and part == bytes(len(part))
+            is_hole = part == bytes(len(part))
             await say((HOLE + len(part)).to_bytes(4) if is_hole else len(part).to_bytes(4) + part)
             arrived += len(part)
             progress(arrived)

@@ -58,8 +58,7 @@ class Pool:
     async def make_volume(self, disk: DiskFiles, volume: str, image: str, size_bytes: int, progress: Progress) -> None:
         """Create a volume from an image or a snapshot of this pool. Raises `ImageError` and ``OSError``."""
         snapshots = SnapshotFiles(self.files.directory)
-        if source := parse_snapshot_image(image):
-            await snapshots.await_volume(*source, progress)
+        snapshot = await snapshots.await_volume(*source, progress) if (source := parse_snapshot_image(image)) else None
         upload = await in_thread(snapshots.uploaded_file, image) if source else None
         async with disk.making(volume, upload) as target:
             is_linked = upload is not None and await in_thread(link_upload, upload, target, f"{disk.name}@{volume}")
@@ -75,5 +74,5 @@ class Pool:
                 lock=self.files.lock,
                 must_boot=volume == ROOT,
                 verifier=self.stored,
-                await_snapshot=snapshots.await_volume,
+                snapshot=snapshot,
             )

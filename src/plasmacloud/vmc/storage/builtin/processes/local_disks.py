@@ -5,6 +5,7 @@ import itertools
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
+from plasmacloud.base.tasks import run_all
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata
@@ -35,10 +36,7 @@ class LocalDisks:
 
     async def run(self) -> None:
         """Detect hangs, sync, record checkpoints and verify checksums, until cancelled."""
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._watch())
-            tasks.create_task(self._record_checkpoints())
-            tasks.create_task(checksum_disks(self.disks, self._pool.checksum_limit))
+        await run_all(self._watch(), self._record_checkpoints(), checksum_disks(self.disks, self._pool.checksum_limit))
 
     async def _watch(self) -> None:
         """Look for hung replicas, and sync the local ones periodically."""

@@ -2,8 +2,8 @@
 
 It is deliberately not HTTP, so that no web page can send a request. Requests and responses are lines of JSON. Once an
 `ImportImage` is accepted, the image follows in parts, each a four-byte length and the data; a length of 0 ends it. The
-server acknowledges each part, so the sender knows its progress and learns of a failure at once. If the server has
-offered ``holes``, a part of zeros is sent as its length plus `HOLE`, without data.
+server acknowledges each part, so the sender knows its progress and learns of a failure at once. A part of zeros is
+sent as its length plus `HOLE`, without data.
 
 `ReadImage`, `ReadSnapshot` and `ReadDisk` open a set of volumes, which the response describes. The client then sends
 any number of `ListExtents` and `ReadRange`. The response to the latter is followed by the bytes.
@@ -307,7 +307,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     outcome_unknown: bool = False  # the request may have taken effect despite the problem
     images: tuple[ImageInfo, ...] = ()
     more: bool = False  # another response to the same request follows
-    holes: bool = False  # the parts of this import may be holes
+    holes: bool = False  # an import accepts holes; only clients of release 0.6.0 read this
     narrows: bool = False  # the server accepts `Narrow` for the open volumes
     batches: bool = False  # it also accepts `ListExtents.within` and `ReadRange.further`
     verifies: bool = False  # it also accepts `ListExtents.bad`, `Narrow.kept`, and half digests in `ReadRange.known`

@@ -7,7 +7,7 @@ could import one before that name had a meaning.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -15,7 +15,6 @@ from plasmacloud.base.files.sparse_files import copy_sparse
 from plasmacloud.base.units import format_size
 from plasmacloud.common.authorization.projects import project_of, usable_from
 from plasmacloud.guests import caller, linux, ticker
-from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.shared.images.boot_check import UnbootableImageError, check_bootable
 from plasmacloud.vmc.storage.shared.images.formats import (
@@ -74,12 +73,12 @@ async def make_disk(
     lock: int,
     must_boot: bool = True,
     verifier: Verifier | None = None,
-    await_snapshot: Callable[[str, str, Progress], Awaitable[Path]] | None = None,
+    snapshot: Path | None = None,
 ) -> None:
     """Create the disk ``target`` from an image, durably. If ``size_bytes`` is 0, it is as large as the image.
 
     The file gets its final name only when it is complete. Child processes that write to it inherit ``lock``. With
-    ``must_boot``, an image that cannot boot is refused. Raises `ImageError`.
+    ``must_boot``, an image that cannot boot is refused. A clone has its ``snapshot``. Raises `ImageError`.
     """
     draft, is_finished = target.with_suffix(".new"), False
 
@@ -103,10 +102,9 @@ async def make_disk(
         if not name or (name != linux.IMAGE and is_built_in(directory, name)):
             data, size_bytes = built_in_disk(name, size_bytes)
             await asyncio.to_thread(draft.write_bytes, data)
-        elif await_snapshot and (cloned := parse_snapshot_image(name)) is not None:
-            source = await await_snapshot(*cloned, progress)
-            size_bytes = volume_size(name, source.stat().st_size, size_bytes)
-            is_finished = await copy(Image(source, "raw", None), "a snapshot", verifier)
+        elif snapshot is not None:
+            size_bytes = volume_size(name, (await asyncio.to_thread(snapshot.stat)).st_size, size_bytes)
+            is_finished = await copy(Image(snapshot, "raw", None), "a snapshot", verifier)
         elif is_built_in(directory, name):
             source = await obtain_linux_image(progress)
             size_bytes = volume_size(name, source.stat().st_size, size_bytes)

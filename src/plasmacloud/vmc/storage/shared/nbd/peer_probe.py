@@ -9,7 +9,6 @@ servers and hosts probe the affected servers, so that their results can be compa
 """
 
 import asyncio
-import contextlib
 import itertools
 import socket
 import ssl
@@ -200,9 +199,7 @@ class _Probe:
             attempted.set()
             before, counted = counted, count_segments(reader.socket)
             self._succeed(sent_at, counted.since(before), is_awaited=is_awaited)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(until_tick_s(self._every_s)):
-                    await self.hurried.wait()
+            await wait_for_event(self.hurried, until_tick_s(self._every_s))
 
     def _establish(self) -> bool:
         """Replace the old connection with that of this task, unless the old one has answered meanwhile."""
