@@ -78,7 +78,8 @@ class UsageMeter:
         )
 
     async def run(self) -> None:
-        self._history = await in_thread(read_json, self._file, dict[str, Samples]) or {}
+        saved = await in_thread(read_json, self._file, dict[str, Samples])
+        self._history = saved or {}
         while True:
             await asyncio.sleep(until_tick_s(CHECK_S))
             with contextlib.suppress(OSError):  # `DriveHealth` reports a drive that fails or hangs.
