@@ -56,7 +56,7 @@ class Vm:
         monkeypatch.setattr(vms, "_RETRY_PAUSES_S", ())
 
     async def find_copies(self, *_):
-        return None, SimpleNamespace(server="s1", size_bytes=self.recorded_bytes, volumes={})
+        return None, SimpleNamespace(server="s1", sizes={"": self.recorded_bytes})
 
     def open_disk(self, *_, since):
         self.sizes, self.incremental = {"": len(self.data)}, {""} if since else set()

@@ -6,7 +6,7 @@ from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, confi
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.service.snapshots.copies import clone_template, with_pending_changes
-from plasmacloud.vmc.service.snapshots.upload import _created_from
+from plasmacloud.vmc.service.snapshots.upload import created_from
 
 MIB = 1 << 20
 SPEC = configure(
@@ -22,7 +22,7 @@ def cloned(spec):
 
 
 def restored(spec):
-    return _created_from(spec, "2f", SIZES)
+    return created_from(spec, "2f", SIZES)
 
 
 @pytest.mark.parametrize("first", [cloned, restored])
@@ -36,7 +36,7 @@ def test_a_copy_shows_the_name_of_its_cd_and_keeps_it_when_that_name_is_applied(
 
 
 def test_a_disk_that_was_still_to_grow_at_the_backup_is_restored_in_its_new_size():
-    copy = _created_from(SPEC, "2f", SIZES | {"data": 4 * MIB})
+    copy = created_from(SPEC, "2f", SIZES | {"data": 4 * MIB})
     assert configuration_of(copy).disks["data"].size_bytes == 8 * MIB
 
 
