@@ -11,6 +11,7 @@ from plasmacloud.sim.cloud.scripted_vm import ScriptedVm
 from plasmacloud.sim.cloud.storage_steps import replicas, stall
 from plasmacloud.sim.kernel import Kernel
 from plasmacloud.vmc.storage.builtin.disk.replica import Replica
+from plasmacloud.vmc.storage.builtin.server.record_writer import RecordWriter
 
 PRIMARY, SECONDARY = 0, 1
 
@@ -55,17 +56,30 @@ def test_no_replica_is_dropped_while_all_drives_are_slow():
     async def scenario(cloud, servers):
         for server in servers:
             stall(cloud, server, "sync", 8.0, random.Random(1))
+        guest = cloud.vms[0].guest
         for _ in range(14):
-            cloud.vms[0].guest.scatter()
+            guest.scatter()
+            guest._weights, guest._fua_share = (0, 1, 1, 0, 0), 1.0  # Each request needs a sync.
             await asyncio.sleep(0.5)
-        assert cloud.vms[0].guest.is_stalled
+        assert guest.is_stalled
 
     assert run(scenario)[1] == []
 
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_an_outdated_replica_holds_a_moment_of_the_past_when_its_primary_is_lost(seed):
-    states, _ = run(lambda cloud, _: cloud._promote_outdated(random.Random(seed)))
+    commit = RecordWriter.commit
+
+    async def scenario(cloud, servers):
+        async def never_finish_the_resync(writer, vm, disk, step, *arguments):
+            if step.copies.server == servers[PRIMARY].name and vm.copies.joining in step.copies.synced:
+                await asyncio.Event().wait()  # until the primary loses power
+            await commit(writer, vm, disk, step, *arguments)
+
+        cloud.kernel.patch(RecordWriter, "commit", never_finish_the_resync)
+        await cloud._promote_outdated(random.Random(seed))
+
+    states, _ = run(scenario)
     assert "outdated-replica-promoted" in states
 
 
