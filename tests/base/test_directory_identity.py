@@ -5,14 +5,13 @@ import shutil
 import pytest
 
 from plasmacloud.base.files.directories import contents
-from plasmacloud.base.files.identity import WrongDirectoryError, accept_replacement, claim, claim_locally, is_present
+from plasmacloud.base.files.identity import WrongDirectoryError, accept_replacement, claim, claim_locally
 
 
 def test_a_directory_from_an_earlier_release_is_adopted_with_its_data(tmp_path):
     (tmp_path / "data").write_text("old")
     identity = claim(tmp_path, "", what="directory")
     assert claim(tmp_path, identity, what="directory") == identity
-    assert is_present(tmp_path, identity)
     assert contents(entry.name for entry in tmp_path.iterdir()) == {"data"}
 
 
@@ -26,7 +25,6 @@ def test_an_unmounted_disk_is_refused_and_nothing_is_written(tmp_path, mount_poi
     with pytest.raises(WrongDirectoryError, match="now empty or missing") as refused:
         claim_locally(disk, memory, what="pool directory")
     assert f"plasma drive replaced {disk}" in refused.value.hint
-    assert not is_present(disk, identity)
     assert disk.exists() == mount_point_exists
     assert not list(tmp_path.glob("disk/*"))
     (tmp_path / "unmounted").rename(disk)

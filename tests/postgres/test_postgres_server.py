@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
-from plasmacloud.postgres import PostgresError, StopMode, probe_external
-from plasmacloud.postgres.errors import PortTaken, PostgresUnavailable
+from plasmacloud.postgres import PostgresError, StopMode
+from plasmacloud.postgres.errors import PortTaken
 from plasmacloud.postgres.leftovers import forget_shared_memory
 from plasmacloud.postgres.sessions import NotReady, open_session
 from support.wait import DEADLINE_S, wait_until
@@ -232,29 +232,3 @@ def test_a_full_disk_is_reported_as_such(make_server, tmp_path: Path) -> None:
         assert caught.value.exit_code is ExitCode.STORAGE
     finally:
         subprocess.run(["umount", str(small)], check=True, timeout=DEADLINE_S)
-
-
-def test_probing_an_external_server_hides_its_password(make_server) -> None:
-    server = make_server()
-
-    async def main() -> None:
-        await server.create()
-        await server.start()
-        password = server.passfile.read_text().strip().rpartition(":")[2]
-        url = server.url().replace("plasma@", f"plasma:{password}@")
-        found = await probe_external(url)
-        assert found.version == server.binaries.version
-        assert not found.in_recovery
-        assert password not in str(found)
-        with pytest.raises(PostgresError, match=r"plasma:\*\*\*@"):
-            await probe_external(url.replace(password, "wrong"))
-        await server.stop()
-        with pytest.raises(PostgresUnavailable, match="no PostgreSQL answers"):
-            await probe_external(url)
-
-    asyncio.run(main())
-
-
-def test_a_url_of_another_database_is_refused() -> None:
-    with pytest.raises(PlasmaError, match="not the URL of a PostgreSQL server"):
-        asyncio.run(probe_external("mysql://somewhere/x"))

@@ -30,7 +30,6 @@ from plasmacloud.verify.models import VersionedRegister
 from plasmacloud.verify.search import Answer
 
 _CHECK_STEPS = 300_000
-_SLICE_S = 0.5
 _SHOWN_FRAMES = 4
 
 

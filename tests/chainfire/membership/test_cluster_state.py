@@ -77,7 +77,7 @@ def test_a_new_member_is_a_learner_and_counts_in_no_quorum() -> None:
     member = state.get(new)
     assert member is not None
     assert (member.is_learner, member.promote, member.started, member.name) == (True, True, False, "n4")
-    assert state.by_peer(peer_addresses(4)[0]) == member
+    assert peer_addresses(4)[0] in member.peers
 
 
 def test_member_ids_are_deterministic_and_never_reused() -> None:
@@ -219,18 +219,6 @@ def test_the_state_survives_encoding_and_forgets_old_departures() -> None:
     for garbage in (b"", b"\x80", state.encode()[:-3]):
         with pytest.raises(BadClusterState):
             ClusterState.decode(garbage)
-
-
-def test_recovery_makes_a_one_member_cluster_and_marks_the_others_as_departed() -> None:
-    state = three_voters()
-    state.publish(Publication(N2, ("http://10.0.0.2:2379",), "n2", store_id=9))
-    alone = state.alone(99, N2)
-    assert alone.cluster_id == 99
-    assert alone.conf == ConfState(voters=frozenset({N2}))
-    assert alone.departed.keys() == {N1, N3}
-    (survivor,) = alone.members
-    assert (survivor.name, survivor.store_id) == ("n2", 9)
-    assert ClusterState.decode(alone.encode()).encode() == alone.encode()
 
 
 # Membership in the state machine

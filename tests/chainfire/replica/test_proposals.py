@@ -66,15 +66,6 @@ def test_a_sent_command_that_expires_leaves_its_outcome_unknown_and_its_number_i
     assert q.executed(1) is None
 
 
-def test_a_snapshot_completes_the_commands_it_covers_without_results() -> None:
-    q = queue()
-    for body in (b"a", b"b", b"c"):
-        q.submit(PUT, body, body.decode(), 5.0)
-    q.take(1000)
-    assert q.executed_elsewhere(2) == ["a", "b"]
-    assert list(q.again(1000)) == [ProposalBatch(3, [(PUT, b"c")])]
-
-
 @pytest.mark.parametrize("limits", [{"max_commands": 1}, {"max_bytes": 3}])
 def test_a_full_queue_refuses_new_commands_and_keeps_queued_ones(limits: dict[str, int]) -> None:
     q = queue(**limits)

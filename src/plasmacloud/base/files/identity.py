@@ -72,15 +72,6 @@ def claim_locally(directory: Path, memory: Path, *, what: str) -> str:
     return identity
 
 
-def is_present(directory: Path, identity: str) -> bool:
-    """Return whether the path still holds the directory that `claim` found, for checks while a service runs."""
-    try:
-        marker = _read(directory)
-    except OSError:
-        return False
-    return marker is not None and marker.identity == identity
-
-
 def accept_replacement(directory: Path) -> None:
     """Declare that this directory replaces the one that used to be at its path. Raises `ConfigError`.
 

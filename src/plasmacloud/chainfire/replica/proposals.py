@@ -141,15 +141,6 @@ class ProposalQueue(Generic[W]):
         self._bytes -= item.size_bytes
         return item.waiter
 
-    def executed_elsewhere(self, last_seq: int) -> list[W]:
-        """Remove the commands up to ``last_seq``, which a received state includes, and return their waiters."""
-        waiters: list[W] = []
-        while self._in_flight and self._next_seq - len(self._in_flight) <= last_seq:
-            waiter = self.executed(self._next_seq - len(self._in_flight))
-            if waiter is not None:
-                waiters.append(waiter)
-        return waiters
-
     def expire(self, now: float) -> tuple[list[W], list[W]]:
         """Return the waiters whose deadline has passed, as (definitely not executed, outcome unknown).
 

@@ -105,14 +105,6 @@ class ClusterState:
         """Return the state before the first log entry, from which a new member can replay the whole log."""
         return ClusterState(self.cluster_id, self.founders, self.founding_version)
 
-    def alone(self, cluster_id: int, member_id: int) -> "ClusterState":
-        """Return a new cluster of one survivor, for recovery from a lost quorum. All others count as removed."""
-        survivor = self._members[member_id]
-        state = ClusterState(cluster_id, [msgspec.structs.replace(survivor, promote=False, replaces=0)], self.version)
-        state._members = {member_id: state.founders[0]}
-        state._departed = {**self._departed, **{other: 0 for other in self._members if other != member_id}}
-        return state
-
     # -- queries ---------------------------------------------------------------------------------------------------
 
     @property
@@ -141,10 +133,6 @@ class ClusterState:
         """Return the member that is removed when this learner is promoted, or 0."""
         member = self._members.get(member_id)
         return 0 if member is None else member.replaces
-
-    def by_peer(self, peer: Address) -> Member | None:
-        found = [member_id for member_id, member in self._members.items() if peer in member.peers]
-        return self.get(found[0]) if found else None
 
     def name_of(self, member_id: int) -> str:
         """Return a member's name, or its formatted ID if it has none."""

@@ -516,11 +516,6 @@ class Workload:
             if client.request is not None:
                 client.member_died(client.request.process)
 
-    def member_died(self, process: MemberProcess) -> None:
-        """Notify all clients that a member process has ended."""
-        for client in self.clients:
-            client.member_died(process)
-
 
 def _found(kvs: "Sequence[kv_pb2.KeyValue]") -> "tuple[str, int] | None":
     return (kvs[0].value.decode(), kvs[0].mod_revision) if kvs else None
