@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from plasmacloud.base.stored_json import decode_or_none
+
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
@@ -195,8 +197,4 @@ class MachineAccess(msgspec.Struct, frozen=True, kw_only=True):
 
 async def read_report(client: "Client", machine: str) -> Report | None:
     """Return a machine's report, or None if it has no readable one. Raises `ClientError`."""
-    found = (await client.get(REPORTS + machine)).first
-    try:
-        return None if found is None else msgspec.json.decode(found.value, type=Report)
-    except msgspec.MsgspecError:
-        return None
+    return decode_or_none((await client.get(REPORTS + machine)).first, Report)

@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Client, Txn, missing, mod_revision, put
 from plasmacloud.control.level_census import HOSTS, LEVEL_KEY, PREFIX, View, fields_of, read_view, stated_level
 from plasmacloud.control.permissions import unless_denied
@@ -78,7 +79,4 @@ async def _read(client: Client) -> View:
 
 
 def _stored(view: View) -> ClusterDefaults | None:
-    try:
-        return msgspec.json.decode(view[DEFAULTS_KEY].value, type=ClusterDefaults)
-    except (KeyError, msgspec.MsgspecError):
-        return None
+    return decode_or_none(view.get(DEFAULTS_KEY), ClusterDefaults)

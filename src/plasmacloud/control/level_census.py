@@ -8,9 +8,8 @@ which this package may not import.
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-import msgspec
-
 from plasmacloud.base.release_levels import release_of
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Client, KeyValue, RangeResult, Txn, get
 
 PREFIX: Final = "/plasmacloud/release/v1/"
@@ -159,7 +158,4 @@ def _below(view: View, prefix: str) -> dict[str, KeyValue]:
 
 def fields_of(kv: KeyValue) -> dict[str, Any]:
     """Return the fields of a JSON record, or none if it is damaged."""
-    try:
-        return msgspec.json.decode(kv.value, type=dict[str, Any])
-    except (msgspec.MsgspecError, UnicodeError):
-        return {}
+    return decode_or_none(kv, dict[str, Any]) or {}

@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client.types import KeyValue
 
 WORKING_LINKS: Final = "/plasmacloud/vmc/v1/working-links/"
@@ -24,7 +25,4 @@ def encode_working_links(addresses: Iterable[str]) -> bytes:
 
 def decode_working_links(stored: KeyValue) -> tuple[str, ...]:
     """Return the addresses of a report. An undecodable report vouches for none."""
-    try:
-        return msgspec.json.decode(stored.value, type=_Report).addresses
-    except msgspec.MsgspecError:
-        return ()
+    return report.addresses if (report := decode_or_none(stored, _Report)) else ()

@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Client, KeyValue, Txn, delete, mod_revision
 from plasmacloud.client.mirror import read_prefixes
 from plasmacloud.common.authorization.project_limits import ALLOCATIONS, LIMITS, withdraw_networks
@@ -71,7 +72,4 @@ def _owned(view: dict[str, KeyValue], project: str) -> Iterator[str]:
 
 
 def _decode(kv: KeyValue) -> _Stored:
-    try:
-        return msgspec.json.decode(kv.value, type=_Stored)
-    except msgspec.MsgspecError:
-        return _Stored()
+    return decode_or_none(kv, _Stored) or _Stored()

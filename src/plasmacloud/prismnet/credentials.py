@@ -19,6 +19,7 @@ from plasmacloud.base import pki
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError, KeyValue, RangeResult, Txn, get, mod_revision, put
 from plasmacloud.control.record_rewrite import rewrite
@@ -77,10 +78,7 @@ async def read_credentials(client: Client) -> Credentials | None:
 async def _read(client: Client) -> _Stored:
     answer = await client.txn(Txn().then(get(CLOSED), get(MACHINES, prefix=True), get(CREDENTIALS)))
     closed, machines, found = (list(each) for each in answer.responses if isinstance(each, RangeResult))
-    try:
-        credentials = msgspec.json.decode(found[0].value, type=Credentials) if found else None
-    except msgspec.MsgspecError:
-        credentials = None
+    credentials = decode_or_none(found[0], Credentials) if found else None
     joined = frozenset(machine.create_revision for machine in machines)
     return _Stored(bool(closed), joined, credentials, found[0] if found else None)
 

@@ -4,12 +4,12 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Client
 from plasmacloud.client.errors import after_commit
 from plasmacloud.vmc.model.records import EXPORTS, OWNERS, Export, Owner, Phase, VmSpec
 from plasmacloud.vmc.service.convergence import NotConverging
 from plasmacloud.vmc.service.record_changes import watching
-from plasmacloud.vmc.service.vms.reads import decode_or_none
 
 STALLED_S: Final = 120.0
 _COPY_FACTOR: Final = 40

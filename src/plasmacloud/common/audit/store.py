@@ -8,6 +8,7 @@ import msgspec
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import (
     Client,
     Compare,
@@ -47,19 +48,11 @@ class Addition(NamedTuple):
 async def prepare(client: Client, events: Sequence[Event]) -> Addition:
     """Prepare the transaction parts that append events after the current head. Raises `ClientError`."""
     found = (await client.get(entries.HEAD)).first
-    after = _read_link(found) or await _find_last(client)
+    after = decode_or_none(found, Link) or await _find_last(client)
     lines, last = chain.link(events, after)
     key, joined = _key(last.number), b"\n".join(lines)
     unchanged = mod_revision(entries.HEAD) == (0 if found is None else found.mod_revision)
     return Addition(unchanged, (put(entries.HEAD, msgspec.json.encode(last)), put(key, joined)), key, joined)
-
-
-def _read_link(kv: KeyValue | None) -> Link | None:
-    """Decode a link, returning None if it is missing or corrupt."""
-    try:
-        return None if kv is None else msgspec.json.decode(kv.value, type=Link)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
-        return None
 
 
 async def _find_last(client: Client) -> Link:
@@ -97,11 +90,8 @@ async def append(client: Client, events: Sequence[Event], intents: Sequence[str]
 async def adopt_intent(client: Client, now_s: float) -> bool:
     """Turn one abandoned intent into an entry, and return whether that happened. Raises `ClientError`."""
     for stored in await client.get(entries.INTENTS, prefix=True):
-        try:
-            event = msgspec.json.decode(stored.value, type=Event)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
-            continue
-        if now_s - event.at_s >= ABANDONED_S:
+        event = decode_or_none(stored, Event)
+        if event is not None and now_s - event.at_s >= ABANDONED_S:
             addition = await prepare(client, [event])
             txn = Txn().when(addition.unchanged, mod_revision(stored.key) == stored.mod_revision)
             return (await client.txn(txn.then(*addition.ops, delete(stored.key)))).succeeded
@@ -117,7 +107,7 @@ async def read_ends(client: Client) -> tuple[Link, Link]:
     """Return the links to the newest expired entry and to the head. Raises `ClientError`."""
     answer = await client.txn(Txn().then(get(entries.FORGOTTEN), get(entries.HEAD)))
     found = [result.first for result in answer.responses if isinstance(result, RangeResult)]
-    forgotten, head = (_read_link(kv) or BEGINNING for kv in found)
+    forgotten, head = (decode_or_none(kv, Link) or BEGINNING for kv in found)
     return forgotten, head
 
 

@@ -6,6 +6,7 @@ from typing import TypeVar
 
 import msgspec
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.common.authorization import records
 from plasmacloud.common.authorization.policy_index import Rules, make_rules
 from plasmacloud.common.authorization.records import (
@@ -79,7 +80,7 @@ def read_directory(found: Mapping[str, bytes]) -> Directory:
         for member in group.members:
             memberships[member] = (*memberships.get(member, ()), group.name)
     policies = _records(folders, records.POLICIES, Policy)
-    realm = _read(found.get(records.REALM), Realm)
+    realm = decode_or_none(found.get(records.REALM), Realm)
     return Directory(
         issuer=realm.issuer if realm is not None else "",
         served_s=read_served(found.get(records.SERVED)),
@@ -98,7 +99,7 @@ def read_directory(found: Mapping[str, bytes]) -> Directory:
 
 def read_served(value: bytes | None) -> float:
     """Decode the time of the identity service's last heartbeat, or 0 if there is none."""
-    served = _read(value, Served)
+    served = decode_or_none(value, Served)
     return served.at_s if served is not None else 0.0
 
 
@@ -112,14 +113,5 @@ def _folders(found: Mapping[str, bytes]) -> dict[str, dict[str, bytes]]:
 
 
 def _records(folders: Mapping[str, Mapping[str, bytes]], folder: str, kind: type[Record]) -> dict[str, Record]:
-    each = ((name, _read(value, kind)) for name, value in folders.get(folder, {}).items())
+    each = ((name, decode_or_none(value, kind)) for name, value in folders.get(folder, {}).items())
     return {name: record for name, record in each if record is not None}
-
-
-def _read(value: bytes | None, kind: type[Record]) -> Record | None:
-    if value is None:
-        return None
-    try:
-        return msgspec.json.decode(value, type=kind)
-    except msgspec.MsgspecError:
-        return None

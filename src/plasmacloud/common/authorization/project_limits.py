@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Meta
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import KeyValue, Txn, mod_revision, put
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT, PROJECTS, Project
 from plasmacloud.control.record_rewrite import rewrite
@@ -129,9 +130,7 @@ def withdraw_networks(view: Mapping[str, KeyValue], is_deleted: Callable[[str], 
     for key, stored in view.items():
         if not key.startswith(LIMITS):
             continue
-        try:
-            limits = msgspec.json.decode(stored.value, type=ProjectLimits)
-        except (msgspec.MsgspecError, UnicodeError):
+        if (limits := decode_or_none(stored, ProjectLimits)) is None:
             continue  # Unreadable limits allow nothing.
         kept = tuple(network for network in limits.networks if "@" not in network or not is_deleted(network))
         if kept != limits.networks:

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Client, KeyValue, RangeResult, Txn, get
 from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
@@ -249,11 +250,8 @@ class NetworkState:
 
     def _all(self, prefix: str, kind: type[T]) -> Iterator[tuple[str, T]]:
         for key, kv in self.view.items():
-            if key.startswith(prefix):
-                try:
-                    yield key.removeprefix(prefix), msgspec.json.decode(kv.value, type=kind)
-                except (msgspec.MsgspecError, UnicodeError):
-                    continue
+            if key.startswith(prefix) and (record := decode_or_none(kv, kind)) is not None:
+                yield key.removeprefix(prefix), record
 
 
 class _ProjectState(NetworkState):

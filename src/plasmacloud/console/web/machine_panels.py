@@ -1,8 +1,7 @@
 """The parts of a host's page that describe its machine: addresses, roles and drives."""
 
-import msgspec
-
 from plasmacloud.base.markup import Child, Markup, el
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.cluster import records
 from plasmacloud.cluster.records import MachineRecord, MachineStatus
 from plasmacloud.console.web import components
@@ -12,11 +11,7 @@ from plasmacloud.vmc.model.drives import DriveStatus
 
 
 def _machine(scene: PageContext, name: str) -> MachineRecord | None:
-    stored = scene.view.get(records.MACHINES + name)
-    try:
-        return None if stored is None else msgspec.json.decode(stored.value, type=MachineRecord)
-    except msgspec.MsgspecError:
-        return None
+    return decode_or_none(scene.view.get(records.MACHINES + name), MachineRecord)
 
 
 def _status(scene: PageContext, name: str) -> MachineStatus | None:

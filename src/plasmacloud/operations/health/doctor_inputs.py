@@ -8,6 +8,7 @@ import msgspec
 from plasmacloud.backup.inventory import read_coverage, read_sources
 from plasmacloud.backup.records import ACCESS, REPORTS, MachineAccess, Report
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster import records as cluster_records
@@ -92,10 +93,5 @@ async def _space(client: Client) -> dict[str, Space]:
 
 async def _read(client: Client, prefix: str, kind: type[Record]) -> tuple[Record, ...]:
     """Read all records under a prefix, skipping any that cannot be decoded."""
-    found = []
-    for kv in await client.get(prefix, prefix=True):
-        try:
-            found.append(msgspec.json.decode(kv.value, type=kind))
-        except msgspec.MsgspecError:
-            continue
-    return tuple(found)
+    found = (decode_or_none(kv, kind) for kv in await client.get(prefix, prefix=True))
+    return tuple(record for record in found if record is not None)

@@ -9,6 +9,7 @@ import msgspec
 
 from plasmacloud.backup.coverage import Coverage
 from plasmacloud.backup.records import EXCLUDED, LOST, REPORTS, Report
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.cluster.records import ALIVE, DRILLS, MACHINES, DrillRecord, MachineStatus
 from plasmacloud.common.network_model.records import PREFIX as NETWORKS
 from plasmacloud.common.network_model.state import NetworkState
@@ -186,10 +187,7 @@ class SnapshotReader:
 
 
 def _decode(value: bytes, kind: type[Any]) -> Any:
-    try:
-        return records.decode_record(value, kind)
-    except msgspec.MsgspecError:
-        return None
+    return decode_or_none(value, kind)
 
 
 async def read_last(client: "Client", store: StoreHealth) -> Snapshot:

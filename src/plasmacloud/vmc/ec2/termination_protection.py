@@ -10,10 +10,10 @@ import asyncio
 import contextlib
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Client, KeyValue, Txn, mod_revision, put
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.ec2.call import Call
@@ -23,7 +23,6 @@ from plasmacloud.vmc.model.configuration import Configuration
 from plasmacloud.vmc.model.ec2_keys import PREFIX
 from plasmacloud.vmc.model.records import VMS, VmSpec
 from plasmacloud.vmc.service import vms
-from plasmacloud.vmc.service.vms.reads import decode_or_none
 
 _RETRY_S: Final = 60.0
 
@@ -50,11 +49,8 @@ async def adopt_earlier_protection(client: Client) -> None:
 
 async def _adopt(client: Client, stored: KeyValue) -> bool:
     """Move the protection from an instance's record to its VM. Return False if either has changed meanwhile."""
-    try:
-        record = msgspec.json.decode(stored.value, type=Record)
-    except msgspec.MsgspecError:
-        return True
-    if not record.protected:
+    record = decode_or_none(stored, Record)
+    if record is None or not record.protected:
         return True
     for kv in await client.get(VMS, prefix=True):
         if (spec := decode_or_none(kv, VmSpec)) and spec.uuid == record.vm and not spec.deleted:

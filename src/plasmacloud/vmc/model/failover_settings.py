@@ -12,6 +12,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model.records import PREFIX
 
@@ -66,19 +67,11 @@ class FailoverSettings(msgspec.Struct, frozen=True, kw_only=True):
 def failover_settings_in(view: Mapping[str, KeyValue]) -> FailoverSettings:
     """Return the settings in a view of the store. Of the undecodable records, only the lease is ignored."""
     lease_s, suspension, delay_s = 0, None, None
-    if LEASE_KEY in view:
-        try:
-            lease_s = msgspec.json.decode(view[LEASE_KEY].value, type=LeaseSetting).lease_s
-        except msgspec.MsgspecError:
-            pass
+    if lease := decode_or_none(view.get(LEASE_KEY), LeaseSetting):
+        lease_s = lease.lease_s
     if SUSPENSION_KEY in view:
-        try:
-            suspension = msgspec.json.decode(view[SUSPENSION_KEY].value, type=Suspension)
-        except msgspec.MsgspecError:
-            suspension = Suspension()
+        suspension = decode_or_none(view[SUSPENSION_KEY], Suspension) or Suspension()
     if RESTART_DELAY_KEY in view:
-        try:
-            delay_s = msgspec.json.decode(view[RESTART_DELAY_KEY].value, type=RestartDelay).delay_s
-        except msgspec.MsgspecError:
-            delay_s = NEW_RESTART_DELAY_S
+        delay = decode_or_none(view[RESTART_DELAY_KEY], RestartDelay)
+        delay_s = delay.delay_s if delay else NEW_RESTART_DELAY_S
     return FailoverSettings(lease_s=lease_s, suspension=suspension, restart_delay_s=delay_s)

@@ -6,6 +6,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model.records import PREFIX
 
@@ -23,11 +24,8 @@ class HostTags(msgspec.Struct, frozen=True):
 
 def tags_in(view: Mapping[str, KeyValue], host: str) -> tuple[str, ...]:
     """Return a host's tags. An undecodable record counts as none, so it satisfies no requirement."""
-    stored = view.get(HOST_TAGS + host)
-    try:
-        return () if stored is None else msgspec.json.decode(stored.value, type=HostTags).tags
-    except msgspec.MsgspecError:
-        return ()
+    record = decode_or_none(view.get(HOST_TAGS + host), HostTags)
+    return record.tags if record else ()
 
 
 def selects(selectors: Collection[str], host: str, zone: str, tags: Iterable[str]) -> bool:

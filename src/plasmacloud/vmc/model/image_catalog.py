@@ -4,6 +4,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client.types import KeyValue
 
 IMAGES: Final = "/plasmacloud/vmc/images/v1/"
@@ -47,7 +48,4 @@ def next_entry(
 
 
 def decode_entry(stored: KeyValue | None) -> CatalogEntry | None:
-    try:
-        return None if stored is None else msgspec.json.decode(stored.value, type=CatalogEntry)
-    except msgspec.MsgspecError:
-        return None
+    return decode_or_none(stored, CatalogEntry)

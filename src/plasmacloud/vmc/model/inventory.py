@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client.types import KeyValue
 from plasmacloud.control.conditions import CONDITIONS, Condition, Effect, decode_reports
 from plasmacloud.control.zone_records import ZONES, decode_zones
@@ -380,10 +381,7 @@ def _set(values: dict[str, Any], key: str, value: object) -> None:
 
 
 def _history(view: View, host: str) -> HostHistory | None:
-    try:
-        return msgspec.json.decode(view[HISTORIES + host].value, type=HostHistory)
-    except (KeyError, msgspec.MsgspecError):
-        return None
+    return decode_or_none(view.get(HISTORIES + host), HostHistory)
 
 
 def _with_conditions(inventory: Inventory, reports: Mapping[str, Mapping[str, tuple[Condition, ...]]]) -> Inventory:

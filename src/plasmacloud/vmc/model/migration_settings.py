@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.units import format_size
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.records import PREFIX
@@ -98,10 +99,7 @@ async def read_bandwidth(client: "Client") -> int:
 
 def decode_bandwidth(stored: "KeyValue | None") -> int:
     """Return the bandwidth in the record of `SETTINGS_KEY`. An undecodable record is ignored."""
-    try:
-        return 0 if stored is None else msgspec.json.decode(stored.value, type=MigrationSettings).bandwidth
-    except msgspec.MsgspecError:
-        return 0
+    return settings.bandwidth if (settings := decode_or_none(stored, MigrationSettings)) else 0
 
 
 async def write_bandwidth(client: "Client", bandwidth: int) -> None:

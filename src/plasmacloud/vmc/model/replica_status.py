@@ -1,12 +1,12 @@
 """The location and replication status of disks."""
 
-import functools
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from plasmacloud.base.address import is_loopback
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.units import format_size
 from plasmacloud.client import KeyValue, RangeResult, Txn, get
 from plasmacloud.vmc.model.live_restores import ARRIVALS, RestoreProgress, parse_live_restore
@@ -250,7 +250,7 @@ def replica_status_in(view: Mapping[str, KeyValue]) -> ReplicaStatus:
 
     def decoded(prefix: str, kind: Any) -> list[Any]:
         stored = (latest_version(view, key, kv) for key, kv in view.items() if key.startswith(prefix))
-        return [it for kv in stored if (it := _read(kv.value, kind))]
+        return [it for kv in stored if (it := decode_or_none(kv, kind))]
 
     return ReplicaStatus(
         {server.name: server for server in decoded(SERVERS, DiskServer)},
@@ -259,18 +259,7 @@ def replica_status_in(view: Mapping[str, KeyValue]) -> ReplicaStatus:
     )
 
 
-@functools.lru_cache(maxsize=10_000)
-def _read(value: bytes, kind: Any) -> Any:
-    try:
-        return msgspec.json.decode(value, type=kind)
-    except msgspec.MsgspecError:
-        return None
-
-
 def find_disk(view: Mapping[str, KeyValue], vm: str, uuid: str) -> str:
     """Return the name of a VM's disk, from a view that includes the VMs' specs."""
-    try:
-        spec = msgspec.json.decode(view[VMS + vm].value, type=VmSpec)
-    except (KeyError, msgspec.MsgspecError):
-        return disk_name(vm, uuid)
-    return spec.disk if spec.uuid == uuid else disk_name(vm, uuid)
+    spec = decode_or_none(view.get(VMS + vm), VmSpec)
+    return spec.disk if spec is not None and spec.uuid == uuid else disk_name(vm, uuid)

@@ -4,6 +4,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model.failover_settings import FAILOVER
 
@@ -20,7 +21,4 @@ class ResyncRate(msgspec.Struct, frozen=True):
 
 def decode_resync_rate(stored: KeyValue | None) -> int | None:
     """Return the rate in the record of `RESYNC_RATE_KEY`. An undecodable record is ignored."""
-    try:
-        return None if stored is None else msgspec.json.decode(stored.value, type=ResyncRate).bytes_per_s
-    except msgspec.MsgspecError:
-        return None
+    return rate.bytes_per_s if (rate := decode_or_none(stored, ResyncRate)) else None

@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model.adopted_images import ADOPTED
 from plasmacloud.vmc.model.live_restores import parse_live_restore
@@ -61,15 +62,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 def decode_snapshots(found: Iterable[KeyValue]) -> list[Snapshot]:
     """Decode records, oldest first, and skip any that cannot be decoded."""
-    snapshots = []
-    for kv in sorted(found, key=lambda kv: kv.create_revision):
-        try:
-            snapshot = msgspec.json.decode(kv.value, type=Snapshot)
-        except msgspec.MsgspecError:
-            continue
-        if SNAPSHOT_ID.fullmatch(snapshot.id):
-            snapshots.append(snapshot)
-    return snapshots
+    decoded = (decode_or_none(kv, Snapshot) for kv in sorted(found, key=lambda kv: kv.create_revision))
+    return [snapshot for snapshot in decoded if snapshot is not None and SNAPSHOT_ID.fullmatch(snapshot.id)]
 
 
 def new_snapshot_id(vm_uuid: str) -> str:

@@ -4,6 +4,7 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.common.tasks.records import TaskState
 from plasmacloud.vmc.model.inventory import View
 
@@ -24,7 +25,4 @@ class Observation(NamedTuple):
 
 def record_at(view: View, key: str, kind: type[Record]) -> Record | None:
     """Return a record, or None if it is missing or unreadable."""
-    try:
-        return msgspec.json.decode(view[key].value, type=kind)
-    except (KeyError, msgspec.MsgspecError):
-        return None
+    return decode_or_none(view.get(key), kind)

@@ -1,7 +1,5 @@
 """Judges the tasks of storage servers from the store's records."""
 
-import msgspec
-
 from plasmacloud.common.tasks.records import TaskState
 from plasmacloud.vmc.model.drives import drain_key
 from plasmacloud.vmc.model.inventory import View
@@ -50,10 +48,7 @@ def observe_rebalance(view: View, pool: str, goal: RebalanceGoal) -> Observation
 
 
 def _latest_scrub_request(view: View, pool: str) -> str:
-    try:
-        return msgspec.json.decode(view[SCRUB_REQUESTS + pool].value, type=ScrubRequest).id
-    except (KeyError, msgspec.MsgspecError):
-        return ""
+    return request.id if (request := record_at(view, SCRUB_REQUESTS + pool, ScrubRequest)) else ""
 
 
 def observe_scrub(view: View, pool: str, goal: ScrubGoal) -> Observation:

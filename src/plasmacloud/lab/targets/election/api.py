@@ -5,6 +5,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.http_connection import Answer, HttpLink
 
@@ -94,7 +95,7 @@ class ServerApi:
 
 def _decode(answer: Answer, kind: type[T]) -> T:
     if not 200 <= answer.status < 300:
-        problem = _problem(answer)
+        problem = decode_or_none(answer.body, Problem) or Problem()
         known = AttemptOutcome.NOT_EXECUTED if problem.outcome == NOT_EXECUTED else AttemptOutcome.UNKNOWN
         said = problem.detail or problem.title or "no reason given"
         raise AttemptFailed(f"status {answer.status}: {said}", known, answered=True)
@@ -102,10 +103,3 @@ def _decode(answer: Answer, kind: type[T]) -> T:
         return msgspec.json.decode(answer.body, type=kind)
     except msgspec.DecodeError as error:
         raise AttemptFailed(f"cannot parse the response: {error}", AttemptOutcome.UNKNOWN, answered=True) from error
-
-
-def _problem(answer: Answer) -> Problem:
-    try:
-        return msgspec.json.decode(answer.body, type=Problem)
-    except msgspec.DecodeError:
-        return Problem()

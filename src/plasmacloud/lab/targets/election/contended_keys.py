@@ -14,6 +14,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome, KeyState
 from plasmacloud.lab.engine.http_connection import Answer
 from plasmacloud.lab.engine.plan import ScenarioPlan
@@ -203,7 +204,4 @@ class ContendedKeys:
 
 
 def _decode(answer: Answer, kind: type[T], default: T) -> T:
-    try:
-        return msgspec.json.decode(answer.body, type=kind)
-    except msgspec.DecodeError:
-        return default
+    return decode_or_none(answer.body, kind) or default

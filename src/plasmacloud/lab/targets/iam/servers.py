@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.http_connection import Answer, HttpLink
 
@@ -28,10 +29,7 @@ class ProblemDocument(msgspec.Struct):
 
 def read_refusal(answer: Answer) -> ProblemDocument:
     """Parse the problem document of an error response."""
-    try:
-        return msgspec.json.decode(answer.body, type=ProblemDocument)
-    except msgspec.DecodeError:
-        return ProblemDocument(detail=f"status {answer.status}")
+    return decode_or_none(answer.body, ProblemDocument) or ProblemDocument(detail=f"status {answer.status}")
 
 
 class IdentityServers:

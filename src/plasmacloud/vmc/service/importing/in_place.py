@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.waiting import Polling
 from plasmacloud.vmc.model.adopted_images import AdoptedImage
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import COPIES, Copies, VmSpec
-from plasmacloud.vmc.service.vms.reads import decode_or_none
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, ask
 from plasmacloud.vmc.storage.shared.images.protocol import InspectImage
 

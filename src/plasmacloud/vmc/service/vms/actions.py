@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Txn
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.hardware import has_hot_plug
@@ -22,7 +23,7 @@ from plasmacloud.vmc.model.site_roles import Role
 from plasmacloud.vmc.service.vms.checks import check_pool_supports
 from plasmacloud.vmc.service.vms.errors import VmError, VmRuns, VmStopped, no_such_host, refuse_if_protected
 from plasmacloud.vmc.service.vms.memberships import MAX_FOLLOWERS, release_references, release_remaining_followers
-from plasmacloud.vmc.service.vms.reads import decode_or_none, read_inventory
+from plasmacloud.vmc.service.vms.reads import read_inventory
 from plasmacloud.vmc.service.vms.writes import Also, join_transactions, update_spec, write_spec
 from plasmacloud.vmc.tasks.goals import record_vm_request
 

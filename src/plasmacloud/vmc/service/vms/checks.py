@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Txn
 from plasmacloud.common.authorization.project_limits import has_strict_defaults
 from plasmacloud.common.authorization.projects import is_full_name, project_of, qualify, short_name
@@ -40,7 +41,7 @@ from plasmacloud.vmc.service.vms.errors import (
     VmError,
     no_such_vm,
 )
-from plasmacloud.vmc.service.vms.reads import decode_or_none, read_inventory, read_networks
+from plasmacloud.vmc.service.vms.reads import read_inventory, read_networks
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

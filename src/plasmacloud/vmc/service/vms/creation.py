@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import OutcomeUnknown, Txn, missing, put, still_unknown
 from plasmacloud.common.authorization.projects import project_of, usable_from
 from plasmacloud.common.network_model.addresses import back_off
@@ -55,7 +56,7 @@ from plasmacloud.vmc.service.vms.errors import (
     UnbootableImage,
 )
 from plasmacloud.vmc.service.vms.memberships import join_groups
-from plasmacloud.vmc.service.vms.reads import decode_or_none, read_allocator, read_inventory, read_networks
+from plasmacloud.vmc.service.vms.reads import read_allocator, read_inventory, read_networks
 from plasmacloud.vmc.service.vms.writes import ATTEMPTS, Also, join_transactions
 from plasmacloud.vmc.tasks.goals import record_vm_request
 

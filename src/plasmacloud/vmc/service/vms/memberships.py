@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import ClientError, Txn, mod_revision, put
 from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
@@ -25,7 +26,6 @@ from plasmacloud.vmc.model.associations import end_identity, record_associations
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service.vms.errors import Busy, VmError
 from plasmacloud.vmc.service.vms.live_inventory import read_records
-from plasmacloud.vmc.service.vms.reads import decode_or_none
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

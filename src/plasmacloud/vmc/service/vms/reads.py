@@ -2,8 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-import msgspec
-
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import RangeResult, Txn, get
 from plasmacloud.common.authorization.project_limits import ProjectError, keys_of
 from plasmacloud.common.network_model.records import PREFIX as NETWORKS
@@ -34,13 +33,8 @@ async def read_networks(client: "Client") -> NetworkState:
 
 async def read_moves(client: "Client", vm: str) -> tuple[Move, ...]:
     """Read a VM's recent moves, newest last, skipping any that cannot be decoded."""
-    moves = []
-    for kv in (await read_keys(client, f"{records.MOVES}{vm}/")).values():
-        try:
-            moves.append(records.decode_record(kv.value, Move))
-        except msgspec.MsgspecError:
-            continue
-    return tuple(moves)
+    stored = (await read_keys(client, f"{records.MOVES}{vm}/")).values()
+    return tuple(move for kv in stored if (move := decode_or_none(kv, Move)))
 
 
 async def read_allocator(client: "Client", project: str) -> Allocator:
@@ -57,10 +51,3 @@ async def read_keys(client: "Client", *keys: str, prefix: bool = True) -> dict[s
     answer = await client.txn(Txn().then(*(get(key, prefix=prefix) for key in keys)))
     found = [kv for result in answer.responses if isinstance(result, RangeResult) for kv in result]
     return {kv.key.decode(errors="surrogateescape"): kv for kv in sorted(found, key=lambda kv: kv.key)}
-
-
-def decode_or_none(kv: "KeyValue | None", kind: type[records.Record]) -> records.Record | None:
-    try:
-        return None if kv is None else records.decode_record(kv.value, kind)
-    except msgspec.MsgspecError:
-        return None

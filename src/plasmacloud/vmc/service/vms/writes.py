@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import OutcomeUnknown, Txn, mod_revision, put, still_unknown
 from plasmacloud.common.network_model.addresses import back_off
 from plasmacloud.control.record_rewrite import rewrite
@@ -12,7 +13,7 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import Owner, VmSpec
 from plasmacloud.vmc.service.vms.checks import check_name
 from plasmacloud.vmc.service.vms.errors import Busy, NoSuchVm, VmError, check_writable, no_such_vm, staging_only
-from plasmacloud.vmc.service.vms.reads import decode_or_none, read_inventory, read_keys
+from plasmacloud.vmc.service.vms.reads import read_inventory, read_keys
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
