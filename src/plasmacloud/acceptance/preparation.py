@@ -7,7 +7,7 @@ from typing import Final
 from plasmacloud.acceptance.members import Members
 from plasmacloud.acceptance.plan import Options, Plan, make_plan
 from plasmacloud.acceptance.project import ProjectManager, read_project
-from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.errors import PlasmaError, reported_as
 from plasmacloud.cluster.acceptance.audit import audit
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.members import list_machines
@@ -35,10 +35,8 @@ async def plan_test(site: Site, machine: MachineConfig, options: Options) -> Pla
         )
     async with contextlib.aclosing(Members(listed, machine.tls)) as members:
         for name in members.urls:
-            try:
+            with reported_as(NotNow, f"{name} cannot take part in the test", PlasmaError):
                 status = await members.status(name)
-            except PlasmaError as error:
-                raise NotNow(f"{name} cannot take part in the test: {error}") from error
             if status.has_fault or status.problems:
                 problem = "a fault is in progress" if status.has_fault else status.problems[0]
                 raise NotNow(f"{name} is not ready: {problem}", hint="see `plasma cluster members`")

@@ -15,7 +15,7 @@ from plasmacloud.acceptance.inspection import inspect_replicas
 from plasmacloud.acceptance.members import Members
 from plasmacloud.acceptance.plan import Plan, check_still_agreed
 from plasmacloud.acceptance.project import Project, ProjectManager
-from plasmacloud.base.errors import PlasmaError, StorageError
+from plasmacloud.base.errors import PlasmaError, StorageError, reported_as
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, ClientError, Turn
 from plasmacloud.cluster.acceptance.audit import audit
@@ -261,10 +261,8 @@ class AcceptanceRig(BaseRig):
             is_there = vm and vm.owner and vm.owner.host == host and vm.owner.migrations >= spec.migrations
             return "" if is_there or has_moved(vm, spec) else "it is migrating"
 
-        try:
+        with reported_as(WaitTimeout, f"the migration to {host or 'another host'} failed", NotConverging):
             await self.until("the guest has moved", problem)
-        except NotConverging as error:
-            raise WaitTimeout(f"the migration to {host or 'another host'} failed: {error}") from error
 
     async def ask_guest(
         self, vm: str, path: str, request: bytes, reply: bytes, within_s: float

@@ -33,7 +33,7 @@ from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.records import BY_COMMAND, Backup
 from plasmacloud.backup.retention import Retention
 from plasmacloud.backup.sources import BackupSource, ChunkedSource, Source
-from plasmacloud.base.errors import PlasmaError, StorageError
+from plasmacloud.base.errors import PlasmaError, StorageError, reported_as
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client
@@ -251,14 +251,11 @@ async def _base(
 
 def _copy(plain: BinaryIO, draft: Path, key: bytes | None) -> dict[str, Any]:
     """Copy ``plain`` to ``draft``, encrypted if there is a key. Return the size and SHA-256 of the copy."""
-    try:
-        with open(draft, "xb+", opener=private) as output:
-            if key is None:
-                shutil.copyfileobj(plain, output, _READ_BYTES)
-            else:
-                seal(plain, output, key)
-            size_bytes = output.tell()
-            output.seek(0)
-            return {"size_bytes": size_bytes, "sha256": hashlib.file_digest(output, "sha256").hexdigest()}
-    except OSError as error:
-        raise StorageError(f"cannot write {draft}: {error.strerror}") from error
+    with reported_as(StorageError, f"cannot write {draft}"), open(draft, "xb+", opener=private) as output:
+        if key is None:
+            shutil.copyfileobj(plain, output, _READ_BYTES)
+        else:
+            seal(plain, output, key)
+        size_bytes = output.tell()
+        output.seek(0)
+        return {"size_bytes": size_bytes, "sha256": hashlib.file_digest(output, "sha256").hexdigest()}

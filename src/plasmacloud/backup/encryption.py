@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.errors import ConfigError, StorageError, reported_as
 from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.base.files.text_file import decode_text
 
@@ -49,15 +49,13 @@ class OtherKey(SealBroken):
 
 def make_key(path: Path) -> None:
     """Durably create a key file that only its owner can read. Raises `ConfigError` on failure or if it exists."""
-    try:
+    with reported_as(ConfigError, f"cannot create the key file {path}"):
         # `write_durably` would replace an existing key.
         with open(path, "x", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
             file.write(f"{secrets.token_hex(_KEY_BYTES)}\n")
             file.flush()
             os.fdatasync(file.fileno())
         sync_directory(path.parent)
-    except OSError as error:
-        raise ConfigError(f"cannot create the key file {path}: {error.strerror}") from error
 
 
 def read_key(path: Path) -> bytes:

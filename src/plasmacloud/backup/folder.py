@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.backup.records import FORMAT, NAME, Backup, name_at
-from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.errors import ConfigError, StorageError, reported_as
 from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory
 from plasmacloud.base.logging import get_logger
 from plasmacloud.control.record_rewrite import rewrite
@@ -42,11 +42,9 @@ class Folder:
 
     def backups(self, *, strict: bool = True) -> list[Backup]:
         """List the backups, newest first. See `decode_backup` for ``strict``."""
-        try:
+        with reported_as(ConfigError, f"cannot read the folder {self.path}"):
             files = [file for file in self.path.glob("*.json") if NAME.fullmatch(file.stem)]
             found = [_decode(file, strict=strict) for file in files]
-        except OSError as error:
-            raise ConfigError(f"cannot read the folder {self.path}: {error.strerror}") from error
         return sorted((backup for backup in found if backup is not None), key=lambda each: each.taken_ns, reverse=True)
 
     def data(self, backup: Backup) -> Path:
@@ -63,45 +61,37 @@ class Folder:
 
     def finish(self, backup: Backup, draft: Path) -> None:
         """Durably commit a draft as a complete backup."""
-        try:
+        with reported_as(StorageError, f"cannot store the backup in {self.path}"):
             with draft.open("rb+") as file:
                 os.fsync(file.fileno())
             draft.rename(self.data(backup))
             sync_directory(self.path)
-        except OSError as error:
-            raise StorageError(f"cannot store the backup in {self.path}: {error.strerror}") from error
         self.describe(backup)
 
     def describe(self, backup: Backup, stored: bytes | None = None) -> None:
         """Atomically write or replace a backup's metadata."""
         draft = self.path / f"{backup.name}.json{_DRAFT}"
-        try:
+        with reported_as(StorageError, f"cannot write to {self.path}"):
             with open(draft, "wb", opener=private) as file:
                 file.write(msgspec.json.format(rewrite(stored, backup)) + b"\n")
                 file.flush()
                 os.fsync(file.fileno())
             draft.rename(self.path / f"{backup.name}.json")
             sync_directory(self.path)
-        except OSError as error:
-            raise StorageError(f"cannot write to {self.path}: {error.strerror}") from error
 
     def remove(self, backup: Backup) -> None:
         """Delete a backup. The metadata goes first, so that a partly deleted backup is ignored."""
-        try:
+        with reported_as(StorageError, f"cannot remove {backup.name} from {self.path}"):
             (self.path / f"{backup.name}.json").unlink(missing_ok=True)
             sync_directory(self.path)
             self.data(backup).unlink(missing_ok=True)
-        except OSError as error:
-            raise StorageError(f"cannot remove {backup.name} from {self.path}: {error.strerror}") from error
 
     @contextlib.contextmanager
     def taking(self) -> Iterator[None]:
         """Lock the folder for a new backup, creating it if necessary. Raises `Busy` if it is locked."""
-        try:
+        with reported_as(ConfigError, f"cannot use the folder {self.path}"):
             create_directory_durably(self.path, mode=0o700)
             lock = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        except OSError as error:
-            raise ConfigError(f"cannot use the folder {self.path}: {error.strerror}") from error
         try:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

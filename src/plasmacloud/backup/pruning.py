@@ -16,7 +16,7 @@ from plasmacloud.backup.jobs.store import list_jobs
 from plasmacloud.backup.ownership import claim_home
 from plasmacloud.backup.records import BY_COMMAND, BY_SCHEDULE, NAME, name_at
 from plasmacloud.backup.retention import Retention, find_prunable
-from plasmacloud.base.errors import PlasmaError, StorageError
+from plasmacloud.base.errors import PlasmaError, StorageError, reported_as
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
 from plasmacloud.common.tasks.recorder import recording
@@ -31,10 +31,8 @@ async def read_retention(home: BackupDestination) -> Retention:
     """Return the rules that a destination remembers, or the default ones. Raises `PlasmaError`."""
     async with home.blobs() as blobs:
         stored = await blobs.read(RETENTION)
-    try:
+    with reported_as(StorageError, f"{home}/{RETENTION} is corrupt", msgspec.MsgspecError, hint="delete it"):
         return Retention() if stored is None else msgspec.json.decode(stored, type=Retention)
-    except msgspec.MsgspecError as error:
-        raise StorageError(f"{home}/{RETENTION} is corrupt: {error}", hint="delete it") from None
 
 
 class Pruning(TypedDict):

@@ -3,6 +3,8 @@
 An operator reads the message; a script reads the exit code. A message says what happened, to what, and what to do.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import IntEnum
 
 
@@ -42,3 +44,19 @@ class StorageError(PlasmaError):
     """A disk operation failed, or the data read back is corrupt."""
 
     exit_code = ExitCode.STORAGE
+
+
+@contextmanager
+def reported_as(
+    kind: type[PlasmaError], context: str, *caught: type[Exception], hint: str | None = None
+) -> Iterator[None]:
+    """Turn the ``caught`` errors of a block into a ``kind`` whose message is "CONTEXT: ERROR".
+
+    By default, it catches `OSError` and quotes only the system's reason, because ``context`` names the file.
+    """
+    errors = caught or (OSError,)
+    try:
+        yield
+    except errors as error:
+        reason = error.strerror if isinstance(error, OSError) and not caught else None
+        raise kind(f"{context}: {reason or error}", hint=hint) from error

@@ -14,7 +14,7 @@ import hashlib
 import ipaddress
 import re
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import NamedTuple
@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.durable_file import create_directory_durably, write_durably
 
 AUTHORITY = "ca"
@@ -356,10 +356,8 @@ def _uses(certificate: x509.Certificate) -> tuple[bool, bool]:
 
 def list_certificates(directory: Path) -> list[Certificate]:
     """Return all certificates in a directory, the CA's first. Raises `ConfigError`."""
-    try:
+    with reported_as(ConfigError, f"cannot read {directory}"):
         files = sorted(directory.glob("*.crt"))
-    except OSError as error:
-        raise ConfigError(f"cannot read {directory}: {error.strerror}") from error
     if not files:
         raise ConfigError(f"{directory} has no certificates", hint=f"plasma pki init {shlex.quote(str(directory))}")
     found = [read_certificate(file) for file in files]
@@ -498,12 +496,8 @@ def _encode_key(key: ec.EllipticCurvePrivateKey) -> bytes:
     )
 
 
-@contextlib.contextmanager
-def _writing(directory: Path) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise ConfigError(f"cannot write to {directory}: {error.strerror}") from error
+def _writing(directory: Path) -> contextlib.AbstractContextManager[None]:
+    return reported_as(ConfigError, f"cannot write to {directory}")
 
 
 def _write(file: Path, content: bytes, *, secret: bool) -> None:

@@ -25,7 +25,7 @@ from typing import Any, Self
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.machine_roster import MachineRoster, roster_of
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls_errors import AlertContext, AlertSslObject, NotAMachine
@@ -366,11 +366,8 @@ def _prepare(context: ssl.SSLContext, files: TlsFiles, protocols: tuple[str, ...
 
 
 def _check_readable(path: Path) -> None:
-    try:
-        with path.open("rb"):
-            pass
-    except OSError as error:
-        raise ConfigError(f"TLS: cannot read {path}: {error.strerror}") from error
+    with reported_as(ConfigError, f"TLS: cannot read {path}"), path.open("rb"):
+        pass
 
 
 def _no_password() -> str:

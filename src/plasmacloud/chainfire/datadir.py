@@ -33,7 +33,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.errors import ConfigError, StorageError, reported_as
 from plasmacloud.base.files.directories import contents
 from plasmacloud.chainfire.state import cluster_version
 from plasmacloud.raft_storage.disk import DirectoryLock, Disk, OsDisk
@@ -226,7 +226,7 @@ def read_directory_owner(path: Path, *, disk: Disk | None = None) -> DirectoryOw
 def write_note(path: Path, name: str, content: bytes, *, disk: Disk | None = None) -> None:
     """Durably write a file into an uninitialized data directory. Raises `ConfigError` or `StorageError`."""
     disk = OsDisk() if disk is None else disk
-    try:
+    with reported_as(StorageError, f"cannot use the data directory {path}"):
         disk.make_directory(path)
         if not _is_fresh(contents(disk.list_directory(path))):
             raise ConfigError(
@@ -234,8 +234,6 @@ def write_note(path: Path, name: str, content: bytes, *, disk: Disk | None = Non
                 hint="choose an empty or a new directory for --data-dir",
             )
         write_file(path / name, content, disk=disk, temporary=_TEMPORARY)
-    except OSError as error:
-        raise StorageError(f"cannot use the data directory {path}: {error.strerror}") from error
 
 
 def _is_fresh(names: Set[str]) -> bool:

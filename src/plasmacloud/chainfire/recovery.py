@@ -26,7 +26,7 @@ from pathlib import Path
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.errors import ConfigError, StorageError, reported_as
 from plasmacloud.base.files.directories import contents
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.chainfire.datadir import data_format, version_of_founders
@@ -300,10 +300,8 @@ def open_survivor(data_dir: Path, *, disk: Disk | None = None) -> Iterator[Survi
     if not (data_dir / OWNER).exists() and not (data_dir / PENDING_NAME).exists():
         raise ConfigError(f"{data_dir} is not a data directory: it has no {OWNER}", hint="see --data-dir")
     with contextlib.ExitStack() as held:
-        try:
+        with reported_as(StorageError, f"locking {data_dir} failed"):
             held.callback(disk.lock_directory(data_dir).release)
-        except OSError as error:
-            raise StorageError(f"locking {data_dir} failed: {error.strerror or error}") from error
         if finish_pending(data_dir, change_owner=True, disk=disk) is not None:
             yield None
             return

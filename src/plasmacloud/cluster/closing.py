@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from plasmacloud.base import pki
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.machine_roster import read_roster, roster_file, write_roster
 from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.base.logging import get_logger
@@ -70,10 +70,8 @@ def save_roster(files: TlsFiles, name: str, machines: Mapping[str, str]) -> bool
     with contextlib.suppress(OSError):
         if read_roster(file) == wanted:
             return False
-    try:
+    with reported_as(ConfigError, f"cannot write {file}"):
         write_roster(file, wanted)
-    except OSError as error:
-        raise ConfigError(f"cannot write {file}: {error.strerror}") from error
     return True
 
 

@@ -7,7 +7,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.errors import ExitCode, PlasmaError, reported_as
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.common.http_api.http_client import MAX_ANSWER_BYTES, client_tls, parse_url
 from plasmacloud.common.http_api.http_session import Attempt, open_session
@@ -59,7 +59,5 @@ class MachineClient:
 
     async def call(self, kind: type[T], method: str, url: str, body: object = None, *, timeout_s: float = 30.0) -> T:
         """Send a request, and decode its JSON response."""
-        try:
+        with reported_as(PlasmaError, f"the response of {url} cannot be read", msgspec.MsgspecError):
             return msgspec.json.decode(await self.send(method, url, body, timeout_s=timeout_s), type=kind)
-        except msgspec.MsgspecError as error:
-            raise PlasmaError(f"the response of {url} cannot be read: {error}") from error

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.durable_file import create_directory_durably, write_durably
 from plasmacloud.cluster.machine_config import MachineConfig
 
@@ -49,13 +49,9 @@ def with_tables(text: str, *, add: Mapping[str, Mapping[str, Any]], remove: str 
 
 def write_machine(file: Path, text: str) -> None:
     """Replace the configuration file atomically and durably. Raises `ConfigError`."""
-    try:
+    with reported_as(ConfigError, f"cannot write {file}", hint="run as root, or choose a writable --config"):
         create_directory_durably(file.parent)
         write_durably(file, text.encode())
-    except OSError as error:
-        raise ConfigError(
-            f"cannot write {file}: {error.strerror}", hint="run as root, or choose a writable --config"
-        ) from error
 
 
 def _lines(values: Iterable[tuple[str, Any]]) -> str:

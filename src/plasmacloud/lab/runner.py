@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from plasmacloud import __version__
-from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.errors import ConfigError, PlasmaError, reported_as
 from plasmacloud.base.files.directories import contents
 from plasmacloud.base.logging import configure_logging, get_logger
 from plasmacloud.base.signals import stop_on_signals
@@ -68,12 +68,10 @@ class RunOutcome(msgspec.Struct, frozen=True):
 
 def prepare_directory(root: Path) -> None:
     """Create the evidence directory. Raises `ConfigError` if that fails or the directory is not empty."""
-    try:
+    with reported_as(ConfigError, f"cannot create the directory {root}"):
         root.mkdir(parents=True, exist_ok=True)
         if contents(os.listdir(root)):
             raise ConfigError(f"{root} is not empty", hint="choose a new or empty directory with --out")
-    except OSError as error:
-        raise ConfigError(f"cannot create the directory {root}: {error.strerror}") from error
 
 
 def run_plans(

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from plasmacloud.base.errors import PlasmaError, StorageError
+from plasmacloud.base.errors import PlasmaError, StorageError, reported_as
 from plasmacloud.base.process import ManagedProcess, ProcessError
 from plasmacloud.postgres.binaries import Binaries
 from plasmacloud.postgres.errors import PostgresError, PostgresUnavailable, explain
@@ -132,10 +132,8 @@ class PostgresServer:
 
     def make_directory(self) -> None:
         """Create an empty data directory owned by the server's user. Raises `PostgresUnavailable`."""
-        try:
+        with reported_as(StorageError, f"cannot make the data directory {self.data_dir}"):
             self.data_dir.mkdir(parents=True, mode=0o700)
-        except OSError as error:
-            raise StorageError(f"cannot make the data directory {self.data_dir}: {error.strerror}") from error
         self._how.hand_over(self.data_dir)
         if not reachable(self._how, self.data_dir):
             raise PostgresUnavailable(
@@ -301,12 +299,10 @@ class PostgresServer:
         return [*self._inside, *wrapper, *self._how.prefix, self.binaries.program(program)]
 
     def _write_private(self, path: Path, text: str) -> None:
-        try:
+        with reported_as(StorageError, f"cannot write {path}"):
             path.touch(mode=0o600)
             path.write_text(text)
             self._how.hand_over(path)
-        except OSError as error:
-            raise StorageError(f"cannot write {path}: {error.strerror}") from error
 
     async def _wait_for_children(self, offspring: Sequence[int]) -> None:
         """Wait for an exited server's children to exit, and kill those that linger (they may be frozen)."""

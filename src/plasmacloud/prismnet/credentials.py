@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from plasmacloud.base import pki
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.stored_json import decode_or_none
@@ -146,12 +146,10 @@ class HostCredentials:
         directory = self._directory / hashlib.sha256(credentials.certificate.encode()).hexdigest()[:16]
         if (files := TlsFiles.of(directory, _NAME)) == self.files:
             return files
-        try:
+        with reported_as(ConfigError, f"cannot write to {directory}"):
             self._directory.mkdir(mode=0o700, exist_ok=True)
             directory.mkdir(exist_ok=True)
             credentials.write_to(directory)  # The key comes last, so a copy that has one is complete.
             for other in set(self._directory.iterdir()) - {directory}:
                 shutil.rmtree(other)
-        except OSError as error:
-            raise ConfigError(f"cannot write to {directory}: {error.strerror}") from error
         return files

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.address import is_loopback
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.common.network_model.interfaces import address_on, interfaces
 from plasmacloud.common.network_model.validation import HOST_NAME
 from plasmacloud.prismnet.config import HostConfig, search_path
@@ -53,10 +53,8 @@ def check_machine() -> None:
         raise ConfigError("OVN is not installed", hint=f"apt-get install {' '.join(missing)}; {_WITHOUT}")
     if not int(re.findall(r"CapEff:\s*(\w+)", Path("/proc/self/status").read_text())[0], 16) & _CAP_NET_ADMIN:
         raise ConfigError("OVN needs the CAP_NET_ADMIN capability", hint=f"run it as root; {_WITHOUT}")
-    try:
+    with reported_as(ConfigError, f"cannot open {TUN}", hint=f"modprobe tun; {_WITHOUT}"):
         os.close(os.open(TUN, os.O_RDWR))
-    except OSError as error:
-        raise ConfigError(f"cannot open {TUN}: {error.strerror}", hint=f"modprobe tun; {_WITHOUT}") from None
     with contextlib.suppress(OSError, ValueError):
         other = Path("/proc", str(int(Path("/run/openvswitch/ovs-vswitchd.pid").read_text())))
         if (other / "comm").read_text() == "ovs-vswitchd\n" and (other / "ns/net").samefile("/proc/self/ns/net"):

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from plasmacloud.base.errors import StorageError
+from plasmacloud.base.errors import StorageError, reported_as
 from plasmacloud.raft_storage.disk import Disk, OsDisk
 from plasmacloud.raft_storage.entry import Entry, HardState
 from plasmacloud.raft_storage.wal import DEFAULT_SEGMENT_BYTES, Wal
@@ -64,10 +64,8 @@ class InspectedLog:
 def inspect_log(path: Path, *, disk: Disk | None = None) -> Iterator[InspectedLog]:
     """Lock a log and read it. Raises `DirectoryInUse` while its member runs, `CorruptLog` or `StorageError`."""
     disk = OsDisk() if disk is None else disk
-    try:
+    with reported_as(StorageError, f"reading the log in {path} failed"):
         lock = disk.lock_directory(path)
-    except OSError as error:
-        raise StorageError(f"reading the log in {path} failed: {error.strerror or error}") from error
     try:
         numbers = list_segments(disk, path)
         if not numbers:

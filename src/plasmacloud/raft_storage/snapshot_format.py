@@ -25,7 +25,7 @@ from typing import NamedTuple
 import msgspec
 
 from plasmacloud.base.checksum import crc32
-from plasmacloud.base.errors import StorageError
+from plasmacloud.base.errors import StorageError, reported_as
 from plasmacloud.raft_storage.record_store import Sealed
 
 SECTOR_BYTES = 512
@@ -122,12 +122,10 @@ def decode_header(data: bytes) -> SnapshotHeader:
     _, crc, _, body_bytes = _HEADER.unpack_from(data)
     if crc32(data[_HEADER_CRC_FROM : HEADER_START_BYTES + body_bytes]) != crc:
         raise BadSnapshotBytes("the header has a wrong checksum")
-    try:
+    with reported_as(BadSnapshotBytes, "the header cannot be read", msgspec.MsgspecError):
         return msgspec.msgpack.decode(
             memoryview(data)[HEADER_START_BYTES : HEADER_START_BYTES + body_bytes], type=SnapshotHeader
         )
-    except msgspec.MsgspecError as error:
-        raise BadSnapshotBytes(f"the header cannot be read: {error}") from error
 
 
 def encode_block(number: int, chunk: Sequence[Sealed]) -> bytes:

@@ -16,7 +16,7 @@ from typing import Protocol, TypeVar, cast
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.process import die_with_parent
 from plasmacloud.sim.case import Case, case_of_seed
 from plasmacloud.sim.simulation import Simulation, SimulationOutcome
@@ -157,10 +157,8 @@ def _connect(address: str) -> ClusterClient:
             "--dask requires the Python package `distributed`, which is not installed",
             hint="run `pip install distributed` here and on the workers, or use --jobs to run locally",
         ) from error
-    try:
+    with reported_as(ConfigError, f"cannot reach the Dask scheduler at {address}", OSError, ValueError, TimeoutError):
         return cast(ClusterClient, distributed.Client(address, timeout=10))
-    except (OSError, ValueError, TimeoutError) as error:
-        raise ConfigError(f"cannot reach the Dask scheduler at {address}: {error}") from error
 
 
 def _init_worker(parent: int) -> None:

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import msgspec
 
-from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.errors import PlasmaError, reported_as
 
 T = TypeVar("T")
 
@@ -41,10 +41,8 @@ def decode_lines(data: bytes, kind: type[T] | object, *, source: str) -> Iterato
 
 def read_lines(path: Path, kind: type[T] | object) -> list[T]:
     """Read all observations in a file. A missing or malformed file raises `UnreadableEvidence`."""
-    try:
+    with reported_as(UnreadableEvidence, f"{path} cannot be read"):
         data = path.read_bytes()
-    except OSError as error:
-        raise UnreadableEvidence(f"{path} cannot be read: {error.strerror}") from error
     return list(decode_lines(data, kind, source=path.name))
 
 

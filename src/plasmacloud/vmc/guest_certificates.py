@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.pki import read_holder
 
 _PREFIX: Final = "PlasmaCloud guest "
@@ -38,7 +38,7 @@ class GuestAuthority:
     """A host's CA, which is kept in ``file`` and created on first use. Raises `ConfigError`."""
 
     def __init__(self, file: Path) -> None:
-        try:
+        with reported_as(ConfigError, f"cannot use {file}"):
             try:
                 self._load(file.read_bytes())
             except (
@@ -50,8 +50,6 @@ class GuestAuthority:
                 draft.write_bytes(created)
                 draft.replace(file)
                 self._load(created)
-        except OSError as error:
-            raise ConfigError(f"cannot use {file}: {error.strerror}") from error
 
     def _load(self, pem: bytes) -> None:
         key = serialization.load_pem_private_key(pem, password=None)

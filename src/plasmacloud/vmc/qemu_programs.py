@@ -17,7 +17,7 @@ from pathlib import Path
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.vmc.sandbox import can_become, sandbox_command
 
 VARIABLE = "PLASMA_QEMU"
@@ -119,10 +119,8 @@ def _find(named: str | None, _path: str, prefix: str, _versions: object) -> Qemu
     if named:
         directory = Path(named)
         inner = next((inner for inner in _INNER if (directory / inner / _SYSTEM).exists()), ".")
-        try:
+        with reported_as(ConfigError, f"{VARIABLE}={named} cannot be used", ConfigError, hint=INSTALL_HINT):
             return _try(directory / inner, VARIABLE)
-        except ConfigError as error:
-            raise ConfigError(f"{VARIABLE}={named} cannot be used: {error}", hint=INSTALL_HINT) from error
     problems = []
     for directory, source in _places(Path(prefix)):
         try:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from plasmacloud.base.address import Address, is_loopback
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.tls import TlsFiles
 
 FLAGS: Final = "--cacert, --cert and --key"
@@ -50,14 +50,12 @@ class TlsCredentials:
             linked = all((directory / name).readlink() == file.absolute() for name, file in links.items())
             if linked and (directory / "dh-params.pem").read_bytes() == FFDHE2048.encode():
                 return
-        try:
+        with reported_as(ConfigError, f"cannot write to {directory}"):
             directory.mkdir(mode=0o700, exist_ok=True)
             for name, file in links.items():
                 (directory / name).unlink(missing_ok=True)
                 (directory / name).symlink_to(file.absolute())
             (directory / "dh-params.pem").write_text(FFDHE2048)
-        except OSError as error:
-            raise ConfigError(f"cannot write to {directory}: {error.strerror}") from error
 
     def as_client(self) -> dict[str, object]:
         """Return the `object-add` arguments for outgoing connections."""

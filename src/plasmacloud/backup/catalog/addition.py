@@ -18,7 +18,7 @@ from plasmacloud.backup.catalog.registry import (
     key_check,
 )
 from plasmacloud.backup.ownership import claim_home
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.identity import MARKER
 from plasmacloud.client import Client, Txn, create_revision, put
 from plasmacloud.common.http_api.http_client import parse_url
@@ -89,11 +89,9 @@ def _secrets_of(new: NewDestination) -> Secrets:
 
 def _check_directory(directory: Path) -> None:
     """Refuse a directory that has another purpose, because the machines write to it as root."""
-    try:
+    with reported_as(ConfigError, f"cannot read {directory}"):
         if not directory.parent.is_dir():
             raise ConfigError(f"{directory.parent} is not a directory", hint="mount the share on every machine first")
         names = {each.name for each in directory.iterdir()} if directory.exists() else set()
-    except OSError as error:
-        raise ConfigError(f"cannot read {directory}: {error.strerror}") from error
     if names - {"lost+found", MARKER} and not names >= {MARKER, "owner"}:
         raise ConfigError(f"{directory} is neither empty nor a backup destination", hint="name a new subdirectory")

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory, write_durably
 
 MARKER: Final = ".plasma-identity"
@@ -39,7 +39,7 @@ def claim(directory: Path, known: str, *, what: str) -> str:
     remembered; the directory and its marker are then created if necessary. ``what`` names the directory in errors,
     such as "pool directory". Raises `WrongDirectoryError`, without writing anything, or `ConfigError`.
     """
-    try:
+    with reported_as(ConfigError, f"cannot use the {what} {directory}"):
         marker = _read(directory)
         if marker is None and not known:
             marker = _create(directory)
@@ -49,8 +49,6 @@ def claim(directory: Path, known: str, *, what: str) -> str:
         if marker is not None and known in ("", marker.identity, marker.replaces):
             return marker.identity
         occupied = directory.is_dir() and any(entry.name != "lost+found" for entry in directory.iterdir())
-    except OSError as error:
-        raise ConfigError(f"cannot use the {what} {directory}: {error.strerror}") from error
     found = "is not the one that was used before" if occupied else "was used before and is now empty or missing"
     raise WrongDirectoryError(
         f"the {what} {directory} {found}; its disk is probably not mounted",
@@ -61,14 +59,12 @@ def claim(directory: Path, known: str, *, what: str) -> str:
 def claim_locally(directory: Path, memory: Path, *, what: str) -> str:
     """Like `claim`, but remember the identity in a file below ``memory``, which should be on another disk."""
     file = memory / hashlib.sha256(os.fsencode(os.path.abspath(directory))).hexdigest()[:32]
-    try:
+    with reported_as(ConfigError, f"cannot record the identity of {directory} in {memory}"):
         known = file.read_text().strip() if file.exists() else ""
         identity = claim(directory, known, what=what)
         if identity != known:
             create_directory_durably(memory)
             write_durably(file, identity.encode())
-    except OSError as error:
-        raise ConfigError(f"cannot record the identity of {directory} in {memory}: {error.strerror}") from error
     return identity
 
 
@@ -77,14 +73,12 @@ def accept_replacement(directory: Path) -> None:
 
     The directory always gets a new identity, so that the disk it replaced is refused if it ever comes back.
     """
-    try:
+    with reported_as(ConfigError, f"cannot write to {directory}"):
         create_directory_durably(directory)
         write_durably(directory / MARKER, msgspec.json.encode(_Marker(secrets.token_hex(16), accepted=True)))
         owner = directory.stat()
         if os.geteuid() == 0 and owner.st_uid != 0:  # The service may run as the directory's owner.
             os.chown(directory / MARKER, owner.st_uid, owner.st_gid)
-    except OSError as error:
-        raise ConfigError(f"cannot write to {directory}: {error.strerror}") from error
 
 
 def accept_command(directory: Path) -> str:

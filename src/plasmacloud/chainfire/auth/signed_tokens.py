@@ -14,7 +14,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_private_key, load_pem_public_key
 from cryptography.x509 import load_pem_x509_certificate
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.chainfire.auth.errors import CANNOT_SIGN
 from plasmacloud.chainfire.auth.token_options import EXAMPLE, Claims, JwtOptions
 
@@ -102,10 +102,8 @@ def _load_keys(options: JwtOptions) -> tuple[Any, Any]:
 
 
 def _read(file: Path) -> bytes:
-    try:
+    with reported_as(ConfigError, f"--auth-token: cannot read {file}"):
         return file.read_bytes()
-    except OSError as error:
-        raise ConfigError(f"--auth-token: cannot read {file}: {error.strerror}") from error
 
 
 def _parse_key(file: Path | None, load: Callable[[], Any]) -> Any:

@@ -19,7 +19,7 @@ from typing import Any
 
 import msgspec
 
-from plasmacloud.base.errors import PlasmaError, StorageError
+from plasmacloud.base.errors import PlasmaError, StorageError, reported_as
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
@@ -193,10 +193,8 @@ class SnapshotFlow:
 
     def _read(self, offset: int, size: int) -> bytes:
         assert self._file is not None
-        try:
+        with reported_as(StorageError, "cannot read the snapshot"):
             return self._file.pread(size, offset)
-        except OSError as error:
-            raise StorageError(f"cannot read the snapshot: {error.strerror}") from error
 
     def _poll(self, member: int) -> None:
         sender = self._senders[member]

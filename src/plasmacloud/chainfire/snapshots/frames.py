@@ -17,7 +17,7 @@ from enum import IntEnum
 import msgspec
 
 from plasmacloud.base.checksum import crc32
-from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.errors import PlasmaError, reported_as
 
 MAX_CHUNK_BYTES = 1024 * 1024
 MAX_REASON_BYTES = 500
@@ -106,14 +106,12 @@ def encode_frame(frame: Frame) -> bytes:
 
 def decode_frame(data: bytes) -> Frame:
     """Decode a frame. Raises `BadFrame` if it is malformed or fails its checksum."""
-    try:
+    with reported_as(BadFrame, "invalid snapshot transfer frame", struct.error, ValueError):
         kind, crc = _HEAD.unpack_from(data)
         body = data[_HEAD.size :]
         if crc32(body, kind) != crc:
             raise BadFrame(f"snapshot transfer frame of {len(data)} bytes is damaged")
         return _decode(FrameKind(kind), body)
-    except (struct.error, ValueError) as error:
-        raise BadFrame(f"invalid snapshot transfer frame: {error}") from None
 
 
 def _frame(kind: FrameKind, body: bytes) -> bytes:

@@ -19,7 +19,7 @@ from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.restore import PointInTime, choose, restore
 from plasmacloud.backup.services.machines import AUTHORITY, CONFIG, read_machine_files
 from plasmacloud.base.address import Address
-from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.errors import ConfigError, PlasmaError, reported_as
 from plasmacloud.base.files.durable_file import create_directory_durably, write_durably
 from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.base.process import ManagedProcess
@@ -107,11 +107,9 @@ def write_files(config: Path, files: dict[str, bytes], *, authority: bool) -> No
     for name, data in files.items():
         target = config.parent / name
         if name != CONFIG and (authority or name not in AUTHORITY) and not target.exists():
-            try:
+            with reported_as(ConfigError, f"cannot write {target}"):
                 create_directory_durably(target.parent)
                 write_durably(target, data)
-            except OSError as error:
-                raise ConfigError(f"cannot write {target}: {error.strerror}") from error
 
 
 def adjust_store(config: Path, *, disks_lost: bool) -> None:

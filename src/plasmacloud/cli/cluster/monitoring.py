@@ -4,7 +4,7 @@ from pathlib import Path
 
 import click
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import write_page
@@ -51,10 +51,8 @@ def monitoring(settings: Settings, directory: Path) -> None:
     if not urls:
         raise ConfigError("no machine runs `plasma server`", hint="create a cluster with `plasma cluster init`")
     machines = {name: Address(url.host, url.port) for name, url in urls.items()}
-    try:
+    with reported_as(ConfigError, f"cannot create {directory}"):
         directory.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise ConfigError(f"cannot create {directory}: {error.strerror}") from error
     texts = {
         "prometheus.yml": yaml.safe_dump(
             scraping(machines, secure=any(url.secure for url in urls.values()), token=closed), sort_keys=False

@@ -13,7 +13,7 @@ import msgspec
 
 from plasmacloud.base import failure_timeouts
 from plasmacloud.base.address import parse_address
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.text_file import expand_path
 from plasmacloud.cli.common.command_flags import find_mistakes, flags_of, to_arguments, to_environment
 from plasmacloud.cli.common.lazy import Lazy
@@ -111,10 +111,8 @@ def _wrapper(role: str) -> tuple[str, ...]:
     The command is put in front of the role's command line, and must ``exec`` it.
     """
     variable = f"PLASMA_WRAP_{role.upper()}"
-    try:
+    with reported_as(ConfigError, f"{variable} is not a valid command line", ValueError):
         return tuple(shlex.split(os.environ.get(variable, "")))
-    except ValueError as error:
-        raise ConfigError(f"{variable} is not a valid command line: {error}") from error
 
 
 def unit_drop_in(roles: Sequence[Role]) -> str:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
-from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.errors import ConfigError, StorageError, reported_as
 from plasmacloud.base.files.durable_file import sync_directory
 
 
@@ -46,10 +46,8 @@ def private_file(target: Path) -> Iterator[BinaryIO]:
 
 def write_page(target: Path, text: str) -> None:
     """Write a text file with default permissions, so that others can read it. Raises `ConfigError`."""
-    try:
+    with reported_as(ConfigError, f"cannot write {target}"):
         target.write_text(text, encoding="utf-8")
-    except OSError as error:
-        raise ConfigError(f"cannot write {target}: {error.strerror}") from error
 
 
 def is_standard_output(target: Path) -> bool:

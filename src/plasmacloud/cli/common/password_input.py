@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.text_file import read_text_file
 
 PASSWORD_VARIABLE = "PLASMA_PASSWORD"
@@ -41,8 +41,6 @@ def read_password(file: Path) -> str:
     """Return the first line of a file, or of standard input for ``-``. Raises `ConfigError`."""
     if str(file) != "-":
         return read_text_file(file, "the password").partition("\n")[0]
-    try:
+    with reported_as(ConfigError, f"cannot read the password in {file}", OSError, UnicodeDecodeError):
         text = sys.stdin.readline().removeprefix("\ufeff")
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"cannot read the password in {file}: {error}") from error
     return text.partition("\n")[0].rstrip("\r")

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import click
 
-from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.errors import ConfigError, StorageError, reported_as
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
@@ -118,10 +118,8 @@ def restore(
     """
     from plasmacloud.election.server import backup as store
 
-    try:
+    with reported_as(StorageError, f"cannot read {file}"):
         content = store.decode(file.read_bytes())
-    except OSError as error:
-        raise StorageError(f"cannot read {file}: {error.strerror}") from error
     if not dry_run and not (operator.strip() and reason.strip()):
         raise click.UsageError("a restore needs --operator and --reason for the audit log")
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
+from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError, reported_as
 from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
@@ -167,10 +167,8 @@ def _verify_file(file: Path, known: Link | None) -> tuple[int, Link]:
         first = 0
         for line in lines:
             if verification is None:
-                try:
+                with reported_as(PlasmaError, f"{file} is not an audit log export", msgspec.MsgspecError):
                     start = read(line).before
-                except msgspec.MsgspecError as error:
-                    raise PlasmaError(f"{file} is not an audit log export: {error}") from None
                 verification, first = Verification(start, *([known] if known else [])), start.number + 1
             verification.verify([line.rstrip(b"\n")])
     if verification is None:
@@ -193,10 +191,8 @@ class _Memory:
 
     def keep(self, log: str, head: Link) -> None:
         """Store the new head atomically."""
-        try:
+        with reported_as(ConfigError, f"cannot write {self._path}"):
             write_durably(self._path, msgspec.json.encode({**self.heads, log: head}), mode=0o644)
-        except OSError as error:
-            raise ConfigError(f"cannot write {self._path}: {error.strerror}") from None
 
 
 @audit.command(epilog=examples("plasma audit export > audit.jsonl", "plasma audit export --after 4711 >> audit.jsonl"))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.errors import ExitCode, PlasmaError, reported_as
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import option
@@ -178,7 +178,5 @@ def _shrink(failure: "Outcome") -> None:
         shortest = reduce(failure, run)
     path = Path(f"sim-{failure.plan.profile}-{failure.plan.seed}.json")
     _describe(shortest, path)
-    try:
+    with reported_as(PlasmaError, f"cannot write {path}"):
         path.write_bytes(shortest.plan.encode())
-    except OSError as error:
-        raise PlasmaError(f"cannot write {path}: {error.strerror}") from error

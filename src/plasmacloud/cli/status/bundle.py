@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from plasmacloud.backup.folder import private
-from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.errors import ConfigError, StorageError, reported_as
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.cluster.maintenance import own_machine
 from plasmacloud.cli.cluster.startup import connect
@@ -27,17 +27,14 @@ def write_bundle(target: Path, output: str) -> None:
         raise ConfigError(f"cannot read {config}", hint="collect the bundle as root on a machine of the cluster")
     machine = own_machine(config)
     path = target / time.strftime("plasma-bundle-%Y%m%d-%H%M%S.tar.gz") if target.is_dir() else target
-    try:
-        with open(path, "xb", opener=private) as file:
-            try:
-                with tarfile.open(fileobj=file, mode="w:gz", compresslevel=6) as archive:
-                    missing = asyncio.run(_collect(archive, machine))
-                file.flush()
-            except BaseException:
-                path.unlink()
-                raise
-    except OSError as error:
-        raise StorageError(f"cannot write {path}: {error.strerror}") from error
+    with reported_as(StorageError, f"cannot write {path}"), open(path, "xb", opener=private) as file:
+        try:
+            with tarfile.open(fileobj=file, mode="w:gz", compresslevel=6) as archive:
+                missing = asyncio.run(_collect(archive, machine))
+            file.flush()
+        except BaseException:
+            path.unlink()
+            raise
     if output != "table":
         emit({"file": str(path), "missing": missing}, output)
         return

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 import click
 
-from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.errors import ExitCode, PlasmaError, reported_as
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
@@ -244,10 +244,8 @@ async def _opened(source: str) -> AsyncIterator[tuple[int, AsyncIterator[bytes]]
 
 
 def _open(source: str) -> BinaryIO:
-    try:
+    with reported_as(_NotSent, f"{source} cannot be read"):
         return Path(source).open("rb")
-    except OSError as error:
-        raise _NotSent(f"{source} cannot be read: {error.strerror}") from error
 
 
 async def _read(file: BinaryIO) -> AsyncIterator[bytes]:

@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import FOLDER, option
@@ -167,11 +167,9 @@ def up(
 @contextmanager
 def _only_one(data_dir: Path) -> Iterator[None]:
     """Lock the data directory against other `plasma up` processes."""
-    try:
+    with reported_as(ConfigError, f"cannot use the data directory {data_dir}"):
         data_dir.mkdir(parents=True, exist_ok=True)
         lock = (data_dir / "up.lock").open("w")
-    except OSError as error:
-        raise ConfigError(f"cannot use the data directory {data_dir}: {error.strerror}") from error
     with lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -9,7 +9,7 @@ import click
 from websockets.asyncio.client import ClientConnection
 from websockets.exceptions import ConnectionClosed
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
@@ -45,10 +45,8 @@ def screen(settings: CloudSettings, name: str, port: int | None, screenshot: Pat
     """
     if screenshot is not None:
         picture = settings.run(lambda cloud: _take_picture(cloud, name))
-        try:
+        with reported_as(ConfigError, f"cannot write {screenshot}"):
             screenshot.write_bytes(picture)
-        except OSError as error:
-            raise ConfigError(f"cannot write {screenshot}: {error.strerror}") from error
         return
     with listen([port] if port else range(_FIRST_PORT, _FIRST_PORT + _PORTS)) as listener:
         settings.run(lambda cloud: _show(cloud, name, listener, settings))

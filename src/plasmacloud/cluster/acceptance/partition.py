@@ -10,7 +10,7 @@ import subprocess
 from collections.abc import Collection, Iterable
 from typing import Final
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.system_tools import environment
 
 _TABLE: Final = "table inet plasma_acceptance"
@@ -30,10 +30,8 @@ def peer_addresses(own: Iterable[str], others: Iterable[str]) -> list[str]:
 def _resolve(hosts: Iterable[str]) -> set[str]:
     addresses = set()
     for host in hosts:
-        try:
+        with reported_as(ConfigError, f"cannot resolve {host}"):
             addresses |= {str(info[4][0]) for info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
-        except OSError as error:
-            raise ConfigError(f"cannot resolve {host}: {error.strerror}") from error
     return addresses
 
 

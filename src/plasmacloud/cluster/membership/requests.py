@@ -16,7 +16,7 @@ import msgspec
 
 from plasmacloud.base import pki
 from plasmacloud.base.address import Address, parse_address
-from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.errors import ConfigError, PlasmaError, reported_as
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, ClientError
@@ -56,12 +56,10 @@ async def add_member(client: Client, name: str, tls: TlsFiles | None, say: Calla
 
 async def send_authority_key(file: Path, address: Address, recipient: str, tls: TlsFiles) -> None:
     """Send the CA key only to the holder of the machine key ``recipient``. Former machines have certificates too."""
-    try:
+    with reported_as(PlasmaError, f"cannot send the CA key to {address}", OSError, hint="repeat the command"):
         certificate = await asyncio.to_thread(
             ssl.get_server_certificate, address, ca_certs=str(tls.authority), timeout=_SEND_S
         )
-    except OSError as error:
-        raise PlasmaError(f"cannot send the CA key to {address}: {error}", hint="repeat the command") from error
     if pki.key_digest(ssl.PEM_cert_to_DER_cert(certificate)) != recipient:
         raise PlasmaError(f"the CA key was not sent, because another machine answers at {address}")
     pinned = ssl.create_default_context(cadata=certificate)

@@ -17,7 +17,7 @@ import aiohttp
 import msgspec
 
 from plasmacloud.base.address import is_loopback
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.common.http_api.http_session import Attempt, open_session
 from plasmacloud.common.http_api.http_session import HttpFailed as HttpFailed
 
@@ -59,11 +59,9 @@ class Url(NamedTuple):
 def parse_url(text: str, *, what: str = "URL") -> Url:
     """Read ``http://host:port/path``; ``host:port`` alone means http. Raises `ConfigError` naming ``what``."""
     full = text if "://" in text else f"http://{text}"
-    try:
+    with reported_as(ConfigError, f"{what} {text!r} is not a valid URL", ValueError, hint=_EXAMPLE):
         parts = urlsplit(full)
         port = parts.port
-    except ValueError as error:
-        raise ConfigError(f"{what} {text!r} is not a valid URL: {error}", hint=_EXAMPLE) from None
     if parts.scheme not in ("http", "https") or not parts.hostname:
         raise ConfigError(f"{what} {text!r} is not an http or https URL", hint=_EXAMPLE)
     if parts.username is not None or parts.password is not None:
@@ -85,12 +83,10 @@ def proxy_for(url: Url) -> str | None:
 
 def client_tls(*, ca: Path | None = None, cert: Path | None = None, key: Path | None = None) -> ssl.SSLContext:
     """Return a client context with this CA and certificate. Raises `ConfigError` if a file is unusable."""
-    try:
+    with reported_as(ConfigError, "cannot use the TLS files", OSError, ssl.SSLError):
         context = ssl.create_default_context(cafile=str(ca) if ca else None)
         if cert is not None:
             context.load_cert_chain(cert, key)
-    except (OSError, ssl.SSLError) as error:
-        raise ConfigError(f"cannot use the TLS files: {error}") from None
     return context
 
 

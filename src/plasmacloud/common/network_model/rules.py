@@ -5,6 +5,7 @@ from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network
 from typing import Final, Literal, NamedTuple
 
+from plasmacloud.base.errors import reported_as
 from plasmacloud.common.network_model.errors import InvalidNetwork
 
 ANYWHERE: Final = IPv4Network("0.0.0.0/0")
@@ -56,9 +57,7 @@ def parse_rule(text: str, direction: Direction) -> Rule:
     peer = found[6] or str(ANYWHERE)
     if ":" in peer and "/" in (found[1] or ""):
         raise InvalidNetwork(f"{text!r}: an ICMP type can be selected only for IPv4")
-    try:
+    with reported_as(InvalidNetwork, f"{text!r}: invalid IPv{6 if ':' in peer else 4} address or subnet", ValueError):
         if ":" in peer:
             return Rule(found[1] or found[2], ports, IPv6Network(peer))
         return Rule(found[1] or found[2], ports, IPv4Network(peer) if "." in peer else peer)
-    except ValueError as error:
-        raise InvalidNetwork(f"{text!r}: invalid IPv{6 if ':' in peer else 4} address or subnet: {error}") from None

@@ -16,7 +16,7 @@ import botocore.session
 from botocore.configprovider import ConfiguredEndpointProvider
 from botocore.exceptions import BotoCoreError, ClientError
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.text_file import decode_text, expand_path, read_text_file
 
 _SPELLINGS: Final = {
@@ -99,10 +99,8 @@ def _refuse_unread_endpoint(profile: Mapping[str, Any], environ: Mapping[str, st
 
 def _own_file(variable: str, name: str) -> str:
     path = Path(os.path.expanduser(os.environ.get(variable, f"~/.aws/{name}")))
-    try:
+    with reported_as(ConfigError, f"cannot read {path}"):
         return decode_text(path.read_bytes()) if path.exists() else ""
-    except OSError as error:
-        raise ConfigError(f"cannot read {path}: {error.strerror}") from error
 
 
 def _as_config(file: Path) -> str:

@@ -21,7 +21,7 @@ from xml.etree.ElementTree import Element
 import aiohttp
 from yarl import URL
 
-from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError, StorageError
+from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError, StorageError, reported_as
 from plasmacloud.common.http_api.http_client import parse_url, proxy_for
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
 from plasmacloud.common.s3_protocol.documents import document, fields, parse
@@ -61,10 +61,8 @@ class S3Client:
         at_most_once: bool = False,
     ) -> None:
         url = parse_url(account.endpoint, what="the S3 endpoint")
-        try:
+        with reported_as(ConfigError, f"the ca_bundle for {account.endpoint} cannot be used", ssl.SSLError, TypeError):
             tls = ssl.create_default_context(cadata=account.ca) if account.ca and url.secure else True
-        except (ssl.SSLError, TypeError) as error:
-            raise ConfigError(f"the ca_bundle for {account.endpoint} cannot be used: {error}") from None
         self._account = account
         self._attempts = attempts or account.max_attempts
         self._answered = False
@@ -174,7 +172,7 @@ class S3Client:
 
     async def upload_file(self, path: S3Path, file: Path) -> None:
         """Upload a local file. Raises `StorageError` if it cannot be read."""
-        try:
+        with reported_as(StorageError, f"cannot read {file}"):
             with await asyncio.to_thread(file.open, "rb") as source:
 
                 async def pieces() -> AsyncIterator[bytes]:
@@ -182,18 +180,14 @@ class S3Client:
                         yield piece
 
                 await self.upload(path, pieces(), (await asyncio.to_thread(file.stat)).st_size)
-        except OSError as error:
-            raise StorageError(f"cannot read {file}: {error.strerror}") from error
 
     async def download_file(self, path: S3Path, file: Path, **query: str) -> None:
         """Download an object to a local file. Raises `StorageError` if it cannot be written."""
-        try:
+        with reported_as(StorageError, f"cannot write {file}"):
             async with self.open("GET", path, b"", None, **query) as answer:
                 with await asyncio.to_thread(file.open, "wb") as target:
                     async for piece in answer.content.iter_any():
                         target.write(piece)
-        except OSError as error:
-            raise StorageError(f"cannot write {file}: {error.strerror}") from error
 
     async def _persist(
         self, method: str, path: S3Path, target: str, body: bytes, headers: Mapping[str, str]

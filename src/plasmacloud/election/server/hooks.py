@@ -17,7 +17,7 @@ from enum import StrEnum
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.common.http_api.http_client import HttpFailed, Url, fetch, parse_url
@@ -68,10 +68,8 @@ def parse_hook(text: str, *, what: str) -> Hook | None:
         return None
     if text.startswith(("http://", "https://")):
         return Hook(url=parse_url(text, what=what))
-    try:
+    with reported_as(ConfigError, f"{what}: cannot parse {text!r}", ValueError, hint="quote it as in a shell"):
         argv = shlex.split(text)
-    except ValueError as error:
-        raise ConfigError(f"{what}: cannot parse {text!r}: {error}", hint="quote it as in a shell") from None
     return Hook(argv=tuple(argv))
 
 

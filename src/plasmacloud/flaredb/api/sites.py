@@ -3,6 +3,7 @@
 import msgspec
 from aiohttp import web
 
+from plasmacloud.base.errors import reported_as
 from plasmacloud.flaredb.api.request import LAST_MS, MetricsRequest
 from plasmacloud.flaredb.errors import BadData, RegionUnavailable, TooManySamples
 from plasmacloud.flaredb.labels import SLOTS
@@ -32,10 +33,8 @@ async def samples(request: MetricsRequest) -> web.Response:
     """Return one page of raw samples, unless the caller has the same ones."""
     if request.warnings:
         raise RegionUnavailable(request.warnings[0])
-    try:
+    with reported_as(BadData, "the request is invalid", msgspec.MsgspecError, UnicodeError):
         asked = msgspec.msgpack.decode(await request.body(1 << 16), type=PageRequest)
-    except (msgspec.MsgspecError, UnicodeError) as error:
-        raise BadData(f"the request is invalid: {error}") from None
 
     def work(source: SampleSource) -> bytes:
         try:

@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.directories import contents
 from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory, write_durably
 from plasmacloud.base.files.identity import accept_command
@@ -54,7 +54,7 @@ class StoreDirectory:
 
     def __init__(self, path: Path, installation: int | None) -> None:
         self.path = path
-        try:
+        with reported_as(ConfigError, f"cannot use the data directory {path}", OSError, msgspec.MsgspecError):
             create_directory_durably(path, mode=0o700)
             if installation is not None and not (path / _LABEL).exists():
                 if any(not name.startswith(_LABEL) for name in contents(os.listdir(path))):
@@ -67,8 +67,6 @@ class StoreDirectory:
             self.label = msgspec.json.decode((path / _LABEL).read_bytes(), type=StoreLabel)
             (path / "regions").mkdir(exist_ok=True)
             sync_directory(path)  # The last process may also have ended right after it renamed the label.
-        except (OSError, msgspec.MsgspecError) as error:
-            raise ConfigError(f"cannot use the data directory {path}: {error}") from None
         if self.label.format > FORMAT:
             raise ConfigError(f"{path} was written by a newer release of plasmacloud")
         if installation not in (None, self.label.installation):

@@ -6,6 +6,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 import yaml
 
+from plasmacloud.base.errors import reported_as
 from plasmacloud.base.files.documents import load_yaml
 from plasmacloud.base.files.text_file import invisible_cause
 from plasmacloud.flaredb.errors import BadData
@@ -157,10 +158,8 @@ def _check(rule: MetricRule) -> None:
         raise BadData("an annotation has an empty name")
     for kind, texts in (("label", rule.labels), ("annotation", rule.annotations)) if rule.alerts else ():
         for name, text in texts.items():
-            try:
+            with reported_as(BadData, f"{kind} {name}", BadData):
                 Template(text)
-            except BadData as error:
-                raise BadData(f"{kind} {name}: {error}") from None
 
 
 def _check_labels(labels: Mapping[str, str]) -> None:

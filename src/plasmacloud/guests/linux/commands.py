@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 
 LIBRARY_DIRECTORIES: Final = ("usr/lib/x86_64-linux-gnu", "lib/x86_64-linux-gnu")
 PROGRAM_DIRECTORIES: Final = ("usr/bin", "usr/sbin", "bin", "sbin")
@@ -28,7 +28,7 @@ def run(
     not start or exceeds its timeout and, with ``check``, if it fails.
     """
     name = Path(argv[0]).name
-    try:
+    with reported_as(ConfigError, f"{name} cannot be run"):
         process = subprocess.Popen(
             argv,
             cwd=cwd,
@@ -40,8 +40,6 @@ def run(
             errors="replace",
             process_group=0,
         )
-    except OSError as error:
-        raise ConfigError(f"{name} cannot be run: {error.strerror}") from error
     with process:
         try:
             output, _ = process.communicate(timeout=timeout_s)

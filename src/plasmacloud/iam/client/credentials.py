@@ -5,7 +5,7 @@ from pathlib import Path
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.durable_file import create_directory_durably, write_durably
 from plasmacloud.iam.client.errors import NotLoggedIn
 
@@ -57,11 +57,9 @@ def read_credentials() -> Credentials:
 def write_credentials(credentials: Credentials) -> None:
     """Store the login atomically, readable only by the user. Raises `ConfigError`."""
     path = credentials_path()
-    try:
+    with reported_as(ConfigError, f"cannot write {path}"):
         create_directory_durably(path.parent, mode=0o700)
         write_durably(path, msgspec.json.encode(credentials))
-    except OSError as error:
-        raise ConfigError(f"cannot write {path}: {error.strerror}") from None
 
 
 def forget_credentials() -> None:

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.printable import without_commands
 from plasmacloud.iam.client.errors import NotLoggedIn, Refused, Unanswered
 
@@ -84,12 +84,8 @@ async def log_in_by_browser(ask: Ask, port: int, wait_s: float, show: Show) -> A
         finally:
             writer.close()
 
-    try:
+    with reported_as(ConfigError, f"cannot listen on 127.0.0.1:{port}", hint="change --callback-port"):
         server = await asyncio.start_server(serve, "127.0.0.1", port, limit=_MAX_REQUEST_BYTES)
-    except OSError as error:
-        raise ConfigError(
-            f"cannot listen on 127.0.0.1:{port}: {error.strerror}", hint="change --callback-port"
-        ) from None
     try:
         redirect_uri = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}{PATH}"
         request = {"state": own.state, "nonce": own.nonce, "code_challenge": own.challenge}
@@ -106,10 +102,8 @@ async def log_in_by_browser(ask: Ask, port: int, wait_s: float, show: Show) -> A
         server.close()
     code = check_answer(answer, page)
     body = {"code": code, "redirect_uri": redirect_uri, "nonce": own.nonce, "code_verifier": own.verifier}
-    try:
+    with reported_as(NotLoggedIn, "the login could not be completed", Unanswered, hint="log in again"):
         return await ask("token", body)
-    except Unanswered as lost:
-        raise NotLoggedIn(f"the login could not be completed: {lost}", hint="log in again") from None
 
 
 async def log_in_by_device(ask: Ask, wait_s: float, show: Show) -> Any:

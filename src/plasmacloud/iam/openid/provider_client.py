@@ -13,6 +13,7 @@ from urllib.parse import quote_plus, urlencode
 
 import msgspec
 
+from plasmacloud.base.errors import reported_as
 from plasmacloud.common.authorization.records import Provider
 from plasmacloud.common.http_api.http_client import Answer, HttpFailed, Url, fetch, parse_url
 from plasmacloud.iam.openid.cached import Cached
@@ -126,10 +127,8 @@ class ProviderClient:
 
     async def _load_keys(self) -> list[dict[str, Any]]:
         answer = await self._ask("GET", parse_url((await self.metadata()).jwks_uri))
-        try:
+        with reported_as(ProviderFailed, f"{self.provider.name} publishes keys that cannot be read", ValueError):
             return read_keys(self._expect(answer))
-        except ValueError as error:
-            raise ProviderFailed(f"{self.provider.name} publishes keys that cannot be read: {error}") from None
 
     async def _post(self, metadata: Metadata, endpoint: str, secret: str, fields: Mapping[str, str]) -> Answer:
         """POST a form with client authentication (RFC 6749, section 2.3.1)."""
@@ -207,7 +206,5 @@ def _explain(refusal: _Refusal, name: str) -> LoginRefused | ProviderFailed:
 
 
 def _make_tls(provider: Provider) -> ssl.SSLContext:
-    try:
+    with reported_as(ProviderFailed, f"the CA of provider {provider.name} is not valid PEM", ssl.SSLError, ValueError):
         return ssl.create_default_context(cadata=provider.ca or None)
-    except (ssl.SSLError, ValueError) as error:
-        raise ProviderFailed(f"the CA of provider {provider.name} is not valid PEM: {error}") from None

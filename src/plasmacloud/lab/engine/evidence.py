@@ -36,6 +36,7 @@ from pathlib import Path
 
 import msgspec
 
+from plasmacloud.base.errors import reported_as
 from plasmacloud.lab.engine.coverage import Coverage
 from plasmacloud.verify.files import UnreadableEvidence
 
@@ -184,10 +185,8 @@ def manifest_sha256(root: Path) -> str:
 
 def load_run(root: Path) -> RunInfo:
     """Load the description of a recorded run, or raise `UnreadableEvidence`."""
-    try:
+    with reported_as(UnreadableEvidence, f"{root / RUN} cannot be read", OSError, msgspec.DecodeError):
         return msgspec.json.decode((root / RUN).read_bytes(), type=RunInfo)
-    except (OSError, msgspec.DecodeError) as error:
-        raise UnreadableEvidence(f"{root / RUN} cannot be read: {error}") from error
 
 
 def scenario_directories(root: Path, run: RunInfo) -> list[Path]:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import msgspec
 
+from plasmacloud.base.errors import reported_as
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.verify.events import AnyEvent
 from plasmacloud.verify.files import UnreadableEvidence, encode_lines, read_lines, read_optional_lines
@@ -153,7 +154,5 @@ def load_record(directory: Path) -> Record:
 
 def load_plan(path: Path) -> ScenarioPlan:
     """Load a plan from a file, or raise `UnreadableEvidence`."""
-    try:
+    with reported_as(UnreadableEvidence, f"{path} cannot be read", OSError, msgspec.DecodeError):
         return msgspec.json.decode(path.read_bytes(), type=ScenarioPlan)
-    except (OSError, msgspec.DecodeError) as error:
-        raise UnreadableEvidence(f"{path} cannot be read: {error}") from error

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 
+from plasmacloud.base.errors import reported_as
 from plasmacloud.lab.engine.evidence import BASELINE, REPORT_JSON, RunInfo, manifest_sha256, verify_manifest
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.verify.checks import Verdict
@@ -43,10 +44,8 @@ def read_baseline(root: Path) -> Baseline:
         raise UnreadableEvidence(
             f"cannot use {root} as a baseline: {altered[0]}", hint="use an unmodified evidence directory"
         )
-    try:
+    with reported_as(UnreadableEvidence, f"{root / REPORT_JSON} cannot be read", OSError, msgspec.DecodeError):
         earlier = msgspec.json.decode((root / REPORT_JSON).read_bytes(), type=_Earlier)
-    except (OSError, msgspec.DecodeError) as error:
-        raise UnreadableEvidence(f"{root / REPORT_JSON} cannot be read: {error}") from error
     return Baseline(manifest_sha256(root), earlier.run, earlier.verdict, earlier.results)
 
 
@@ -60,7 +59,5 @@ def kept_baseline(root: Path) -> Baseline | None:
     path = root / BASELINE
     if not path.exists():
         return None
-    try:
+    with reported_as(UnreadableEvidence, f"{path} cannot be read", OSError, msgspec.DecodeError):
         return msgspec.json.decode(path.read_bytes(), type=Baseline)
-    except (OSError, msgspec.DecodeError) as error:
-        raise UnreadableEvidence(f"{path} cannot be read: {error}") from error

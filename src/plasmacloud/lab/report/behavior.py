@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from plasmacloud.base.errors import reported_as
 from plasmacloud.lab.engine.coverage import Coverage
 from plasmacloud.lab.engine.metrics import OF_FAULT, PARTS, in_order, metric_label
 from plasmacloud.lab.engine.result import DegradedState
@@ -164,10 +165,8 @@ COMPONENTS: Final = (
 
 def read_report(path: Path) -> RunReport:
     """Read a `report.json` or the output of `encode_facts`, or raise `UnreadableEvidence`."""
-    try:
+    with reported_as(UnreadableEvidence, f"{path} is not a lab report", OSError, msgspec.MsgspecError):
         return msgspec.json.decode(path.read_bytes(), type=RunReport)
-    except (OSError, msgspec.MsgspecError) as error:
-        raise UnreadableEvidence(f"{path} is not a lab report: {error}") from error
 
 
 def result_label(result: Result) -> str:

@@ -19,7 +19,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.cluster.supervisor.releases import (
     PACKAGED,
     Release,
@@ -107,10 +107,8 @@ def _read_build(environment: Path) -> _Build | None:
 
 def _accept_package(run_dir: Path, directory: Path) -> None:
     release = install(PACKAGED, directory)
-    try:
+    with reported_as(ConfigError, f"cannot write to {run_dir}"):
         accept(run_dir, release)
-    except OSError as error:
-        raise ConfigError(f"cannot write to {run_dir}: {error.strerror}") from error
 
 
 def remove_unused(directory: Path, keep: Collection[Release]) -> list[str]:

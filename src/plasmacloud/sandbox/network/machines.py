@@ -21,7 +21,7 @@ from pathlib import Path
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.process import ProcessError
 from plasmacloud.base.process_info import (
     all_stopped,
@@ -274,10 +274,8 @@ class Machines(NamespaceNetwork):
         """
         if self.running(host):
             return
-        try:
+        with reported_as(ConfigError, f"cannot power on {host}", OSError):
             self._start(host)
-        except OSError as error:
-            raise ConfigError(f"cannot power on {host}: {error}") from error
         while not self._first[host].ready():  # noqa: ASYNC110 - readiness shows only in its log
             await asyncio.sleep(_POLL_S)
         await asyncio.to_thread(self._connect, host)

@@ -39,7 +39,7 @@ import os
 import time
 from pathlib import Path
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.file_worker import FileWorker
 from plasmacloud.vmc.qemu_programs import GUEST_GROUP
 
@@ -53,7 +53,7 @@ class DataDir:
         self.path = path.absolute()
         self.worker = FileWorker()
         """Makes the changes that running guests must not wait for."""
-        try:
+        with reported_as(ConfigError, f"cannot use the data directory {self.path}"):
             # An agent must be able to restart on a disk that accepts no writes.
             if not self.vms.is_dir():
                 self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -62,8 +62,6 @@ class DataDir:
             if mode != (private := mode & _guests_may_enter(self.path) | 0o700):
                 self.path.chmod(private)
             self._fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        except OSError as error:
-            raise ConfigError(f"cannot use the data directory {self.path}: {error.strerror}") from error
 
     @property
     def vms(self) -> Path:

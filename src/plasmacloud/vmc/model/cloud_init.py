@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.text_file import decode_text, read_text_file
 from plasmacloud.common.authorization.projects import short_name
 from plasmacloud.vmc.model.guest_login import check_password_hash, check_user
@@ -128,13 +128,11 @@ def read_seed(path: Path) -> CloudInit:
 
 def write_seed(directory: Path, seed: CloudInit) -> None:
     """Write the files for `read_seed` into a new directory that only its owner can read. Raises `ConfigError`."""
-    try:
+    with reported_as(ConfigError, f"cannot create {directory}", hint="choose another directory"):
         directory.mkdir(mode=0o700, parents=True)
         for name, field in _FILES.items():
             if (text := getattr(seed, field)) or field == "user_data":
                 (directory / name).write_bytes(text.encode())
-    except OSError as error:
-        raise ConfigError(f"cannot create {directory}: {error.strerror}", hint="choose another directory") from error
 
 
 def _read(path: Path) -> str:

@@ -16,7 +16,7 @@ import struct
 import subprocess
 from typing import Final
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.programs import search_path
 from plasmacloud.common.network_model.interfaces import interfaces, shield_host
 from plasmacloud.common.network_model.nics import INTEGRATION_BRIDGE
@@ -99,7 +99,7 @@ def set_up(control: socket.socket, name: str) -> None:
 
 def add_tap(name: str, bridge: str, *, multiqueue: bool = False) -> None:
     """Create a persistent TAP interface on ``bridge``. Without one, PrismNet attaches it. Raises `ConfigError`."""
-    try:
+    with reported_as(ConfigError, f"cannot attach the VM's NIC to bridge {bridge or INTEGRATION_BRIDGE}"):
         remove_tap(name)  # it may be on another bridge
         tap = open_tap(name, multiqueue=multiqueue)
         try:
@@ -116,10 +116,6 @@ def add_tap(name: str, bridge: str, *, multiqueue: bool = False) -> None:
             fcntl.ioctl(tap, _TUNSETPERSIST, 1)
         finally:
             os.close(tap)
-    except OSError as error:
-        raise ConfigError(
-            f"cannot attach the VM's NIC to bridge {bridge or INTEGRATION_BRIDGE}: {error.strerror}"
-        ) from error
 
 
 def _high_address() -> bytes:
@@ -155,10 +151,8 @@ def _iproute(program: str, *arguments: str) -> str:
     path = shutil.which(program, path=search_path())
     if path is None:
         raise ConfigError(f"VLANs need the program {program}; install the package iproute2")
-    try:
+    with reported_as(ConfigError, f"cannot run {program}", OSError, subprocess.SubprocessError):
         done = subprocess.run([path, *arguments], capture_output=True, text=True, timeout=_IPROUTE_S, check=False)
-    except (OSError, subprocess.SubprocessError) as error:
-        raise ConfigError(f"cannot run {program}: {error}") from error
     if done.returncode:
         raise ConfigError(f"`{program} {' '.join(arguments)}` failed: {done.stderr.strip()}")
     return done.stdout

@@ -11,7 +11,7 @@ import msgspec
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidStatus, WebSocketException
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.common.http_api.http_client import HttpFailed, fetch, parse_url
 from plasmacloud.vmc.sites.records import SiteError
 from plasmacloud.vmc.storage.shared.images.rounds import MAX_FRAME_BYTES
@@ -63,10 +63,8 @@ class Peer:
 
     @functools.cached_property
     def _tls(self) -> ssl.SSLContext:
-        try:
+        with reported_as(SiteError, "the CA certificate of the other site is invalid", ssl.SSLError, TypeError):
             return ssl.create_default_context(cadata=self.address.ca or None)
-        except (ssl.SSLError, TypeError) as error:
-            raise SiteError(f"the CA certificate of the other site is invalid: {error}") from error
 
     async def request(self, method: str, kind: type[T], body: object = None, query: str = "") -> T:
         data, problem = None if body is None else msgspec.json.encode(body), ""

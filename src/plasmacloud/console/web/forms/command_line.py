@@ -6,7 +6,7 @@ from typing import Final
 from urllib.parse import quote
 
 from plasmacloud.base.command_names import current_name
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.common.authorization.projects import qualify
 from plasmacloud.console.web.forms.catalog import FORMS
 from plasmacloud.console.web.forms.model import ARGUMENT, YES, Entry, Field, Form, Kind
@@ -28,10 +28,8 @@ _TYPED: Final = (Kind.PASSWORD, Kind.DOCUMENT, Kind.FILE)
 
 def parse_command(line: str, scene: PageContext) -> str | Entry:
     """Return the path of a page, or a form with its values. Raises `ConfigError` with a message for the user."""
-    try:
+    with reported_as(ConfigError, "Cannot parse the command", ValueError):
         words = shlex.split(line)
-    except ValueError as error:
-        raise ConfigError(f"Cannot parse the command: {error}") from None
     words = words[1:] if words[:1] == ["plasma"] else words
     for length in (3, 2):
         if (form := _BY_NAME.get(current_name(" ".join(words[:length])))) is not None:

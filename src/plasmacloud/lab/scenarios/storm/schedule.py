@@ -14,7 +14,7 @@ from typing import Any, Final, Protocol, Self, TypeVar
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.text_file import decode_text
 
 FILE: Final = "schedule.jsonl"
@@ -117,10 +117,8 @@ def open_schedule(file: Path) -> Schedule:
 
 def read_text(file: Path) -> str:
     """Return the text of a schedule file. Raises `ConfigError`."""
-    try:
+    with reported_as(ConfigError, f"cannot read {file}"):
         return decode_text(file.read_bytes())
-    except OSError as error:
-        raise ConfigError(f"cannot read {file}: {error.strerror}") from error
 
 
 def content_lines(text: str, file: str) -> list[tuple[int, str]]:

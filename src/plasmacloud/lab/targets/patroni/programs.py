@@ -6,7 +6,7 @@ import sys
 from functools import cache
 from pathlib import Path
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 
 INSTALL = "run pip install '.[patroni]' in a checkout, or put a Patroni with etcd3 and psycopg in PATH"
 _ASK_S = 30.0
@@ -49,8 +49,6 @@ def patroni_problem() -> str | None:
 
 @cache
 def _version(program: str) -> str:
-    try:
+    with reported_as(ConfigError, f"cannot run {program}", OSError, subprocess.SubprocessError, hint=INSTALL):
         done = subprocess.run([program, "--version"], capture_output=True, text=True, timeout=_ASK_S, check=True)
-    except (OSError, subprocess.SubprocessError) as error:
-        raise ConfigError(f"cannot run {program}: {error}", hint=INSTALL) from error
     return done.stdout.strip()

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.text_file import decode_text, invisible_cause
 from plasmacloud.lab.engine.plan import TARGET_FILE, ScenarioPlan
 from plasmacloud.lab.targets.service.definition import (
@@ -75,12 +75,8 @@ class BadTargetFile(ConfigError):
 
 def open_target(file: Path) -> ServiceTarget:
     """Load a target file. Raises `ConfigError` if it is unreadable, and `BadTargetFile` if it has errors."""
-    try:
+    with reported_as(ConfigError, f"cannot read {file}", hint="create a target file with: plasma lab init"):
         text = decode_text(file.read_bytes())
-    except OSError as error:
-        raise ConfigError(
-            f"cannot read {file}: {error.strerror}", hint="create a target file with: plasma lab init"
-        ) from error
     return make_target(text, file.parent.absolute(), str(file))
 
 

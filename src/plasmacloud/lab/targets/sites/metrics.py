@@ -6,6 +6,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from plasmacloud.base.errors import reported_as
 from plasmacloud.common.http_api.http_client import Answer, HttpFailed, client_tls, fetch, parse_url
 from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.sites.rig import METRICS_PORT, Site, SitesRig
@@ -66,7 +67,5 @@ class MetricsService(SiteService):
     async def _post(self, site: Site, target: str, body: bytes = b"", timeout_s: float = 60) -> Answer:
         token, url = self.rig.metrics_token_file(site.name).read_text(), parse_url(site.lab_url(METRICS_PORT) + target)
         headers = {"X-Scope-OrgID": self.subject, "Authorization": f"Bearer {token}"}
-        try:
+        with reported_as(WaitTimeout, f"FlareDB at site {site.name} did not answer", HttpFailed):
             return await fetch("POST", url, body=body, headers=headers, timeout_s=timeout_s, tls=client_tls(ca=site.ca))
-        except HttpFailed as error:
-            raise WaitTimeout(f"FlareDB at site {site.name} did not answer: {error}") from error

@@ -5,6 +5,7 @@ import secrets
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.base.errors import reported_as
 from plasmacloud.common.http_api.http_client import client_tls
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
 from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
@@ -65,15 +66,13 @@ class ObjectService(SiteService):
     async def read(self, site: Site) -> dict[int, int]:
         """Return the lab's keys. The copies that a conflict leaves have other names, and only `compare` checks them."""
         values: dict[int, int] = {}
-        try:
+        with reported_as(WaitTimeout, f"the objects at site {site.name} cannot be read", S3Failed):
             async with self._client(site, attempts=3, timeout_s=60) as s3:
                 names = [name for name in await s3.names(S3Path(self.subject)) if name.isdecimal()]
                 for start in range(0, len(names), _READERS):
                     batch = names[start : start + _READERS]
                     bodies = await asyncio.gather(*(s3.ask("GET", S3Path(self.subject, name)) for name in batch))
                     values |= {int(name): _value_of(body) for name, body in zip(batch, bodies, strict=True)}
-        except S3Failed as error:
-            raise WaitTimeout(f"the objects at site {site.name} cannot be read: {error}") from error
         return values
 
     async def is_fenced(self, site: Site) -> bool:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from plasmacloud.base.errors import reported_as
 from plasmacloud.guests.ticker import Tick, TickLog, read_log
 from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.targets.vmc import names
@@ -96,10 +97,8 @@ def load(case: Case, directory: Path) -> Evidence:
 
 
 def _unpacked(path: Path) -> bytes:
-    try:
+    with reported_as(UnreadableEvidence, f"{path} cannot be read", OSError, EOFError):
         return gzip.decompress(path.read_bytes())
-    except (OSError, EOFError) as error:
-        raise UnreadableEvidence(f"{path} cannot be read: {error}") from error
 
 
 def printed_ticks(console: bytes) -> tuple[Tick, ...]:

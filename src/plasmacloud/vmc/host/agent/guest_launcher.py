@@ -7,6 +7,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from plasmacloud.base.errors import reported_as
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
 from plasmacloud.vmc.host import protocol
@@ -136,10 +137,8 @@ class GuestLauncher:
         write_slot_table(self._data_dir.vms, spec, generation)
         stem = run_stem(spec.name, spec.uuid, generation)
         used = {it: plugged.sizes[it] for it in (ROOT, *spec.devices.drive_volumes) if it in plugged.sizes}
-        try:
+        with reported_as(UnusableSpecError, "cannot write to the host's data directory"):
             self._plugged.record(stem, replace(plugged, sizes=used))
-        except OSError as error:
-            raise UnusableSpecError(f"cannot write to the host's data directory: {error.strerror}") from error
         self._firmware.start(stem, spec.devices, export)
 
     async def _launch(

@@ -6,7 +6,7 @@ import itertools
 from types import TracebackType
 from typing import Any, Self
 
-from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.errors import PlasmaError, reported_as
 from plasmacloud.vmc.host import protocol
 from plasmacloud.vmc.host.protocol import GuestView, KeeperRequest, View
 
@@ -39,15 +39,13 @@ class KeeperClient:
         self.gone = asyncio.Event()
 
     async def __aenter__(self) -> Self:
-        try:
+        with reported_as(KeeperGone, "the keeper cannot be reached", OSError):
             async with asyncio.timeout(_ANSWER_WITHIN_S):
                 self._reader, self._writer = await asyncio.open_unix_connection(
                     self._path, limit=protocol.MAX_REPLY_BYTES
                 )
                 self._listening = asyncio.create_task(self._listen())
                 await self._first.wait()
-        except OSError as error:
-            raise KeeperGone(f"the keeper cannot be reached: {error}") from error
         return self
 
     async def __aexit__(

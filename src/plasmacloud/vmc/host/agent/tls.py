@@ -14,7 +14,7 @@ import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.vmc import local_disk_socket
 from plasmacloud.vmc.guest_certificates import GuestAuthority, distinguished_name, host_name
@@ -136,7 +136,7 @@ class HostTls:
                 f"{self._host} has no certificate, but the peer requires TLS: start its `plasma host run` with {FLAGS}"
             )
         assert self._files.authority is not None
-        try:
+        with reported_as(NoCertificate, f"cannot provide a certificate for {run.vm}", OSError):
             ca = trusted.encode() or self._files.authority.read_bytes()
             issued = self._authority.certificate.encode()
             name = f"tls-{endpoint}-{hashlib.sha256(ca + issued).hexdigest()[:8]}"
@@ -145,8 +145,6 @@ class HostTls:
                 pair = self._authority.issue(run.uuid)
                 files = {"ca-cert": ca, f"{endpoint}-cert": pair.certificate, f"{endpoint}-key": pair.key}
                 self._write(directory, files | {"dh-params": FFDHE2048.encode()}, run)
-        except OSError as error:
-            raise NoCertificate(f"cannot provide a certificate for {run.vm}: {error}") from error
         return credentials_object(name, endpoint, f"{CREDENTIALS}/{directory.name}")
 
     def _write(self, directory: Path, files: dict[str, bytes], run: "Run | GuestView") -> None:

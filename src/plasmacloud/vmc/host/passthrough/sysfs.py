@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.vmc.model.host_devices import PCI, USB, HostDevice
 
 _VFIO: Final = "vfio-pci"
@@ -51,12 +51,10 @@ class Sysfs:
 
     def locate(self, device: HostDevice) -> Located:
         """Find and check a device, without changing anything. Raises `UnusableDevice`."""
-        try:
+        with reported_as(UnusableDevice, "it cannot be inspected", OSError, ValueError):
             if device.bus == PCI:
                 return self._locate_pci(device)
             return self._locate_usb(device) if device.bus == USB else Located(device)
-        except (OSError, ValueError) as error:
-            raise UnusableDevice(f"it cannot be inspected: {error}") from error
 
     def candidates(self, name: str) -> Iterator[tuple[HostDevice, str]]:
         """Yield an entry with this name for each device other than bridges and hubs, and its driver or product name."""
@@ -76,7 +74,7 @@ class Sysfs:
         They stay with vfio-pci until the host reboots, so that no driver of the host meets what a guest left in them.
         """
         located = self.locate(device)
-        try:
+        with reported_as(UnusableDevice, f"it cannot be bound to {_VFIO}", OSError, subprocess.SubprocessError):
             for path in (self._pci / "devices" / function for function in located.functions):
                 if not (self._pci / "drivers" / _VFIO).exists():
                     subprocess.run(["modprobe", _VFIO], check=True, capture_output=True, timeout=_MODPROBE_S)
@@ -85,8 +83,6 @@ class Sysfs:
                     if driver:
                         (path / "driver/unbind").write_text(path.name)
                     (self._pci / "drivers" / _VFIO / "bind").write_text(path.name)
-        except (OSError, subprocess.SubprocessError) as error:
-            raise UnusableDevice(f"it cannot be bound to {_VFIO}: {error}") from error
         return located
 
     def _locate_pci(self, device: HostDevice) -> Located:

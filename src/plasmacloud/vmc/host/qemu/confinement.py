@@ -25,7 +25,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.vmc.host.guest_files import CREDENTIALS
 from plasmacloud.vmc.host.qemu import migration_ca
 from plasmacloud.vmc.host.qemu.user_net import filter_user_networks
@@ -168,7 +168,7 @@ class GuestSandbox:
         read = (*self._qemu.own_files, str(self._directory / CREDENTIALS), *_RESOLVER, *_RESOLVER_DIRECTORIES)
         user: tuple[int, ...] = ()
         if not self._shares_user:
-            try:
+            with reported_as(ConfigError, f"cannot give the VM its files in {vms}"):
                 if vms.stat().st_gid != GUEST_GROUP:
                     _make_private([*self._directory.iterdir(), *vms.iterdir()])
                 _share(self._directory, 0o710)
@@ -180,8 +180,6 @@ class GuestSandbox:
                 for group in groups:
                     os.chown(group, guest_user(stem), GUEST_GROUP)
                     group.chmod(0o600)
-            except OSError as error:
-                raise ConfigError(f"cannot give the VM its files in {vms}: {error.strerror}") from error
             kvm_group = _KVM.stat().st_gid if self._kvm else 0
             user = (guest_user(stem), GUEST_GROUP, *([kvm_group] if kvm_group else []))
             read += ("/etc",)  # A rule for resolv.conf alone ends when the file is replaced. Keys are private to root.

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.vmc.host.data_dir import run_stem
 from plasmacloud.vmc.host.qemu.device_options import Properties
 from plasmacloud.vmc.model.devices import Devices
@@ -50,7 +50,5 @@ def slot_table(devices: Devices) -> bytes:
 def write_slot_table(directory: Path, spec: VmSpec, generation: int) -> None:
     """Write the file that `slot_options` names, if the VM needs one. Raises `ConfigError`."""
     if table := slot_table(spec.devices):
-        try:
+        with reported_as(ConfigError, f"{spec.name}: cannot write its ACPI table"):
             (directory / f"{run_stem(spec.name, spec.uuid, generation)}.acpi").write_bytes(table)
-        except OSError as error:
-            raise ConfigError(f"{spec.name}: cannot write its ACPI table: {error.strerror}") from error

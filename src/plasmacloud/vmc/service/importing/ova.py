@@ -14,6 +14,7 @@ from xml.etree import ElementTree
 
 import msgspec
 
+from plasmacloud.base.errors import reported_as
 from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.vmc.service.importing.unpacking import ByteStream, decompressed
 from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES, ImageRefused
@@ -140,10 +141,8 @@ class OvaReader:
         """Return the name and the size of the next file, or None at the end of the archive."""
         extended: dict[str, str] = {}
         while any(block := await self._stream.read(tarfile.BLOCKSIZE)):
-            try:
+            with reported_as(ImageRefused, "the tar archive is damaged", tarfile.HeaderError):
                 header = tarfile.TarInfo.frombuf(block, "utf-8", "replace")
-            except tarfile.HeaderError as error:
-                raise ImageRefused(f"the tar archive is damaged: {error}") from error
             if header.type in (tarfile.XHDTYPE, tarfile.XGLTYPE, tarfile.GNUTYPE_LONGNAME):
                 text = (await self._text("", header.size)).decode(errors="replace")
                 pax = dict(re.findall(r"^\d+ (path|size)=(.*)$", text, re.MULTILINE))

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.units import format_size
 from plasmacloud.client.errors import after_commit
 from plasmacloud.common.tasks.recorder import TaskRecorder, recording
@@ -137,10 +137,8 @@ async def _read_message(stream: ByteStream, kind: type[T]) -> T | None:
     length = int.from_bytes(await _read(stream, 4))
     if length > _MAX_MESSAGE_BYTES:
         raise ConfigError("the data is not an import stream", hint="send an OVA with `plasma vm import`")
-    try:
+    with reported_as(ConfigError, "the import is invalid", msgspec.MsgspecError, UnicodeError):
         return msgspec.json.decode(await _read(stream, length), type=kind) if length else None
-    except (msgspec.MsgspecError, UnicodeError) as error:
-        raise ConfigError(f"the import is invalid: {error}") from error
 
 
 async def _read(stream: ByteStream, length: int) -> bytes:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
+from plasmacloud.base.errors import reported_as
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import ClientError, Txn, mod_revision, put
 from plasmacloud.common.authorization.projects import project_of, qualify
@@ -93,12 +94,10 @@ def join_groups(state: NetworkState, spec: VmSpec, groups: Mapping[str, Security
         allow_out = _portable((rule for it in groups.values() for rule in it.allow_out), "to")
         name = qualify(f"clone-{spec.uuid[:8]}", spec.project)
         topology = topology.with_one("group", name, SecurityGroup((spec.name,), allow, allow_out))
-    try:
+    with reported_as(VmError, f"{spec.name} cannot join its security groups", InvalidNetwork):
         check_total_size(topology)
         if spec.project != DEFAULT_PROJECT:
             check_size(spec.project, state.confirmed.of_project(spec.project), topology.of_project(spec.project))
-    except InvalidNetwork as error:
-        raise VmError(f"{spec.name} cannot join its security groups: {error}") from error
     associations = record_associations(spec, state.confirmed, topology).success
     return unchanged(state).then(*associations, put(network_records.TOPOLOGY, msgspec.json.encode(topology)))
 

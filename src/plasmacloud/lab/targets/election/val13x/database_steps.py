@@ -3,6 +3,7 @@
 import asyncio
 import time
 
+from plasmacloud.base.errors import reported_as
 from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.election.api import HEALTHY, LOST
@@ -137,10 +138,8 @@ async def sync_failover(rig: Val13xRig) -> None:
     )
     resumed = await rig.resumed(promoted_ns)
     rig.doing("rewinding the old primary")
-    try:
+    with reported_as(WaitTimeout, f"{old.name} cannot follow {new.name}", PostgresError):
         await rewind_to(old, new)
-    except PostgresError as error:
-        raise WaitTimeout(f"{old.name} cannot follow {new.name}: {error}") from error
     pid_before = old.process.pid
     pid = await old.start()
     rig.record(NodeRestarted, node=old.name, old_pid=pid_before, new_pid=pid)
