@@ -21,9 +21,10 @@ from plasmacloud.vmc.service.requests.vm_requests import DiskPatch, NewDisk, New
 MAX_CHECKED_VMS = 5000
 _MAX_CHECKED_OBJECTS = 40 * MAX_CHECKED_VMS
 _REFUSALS = refusals(NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
+_CHANGE: dict[str, Any] = {"responses": _REFUSALS, "tags": ["vms"]}
 
 
-@post("/v1/vms", summary="Create a VM", responses=_REFUSALS, tags=["vms"], opt=lists("vm.put"))
+@post("/v1/vms", summary="Create a VM", opt=lists("vm.put"), **_CHANGE)
 async def create_vm(data: NewVm, client: Client, scope: Scope) -> VmChange:
     """Create a VM, unless one of that name exists."""
     require(scope, "vm.put", data.name)
@@ -34,9 +35,7 @@ async def create_vm(data: NewVm, client: Client, scope: Scope) -> VmChange:
     return VmChange(name=spec.name, uuid=spec.uuid, warnings=warnings)
 
 
-@patch(
-    "/v1/vms/{name:str}", summary="Change some settings of a VM", responses=_REFUSALS, tags=["vms"], opt=needs("vm.put")
-)
+@patch("/v1/vms/{name:str}", summary="Change some settings of a VM", opt=needs("vm.put"), **_CHANGE)
 async def patch_vm(name: str, data: VmPatch, client: Client) -> VmChange:
     """Change the given settings, and keep all others, including those that another request changes meanwhile."""
     warnings: list[str] = []
@@ -44,7 +43,7 @@ async def patch_vm(name: str, data: VmPatch, client: Client) -> VmChange:
     return VmChange(name=name, uuid=spec.uuid, warnings=warnings)
 
 
-@post("/v1/vms/{name:str}/disks", summary="Add a disk", responses=_REFUSALS, tags=["vms"], opt=needs("vm.put"))
+@post("/v1/vms/{name:str}/disks", summary="Add a disk", opt=needs("vm.put"), **_CHANGE)
 async def add_disk(name: str, data: NewDisk, client: Client) -> VmChange:
     """Add a disk. An existing disk is never replaced."""
     warnings: list[str] = []
@@ -52,13 +51,7 @@ async def add_disk(name: str, data: NewDisk, client: Client) -> VmChange:
     return VmChange(name=name, uuid=spec.uuid, device=disk, warnings=warnings)
 
 
-@patch(
-    "/v1/vms/{name:str}/disks/{disk:str}",
-    summary="Grow, attach or detach a disk",
-    responses=_REFUSALS,
-    tags=["vms"],
-    opt=needs("vm.put"),
-)
+@patch("/v1/vms/{name:str}/disks/{disk:str}", summary="Grow, attach or detach a disk", opt=needs("vm.put"), **_CHANGE)
 async def patch_disk(name: str, disk: str, data: DiskPatch, client: Client) -> VmChange:
     """Make one change to an existing disk. The root disk is called ``root``."""
     warnings: list[str] = []
@@ -66,7 +59,7 @@ async def patch_disk(name: str, disk: str, data: DiskPatch, client: Client) -> V
     return VmChange(name=name, uuid=spec.uuid, warnings=warnings)
 
 
-@post("/v1/vms/{name:str}/nics", summary="Add a NIC", responses=_REFUSALS, tags=["vms"], opt=needs("vm.put"))
+@post("/v1/vms/{name:str}/nics", summary="Add a NIC", opt=needs("vm.put"), **_CHANGE)
 async def add_nic(name: str, data: WantedNic, client: Client) -> VmChange:
     """Add a NIC in the first free slot."""
     names: list[str] = []
@@ -78,9 +71,8 @@ async def add_nic(name: str, data: WantedNic, client: Client) -> VmChange:
     "/v1/vms/{name:str}/cancel-migration",
     status_code=200,
     summary="Cancel a live migration",
-    responses=_REFUSALS,
-    tags=["vms"],
     opt=needs("vm.migrate"),
+    **_CHANGE,
 )
 async def cancel_migration(name: str, client: Client) -> VmChange:
     """Keep a migrating VM on its host, unless the switchover has already happened."""
@@ -100,9 +92,8 @@ async def _limit_objects(request: Request[Any, Any, Any]) -> None:
     summary="Check a set of VMs",
     request_max_body_size=16 << 20,
     before_request=_limit_objects,
-    responses=_REFUSALS,
-    tags=["vms"],
     opt=lists("vm.put"),
+    **_CHANGE,
 )
 async def check_vms(data: dict[str, WantedVm], client: Client, scope: Scope) -> list[str]:
     """Check that a PUT of each VM would be accepted, and that all fit together. Return the warnings.

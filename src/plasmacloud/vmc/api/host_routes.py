@@ -29,6 +29,7 @@ from plasmacloud.vmc.service.vms import read_inventory
 from plasmacloud.vmc.service.what_if import Outlook, simulate_host_loss
 
 _ACTION_RESPONSES = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
+_ACTION: dict[str, Any] = {"status_code": 200, "responses": _ACTION_RESPONSES}
 
 
 class HostDrain(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -91,37 +92,19 @@ class HostRoutes(Controller):
         """Remove a host permanently. Refused while it is alive or still has VMs."""
         await hosts.remove(client, name)
 
-    @post(
-        "/{name:str}/drain",
-        status_code=200,
-        summary="Drain a host",
-        responses=_ACTION_RESPONSES,
-        opt=needs("host.drain"),
-    )
+    @post("/{name:str}/drain", summary="Drain a host", opt=needs("host.drain"), **_ACTION)
     async def drain_host(self, name: str, client: Client, data: HostDrain | None = None) -> DrainAnswer:
         """Start moving all VMs off the host, and place no new ones on it. The host's state shows the progress."""
         data = data or HostDrain()
         was_drained = await hosts.drain(client, name, reason=data.reason, disks=not data.keep_disks)
         return DrainAnswer(drained=True, was_drained=was_drained)
 
-    @post(
-        "/{name:str}/undrain",
-        status_code=200,
-        summary="Undrain a host",
-        responses=_ACTION_RESPONSES,
-        opt=needs("host.drain"),
-    )
+    @post("/{name:str}/undrain", summary="Undrain a host", opt=needs("host.drain"), **_ACTION)
     async def undrain_host(self, name: str, client: Client) -> DrainAnswer:
         """Let the host accept VMs again. Only automatic repair moves running VMs to it."""
         return DrainAnswer(drained=False, was_drained=await hosts.undrain(client, name))
 
-    @post(
-        "/{name:str}/confirm-dead",
-        status_code=200,
-        summary="Declare a lost host dead",
-        responses=_ACTION_RESPONSES,
-        opt=needs("host.confirm-dead"),
-    )
+    @post("/{name:str}/confirm-dead", summary="Declare a lost host dead", opt=needs("host.confirm-dead"), **_ACTION)
     async def confirm_host_dead(
         self, request: Request[Any, Any, Any], name: str, data: DeathRequest, client: Client
     ) -> DeathNote:

@@ -1,6 +1,6 @@
 """The routes for storage pools and their replicas."""
 
-from typing import Annotated
+from typing import Annotated, Any
 
 from litestar import get, post
 from litestar.params import QueryParameter
@@ -30,6 +30,7 @@ from plasmacloud.vmc.service.visibility import visible_pool
 from plasmacloud.vmc.service.vms import read_inventory
 
 _REFUSALS = refusals(NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
+_ACTION: dict[str, Any] = {"status_code": 200, "responses": _REFUSALS, "tags": ["pools"]}
 _DryRun = Annotated[bool, QueryParameter(name="dry_run", description="Only report which replicas would move.")]
 _Cancel = Annotated[bool, QueryParameter(name="cancel", description="Stop the running scrub instead.")]
 
@@ -40,27 +41,13 @@ async def list_pools(client: Client, scope: Scope) -> list[PoolRecord]:
     return [visible_pool(pool, actor_of(scope)) for pool in (await read_inventory(client)).pools.values()]
 
 
-@post(
-    "/v1/pools/{name:str}/scrub",
-    status_code=200,
-    summary="Scrub a pool",
-    responses=_REFUSALS,
-    opt=needs("cluster.change"),
-    tags=["pools"],
-)
+@post("/v1/pools/{name:str}/scrub", summary="Scrub a pool", opt=needs("cluster.change"), **_ACTION)
 async def scrub_pool(name: str, client: Client, cancel: _Cancel = False) -> ScrubRequest:
     """Ask the pool's servers to verify all disks, snapshots and images, and to repair damage from other copies."""
     return await pool_requests.scrub_pool(client, name, cancel=cancel)
 
 
-@post(
-    "/v1/pools/{name:str}/rebalance",
-    status_code=200,
-    summary="Rebalance a pool",
-    responses=_REFUSALS,
-    opt=needs("cluster.change"),
-    tags=["pools"],
-)
+@post("/v1/pools/{name:str}/rebalance", summary="Rebalance a pool", opt=needs("cluster.change"), **_ACTION)
 async def rebalance_pool(name: str, client: Client, dry_run: _DryRun = False) -> RebalancePlan:
     """Start moving replicas so that each server holds a share that matches its capacity."""
     current_notes().dry_run = dry_run
@@ -69,11 +56,9 @@ async def rebalance_pool(name: str, client: Client, dry_run: _DryRun = False) ->
 
 @post(
     "/v1/vms/{name:str}/promote-replica",
-    status_code=200,
     summary="Continue from an outdated replica",
-    responses=_REFUSALS,
     opt=needs("cluster.change"),
-    tags=["pools"],
+    **_ACTION,
 )
 async def promote_vm_replica(name: str, data: PromotionRequest, client: Client) -> PromotionAnswer:
     """Make an outdated replica the primary, after all current ones were lost. Later writes are permanently lost."""
@@ -93,14 +78,7 @@ async def list_bad_blocks(name: str, client: Client, pools: PoolAccess) -> BadBl
     return await ask_primary(client, name, pools.tls)
 
 
-@post(
-    "/v1/vms/{name:str}/bad-blocks",
-    status_code=200,
-    summary="Resolve a VM's bad blocks",
-    responses=_REFUSALS,
-    opt=needs("cluster.change"),
-    tags=["pools"],
-)
+@post("/v1/vms/{name:str}/bad-blocks", summary="Resolve a VM's bad blocks", opt=needs("cluster.change"), **_ACTION)
 async def resolve_bad_blocks(name: str, data: Resolution, client: Client, pools: PoolAccess) -> BadBlocks:
     """Overwrite bad blocks on all replicas with zeros or with one replica's version, and return those that remain."""
     current_notes().details = f"{data.action} {data.server}".strip()
@@ -119,28 +97,14 @@ async def list_orphaned_disks(client: Client) -> list[OrphanedDisk]:
     return await list_orphans(client)
 
 
-@post(
-    "/v1/orphaned-disks/adopt",
-    status_code=200,
-    summary="Recreate the VM of an orphaned disk",
-    responses=_REFUSALS,
-    opt=needs("cluster.change"),
-    tags=["pools"],
-)
+@post("/v1/orphaned-disks/adopt", summary="Recreate the VM of an orphaned disk", opt=needs("cluster.change"), **_ACTION)
 async def adopt_orphaned_disk(data: AdoptionRequest, client: Client) -> OrphanedDisk:
     """Create a stopped VM from the definition that the disk's replicas keep."""
     current_notes().details = f"disk {data.disk}"
     return await adopt_disk(client, data.disk, data.name)
 
 
-@post(
-    "/v1/drives/drain",
-    status_code=200,
-    summary="Drain or undrain a drive",
-    responses=_REFUSALS,
-    opt=needs("cluster.change"),
-    tags=["pools"],
-)
+@post("/v1/drives/drain", summary="Drain or undrain a drive", opt=needs("cluster.change"), **_ACTION)
 async def drain_drive(data: DriveDrain, client: Client) -> DriveDrain:
     """Start to move all volumes off a drive of a storage server. If ``draining`` is false, use the drive again."""
     current_notes().details = f"{'drain' if data.draining else 'undrain'} {data.path} on {data.server}"

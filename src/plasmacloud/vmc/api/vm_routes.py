@@ -1,7 +1,7 @@
 """The ``/v1/vms`` routes: read, create, change and control VMs."""
 
 import asyncio
-from typing import Annotated
+from typing import Annotated, Any
 
 from litestar import Controller, Response, delete, get, post, put
 from litestar.params import HeaderParameter, QueryParameter
@@ -52,7 +52,7 @@ Tags = Annotated[list[str] | None, QueryParameter(name="tag", description="A tag
 Target = Annotated[str, QueryParameter(name="to", description="Target host. Default: the least loaded one.")]
 
 _REFUSALS = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, KEY_REUSED, OUTCOME_UNKNOWN, STORE)
-_ACTION_RESPONSES = UNDER_WAY | _REFUSALS
+_ACTION: dict[str, Any] = {"status_code": 200, "responses": UNDER_WAY | _REFUSALS}
 
 
 class VmRoutes(Controller):
@@ -110,13 +110,7 @@ class VmRoutes(Controller):
         vm = await find_vm(client, name)
         return login_of(vm, await stored_seed(client, vm.spec) if vm.spec else None)
 
-    @put(
-        "/{name:str}",
-        status_code=200,
-        summary="Create or update a VM",
-        responses=_ACTION_RESPONSES,
-        opt=needs("vm.put"),
-    )
+    @put("/{name:str}", summary="Create or update a VM", opt=needs("vm.put"), **_ACTION)
     async def put_vm(
         self,
         name: str,
@@ -162,9 +156,7 @@ class VmRoutes(Controller):
             require(scope, "vm.stop", name)
         return await orders.delete(name, lambda: vm_service.delete(client, name, force=force), wait)
 
-    @post(
-        "/{name:str}/start", status_code=200, summary="Start a VM", responses=_ACTION_RESPONSES, opt=needs("vm.start")
-    )
+    @post("/{name:str}/start", summary="Start a VM", opt=needs("vm.start"), **_ACTION)
     async def start_vm(
         self, name: str, client: Client, orders: VmActions, scope: Scope, key: IdempotencyKey = "", wait: Wait = ""
     ) -> Response[VmAnswer]:
@@ -175,13 +167,7 @@ class VmRoutes(Controller):
                 require(scope, "vm.resume", name)
         return await orders.once(key, "start", name, lambda: vm_service.start(client, name), wait)
 
-    @post(
-        "/{name:str}/stop",
-        status_code=200,
-        summary="Stop a VM",
-        responses=_ACTION_RESPONSES,
-        opt=needs("vm.stop"),
-    )
+    @post("/{name:str}/stop", summary="Stop a VM", opt=needs("vm.stop"), **_ACTION)
     async def stop_vm(
         self,
         name: str,
@@ -197,13 +183,7 @@ class VmRoutes(Controller):
             name, lambda: vm_service.stop(client, name, force=force, shutdown_timeout_s=timeout_s), wait
         )
 
-    @post(
-        "/{name:str}/restart",
-        status_code=200,
-        summary="Restart a VM",
-        responses=_ACTION_RESPONSES,
-        opt=needs("vm.restart"),
-    )
+    @post("/{name:str}/restart", summary="Restart a VM", opt=needs("vm.restart"), **_ACTION)
     async def restart_vm(
         self,
         name: str,
@@ -219,40 +199,24 @@ class VmRoutes(Controller):
             key, "restart", name, lambda: vm_service.restart(client, name, shutdown_timeout_s=timeout_s), wait
         )
 
-    @post(
-        "/{name:str}/reset", status_code=200, summary="Reset a VM", responses=_ACTION_RESPONSES, opt=needs("vm.restart")
-    )
+    @post("/{name:str}/reset", summary="Reset a VM", opt=needs("vm.restart"), **_ACTION)
     async def reset_vm(
         self, name: str, client: Client, orders: VmActions, key: IdempotencyKey = "", wait: Wait = ""
     ) -> Response[VmAnswer]:
         """Reboot the guest at once, without a shutdown. Its unsaved data is lost."""
         return await orders.once(key, "reset", name, lambda: reset(client, name), wait, was_reset)
 
-    @post(
-        "/{name:str}/pause", status_code=200, summary="Pause a VM", responses=_ACTION_RESPONSES, opt=needs("vm.pause")
-    )
+    @post("/{name:str}/pause", summary="Pause a VM", opt=needs("vm.pause"), **_ACTION)
     async def pause_vm(self, name: str, client: Client, orders: VmActions, wait: Wait = "") -> Response[VmAnswer]:
         """Pause the VM's CPUs. It keeps its memory and its host."""
         return await orders.carry_out(name, lambda: vm_service.pause(client, name), wait)
 
-    @post(
-        "/{name:str}/resume",
-        status_code=200,
-        summary="Resume a VM",
-        responses=_ACTION_RESPONSES,
-        opt=needs("vm.resume"),
-    )
+    @post("/{name:str}/resume", summary="Resume a VM", opt=needs("vm.resume"), **_ACTION)
     async def resume_vm(self, name: str, client: Client, orders: VmActions, wait: Wait = "") -> Response[VmAnswer]:
         """Resume a paused VM."""
         return await orders.carry_out(name, lambda: vm_service.pause(client, name, paused=False), wait)
 
-    @post(
-        "/{name:str}/migrate",
-        status_code=200,
-        summary="Live-migrate a VM",
-        responses=_ACTION_RESPONSES,
-        opt=needs("vm.migrate"),
-    )
+    @post("/{name:str}/migrate", summary="Live-migrate a VM", opt=needs("vm.migrate"), **_ACTION)
     async def migrate_vm(
         self,
         name: str,
