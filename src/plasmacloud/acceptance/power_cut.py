@@ -10,7 +10,7 @@ from typing import Final
 from plasmacloud.acceptance.power_switch import powered_off
 from plasmacloud.acceptance.rig import AcceptanceRig
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.tasks import cancel_all, in_background
 from plasmacloud.base.waiting import Polling
 from plasmacloud.cluster.acceptance.audit import audit
 from plasmacloud.cluster.acceptance.flush_probe import must_survive
@@ -86,15 +86,11 @@ async def cut_power(rig: AcceptanceRig, machine: str) -> int:
     rig.faulted = machine
     for _ in range(_WARM_UP_BLOCKS):
         await writer.write()
-    writing = asyncio.create_task(writer.keep_writing(boot_id))
-    try:
-        async with _switched_off(rig, machine) as has_ended:
-            rig.doing(f"waiting for {machine} to lose power")
-            async for _ in Polling(rig.options.hold_s + (_OPERATOR_S if rig.options.pull_plug else _SWITCH_S), 0.2):
-                if writer.silent_s >= rig.options.hold_s or has_ended():
-                    break
-            await cancel_all(writing)
-    finally:
+    async with in_background(writer.keep_writing(boot_id)) as (writing,), _switched_off(rig, machine) as has_ended:
+        rig.doing(f"waiting for {machine} to lose power")
+        async for _ in Polling(rig.options.hold_s + (_OPERATOR_S if rig.options.pull_plug else _SWITCH_S), 0.2):
+            if writer.silent_s >= rig.options.hold_s or has_ended():
+                break
         await cancel_all(writing)
     rig.record(FaultInjected, at_ns=writer.last_ns, fault=_FAULT, nodes=(machine,))
     rig.doing(f"waiting for {machine} to boot")

@@ -9,6 +9,16 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
+@contextlib.asynccontextmanager
+async def in_background(*work: Coroutine[Any, Any, T]) -> AsyncIterator[list[asyncio.Task[T]]]:
+    """Run the coroutines as tasks during a block. Leaving it cancels them, and ignores their exceptions."""
+    tasks = [asyncio.create_task(each) for each in work]
+    try:
+        yield tasks
+    finally:
+        await cancel_all(*tasks)
+
+
 async def run_until_first_ends(*work: Coroutine[Any, Any, object]) -> None:
     """Run the coroutines until one finishes, cancel the others, and propagate its exception if it raised."""
     tasks = [asyncio.create_task(each) for each in work]

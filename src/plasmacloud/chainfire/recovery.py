@@ -209,14 +209,12 @@ class Survivor:
     def _build_state(self, plan: RecoveryPlan, bump_revision: int) -> tuple[int, int, int, int]:
         """Copy the state, apply the whole log to the copy, and make it that of the new cluster."""
         old, target = self.owner.identity, self.data_dir / (STATE + FRESH_SUFFIX)
-        source = StateStore.open(self.data_dir / STATE, identity=old)
-        try:
-            with source.pin(max_age_s=float("inf")) as pinned:
-                StateStore.build(target, pinned.chunks(_CHUNK_BYTES), pinned.meta(), identity=plan.identity)
-        finally:
-            source.close()
-        store = StateStore.open(target, identity=plan.identity)
-        try:
+        with (
+            contextlib.closing(StateStore.open(self.data_dir / STATE, identity=old)) as source,
+            source.pin(max_age_s=float("inf")) as pinned,
+        ):
+            StateStore.build(target, pinned.chunks(_CHUNK_BYTES), pinned.meta(), identity=plan.identity)
+        with contextlib.closing(StateStore.open(target, identity=plan.identity)) as store:
             machine = self._restore(store)
             for entry in self._log.entries(machine.applied_index + 1):
                 machine.apply_entry(entry)
@@ -227,8 +225,6 @@ class Survivor:
             state = checkpoint.state = _bumped(checkpoint.state, bump_revision)
             store.commit(checkpoint.puts, checkpoint.deletes, checkpoint.meta)
             return state.applied_index, state.applied_term, state.revision, machine.cluster.version
-        finally:
-            store.close()
 
     @contextmanager
     def _state(self) -> Iterator[StateMachine]:
@@ -237,11 +233,8 @@ class Survivor:
                 f"there is no state in {self.data_dir / STATE}",
                 hint="check that --data-dir is a member's data directory",
             )
-        store = StateStore.open(self.data_dir / STATE, identity=self.owner.identity)
-        try:
+        with contextlib.closing(StateStore.open(self.data_dir / STATE, identity=self.owner.identity)) as store:
             yield self._restore(store)
-        finally:
-            store.close()
 
     def _restore(self, store: StateStore) -> StateMachine:
         identity, conf = self.owner.identity, ConfState.decode(self._log.mark.conf)

@@ -3,6 +3,7 @@
 import asyncio
 import secrets
 import time
+from contextlib import closing
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.signals import stop_on_signals
@@ -68,11 +69,8 @@ async def initialize(client: Client, name: str, password: str, *, again: bool) -
     With ``again``, proceed even if an administrator exists; anyone with write access to the store could do that anyway.
     Raises `IamError`.
     """
-    passwords = Passwords()
-    try:
+    with closing(Passwords()) as passwords:
         hashed = await passwords.hash_new(password, name)
-    finally:
-        passwords.close()
     now_s = time.time()
 
     def plan(directory: Directory) -> plans.Plan:

@@ -12,7 +12,7 @@ from typing import Final
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.logging import get_logger
-from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.tasks import in_background
 from plasmacloud.common.network_model.records import CLIENT_PORTS, DATABASES, Central, Voter
 from plasmacloud.prismnet.chassis import Chassis
 from plasmacloud.prismnet.config import HostConfig
@@ -65,14 +65,11 @@ class SouthboundSelector:
     async def _find(self, central: Central) -> Voter | None:
         """Return the first working server to answer."""
         voters = random.sample([*central.voters.values()], len(central.voters))
-        probes = [asyncio.create_task(self._probe(voter)) for voter in voters]
-        try:
+        async with in_background(*(self._probe(voter) for voter in voters)) as probes:
             for probe in asyncio.as_completed(probes):
                 if (found := await probe) is not None:
                     return found
             return None
-        finally:
-            await cancel_all(*probes)
 
     async def _probe(self, voter: Voter) -> Voter | None:
         """Return ``voter`` if its southbound server works, or else None."""

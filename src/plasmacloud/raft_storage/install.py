@@ -20,6 +20,7 @@ back by hand.
 """
 
 import re
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -268,8 +269,7 @@ def _move_log(data_dir: Path, move: LogMove, wal: Wal | None, disk: Disk, segmen
             raise BadInstall(f"the log in {wal.path} is at mark {wal.durable_mark}, the snapshot at {mark.index}")
         return
     identity = Identity(move.cluster_id, move.member_id)
-    log = Wal.open(data_dir / LOG, identity=identity, disk=disk, segment_bytes=segment_bytes)
-    try:
+    with closing(Wal.open(data_dir / LOG, identity=identity, disk=disk, segment_bytes=segment_bytes)) as log:
         if log.log_mark.index > mark.index:
             raise BadInstall(
                 f"the log in {log.path} starts after entry {log.log_mark.index}, but the snapshot is at {mark.index}",
@@ -284,8 +284,6 @@ def _move_log(data_dir: Path, move: LogMove, wal: Wal | None, disk: Disk, segmen
         moved = HardState(term, state.vote if term == state.term else 0, max(state.commit, mark.index))
         if moved != state:
             log.append_blocking(moved, ())
-    finally:
-        log.close()
 
 
 def _replace(data_dir: Path, pending: Pending, disk: Disk) -> None:

@@ -6,7 +6,7 @@ after losing its cluster, and when a new cluster starts from a snapshot.
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from plasmacloud.base.errors import StorageError, reported_as
@@ -71,11 +71,8 @@ def inspect_log(path: Path, *, disk: Disk | None = None) -> Iterator[InspectedLo
         if not numbers:
             raise StorageError(f"there is no log in {path}", hint="check that the path is a member's data directory")
         recovered = recover(disk, path, numbers, None, 0, repair=False)
-        reader = SegmentReader(disk, path)
-        try:
+        with closing(SegmentReader(disk, path)) as reader:
             yield InspectedLog(path, recovered, reader)
-        finally:
-            reader.close()
     finally:
         lock.release()
 
@@ -96,12 +93,9 @@ def create_log(
     assert hard_state.commit <= mark.index
     assert hard_state.term >= mark.term
     disk = OsDisk() if disk is None else disk
-    wal = Wal.open(path, identity=identity, disk=disk, segment_bytes=segment_bytes, initial_mark=mark)
-    try:
+    with closing(Wal.open(path, identity=identity, disk=disk, segment_bytes=segment_bytes, initial_mark=mark)) as wal:
         assert wal.recovery.created, "the directory already contains a log"
         wal.append_blocking(hard_state, ())
-    finally:
-        wal.close()
     try:
         disk.sync_directory(path.parent)
     except OSError as error:

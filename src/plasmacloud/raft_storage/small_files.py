@@ -16,11 +16,8 @@ _RESERVE_BYTES = 64 * 1024
 
 def read_file(path: Path, *, disk: Disk) -> bytes:
     """Return the contents of a file. Raises ``OSError``, including ``FileNotFoundError``."""
-    file = disk.open(path)
-    try:
+    with contextlib.closing(disk.open(path)) as file:
         return file.pread(file.size_bytes(), 0)
-    finally:
-        file.close()
 
 
 def read_durably(path: Path, *, disk: Disk) -> bytes:
@@ -56,11 +53,8 @@ def keep_reserve(directory: Path, *, disk: Disk) -> None:
     if RESERVE in disk.list_directory(directory):
         return
     try:
-        file = disk.create(path)
-        try:
+        with contextlib.closing(disk.create(path)) as file:
             file.zero_fill(_RESERVE_BYTES)
-        finally:
-            file.close()
     except OSError as error:
         with contextlib.suppress(OSError):
             disk.remove(path)
@@ -72,12 +66,9 @@ def _replace(path: Path, data: bytes, disk: Disk, temporary: str) -> None:
     draft = path.with_name(temporary)
     if draft.name in disk.list_directory(path.parent):
         disk.remove(draft)
-    file = disk.create(draft)
-    try:
+    with contextlib.closing(disk.create(draft)) as file:
         if file.pwritev([data], 0) != len(data):
             raise DiskFull(f"writing {draft} failed: the disk is full", hint="free disk space, then try again")
         file.fsync()
-    finally:
-        file.close()
     disk.rename(draft, path)
     disk.sync_directory(path.parent)

@@ -41,7 +41,7 @@ import shutil
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Self, cast
 
@@ -140,13 +140,10 @@ class StateStore:
         The metadata is written last, so an interrupted build has none. Raises `StorageError`, and whatever ``chunks``
         raises.
         """
-        store = cls.open(path, map_bytes=map_bytes, identity=identity)
-        try:
+        with closing(cls.open(path, map_bytes=map_bytes, identity=identity)) as store:
             for chunk in _batches(chunks, _BUILD_BYTES):
                 store._load(chunk)
             store.commit((), (), meta)
-        finally:
-            store.close()
 
     # --- reading ------------------------------------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ import os
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Executor, Future, ProcessPoolExecutor, wait
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Protocol, TypeVar, cast
 
 import msgspec
@@ -134,11 +134,8 @@ def processors(jobs: int, dask: str) -> Iterator[tuple[Executor, int]]:
     is not installed or the scheduler is unreachable.
     """
     if dask:
-        client = _connect(dask)
-        try:
+        with closing(_connect(dask)) as client:
             yield client.get_executor(), max(1, sum(client.ncores().values()))
-        finally:
-            client.close()
         return
     # Workers must be direct children for `die_with_parent`, which rules out the fork server (Python 3.14's default).
     context = multiprocessing.get_context("fork")

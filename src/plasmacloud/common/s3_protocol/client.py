@@ -172,14 +172,13 @@ class S3Client:
 
     async def upload_file(self, path: S3Path, file: Path) -> None:
         """Upload a local file. Raises `StorageError` if it cannot be read."""
-        with reported_as(StorageError, f"cannot read {file}"):
-            with await asyncio.to_thread(file.open, "rb") as source:
+        with reported_as(StorageError, f"cannot read {file}"), await asyncio.to_thread(file.open, "rb") as source:
 
-                async def pieces() -> AsyncIterator[bytes]:
-                    while piece := await asyncio.to_thread(source.read, _READ_BYTES):
-                        yield piece
+            async def pieces() -> AsyncIterator[bytes]:
+                while piece := await asyncio.to_thread(source.read, _READ_BYTES):
+                    yield piece
 
-                await self.upload(path, pieces(), (await asyncio.to_thread(file.stat)).st_size)
+            await self.upload(path, pieces(), (await asyncio.to_thread(file.stat)).st_size)
 
     async def download_file(self, path: S3Path, file: Path, **query: str) -> None:
         """Download an object to a local file. Raises `StorageError` if it cannot be written."""

@@ -1,11 +1,10 @@
 """The routes behind graphs, the bucket browser and the query box. Consoles and screens are routes of the VM API."""
 
-import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from typing import Final
 
-from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.tasks import in_background
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.console.server.live import LivePages
@@ -24,12 +23,9 @@ async def open_viewers(client: Client, live: LivePages, tls: TlsFiles | None) ->
     http_tls = None if tls is None else ClientTls(tls, protocols=("http/1.1",))
     flaredb = FlareDb(lambda: live.scene.snapshot.metrics, http_tls)
     graphs = UsageGraphs(lambda: live.scene.snapshot, flaredb, tls)
-    sampling = asyncio.create_task(graphs.run())
-    try:
+    async with in_background(graphs.run()):
         yield {
             "graphs": graphs,
             "flaredb": flaredb,
             "objects": ObjectStore(lambda: live.scene.snapshot.objects, http_tls),
         }
-    finally:
-        await cancel_all(sampling)

@@ -10,7 +10,7 @@ from typing import Final
 import numpy as np
 from msgspec.structs import replace
 
-from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.tasks import run_all
 from plasmacloud.flaredb.errors import TooManySamples
 from plasmacloud.flaredb.labels import describe
 from plasmacloud.flaredb.remote import split_into_requests
@@ -45,11 +45,7 @@ class Delivery:
             count = min(_CONNECTIONS, 1 + len(window.times) // _SAMPLES_PER_CONNECTION)
             size = -(-len(window.keys) // count)
             shards = [window.rows(first, first + size) for first in range(0, len(window.keys), size)]
-            tasks = [asyncio.create_task(self._send_shard(shard)) for shard in shards]
-            try:
-                await asyncio.gather(*tasks)
-            finally:
-                await cancel_all(*tasks)
+            await run_all(*(self._send_shard(shard) for shard in shards))
 
     async def _send_shard(self, shard: SeriesSet) -> None:
         for request in split_into_requests(shard):

@@ -9,6 +9,7 @@ import asyncio
 import random
 import time
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from enum import Enum
 from types import TracebackType
 
@@ -96,11 +97,8 @@ class WatchReader:
         spec = self._rig.cluster[node].spec
         link = Link(Endpoint(spec.client.host, spec.client.port), connect_timeout=_OPEN_S)
         try:
-            stream = await link.open(_WATCH, connect_within=_OPEN_S, metadata=_NEEDS_LEADER)
-            try:
+            with closing(await link.open(_WATCH, connect_within=_OPEN_S, metadata=_NEEDS_LEADER)) as stream:
                 return _READ_ANEW if await self._create(node, stream) else await self._listen(node, stream)
-            finally:
-                stream.close()
         finally:
             await link.close()
 

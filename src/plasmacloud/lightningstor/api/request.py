@@ -1,13 +1,12 @@
 """An S3 request with the state that its handler needs."""
 
-import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, TypeVar
 from urllib.parse import unquote_to_bytes
 
-from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.tasks import in_background
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.s3_protocol.documents import DECLARATION, Xml, document
@@ -174,11 +173,8 @@ class S3Request:
         """Keep the client waiting during a long block as S3 does: with status 200, and the result or error later."""
         after_s = _VERSION_ID_WAIT_S if new_version and self.bucket.versioning == "Enabled" else _HEARTBEAT_S
         headers = self.answer | {"Content-Type": "application/xml"}
-        task = asyncio.create_task(self.http.send_heartbeats(headers, DECLARATION.encode(), after_s, _HEARTBEAT_S))
-        try:
+        async with in_background(self.http.send_heartbeats(headers, DECLARATION.encode(), after_s, _HEARTBEAT_S)):
             yield
-        finally:
-            await cancel_all(task)
 
     def reply(self, status: int = 200, headers: dict[str, str] | None = None, body: bytes = b"") -> Response:
         return Response(status, self.answer | (headers or {}), body)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.keys import prefix_end
 from plasmacloud.base.logging import get_logger
-from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.tasks import in_background
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client, ClientError, KeyValue, Txn, get, missing, mod_revision, put
 from plasmacloud.client.types import RangeResult
@@ -166,9 +166,6 @@ class StoreGuard:
                     marks.extend(page.entries)
 
         reads = [*map(read_local, self._peers.local), *map(read_remote, self.copies.homes() if remote else ())]
-        tasks = [asyncio.create_task(each) for each in reads]
-        try:
+        async with in_background(*reads) as tasks:
             await asyncio.wait(tasks, timeout=within_s)
-        finally:
-            await cancel_all(*tasks)
         return marks

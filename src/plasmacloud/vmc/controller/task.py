@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
-from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.tasks import cancel_all, in_background
 from plasmacloud.client import Client, ClientError, Leadership, Mirror, RequestRefused, StatusCode
 from plasmacloud.control.cluster_level import MAINTENANCE
 from plasmacloud.control.loop import Companion, ElectedLoop
@@ -34,11 +34,8 @@ async def run_controller(
     )
 
     async def accompany(client: Client, leadership: Leadership) -> None:
-        terminations = asyncio.create_task(complete_terminations(client, leadership))
-        try:
+        async with in_background(complete_terminations(client, leadership)) as (terminations,):
             await (terminations if companion is None else companion(client, leadership))
-        finally:
-            await cancel_all(terminations)
 
     loop = ElectedLoop(
         client,

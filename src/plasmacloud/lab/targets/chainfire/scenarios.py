@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
-from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.tasks import in_background
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, ClientError
 from plasmacloud.lab.engine.checks import Case
@@ -58,8 +58,7 @@ class RollingUpgrade(FailoverScenario):
         for spec in specs:
             cluster.prepare(spec.name, release.argv(spec, specs))
         rig.workload.retry_for_s = RETRY_FOR_S
-        watching = asyncio.create_task(_watch_versions(rig))
-        try:
+        async with in_background(_watch_versions(rig)):
             await start_under_load(rig)
             order = cluster.names
             rig.rng.shuffle(order)
@@ -68,8 +67,6 @@ class RollingUpgrade(FailoverScenario):
                 await one_trial(rig, number, partial(_this, fault))
             await _try_leases(rig)
             await rig.finish(KEY_PREFIX)
-        finally:
-            await cancel_all(watching)
 
     def own_checks(self, case: Case) -> list[Check]:
         return [

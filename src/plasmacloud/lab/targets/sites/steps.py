@@ -1,13 +1,12 @@
 """The steps of ``site-loss``: a site loses power, returns with old data, is replaced, and takes over again."""
 
-import asyncio
 import contextlib
 import itertools
 import time
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Final
 
-from plasmacloud.base.tasks import cancel_all, run_all
+from plasmacloud.base.tasks import in_background, run_all
 from plasmacloud.lab.targets.sites.load import SiteLoad
 from plasmacloud.lab.targets.sites.rig import DELAY, Site, SitesRig
 from plasmacloud.lab.targets.sites.service import SiteService
@@ -125,8 +124,5 @@ async def _check_equality(rig: SitesRig, load: SiteLoad) -> None:
 
 @contextlib.asynccontextmanager
 async def _writing(loads: Iterable[SiteLoad], *sites: Site) -> AsyncIterator[None]:
-    tasks = [asyncio.create_task(load.run(*sites)) for load in loads]
-    try:
+    async with in_background(*(load.run(*sites) for load in loads)):
         yield
-    finally:
-        await cancel_all(*tasks)

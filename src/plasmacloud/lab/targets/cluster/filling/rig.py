@@ -1,6 +1,5 @@
 """Fills a cluster, first with objects and then with a guest's writes, and deletes that guest."""
 
-import asyncio
 import shutil
 import struct
 import sys
@@ -9,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.tasks import in_background
 from plasmacloud.lab.targets.cluster.storm.api import Api, Unavailable
 from plasmacloud.lab.targets.cluster.storm.audit import audit_contents
 from plasmacloud.lab.targets.cluster.storm.deployment import Deployment
@@ -85,8 +84,7 @@ class FillingRig(DeploymentRig):
         filler = {"image": _FILLER, "disk_bytes": 32 << 20, "memory_mib": 32, "network": "none", "replicas": 3}
         await _request(storm, "PUT", "", filler)
         await storm.require("healing/replicas", partial(_missing_replicas, storm))
-        writer = asyncio.create_task(load.write(storm))
-        try:
+        async with in_background(load.write(storm)):
             await self._fill(storm, load)
             await load.audit(storm)
             self._begin("deleting the largest VM")
@@ -94,8 +92,6 @@ class FillingRig(DeploymentRig):
             await heal(storm)
             await storm.require("healing/objects", load.upload_large)
             await load.audit(storm)
-        finally:
-            await cancel_all(writer)
         await audit_contents(storm)
         for vm, disk in storm.disks.items():
             boots = len(storm.consoles.guest(disk.uuid).boots)

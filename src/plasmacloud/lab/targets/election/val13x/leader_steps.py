@@ -3,6 +3,7 @@
 import asyncio
 import signal
 import time
+from contextlib import closing
 
 from plasmacloud.lab.targets.election.api import ServerApi
 from plasmacloud.lab.targets.election.guarded_sql import raise_epoch_behind, write_guarded
@@ -59,8 +60,7 @@ async def partition_leader(rig: Val13xRig) -> None:
     await rig.begin_trial(leader)
     epoch = rig.epoch_of(leader)
     server = rig.servers[leader]
-    api = ServerApi(server.host, server.port)
-    try:
+    with closing(ServerApi(server.host, server.port)) as api:
         at_ns = await rig.cut(leader, both(names.HOSTS[leader], names.DATABASE_HOST))
         rig.doing(f"{leader} is partitioned")
         await rig.leader(rig.other(leader))
@@ -70,8 +70,6 @@ async def partition_leader(rig: Val13xRig) -> None:
         healed_ns = await rig.heal()
         rig.doing(f"{leader} is reconnected")
         await rig.follows(leader, healed_ns)
-    finally:
-        api.close()
     await rig.end_trial(ok=resumed)
 
 

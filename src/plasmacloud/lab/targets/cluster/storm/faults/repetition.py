@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
-from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.tasks import in_background
 
 
 @asynccontextmanager
@@ -17,10 +17,7 @@ async def repeating(action: Callable[[], Awaitable[None]], pause_s: float) -> As
             await action()
             await asyncio.sleep(pause_s)
 
-    task = asyncio.create_task(repeat())
-    try:
+    async with in_background(repeat()) as (task,):
         yield
         over.set()
         await task
-    finally:
-        await cancel_all(task)
