@@ -47,8 +47,8 @@ async def wait_until(condition: Callable[[], Awaitable[T]], timeout_s: float, ev
     return result
 
 
-async def wait_for_event(event: asyncio.Event, timeout_s: float) -> None:
-    """Return when the event is set, or after ``timeout_s``."""
+async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> None:
+    """Return when the event is set, or after ``timeout_s`` unless that is None."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import click
 from websockets.exceptions import ConnectionClosed
 
+from plasmacloud.base.waiting import wait_for_event
 from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
@@ -92,9 +93,7 @@ class _Session:
                 await self._pause()
 
     async def _pause(self) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_AGAIN_AFTER_S):
-                await self._leave.wait()
+        await wait_for_event(self._leave, _AGAIN_AFTER_S)
 
     async def _find_again(self, before: str) -> VmLocation:
         """Locate the VM. After the first connection, retry while the store is unavailable."""

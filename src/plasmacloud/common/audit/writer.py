@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.waiting import wait_for_event
 from plasmacloud.client import Client, ClientError, DeadlineExceeded, OutcomeUnknown, RequestRefused, Unavailable
 from plasmacloud.client.calls import NO_SPACE
 from plasmacloud.common.audit.entries import INTENTS, AuditOutcome, Event
@@ -100,9 +101,7 @@ class Audit:
                 await self._write_due(client)
                 continue
             self._wake.clear()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(due_s):
-                    await self._wake.wait()
+            await wait_for_event(self._wake, due_s)
         await self._write_due(client)
 
     async def _write_due(self, client: Client) -> None:

@@ -11,6 +11,8 @@ import os
 import signal
 from collections.abc import Mapping, Sequence
 
+from plasmacloud.base.waiting import wait_for_event
+
 _KEPT_BYTES = 4096
 _READ_BYTES = 65536
 _LAST_WORDS_S = 0.5
@@ -77,9 +79,7 @@ class _Output:
 
     async def finish(self) -> None:
         """Wait briefly for end of file after the command has exited; otherwise hand the pipe to a drain process."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_LAST_WORDS_S):
-                await self._ended.wait()
+        await wait_for_event(self._ended, _LAST_WORDS_S)
         if self._ended.is_set():
             return
         with contextlib.suppress(OSError):  # without a shell, this process keeps draining the pipe

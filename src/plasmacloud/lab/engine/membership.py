@@ -11,10 +11,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from types import TracebackType
 
 from plasmacloud.base.process import ProcessError
-from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
 from plasmacloud.lab.engine.rig import Rig
-from plasmacloud.lab.engine.status_poller import WaitTimeout
+from plasmacloud.lab.engine.status_poller import Poller, WaitTimeout
 from plasmacloud.verify.events import MembershipChanged, RemovedEnded
 from plasmacloud.verify.observations import MemberRecord, MembersSample
 
@@ -29,25 +28,23 @@ _TOO_MANY_LEARNERS = "too many learner"
 Attempt = Callable[[NodeApi], Awaitable[None]]
 
 
-class Membership:
+class Membership(Poller):
     """Polls and changes the member list. Use it as an async context manager; polling stops on exit."""
 
     def __init__(self, rig: Rig) -> None:
+        super().__init__()
         self._rig = rig
-        self._changes = ChangeSignal()
-        self._task: asyncio.Task[None] | None = None
         self.latest: MembersSample | None = None
 
     async def __aenter__(self) -> "Membership":
-        self._task = asyncio.create_task(self._watch())
+        self._tasks = [asyncio.create_task(self._watch())]
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        assert self._task is not None
-        self._task.cancel()
-        (ended,) = await asyncio.gather(self._task, return_exceptions=True)
+        self._tasks[0].cancel()
+        (ended,) = await asyncio.gather(*self._tasks, return_exceptions=True)
         if isinstance(ended, Exception) and error is None:
             raise ended
 
@@ -77,11 +74,6 @@ class Membership:
             for member in self.latest.members
         ]
         return f"members: {', '.join(words)}"
-
-    async def until(self, condition: Callable[[], bool], *, timeout: float, what: str) -> None:
-        """Wait until ``condition`` holds, re-evaluating it after every poll. Raises `WaitTimeout` on timeout."""
-        if not await self._changes.until(condition, timeout=timeout):
-            raise WaitTimeout(f"timed out after {timeout:g} s waiting until {what}", hint=self.describe())
 
     async def _watch(self) -> None:
         apis: dict[tuple[str, int], NodeApi] = {}

@@ -192,6 +192,12 @@ class Rig(BaseRig):
         await asyncio.sleep(self.rng.uniform(0.0, 0.1))
         return leadership
 
+    async def require_writes(self, after_ns: int, when: str = "after the fault") -> None:
+        """Wait as `resumed` does, but raise `WaitTimeout` if no write succeeds."""
+        self.doing(f"waiting for writes to succeed {when}")
+        if not await self.resumed(after_ns):
+            raise WaitTimeout(f"writes did not succeed {when}", hint=self.watcher.describe())
+
     async def finish_trial(self) -> None:
         """Wait for more traffic to show that service continues, then close the fault window."""
         await self.traffic(AFTERMATH_OPS, timeout=2.0)

@@ -8,6 +8,7 @@ The polls split an outage into the phases *noticed*, *elected* and *serving*.
 
 import asyncio
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 
 from plasmacloud.base.errors import PlasmaError
@@ -29,26 +30,42 @@ class WaitTimeout(PlasmaError):
     """The system under test did not reach the expected state before the deadline."""
 
 
-class StatusPoller:
+class Poller(ABC):
+    """Observes nodes in background tasks, which signal each response."""
+
+    def __init__(self) -> None:
+        self._changes = ChangeSignal()
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def stop(self) -> None:
+        await cancel_all(*self._tasks)
+
+    async def until(self, condition: Callable[[], bool], *, timeout: float, what: str) -> None:
+        """Wait until ``condition`` holds, re-evaluating it after every poll. Raises `WaitTimeout` on timeout."""
+        if not await self._changes.until(condition, timeout=timeout):
+            raise WaitTimeout(f"timed out after {timeout:g} s waiting until {what}", hint=self.describe())
+
+    @abstractmethod
+    def describe(self) -> str:
+        """Describe the state of all nodes in one line, for error messages."""
+
+
+class StatusPoller(Poller):
     """Polls the status of all nodes. ``latest`` holds the latest response of each running node."""
 
     def __init__(self, cluster: Cluster, recorder: Recorder, *, untimed: bool = False) -> None:
+        super().__init__()
         self._cluster = cluster
         self._recorder = recorder
         self._calm_s, self._fast_s = cluster.target.polls_s or (CALM_S, FAST_S)
         if untimed:
             self._fast_s = self._calm_s
         self._interval_s = self._calm_s
-        self._changes = ChangeSignal()
-        self._tasks: list[asyncio.Task[None]] = []
         self.latest: dict[str, StatusSample] = {}
         self._problems: dict[str, str] = {}
 
     def start(self) -> None:
         self._tasks = [asyncio.create_task(self._watch(node)) for node in self._cluster.nodes.values()]
-
-    async def stop(self) -> None:
-        await cancel_all(*self._tasks)
 
     def fast(self, on: bool) -> None:
         """Switch between fast polling, used around a fault, and normal polling."""
@@ -59,13 +76,7 @@ class StatusPoller:
         for name in names:
             self.latest.pop(name, None)
 
-    async def until(self, condition: Callable[[], bool], *, timeout: float, what: str) -> None:
-        """Wait until ``condition`` holds, re-evaluating it after every poll. Raises `WaitTimeout` on timeout."""
-        if not await self._changes.until(condition, timeout=timeout):
-            raise WaitTimeout(f"timed out after {timeout:g} s waiting until {what}", hint=self.describe())
-
     def describe(self) -> str:
-        """Describe the state of all nodes in one line, for error messages."""
         parts = []
         for node in self._cluster.nodes.values():
             sample = self.latest.get(node.name)

@@ -12,7 +12,6 @@ from plasmacloud.lab.engine.checks import (
     write_latencies_ms,
 )
 from plasmacloud.lab.engine.rig import START_DEADLINE_S, Leadership, Rig
-from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.scenarios.base import Scenario
@@ -39,9 +38,7 @@ async def one_trial(rig: Rig, number: int, make_fault: MakeFault, *, restart_at_
     fault_ns = await fault.inject(rig)
     if restart_at_once or not rig.cluster.running():
         await fault.undo(rig)
-    rig.doing("waiting for writes to succeed again")
-    if not await rig.resumed(fault_ns):
-        raise WaitTimeout("writes did not succeed again after the fault", hint=rig.watcher.describe())
+    await rig.require_writes(fault_ns)
     await rig.finish_trial()
     await rig.end_trial(fault)
 

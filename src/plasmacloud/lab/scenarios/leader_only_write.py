@@ -17,7 +17,6 @@ from plasmacloud.lab.engine.checks import (
     write_latencies_ms,
 )
 from plasmacloud.lab.engine.rig import Rig
-from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.leadership import MoveLeader
 from plasmacloud.lab.scenarios.base import Scenario
@@ -47,8 +46,7 @@ class LeaderOnlyWrite(Scenario):
             await asyncio.sleep(STEADY_S)
             fault = MoveLeader(leadership, rig.rng.choice(rig.cluster.others(leadership.node)))
             moved_ns = await fault.inject(rig)
-            if not await rig.resumed(moved_ns):
-                raise WaitTimeout("writes did not succeed again", hint=rig.watcher.describe())
+            await rig.require_writes(moved_ns)
             await rig.finish_trial()
             await rig.end_trial(fault)
         await rig.finish(KEY_PREFIX)

@@ -22,7 +22,6 @@ from plasmacloud.lab.engine.checks import (
 )
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.rig import Rig
-from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.pause import Freeze
@@ -84,9 +83,7 @@ class LeaseExpiry(Scenario):
         await asyncio.sleep(rig.rng.uniform(0.0, STOP_WITHIN_S / 2))
         fault: Fault[Rig] = kill(leadership.node) if number % 2 else Freeze(leadership.node)
         fault_ns = await fault.inject(rig)
-        rig.doing("waiting for writes to succeed again")
-        if not await rig.resumed(fault_ns):
-            raise WaitTimeout("writes did not succeed again after the fault", hint=rig.watcher.describe())
+        await rig.require_writes(fault_ns)
         await rig.finish_trial()
         if isinstance(fault, Freeze):
             rig.doing("waiting until the leader has been frozen for longer than any TTL")

@@ -25,7 +25,6 @@ from plasmacloud.lab.engine.checks import (
     write_latencies_ms,
 )
 from plasmacloud.lab.engine.rig import AFTERMATH_OPS, Rig
-from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.trials import Trial
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.pause import Freeze
@@ -65,9 +64,7 @@ class Pause(Scenario):
         timeout_s = rig.plan.allowing_stalls(PROBE_TIMEOUT_S)
         async with ReadProbes(rig, [fault.node], PROBES, timeout_s=timeout_s, pause_s=PROBE_PAUSE_S) as probes:
             fault_ns = await fault.inject(rig)
-            rig.doing("waiting for a new leader to serve")
-            if not await rig.resumed(fault_ns):
-                raise WaitTimeout("writes did not succeed while the leader was frozen", hint=rig.watcher.describe())
+            await rig.require_writes(fault_ns, "while the leader was frozen")
             await rig.traffic(AFTERMATH_OPS)
             frozen_for = (time.monotonic_ns() - fault_ns) / 1e9
             await asyncio.sleep(max(0.0, frozen_s - PROBE_LEAD_S - frozen_for))

@@ -26,7 +26,6 @@ from plasmacloud.lab.engine.checks import (
     write_latencies_ms,
 )
 from plasmacloud.lab.engine.rig import Leadership, Rig
-from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.trials import Trial
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.process import EndProcess
@@ -71,9 +70,7 @@ class QuorumLoss(Scenario):
                 await asyncio.sleep(max(DOWN_MIN_S, DOWN_ELECTION_TIMEOUTS * timeout_s))
                 back_ns = time.monotonic_ns()
                 await fault.undo(rig)
-                rig.doing("waiting for writes to succeed again")
-                if not await rig.resumed(back_ns):
-                    raise WaitTimeout("writes did not succeed again", hint=rig.watcher.describe())
+                await rig.require_writes(back_ns)
                 await rig.finish_trial()
             await rig.end_trial(fault)
         await rig.finish(KEY_PREFIX)

@@ -25,7 +25,6 @@ from plasmacloud.lab.engine.checks import (
     write_latencies_ms,
 )
 from plasmacloud.lab.engine.rig import START_DEADLINE_S, Rig
-from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.process import EndProcess, kill
 from plasmacloud.lab.scenarios.base import Scenario
@@ -75,9 +74,7 @@ class RestartStorm(Scenario):
         await start_under_load(rig)
         await rig.begin_trial(1)
         last_ns = await storm(rig, draw_storm(rig.rng, rig.cluster.names, rig.plan.storm_s))
-        rig.doing("the storm is over: waiting for writes to succeed again")
-        if not await rig.resumed(last_ns):
-            raise WaitTimeout("writes did not succeed again after the storm", hint=rig.watcher.describe())
+        await rig.require_writes(last_ns, "after the storm")
         await rig.stable(timeout=START_DEADLINE_S)
         await rig.finish_trial()
         await rig.end_trial(kill(*rig.cluster.names))

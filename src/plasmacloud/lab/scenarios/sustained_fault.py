@@ -15,7 +15,6 @@ from plasmacloud.lab.engine.checks import (
     write_latencies_ms,
 )
 from plasmacloud.lab.engine.rig import Leadership, Rig
-from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.scenarios.base import Scenario
@@ -87,8 +86,7 @@ class SustainedFaultScenario(RejoinScenario):
         if len(rig.cluster.names) == 1:  # a single node may not serve until the fault ends
             await asyncio.sleep(ALONE_S)
             await fault.undo(rig)
-        if not await rig.resumed(fault_ns):
-            raise WaitTimeout("writes did not succeed during the fault", hint=rig.watcher.describe())
+        await rig.require_writes(fault_ns, "during the fault")
         await asyncio.sleep(held_s - (time.monotonic_ns() - fault_ns) / 1e9)
         await rig.finish_trial()
         await rig.end_trial(fault)

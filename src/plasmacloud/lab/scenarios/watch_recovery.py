@@ -18,7 +18,6 @@ from plasmacloud.lab.engine.checks import (
     write_latencies_ms,
 )
 from plasmacloud.lab.engine.rig import START_DEADLINE_S, Leadership, Rig
-from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.partition import CutOff
@@ -97,9 +96,7 @@ class WatchRecovery(Scenario):
         leadership = await rig.begin_trial(number)
         fault = choose_fault(rig, number, leadership)
         fault_ns = await fault.inject(rig)
-        rig.doing("waiting for writes to succeed again")
-        if not await rig.resumed(fault_ns):
-            raise WaitTimeout("writes did not succeed again after the fault", hint=rig.watcher.describe())
+        await rig.require_writes(fault_ns)
         if fault.name != "kill":
             timeouts_s = SILENT_ELECTION_TIMEOUTS * rig.plan.traits.election_timeout_ms / 1e3
             gone_s = (time.monotonic_ns() - fault_ns) / 1e9

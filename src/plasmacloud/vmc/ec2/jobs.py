@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import ClientError, put
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.records import Record
@@ -73,6 +74,4 @@ class Jobs:
 
     async def cancel(self) -> None:
         """Cancel all jobs, because the server is shutting down."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)

@@ -58,8 +58,7 @@ def evidence(**facts: Any) -> Evidence:
 def test_unaffected_guests_pass() -> None:
     assert check_ticking_on(case(), evidence()).verdict is Verdict.PASS
     assert check_agent_back(case(), evidence()).verdict is Verdict.PASS
-    undisturbed = check_unaffected_vms(case(), evidence(), everywhere=True)
-    assert undisturbed is not None
+    (undisturbed,) = check_unaffected_vms(case(), evidence(), everywhere=True)
     assert (undisturbed.verdict, undisturbed.measured) == (Verdict.PASS, "2 of 2 kept running")
 
 
@@ -71,8 +70,7 @@ def test_a_guest_that_stalls_for_too_long_fails() -> None:
 
 def test_a_guest_that_was_restarted_fails() -> None:
     ticks = {vm: [tick(vm, 1_000, 9, boot=2 if vm == "vm1" else 1)] for vm in ("vm1", "vm2")}
-    found = check_unaffected_vms(case(), evidence(ticks=ticks), everywhere=True)
-    assert found is not None
+    (found,) = check_unaffected_vms(case(), evidence(ticks=ticks), everywhere=True)
     assert found.verdict is Verdict.FAIL
 
 

@@ -19,7 +19,6 @@ from plasmacloud.lab.engine.checks import (
 )
 from plasmacloud.lab.engine.membership import REMOVED_ENDS_S, Membership
 from plasmacloud.lab.engine.rig import Rig
-from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.membership import Join
 from plasmacloud.lab.faults.process import kill
@@ -60,8 +59,7 @@ class MembershipChurn(Scenario):
                 leaving = draw_member(rig, leadership.node, but=joining)
                 rig.doing(f"removing {leaving}")
                 await roster.dismiss(leaving)
-                if not await rig.resumed(began_ns):
-                    raise WaitTimeout("writes did not succeed again", hint=rig.watcher.describe())
+                await rig.require_writes(began_ns)
                 await rig.finish_trial()
                 await rig.end_trial(kill(*rig.cluster.names))
         await rig.finish(KEY_PREFIX)

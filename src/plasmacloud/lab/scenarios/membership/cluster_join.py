@@ -24,7 +24,6 @@ from plasmacloud.lab.engine.checks import (
 )
 from plasmacloud.lab.engine.membership import Membership
 from plasmacloud.lab.engine.rig import START_DEADLINE_S, Rig
-from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.trials import Trial
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.base import Fault
@@ -113,8 +112,7 @@ async def disturb(rig: Rig, number: int, *faults: Fault[Rig]) -> None:
     began_ns = 0
     for fault in faults:
         began_ns = await fault.inject(rig)
-    if not await rig.resumed(began_ns):
-        raise WaitTimeout("writes did not succeed", hint=rig.watcher.describe())
+    await rig.require_writes(began_ns)
     await rig.finish_trial()
     await rig.end_trial(faults[-1])
     for fault in reversed(faults[:-1]):

@@ -51,9 +51,7 @@ class QuorumRecover(Scenario):
             rig.cluster.members = [survivor]
             rig.workload.route([survivor])
             began_ns = await recover(rig, survivor)
-            rig.doing("waiting for writes to succeed again")
-            if not await rig.resumed(began_ns):
-                raise WaitTimeout("writes did not succeed after the recovery", hint=rig.watcher.describe())
+            await rig.require_writes(began_ns, "after the recovery")
             rig.doing("rejoining the destroyed nodes")
             async with Membership(rig) as roster:
                 await roster.join(victims, timeout=JOIN_DEADLINE_S)

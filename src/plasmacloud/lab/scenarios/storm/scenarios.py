@@ -8,7 +8,6 @@ from plasmacloud.lab.engine.checks import (
     Case,
 )
 from plasmacloud.lab.engine.rig import Rig
-from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.scenarios.failover import start_under_load
 from plasmacloud.lab.scenarios.storm.planned_schedule import schedule_of
@@ -38,9 +37,7 @@ class Storm(RejoinScenario):
         for number, faults in enumerate(schedule.rounds, start=1):
             leadership = await rig.begin_trial(number)
             over_ns = await run_round(rig, faults, name_nodes(leadership.node, rig.cluster.names))
-            rig.doing("waiting for recovery")
-            if not await rig.resumed(over_ns):
-                raise WaitTimeout("writes did not succeed again after the faults", hint=rig.watcher.describe())
+            await rig.require_writes(over_ns, "after the faults")
             await rig.finish_trial()
             await rig.end_trial()
             self.after_round(rig)

@@ -83,11 +83,7 @@ class ClusterRig(OperatorRig):
         """Run a Python module on a machine, and return its exit status and output."""
         (output := self.data / "module.out").unlink(missing_ok=True)
         process = self.module(host, module, *arguments, log=output.absolute())
-        process.start()
-        try:
-            return await process.wait_async(self._cloud.timeout_s), output.read_text(errors="replace")
-        finally:
-            process.kill()
+        return await process.run(self._cloud.timeout_s), output.read_text(errors="replace")
 
     async def run(self, host: str, *words: str | Path) -> tuple[int, str]:
         """Run a `plasma` command on a machine, and return its exit status and output."""

@@ -17,7 +17,6 @@ from plasmacloud.lab.engine.checks import (
     write_latencies_ms,
 )
 from plasmacloud.lab.engine.rig import Rig
-from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.process import kill
 from plasmacloud.lab.scenarios.base import Scenario
@@ -42,8 +41,7 @@ class _Mistake(Scenario):
             await rig.caught_up()
             await rig.begin_trial(number)
             await self.mistake(rig)
-            if not await rig.resumed(time.monotonic_ns()):
-                raise WaitTimeout("writes did not resume after the recovery", hint=rig.watcher.describe())
+            await rig.require_writes(time.monotonic_ns(), "after the recovery")
             await rig.finish_trial()
             await rig.end_trial()
         await rig.finish(KEY_PREFIX)

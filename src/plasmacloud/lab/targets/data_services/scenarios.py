@@ -40,8 +40,7 @@ class _MachineFailure(FailoverScenario):
             victim = await self.before(rig)
             fault = PowerCut([victim])
             fault_ns = await fault.inject(rig)
-            if not await rig.resumed(fault_ns):
-                raise WaitTimeout("writes did not resume after the fault", hint=rig.watcher.describe())
+            await rig.require_writes(fault_ns)
             await self.meanwhile(rig, victim, fault_ns)
             await rig.finish_trial()
             await rig.end_trial(fault)

@@ -57,8 +57,7 @@ async def put(api: ServerApi, key: str, value: str, *, timeout: float) -> Put:
     try:
         answer = await api.link.request("PUT", path, {"value": value}, timeout=timeout)
     except AttemptFailed as error:
-        outcome = error.outcome
-        return Put(outcome, said=str(error), answered=error.answered)
+        return Put(error.outcome, said=str(error), answered=error.answered)
     if 200 <= answer.status < 300:
         try:
             written = msgspec.json.decode(answer.body, type=Written)

@@ -2,13 +2,11 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
-from plasmacloud.base.tasks import cancel_all
-from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.lab.engine.status_poller import WaitTimeout
+from plasmacloud.lab.engine.status_poller import Poller
 from plasmacloud.lab.targets.election.api import ServerApi, Status
 from plasmacloud.lab.targets.election.servers import ElectionServer
 from plasmacloud.verify.observations import StatusSample
@@ -20,37 +18,28 @@ _UNTIMED_TIMEOUT_S = 4.0
 _KEEP_NS = 200_000_000
 
 
-class StatusWatcher:
+class StatusWatcher(Poller):
     """Polls each running server in its own task. ``latest`` holds each server's newest response.
 
     Every response that differs from the previous one is recorded; unchanged responses are recorded every 200 ms.
     """
 
     def __init__(self, servers: Mapping[str, ElectionServer], recorder: Recorder, *, untimed: bool = False) -> None:
+        super().__init__()
         self._servers = servers
         self._interval_s = _UNTIMED_INTERVAL_S if untimed else INTERVAL_S
         self._timeout_s = _UNTIMED_TIMEOUT_S if untimed else _TIMEOUT_S
         self._recorder = recorder
         self._numbers = {server.name: server.number for server in servers.values()}
-        self._changes = ChangeSignal()
-        self._tasks: list[asyncio.Task[None]] = []
         self.latest: dict[str, tuple[int, Status]] = {}  # request time (ns) and response
 
     def start(self) -> None:
         self._tasks = [asyncio.create_task(self._watch(server)) for server in self._servers.values()]
 
-    async def stop(self) -> None:
-        await cancel_all(*self._tasks)
-
     def leaders(self) -> list[Status]:
         """Return the statuses of the running servers that currently claim leadership."""
         running = [status for name, (_, status) in self.latest.items() if self._servers[name].running]
         return [status for status in running if status.leads]
-
-    async def until(self, condition: Callable[[], bool], *, timeout: float, what: str) -> None:
-        """Wait until ``condition`` holds, evaluating it after every response. Raises `WaitTimeout`."""
-        if not await self._changes.until(condition, timeout=timeout):
-            raise WaitTimeout(f"timed out after {timeout:g} s waiting for: {what}", hint=self.describe())
 
     def describe(self) -> str:
         """Return a one-line summary of every server's latest status."""

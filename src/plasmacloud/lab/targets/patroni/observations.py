@@ -2,14 +2,12 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from plasmacloud.base.tasks import cancel_all
-from plasmacloud.lab.engine.change_signal import ChangeSignal
 from plasmacloud.lab.engine.recorder import Recorder
-from plasmacloud.lab.engine.status_poller import WaitTimeout
+from plasmacloud.lab.engine.status_poller import Poller
 from plasmacloud.lab.targets.patroni.workload import TIMELINE
 from plasmacloud.postgres.errors import PostgresError
 from plasmacloud.postgres.sessions import ask, open_session
@@ -26,26 +24,22 @@ FROM pg_is_in_recovery() AS r
 """
 
 
-class Primaries:
+class Primaries(Poller):
     """Keeps the newest status of each node. A primary is recorded as the leader, and its timeline as the term."""
 
     def __init__(self, urls: Mapping[str, str], passfile: Path, recorder: Recorder) -> None:
+        super().__init__()
         self.latest: dict[str, StatusSample] = {}
         self.replicas: dict[str, int] = {}
         """The number of replicas that stream from each node."""
         self._urls = dict(urls)
         self._passfile = str(passfile)
         self._recorder = recorder
-        self._changes = ChangeSignal()
-        self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
         self._tasks = [
             asyncio.create_task(self._watch(name, number)) for number, name in enumerate(self._urls, start=1)
         ]
-
-    async def stop(self) -> None:
-        await cancel_all(*self._tasks)
 
     def forget(self, name: str) -> None:
         """Discard the status of a node that is about to be killed."""
@@ -61,11 +55,6 @@ class Primaries:
         primary = self.primary()
         everybody = len(self.latest) == len(self._urls)
         return everybody and primary is not None and self.replicas.get(primary.node) == len(self._urls) - 1
-
-    async def until(self, condition: Callable[[], bool], *, timeout: float, what: str) -> None:
-        """Wait until ``condition`` holds, evaluating it after every response. Raises `WaitTimeout`."""
-        if not await self._changes.until(condition, timeout=timeout):
-            raise WaitTimeout(f"timed out after {timeout:g} s waiting for: {what}", hint=self.describe())
 
     def describe(self) -> str:
         """Return a one-line summary of every node's role."""

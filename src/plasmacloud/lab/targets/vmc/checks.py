@@ -181,8 +181,8 @@ def _processes(guests: list[GuestProcess]) -> str:
     return ", ".join(f"{guest.name} on {guest.host} (process {guest.pid})" for guest in guests) or "no process"
 
 
-def check_unaffected_vms(case: Case, evidence: Evidence, *, everywhere: bool = False) -> Check | None:
-    """Check that VMs on other hosts kept running without a restart. Returns None if there were no such VMs.
+def check_unaffected_vms(case: Case, evidence: Evidence, *, everywhere: bool = False) -> list[Check]:
+    """Check that VMs on other hosts kept running without a restart. Without such VMs, there is no check.
 
     With ``everywhere``, the VMs on the faulted host are checked too.
     """
@@ -198,11 +198,8 @@ def check_unaffected_vms(case: Case, evidence: Evidence, *, everywhere: bool = F
             owner = owner_at(evidence, vm, end_ns)
             if not last or boot_of(last[-1]) != before.boot or owner is None or owner.generation != before.generation:
                 problems.append(f"trial {now.trial}: {vm} on {before.host}: {_describe_owner(owner)}")
-    if not seen:
-        return None
-    return Check.of(
-        "others-undisturbed", problems, f"{seen - len(problems)} of {seen} kept running", "all keep running"
-    )
+    measured = f"{seen - len(problems)} of {seen} kept running"
+    return [Check.of("others-undisturbed", problems, measured, "all keep running")] if seen else []
 
 
 def tick_gaps_ms(

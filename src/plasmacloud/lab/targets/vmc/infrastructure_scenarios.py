@@ -35,10 +35,9 @@ class _NoRestartSuite(VmHostDeath):
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = self.load(case, directory)
-        undisturbed = check_unaffected_vms(case, evidence, everywhere=True)
         return [
             check_longest("ticking-again", tick_gaps_ms(case, evidence), [], case.plan.threshold("gap_max_ms")),
-            *([undisturbed] if undisturbed is not None else []),
+            *check_unaffected_vms(case, evidence, everywhere=True),
             check_one_writer(failovers(case, evidence), evidence),
             check_runs_once(evidence),
             *experiment_checks(case),

@@ -52,7 +52,6 @@ class VmLiveMigration(_MigrationSuite):
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = self.load(case, directory)
         found = failovers(case, evidence)
-        others = check_unaffected_vms(case, evidence)
         return [
             check_gap(case, evidence),
             check_moved(found, evidence),
@@ -60,7 +59,7 @@ class VmLiveMigration(_MigrationSuite):
             check_rpo(found, evidence),
             check_live_fence(found, evidence),
             check_runs_once(evidence),
-            *([others] if others is not None else []),
+            *check_unaffected_vms(case, evidence),
             *experiment_checks(case),
         ]
 

@@ -170,7 +170,6 @@ class VmHostDeath(Suite):
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = self.load(case, directory)
         found = failovers(case, evidence)
-        others = check_unaffected_vms(case, evidence)
         return [
             check_rto(case, found),
             check_one_writer(found, evidence),
@@ -178,7 +177,7 @@ class VmHostDeath(Suite):
             check_fenced_first(found, evidence),
             check_generation(found),
             check_runs_once(evidence),
-            *([others] if others is not None else []),
+            *check_unaffected_vms(case, evidence),
             check_fault_landed(case),
             check_leader_too(evidence),
             check_traffic(case),
@@ -320,12 +319,11 @@ class VmAgentKill(VmHostDeath):
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = load(case, directory)
-        undisturbed = check_unaffected_vms(case, evidence, everywhere=True)
         return [
             check_ticking_on(case, evidence),
             check_one_writer(failovers(case, evidence), evidence),
             check_runs_once(evidence),
-            *([undisturbed] if undisturbed is not None else []),
+            *check_unaffected_vms(case, evidence, everywhere=True),
             check_agent_back(case, evidence),
             *experiment_checks(case),
         ]

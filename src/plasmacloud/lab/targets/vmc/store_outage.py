@@ -117,7 +117,6 @@ class VmStoreLost(VmHostDeath):
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         evidence = self.load(case, directory)
-        undisturbed = check_unaffected_vms(case, evidence, everywhere=True)
         if _OUTAGE in case.plan.options:
             gaps = check_longest("no-pause", _gaps_ms(case, evidence), [], case.plan.threshold("gap_max_ms"))
             during = [check_kept_running(evidence), gaps]
@@ -128,7 +127,7 @@ class VmStoreLost(VmHostDeath):
             *during,
             check_one_writer(failovers(case, evidence), evidence),
             check_runs_once(evidence),
-            *([undisturbed] if undisturbed is not None else []),
+            *check_unaffected_vms(case, evidence, everywhere=True),
             *experiment_checks(case),
         ]
 

@@ -52,8 +52,7 @@ def judge_acceptance(case: Case, directory: Path) -> list[Check]:
         checks += [check_moved(migrations, evidence), fenced]
     if gaps := stalls_ms(case, restarts):
         checks.append(check_longest("stall", gaps, [], case.plan.threshold("rto_max_ms")))
-    if bystanders := vm_checks.check_unaffected_vms(case, evidence):
-        checks.append(bystanders)
+    checks += vm_checks.check_unaffected_vms(case, evidence)
     if trials:
         checks += [check_observed(case, CLIENT), check_traffic(case), check_fault_landed(case)]
     if Step.BACKUP in steps:

@@ -89,14 +89,13 @@ class ZonePowerCut(VmHostDeath):
         evidence = self.load(case, directory)
         all_vms = failovers(case, _on_all_hosts(evidence))
         gaps = tick_gaps_ms(case, evidence, everywhere=True)
-        undisturbed = check_unaffected_vms(case, evidence)
         return [
             *self.recovery_checks(case, evidence),
             check_longest("ticking-again", gaps, [], case.plan.threshold("gap_max_ms")),
             check_one_writer(all_vms, evidence),
             check_rpo(all_vms, evidence),
             check_runs_once(evidence),
-            *([undisturbed] if undisturbed is not None else []),
+            *check_unaffected_vms(case, evidence),
             *check_zones(read_optional_lines(directory / OBSERVATIONS, ZonesSeen)),
             *experiment_checks(case),
         ]
