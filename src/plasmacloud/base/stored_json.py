@@ -17,6 +17,6 @@ def decode_or_none(stored: _Stored | bytes | None, kind: type[T]) -> T | None:
     if stored is None:
         return None
     try:
-        return msgspec.json.decode(stored if isinstance(stored, bytes) else stored.value, type=kind)
+        return msgspec.json.decode(stored.value if hasattr(stored, "value") else stored, type=kind)
     except (msgspec.MsgspecError, UnicodeError):
         return None

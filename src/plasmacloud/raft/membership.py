@@ -22,7 +22,6 @@ from plasmacloud.base.errors import PlasmaError
 
 _HEADER = struct.Struct("<BHHHH")
 _AUTO_LEAVE = 1
-MAX_MEMBERS = 65535
 
 
 class BadConfState(PlasmaError):

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from plasmacloud.base.errors import StorageError
+from plasmacloud.base.errors import StorageError, reported_as
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
 from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.common.s3_protocol.accounts import S3Path
@@ -117,10 +117,8 @@ class FolderBlobs:
         return await self._in_thread("list", folder, names)
 
     async def _in_thread(self, verb: str, name: str, work: Callable[[Path], T]) -> T:
-        try:
+        with reported_as(StorageError, f"cannot {verb} {self._root / name}"):
             return await asyncio.to_thread(work, self._root / name)
-        except OSError as error:
-            raise StorageError(f"cannot {verb} {self._root / name}: {error.strerror}") from error
 
 
 def range_header(span: Range | None) -> dict[str, str]:

@@ -12,7 +12,7 @@ import zstandard
 
 from plasmacloud.backup.chunks.chunk_set import ChunkSet, Masks
 from plasmacloud.backup.chunks.extents import Extent
-from plasmacloud.base.errors import StorageError
+from plasmacloud.base.errors import StorageError, reported_as
 from plasmacloud.vmc.model.bad_blocks import describe_bad_ranges
 
 LAYOUT: Final = "chunks-1"
@@ -180,7 +180,5 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 def decode_manifest(data: bytes) -> Manifest:
     """Decode a manifest. Raises `StorageError`."""
-    try:
+    with reported_as(StorageError, "the backup's manifest is corrupt", zstandard.ZstdError, msgspec.MsgspecError):
         return msgspec.msgpack.decode(zstandard.decompress(data), type=Manifest)
-    except (zstandard.ZstdError, msgspec.MsgspecError) as error:
-        raise StorageError(f"the backup's manifest is corrupt: {error}") from None

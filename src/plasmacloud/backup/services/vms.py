@@ -17,7 +17,7 @@ from plasmacloud.backup.coverage import vms_with_disks
 from plasmacloud.backup.records import Backup
 from plasmacloud.backup.services.ec2_records import read_ec2_records
 from plasmacloud.backup.services.old_formats import take_settings, verify_disk
-from plasmacloud.base.errors import StorageError
+from plasmacloud.base.errors import StorageError, reported_as
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.network_model.references import Reference
@@ -53,10 +53,8 @@ class SavedVm(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, manifest: Manifest) -> "SavedVm":
         """Return the settings in a manifest. Raises `StorageError`."""
-        try:
+        with reported_as(StorageError, "the backup's VM settings cannot be read", msgspec.MsgspecError):
             return msgspec.json.decode(manifest.settings, type=cls)
-        except msgspec.MsgspecError as error:
-            raise StorageError(f"the backup's VM settings cannot be read: {error}") from None
 
 
 class VmSource:

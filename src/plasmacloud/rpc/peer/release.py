@@ -15,7 +15,6 @@ import msgspec
 
 _FIXED = struct.Struct("<HHB")
 MAX_PROGRAM_BYTES = 64
-MAX_BYTES = _FIXED.size + MAX_PROGRAM_BYTES
 
 
 class Release(msgspec.Struct, frozen=True):

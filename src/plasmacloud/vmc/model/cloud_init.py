@@ -19,9 +19,10 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.text_file import decode_text, read_text_file
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.common.authorization.projects import short_name
 from plasmacloud.vmc.model.guest_login import check_password_hash, check_user
-from plasmacloud.vmc.model.records import SEEDS, CloudInit, VmSpec, decode_record
+from plasmacloud.vmc.model.records import SEEDS, CloudInit, VmSpec
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -152,11 +153,7 @@ def _read(path: Path) -> str:
 
 async def stored_seed(client: "Client", spec: VmSpec) -> CloudInit | None:
     """Read a VM's cloud-init data. Return None if it has none, or if the data does not match the spec's digest."""
-    found = (await client.get(SEEDS + spec.name)).first
-    try:
-        seed = None if found is None else decode_record(found.value, CloudInit)
-    except msgspec.MsgspecError:
-        return None
+    seed = decode_or_none((await client.get(SEEDS + spec.name)).first, CloudInit)
     return seed if seed is not None and digest(seed) == spec.cloud_init else None
 
 

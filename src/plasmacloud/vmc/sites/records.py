@@ -6,6 +6,7 @@ from typing import Annotated, Final, Literal, Self, TypeVar
 import msgspec
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.units import format_duration
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model import site_roles
@@ -199,10 +200,7 @@ def format_lag(lag_s: float) -> str:
 
 
 def decode(stored: KeyValue | None, kind: type[T]) -> T | None:
-    try:
-        return None if stored is None else msgspec.json.decode(stored.value, type=kind)
-    except msgspec.MsgspecError:
-        return None
+    return decode_or_none(stored, kind)
 
 
 def linked_vms(inventory: Inventory, *, rehearsals: bool = False) -> list[tuple[VmSpec, SiteLink]]:

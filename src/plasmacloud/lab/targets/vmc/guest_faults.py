@@ -24,8 +24,7 @@ class KillGuests(HostFault):
         at_ns = rig.record_fault(self.name, rig.victim)
         landed, text = await kill_processes(rig, pids)
         rig.record_proof(self.name, landed, text)
-        for vm in rig.victim_vms:
-            rig.keep_console(vm, rig.victim)
+        rig.keep_victim_consoles()
         return at_ns
 
     async def undo(self, rig: VmRig) -> None:

@@ -49,8 +49,7 @@ class PowerCut(HostFault):
 
     async def inject(self, rig: VmRig) -> int:
         at_ns = await cut_power(rig, self.name, [rig.victim])
-        for vm in rig.victim_vms:
-            rig.keep_console(vm, rig.victim)
+        rig.keep_victim_consoles()
         return at_ns
 
     async def undo(self, rig: VmRig) -> None:
@@ -86,8 +85,7 @@ class Freeze(HostFault):
             states_after=after,
         )
         await wait_for_stale_guests(rig, old, at_ns)
-        for vm in rig.victim_vms:
-            rig.keep_console(vm, rig.victim)
+        rig.keep_victim_consoles()
 
 
 class CutOff(HostFault):
@@ -110,8 +108,7 @@ class CutOff(HostFault):
         at_ns = time.monotonic_ns()
         await rig.machines.heal()
         await wait_for_stale_guests(rig, old, at_ns)
-        for vm in rig.victim_vms:
-            rig.keep_console(vm, rig.victim)
+        rig.keep_victim_consoles()
 
 
 class Isolate(CutOff):

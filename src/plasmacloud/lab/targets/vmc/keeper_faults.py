@@ -25,8 +25,7 @@ class KillKeeper(HostFault):
         at_ns = rig.record_fault(self.name, rig.victim)
         landed, text = await kill_processes(rig, keepers)
         rig.record_proof(self.name, landed, text)
-        for vm in rig.victim_vms:
-            rig.keep_console(vm, rig.victim)
+        rig.keep_victim_consoles()
         return at_ns
 
     async def undo(self, rig: VmRig) -> None:
@@ -57,5 +56,4 @@ class FreezeKeeper(HostFault):
         for pid in rig.hosts.role_pids(HOST, [rig.victim]):
             os.kill(pid, signal.SIGCONT)
         await wait_for_stale_guests(rig, old, at_ns)
-        for vm in rig.victim_vms:
-            rig.keep_console(vm, rig.victim)
+        rig.keep_victim_consoles()

@@ -53,8 +53,7 @@ class Migrate(HostFault):
         return gone and await rig.ticks(_TICKS)
 
     async def undo(self, rig: VmRig) -> None:
-        for vm in rig.victim_vms:
-            rig.keep_console(vm, rig.victim)
+        rig.keep_victim_consoles()
 
 
 class Drain(Migrate):

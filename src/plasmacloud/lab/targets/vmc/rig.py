@@ -252,6 +252,10 @@ class VmRig(BaseRig):
         file.parent.mkdir(exist_ok=True)
         file.write_bytes(self.hosts.console(host, vm))
 
+    def keep_victim_consoles(self) -> None:
+        for vm in self.victim_vms:
+            self.keep_console(vm, self.victim)
+
     async def inspect_disks(self) -> None:
         """Inspect the guests' disks after a trial. Does nothing here, because a ticker's disk is saved as evidence."""
 

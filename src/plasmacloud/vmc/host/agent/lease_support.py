@@ -9,8 +9,7 @@ import contextlib
 from collections.abc import Mapping
 from typing import Any, Final
 
-import msgspec
-
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client, ClientError, KeyValue
 from plasmacloud.vmc.host import protocol
@@ -118,7 +117,4 @@ def _should_run(view: View, guest: GuestView) -> bool:
 
 
 def _record(view: View, key: str, kind: type[records.Record]) -> records.Record | None:
-    try:
-        return records.decode_record(view[key].value, kind)
-    except (KeyError, msgspec.MsgspecError):
-        return None
+    return decode_or_none(view.get(key), kind)

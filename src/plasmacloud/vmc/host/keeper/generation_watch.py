@@ -8,13 +8,12 @@ thread, and exchanges immutable values with the keeper's loop.
 import asyncio
 from typing import Final
 
-import msgspec
-
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import Client, ClientError, KeyValue
 from plasmacloud.vmc.model.grants import Instance
-from plasmacloud.vmc.model.records import OWNERS, Owner, decode_record
+from plasmacloud.vmc.model.records import OWNERS, Owner
 
 _PAUSE_S: Final = 0.2
 _IDLE_S: Final = 1.0
@@ -58,8 +57,5 @@ class GenerationWatch:
 
 def supersedes(stored: KeyValue | None, guest: Instance) -> bool:
     """Return whether an owner record proves that a guest is outdated. A missing or damaged one proves nothing."""
-    try:
-        owner = None if stored is None else decode_record(stored.value, Owner)
-    except msgspec.MsgspecError:
-        return False
+    owner = decode_or_none(stored, Owner)
     return owner is not None and owner.uuid == guest.uuid and owner.generation > guest.generation

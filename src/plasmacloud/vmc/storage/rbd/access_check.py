@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.vmc.model.ceph_pools import CANNOT_CREATE_USERS, CephPool
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.rbd import guest_users
@@ -26,10 +26,8 @@ def check_qemu(qemu: Qemu) -> None:
     """Raise `ConfigError` unless QEMU has its RBD driver, which fails on this configuration before it connects."""
     node = "driver=rbd,node-name=probe,pool=probe,image=probe,conf=/dev/null/missing"
     argv = [str(qemu.system), "-machine", "none", "-nodefaults", "-display", "none", "-blockdev", node]
-    try:
+    with reported_as(ConfigError, f"cannot run {qemu}", OSError, subprocess.SubprocessError):
         result = subprocess.run(argv, env=qemu.full_environment(), capture_output=True, timeout=_PROBE_S)
-    except (OSError, subprocess.SubprocessError) as error:
-        raise ConfigError(f"cannot run {qemu}: {error}") from error
     if b"error reading conf file" not in result.stderr:
         raise ConfigError(f"{qemu} has no RBD driver; {INSTALL_HINT}")
 

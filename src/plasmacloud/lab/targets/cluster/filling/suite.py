@@ -3,14 +3,12 @@
 from pathlib import Path
 from typing import ClassVar, Final
 
-from plasmacloud import __version__
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine.checks import Case, check_completed
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import AnyRig
-from plasmacloud.lab.targets.chainfire.target import ChainFire
 from plasmacloud.lab.targets.cluster.storm.journal import Observations, load_observations
 from plasmacloud.lab.targets.cluster.storm.suite import DeploymentSuite
 from plasmacloud.verify.checks import Check
@@ -39,10 +37,7 @@ class ClusterFull(DeploymentSuite):
     def plan(self, request: RunRequest) -> ScenarioPlan:
         if request.nodes != 3:
             raise ConfigError(f"{self.name} cannot run on {request.nodes} machines", hint="use --nodes 3")
-        self.refuse_if(self.missing())
-        return self.new_plan(
-            request, __version__, ChainFire().traits(), trials=1, nodes=request.nodes, clients=2, rate_per_s=4
-        )
+        return self.deployment_plan(request, trials=1, nodes=request.nodes, clients=2, rate_per_s=4)
 
     def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
         from plasmacloud.lab.targets.cluster.filling.rig import FillingRig

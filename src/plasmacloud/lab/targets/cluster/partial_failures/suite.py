@@ -3,13 +3,11 @@
 from pathlib import Path
 from typing import ClassVar, Final
 
-from plasmacloud import __version__
 from plasmacloud.lab.engine.checks import Case, check_completed
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import AnyRig
-from plasmacloud.lab.targets.chainfire.target import ChainFire
 from plasmacloud.lab.targets.cluster.partial_failures.outcome import judge_outcome, load_outcomes
 from plasmacloud.lab.targets.cluster.storm.suite import DeploymentSuite
 from plasmacloud.verify.checks import Check
@@ -37,16 +35,8 @@ class PartialFailures(DeploymentSuite):
         from plasmacloud.lab.targets.cluster.partial_failures.cases import chosen_cases
 
         names = chosen_cases(request.only)
-        self.refuse_if(self.missing())
-        return self.new_plan(
-            request,
-            __version__,
-            ChainFire().traits(),
-            trials=len(names),
-            nodes=3,
-            clients=3,
-            rate_per_s=6,
-            options={_CASES: ",".join(names)},
+        return self.deployment_plan(
+            request, trials=len(names), nodes=3, clients=3, rate_per_s=6, options={_CASES: ",".join(names)}
         )
 
     def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:

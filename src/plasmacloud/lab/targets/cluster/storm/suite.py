@@ -2,7 +2,7 @@
 
 from importlib.util import find_spec
 from pathlib import Path
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final
 
 from plasmacloud import __version__
 from plasmacloud.base.errors import ConfigError
@@ -40,6 +40,11 @@ class DeploymentSuite(Suite):
     def substitutions(self) -> list[str]:
         problem = syncs_problem()
         return [f"disks cannot fail, and power cuts only kill processes: {problem}"] if problem else []
+
+    def deployment_plan(self, request: RunRequest, version: str = __version__, **settings: Any) -> ScenarioPlan:
+        """Return the plan for a cluster of this ``version``. Raises `ConfigError` if the suite cannot run here."""
+        self.refuse_if(self.missing())
+        return self.new_plan(request, version, ChainFire().traits(), **settings)
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
         observations = load_observations(directory)
@@ -81,12 +86,10 @@ class ClusterStorm(DeploymentSuite):
                 check_step_name(name, "--only")
         if request.released is not None:
             check_installation(request.released)
-        self.refuse_if(self.missing())
         rounds = max(1, round(request.minutes / _ROUND_MINUTES)) if request.minutes else request.trials
-        plan = self.new_plan(
+        plan = self.deployment_plan(
             request,
             str(request.released or __version__),
-            ChainFire().traits(),
             trials=rounds or self.default_trials,
             nodes=request.nodes,
             clients=1,

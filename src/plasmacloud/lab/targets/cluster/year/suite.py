@@ -3,7 +3,6 @@
 from pathlib import Path
 from typing import ClassVar, Final
 
-from plasmacloud import __version__
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine.checks import Case, check_completed
 from plasmacloud.lab.engine.plan import ScenarioPlan
@@ -11,7 +10,6 @@ from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.result import Trend
 from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.suite import AnyRig
-from plasmacloud.lab.targets.chainfire.target import ChainFire
 from plasmacloud.lab.targets.cluster.storm.journal import load_observations
 from plasmacloud.lab.targets.cluster.storm.suite import DeploymentSuite
 from plasmacloud.lab.targets.cluster.year.calendar import MONTHS, PARTS, REFERENCE_VM, REPLACE_WITNESS, TRIM
@@ -50,14 +48,11 @@ class ClusterYear(DeploymentSuite):
                 f"{self.name} cannot run {guests} guests on {request.nodes} machines for {months} months",
                 hint=f"use --nodes 3, --clients {_FEWEST_GUESTS} to {_MOST_GUESTS}, and --trials up to {_MOST_MONTHS}",
             )
-        self.refuse_if(self.missing())
         omissions = [f"{months} of {MONTHS} months, so growth is not judged"] if months < MONTHS else []
         omissions += [f"{guests} of {_GUESTS} guests"] if guests < _GUESTS else []
         omissions += [f"no {part}" for part in self.parts if part not in parts]
-        return self.new_plan(
+        return self.deployment_plan(
             request,
-            __version__,
-            ChainFire().traits(),
             trials=months,
             nodes=request.nodes,
             clients=guests,

@@ -39,8 +39,7 @@ class TotalPowerCut(PowerCut):
         self._lost = rig.replicas(rig.victim_vms[0])[role]
         at_ns = await cut_power(rig, self.name, names.HOSTS)
         rig.note(f"{self._lost}, which has the {('primary', 'secondary')[role]} replica, stays off")
-        for vm in rig.victim_vms:
-            rig.keep_console(vm, rig.victim)
+        rig.keep_victim_consoles()
         for machine in names.HOSTS:
             if machine != self._lost:
                 await restore_power(rig, machine)

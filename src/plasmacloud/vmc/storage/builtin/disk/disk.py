@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TypeVar, TypeVarTuple
 
 from plasmacloud.base.boot_id import boot_id
-from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.errors import PlasmaError, reported_as
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.model.grants import Ending
@@ -286,7 +286,7 @@ class Disk:
             raise refusal
         if ARRIVALS in state.sizes:
             raise PlasmaError(f"the disk {self.name} {STILL_RESTORING}", hint="try again when that has finished")
-        try:
+        with reported_as(PlasmaError, f"cannot capture the disk {self.name}", OSError, KeyError):
             await self._files.update_metadata()
             moment = await in_thread(
                 capture_between_rounds,
@@ -296,8 +296,6 @@ class Disk:
                 label,
                 parse_checkpoint(since),
             )
-        except (OSError, KeyError) as error:
-            raise PlasmaError(f"cannot capture the disk {self.name}: {error}") from error
         with contextlib.ExitStack() as unless_confirmed:
             unless_confirmed.callback(moment.close)
             # A replaced primary has outdated data, and opening the volumes may have revealed a fault.

@@ -34,7 +34,7 @@ from typing import Literal, TypeVar
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory, write_durably
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.disk_history import History
@@ -115,12 +115,10 @@ def read_json(path: Path, kind: type[T]) -> T | None:
 
 def open_lock(directory: Path) -> int:
     """Create the directory and open its lock file, without locking it. Raises `ConfigError`."""
-    try:
+    with reported_as(ConfigError, f"cannot use the directory {directory}"):
         for made in ("disks", "images"):
             create_directory_durably(directory / made)
         return os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    except OSError as error:
-        raise ConfigError(f"cannot use the directory {directory}: {error.strerror}") from error
 
 
 class PoolDirectory:
@@ -187,13 +185,11 @@ class PoolDirectory:
         Raises `ConfigError`.
         """
         path = self.directory / "server"
-        try:
+        with reported_as(ConfigError, f"cannot use {path}", OSError, ValueError):
             if not path.exists():
                 machine = re.sub(r"[^a-z0-9-]", "", socket.gethostname().partition(".")[0].lower())[:40]
                 write_durably(path, f"{machine or 'pool'}-{secrets.token_hex(2)}\n".encode(), mode=0o644)
             name = path.read_text().strip()
-        except (OSError, ValueError) as error:
-            raise ConfigError(f"cannot use {path}: {error}") from error
         if not _NAME.fullmatch(name):
             raise ConfigError(f"{path} does not contain a valid server name: {name!r}")
         return name

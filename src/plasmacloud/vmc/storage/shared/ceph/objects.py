@@ -5,7 +5,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.errors import PlasmaError, reported_as
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
 
@@ -49,7 +49,5 @@ def revise(ceph: Ceph, name: str, kind: type[Record], change: Callable[[Record],
 
 
 def decode_object(name: str, stored: bytes | None, kind: type[Record]) -> Record:
-    try:
+    with reported_as(PlasmaError, f"the record {name} in Ceph is damaged", msgspec.MsgspecError):
         return kind() if stored is None else msgspec.json.decode(stored, type=kind)
-    except msgspec.MsgspecError as error:
-        raise PlasmaError(f"the record {name} in Ceph is damaged: {error}") from error

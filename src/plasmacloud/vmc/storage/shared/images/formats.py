@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.errors import PlasmaError, reported_as
 
 ENDING_OF: Final = {
     "qcow2": ".qcow2",
@@ -55,14 +55,11 @@ class Image(msgspec.Struct, frozen=True):
 
 def recognise(path: Path) -> Image:
     """Detect the format of an image; an unrecognised file is raw. Raises `ImageError`."""
-    try:
-        with path.open("rb") as file:
-            head = file.read(HEAD_BYTES)
-            size = file.seek(0, 2)
-            file.seek(max(0, size - SECTOR_BYTES))
-            last = file.read(SECTOR_BYTES)
-    except OSError as error:
-        raise ImageError(f"the image {path.name} cannot be read: {error.strerror}") from error
+    with reported_as(ImageError, f"the image {path.name} cannot be read"), path.open("rb") as file:
+        head = file.read(HEAD_BYTES)
+        size = file.seek(0, 2)
+        file.seek(max(0, size - SECTOR_BYTES))
+        last = file.read(SECTOR_BYTES)
     if path.suffix == VOLUME_ENDING:
         return Image(path, "raw", size)
     if head.startswith(b"QFI\xfb"):
