@@ -51,6 +51,7 @@ _NOT_READY_TEXT = {
 }
 
 log = get_logger("election")
+_PROCESS: dict[str, Any] = {"media_type": "text/plain", "sync_to_thread": False, "tags": ["process"]}
 
 
 class StatusRoutes(Controller):
@@ -110,28 +111,13 @@ def _ready(answer: ReadyAnswer) -> Response[ReadyAnswer]:
 Verbose = Annotated[str | None, QueryParameter(name="verbose", description="List the checks.")]
 
 
-@get(
-    "/livez",
-    summary="Liveness check",
-    media_type="text/plain",
-    sync_to_thread=False,
-    opt=OPEN,
-    tags=["process"],
-)
+@get("/livez", summary="Liveness check", opt=OPEN, **_PROCESS)
 def livez() -> str:
     """Return 200 as long as the process serves requests."""
     return "ok\n"
 
 
-@get(
-    "/readyz",
-    responses=_NOT_READY_TEXT,
-    summary="Readiness check",
-    media_type="text/plain",
-    sync_to_thread=False,
-    opt=OPEN,
-    tags=["process"],
-)
+@get("/readyz", responses=_NOT_READY_TEXT, summary="Readiness check", opt=OPEN, **_PROCESS)
 def readyz(service: ElectionService, verbose: Verbose = None) -> Response[str]:
     """Return 200 if this node participates in the election and its quorum is not lost."""
     verdict = service.watch.judge.verdict
@@ -147,9 +133,7 @@ def readyz(service: ElectionService, verbose: Verbose = None) -> Response[str]:
     return Response(text, status_code=200 if good else 503, media_type="text/plain")
 
 
-@get(
-    "/metrics", summary="Prometheus metrics", media_type="text/plain", sync_to_thread=False, opt=_READ, tags=["process"]
-)
+@get("/metrics", summary="Prometheus metrics", opt=_READ, **_PROCESS)
 def metrics(service: ElectionService, staleness: Callable[[], bytes]) -> Response[bytes]:
     """Return the metrics in the Prometheus text format 0.0.4."""
     return Response(service.metrics_text() + staleness(), media_type=CONTENT_TYPE)

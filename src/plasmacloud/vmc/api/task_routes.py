@@ -1,6 +1,6 @@
 """The ``/v1/tasks`` routes: list and cancel running tasks, and read the task history."""
 
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 from litestar import get, post
 from litestar.params import QueryParameter
@@ -25,9 +25,10 @@ _Kind = Annotated[str, QueryParameter(name="kind", description="The kind of task
 _User = Annotated[str, QueryParameter(name="user", description="The user who started the task.")]
 _State = Annotated[TaskState | None, QueryParameter(name="state", description="The state of the task.")]
 _Limit = Annotated[int, QueryParameter(name="limit", ge=1, le=MAX_TASKS, description="The most tasks to return.")]
+_TASKS: dict[str, Any] = {"opt": lists("vm.read"), "tags": ["tasks"]}
 
 
-@get("/v1/tasks", summary="List running tasks", responses=refusals(STORE), opt=lists("vm.read"), tags=["tasks"])
+@get("/v1/tasks", summary="List running tasks", responses=refusals(STORE), **_TASKS)
 async def list_tasks(client: Client, scope: Scope, project: _Project = "") -> list[Task]:
     """Return the long-running tasks that the caller may see, regardless of who started them."""
     return [it for it in await tasks.read_tasks(client, actor_of(scope)) if in_project(it.subject, project)]
@@ -38,8 +39,7 @@ async def list_tasks(client: Client, scope: Scope, project: _Project = "") -> li
     status_code=204,
     summary="Cancel a task",
     responses=refusals(NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE),
-    opt=lists("vm.read"),
-    tags=["tasks"],
+    **_TASKS,
 )
 async def cancel_task(kind: str, subject: str, client: Client, pools: PoolAccess, scope: Scope) -> None:
     """Stop a starting VM, abort a migration, undrain a host or stop a rebalance. This needs the matching permission."""
@@ -51,13 +51,7 @@ async def cancel_task(kind: str, subject: str, client: Client, pools: PoolAccess
     await tasks.cancel(client, task, pools.tls)
 
 
-@get(
-    "/v1/tasks/history",
-    summary="List the task history",
-    responses=refusals(STORE),
-    opt=lists("vm.read"),
-    tags=["tasks"],
-)
+@get("/v1/tasks/history", summary="List the task history", responses=refusals(STORE), **_TASKS)
 async def list_task_history(
     client: Client,
     scope: Scope,
@@ -73,13 +67,7 @@ async def list_task_history(
     return await read_history(client, wanted, limit, actor_of(scope))
 
 
-@get(
-    "/v1/tasks/history/{task_id:str}",
-    summary="Show a task",
-    responses=refusals(NOT_FOUND, STORE),
-    opt=lists("vm.read"),
-    tags=["tasks"],
-)
+@get("/v1/tasks/history/{task_id:str}", summary="Show a task", responses=refusals(NOT_FOUND, STORE), **_TASKS)
 async def get_task(task_id: str, client: Client, scope: Scope) -> TaskDetails:
     """Return a running or finished task with its log."""
     try:

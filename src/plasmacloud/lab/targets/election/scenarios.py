@@ -2,6 +2,8 @@
 
 from collections.abc import Mapping, Sequence
 
+import msgspec
+
 from plasmacloud import __version__
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
@@ -54,6 +56,10 @@ class ElectionSuite(Suite):
             shortened=shortened,
             options={"ports": " ".join(map(str, ports)), "postgres": str(request.postgres or ""), **options},
         )
+
+
+def report_json(report: msgspec.Struct) -> bytes:
+    return msgspec.json.format(msgspec.json.encode(report), indent=1) + b"\n"
 
 
 def count_writes(judgement: ScenarioResult) -> dict[str, int]:

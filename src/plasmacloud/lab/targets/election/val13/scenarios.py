@@ -32,11 +32,11 @@ from plasmacloud.lab.targets.election.checks import (
 )
 from plasmacloud.lab.targets.election.epochs import EpochRow
 from plasmacloud.lab.targets.election.rig import POSTGRES, ElectionRig
-from plasmacloud.lab.targets.election.scenarios import ElectionSuite
+from plasmacloud.lab.targets.election.scenarios import ElectionSuite, report_json
 from plasmacloud.lab.targets.election.servers import ElectionServer
 from plasmacloud.lab.targets.election.val13 import names
 from plasmacloud.lab.targets.election.val13.checks import failover_times, ten_checks
-from plasmacloud.lab.targets.election.val13.report import reports
+from plasmacloud.lab.targets.election.val13.report import make_report, report_text
 from plasmacloud.lab.targets.election.val13.steps import drive
 from plasmacloud.lab.targets.election.val13.verdict import rule
 from plasmacloud.postgres import PostgresServer, find_usable
@@ -123,7 +123,8 @@ class Val13(ElectionSuite):
         return found
 
     def reports(self, judgement: ScenarioResult) -> dict[str, bytes]:
-        return reports(judgement)
+        report = make_report(judgement)
+        return {names.REPORT_TEXT: report_text(report).encode(), names.REPORT_JSON: report_json(report)}
 
 
 def check_ports(ports: Mapping[str, int]) -> None:

@@ -57,12 +57,3 @@ def report_text(report: Val13xReport) -> str:
     lines += ["", f"writes    {writes}"]
     lines.append(f"verdict   {report.verdict.value}{' (INTERRUPTED)' if report.interrupted else ''}")
     return "\n".join(lines) + "\n"
-
-
-def reports(judgement: ScenarioResult) -> dict[str, bytes]:
-    """Return the text and JSON reports by file name."""
-    report = make_report(judgement)
-    return {
-        names.REPORT_TEXT: report_text(report).encode(),
-        names.REPORT_JSON: msgspec.json.format(msgspec.json.encode(report), indent=1) + b"\n",
-    }

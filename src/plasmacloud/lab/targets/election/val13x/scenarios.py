@@ -27,7 +27,7 @@ from plasmacloud.lab.targets.election.checks import (
     check_fence,
     check_one_leader_per_epoch,
 )
-from plasmacloud.lab.targets.election.scenarios import ElectionSuite
+from plasmacloud.lab.targets.election.scenarios import ElectionSuite, report_json
 from plasmacloud.lab.targets.election.servers import ElectionServer
 from plasmacloud.lab.targets.election.val13x import names
 from plasmacloud.lab.targets.election.val13x.checks import resume_ms, scenario_checks, step_down_ms, takeover_ms
@@ -37,7 +37,7 @@ from plasmacloud.lab.targets.election.val13x.epoch_rule import (
     check_one_writer_per_epoch,
 )
 from plasmacloud.lab.targets.election.val13x.observations import load_evidence
-from plasmacloud.lab.targets.election.val13x.report import reports
+from plasmacloud.lab.targets.election.val13x.report import make_report, report_text
 from plasmacloud.lab.targets.election.val13x.rig import MIN_SYNC, Val13xRig
 from plasmacloud.lab.targets.election.val13x.steps import drive
 from plasmacloud.postgres import PostgresServer, find_usable
@@ -167,7 +167,8 @@ class Val13x(ElectionSuite):
         return found
 
     def reports(self, judgement: ScenarioResult) -> dict[str, bytes]:
-        return reports(judgement)
+        report = make_report(judgement)
+        return {names.REPORT_TEXT: report_text(report).encode(), names.REPORT_JSON: report_json(report)}
 
 
 def _server(
