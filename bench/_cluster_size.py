@@ -37,35 +37,46 @@ from plasmacloud.sandbox.cloud.plan import CloudPlan, MachinePlan, roles
 from plasmacloud.vmc.model.records import SERVERS, VMS
 from plasmacloud.vmc.model.replica_status import SERVER_REPORTS
 
-_REQUESTS: Final = 15
+_REQUESTS: Final = 9
 _SETTLE_S: Final = 65.0
 """By this time, a console without a viewer has stopped refreshing its pages."""
-_IDLE_S: Final = 60.0
+_IDLE_S: Final = 30.0
 _SURVEY_S: Final = 300.0
 """A storage server whose disks grow rewrites its usage at this interval."""
 
 
 def measure_clusters(directory: Path | None, sizes: Sequence[int]) -> dict[str, dict[str, float]]:
-    """Return each figure for each number of recorded hosts. Raises `BenchError`."""
+    """Return each figure for each number of recorded hosts. Raises `BenchError`.
+
+    The clusters are idle at the same time, but take turns to start and to answer requests.
+    """
+
+    async def measure_all() -> list[dict[str, float]]:
+        turn, together = asyncio.Lock(), asyncio.Barrier(len(sizes))
+        return await asyncio.gather(*(_measure_cluster(directory, hosts, turn, together) for hosts in sizes))
+
     if not all(2 <= hosts <= 250 for hosts in sizes):
         raise BenchError("the number of hosts must be between 2 and 250")
+    if not shutil.which("prometheus"):
+        raise BenchError("prometheus is not installed", hint="apt-get install prometheus")
     rows: dict[str, dict[str, float]] = {}
-    for hosts in sizes:
-        for name, value in asyncio.run(_measure_cluster(directory, hosts)).items():
+    for hosts, figures in zip(sizes, asyncio.run(measure_all()), strict=True):
+        for name, value in figures.items():
             rows.setdefault(name, {})[f"{hosts} hosts, {hosts * VMS_PER_HOST} VMs"] = value
     return rows
 
 
-async def _measure_cluster(directory: Path | None, hosts: int) -> dict[str, float]:
-    if not shutil.which("prometheus"):
-        raise BenchError("prometheus is not installed", hint="apt-get install prometheus")
+async def _measure_cluster(
+    directory: Path | None, hosts: int, turn: asyncio.Lock, together: asyncio.Barrier
+) -> dict[str, float]:
     async with contextlib.AsyncExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
         network = "127.{}.{}".format(*divmod(free_ports(1)[0], 256))
         first = MachinePlan("n1", f"{network}.1", root / "n1")
         second = MachinePlan("n2", f"{network}.2", root / "n2", roles(*USUAL_ROLES))
         cloud = stack.enter_context(contextlib.closing(LocalCloud(CloudPlan((first, second)), root)))
-        await cloud.start()
+        async with turn:
+            await cloud.start()
         await cloud.plasma("cluster", "migration", "set", "--auto-repair", "off")
         token, prometheus = await _start_prometheus(cloud, root / "prometheus", stack)
         client = await stack.enter_async_context(Client(first.store_endpoint, tls=ClientTls(first.tls), timeout=60))
@@ -83,7 +94,11 @@ async def _measure_cluster(directory: Path | None, hosts: int) -> dict[str, floa
         await stack.enter_async_context(http)
         load = [asyncio.create_task(it) for it in (_watch_console(http, first), _report_usage(client, hosts))]
         stack.push_async_callback(cancel_all, *load)
-        figures = await _measure(cloud, client, http)
+        await together.wait()
+        idle = await _measure_idle(cloud)
+        async with turn:
+            figures = await _measure_requests(cloud, client, http) | idle
+        await together.wait()  # A shutdown would disturb the other measurements.
         for task in filter(asyncio.Task.done, load):
             raise BenchError(f"the background load has ended: {task.exception()!r}")
         async for _ in Polling(30, 1):
@@ -138,7 +153,16 @@ async def _report_usage(client: Client, hosts: int) -> None:
         await asyncio.sleep(_SURVEY_S / hosts)
 
 
-async def _measure(cloud: LocalCloud, client: Client, http: aiohttp.ClientSession) -> dict[str, float]:
+async def _measure_idle(cloud: LocalCloud) -> dict[str, float]:
+    await asyncio.sleep(_SETTLE_S)
+    began = cpu_seconds(cloud)
+    await asyncio.sleep(_IDLE_S)
+    shares = {name: 100 * (cpu_s - began[name]) / _IDLE_S for name, cpu_s in cpu_seconds(cloud).items()}
+    print("idle:", "; ".join(f"{name} {share:.1f} %" for name, share in shares.items()), file=sys.stderr)
+    return {f"idle {name} (% of a core)": shares[name] for name in cloud.servers}
+
+
+async def _measure_requests(cloud: LocalCloud, client: Client, http: aiohttp.ClientSession) -> dict[str, float]:
     address, other_vm = cloud.plan.machines[1].address, (await client.get(VMS + "vm0001")).kvs[0]
 
     async def median_ms(port: int, path: str, before: Callable[[], Awaitable[object]]) -> float:
@@ -156,18 +180,11 @@ async def _measure(cloud: LocalCloud, client: Client, http: aiohttp.ClientSessio
         await client.put(other_vm.key, other_vm.value)
         await asyncio.sleep(0.5)
 
-    await asyncio.sleep(_SETTLE_S)
-    began = cpu_seconds(cloud)
-    await asyncio.sleep(_IDLE_S)
-    shares = {name: 100 * (cpu_s - began[name]) / _IDLE_S for name, cpu_s in cpu_seconds(cloud).items()}
-    print("idle:", "; ".join(f"{name} {share:.1f} %" for name, share in shares.items()), file=sys.stderr)
-    idle = {f"idle {name} (% of a core)": shares[name] for name in cloud.servers}
     return {
         "status: CPU (ms)": 1000 * statistics.median([await _status_cpu_s(cloud) for _ in range(3)]),
         "scrape: CPU (ms)": await median_ms(CLUSTER_PORT, "/metrics", lambda: asyncio.sleep(0.5)),
         "one VM: CPU (ms)": await median_ms(API_PORT, "/v1/vms/vm0000", lambda: asyncio.sleep(0.5)),
         "one VM after a change: CPU (ms)": await median_ms(API_PORT, "/v1/vms/vm0000", change),
-        **idle,
     }
 
 

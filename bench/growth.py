@@ -1,7 +1,8 @@
 """Growth: what each long operation costs with more data, on a larger sparse disk, and after a longer outage.
 
-The first of --sizes, --virtual-sizes and --outages make the base case, and each further value makes one more case. A
-guest writes scattered pages of 4 KiB meanwhile. `backup` instead changes a fixed number of pages between its steps.
+The first of --sizes, --virtual-sizes and --outages make the base case, and each further value makes one more case.
+--sizes varies only the operations that copy all data, and --outages only the others. A guest writes scattered pages of
+4 KiB meanwhile. `backup` instead changes a fixed number of pages between its steps.
 
 The targets: redundancy returns within 2 times the outage after a reboot, and 3 times after a power cut or on the disk
 of 4 TiB. A resync and a second site's catch-up send at most 1.5 bytes for each byte missed, and a rebuild reaches 0.7
@@ -10,6 +11,8 @@ times the rate of nbdcopy. They apply to XFS or ext4 on a drive.
 
 import argparse
 import asyncio
+import os
+import shutil
 import subprocess
 import sys
 import time
@@ -21,7 +24,7 @@ from bench._cluster_size import measure_clusters
 from bench._filled_disk import MIB, VM, FilledDisk, filled_disk, replicated_disk
 from bench._pool_growth import Figures, PoolOperations
 from bench._site_growth import site_catch_up
-from bench.harness import busy_machine
+from bench.harness import BenchError, busy_machine
 from plasmacloud.backup.destinations import FolderDestination
 from plasmacloud.backup.retention import Retention
 from plasmacloud.client import Client
@@ -68,6 +71,7 @@ POOL_OPERATIONS: Final = {
 """They share one disk, in this order, because a snapshot would be copied too, and an outage scatters data."""
 _SITE: Final = "site-catch-up"
 _OUTAGES: Final = ("reboot", "power-cut", _SITE)
+_NO_JOURNAL: Final = " without a journal"
 
 
 def measure_pool(arguments: argparse.Namespace) -> None:
@@ -76,15 +80,17 @@ def measure_pool(arguments: argparse.Namespace) -> None:
         arguments.virtual_sizes,
         arguments.outages,
     )
-    cases = {"base": (size, virtual, outage)}
-    cases |= {f"{each} MiB of data": (each, virtual, outage) for each in sizes}
-    cases |= {f"{each} GiB disk": (size, each, outage) for each in virtuals}
-    cases |= {f"{each:g} s outage": (size, virtual, each) for each in outages}
     rows: dict[str, dict[str, dict[str, float]]] = {
         name: {} for name in (*POOL_OPERATIONS, _SITE) if name in arguments.operations
     }
-    for case, (size_mib, virtual_gib, outage_s) in cases.items():
-        names = [name for name in rows if outage_s == outage or name in _OUTAGES]
+    copies, catch_ups = [it for it in rows if it not in _OUTAGES], [it for it in rows if it in _OUTAGES]
+    if catch_ups:
+        require_journal(arguments.directory, max(arguments.virtual_sizes) << 30)
+    cases = {"base": ([*rows], size, virtual, outage)}
+    cases |= {f"{each} MiB of data": (copies, each, virtual, outage) for each in sizes}
+    cases |= {f"{each} GiB disk": ([*rows], size, each, outage) for each in virtuals}
+    cases |= {f"{each:g} s outage": (catch_ups, size, virtual, each) for each in outages}
+    for case, (names, size_mib, virtual_gib, outage_s) in cases.items():
         for sharing in filter(None, ([it for it in names if it != _SITE], [it for it in names if it == _SITE])):
             with replicated_disk(arguments.directory, size_mib, virtual_gib) as disk:
                 operations = PoolOperations(disk, outage_s)
@@ -96,12 +102,31 @@ def measure_pool(arguments: argparse.Namespace) -> None:
     if rows:
         print(f"The base case has {size} MiB of data on a {virtual} GiB disk, and a {outage:g} s outage.")
         print(f"The pools are on {file_system_of(arguments.directory)}.")
-        print_table({f"{name}, {case}": row for name in rows for case, row in rows[name].items()})
+    for names in filter(None, (copies, catch_ups)):
+        print_table({f"{name}, {case}": row for name in names for case, row in rows[name].items()})
 
 
 def file_system_of(directory: Path) -> str:
-    kind = subprocess.check_output(["findmnt", "-no", "FSTYPE", "-T", directory], text=True, timeout=60).split()[-1]
-    return f"{kind}, which is not a drive" if kind in ("tmpfs", "ramfs") else kind
+    mounts = subprocess.check_output(["findmnt", "-no", "SOURCE,FSTYPE", "-vT", directory], text=True, timeout=60)
+    source, kind = mounts.split()[-2:]
+    if kind in ("tmpfs", "ramfs"):
+        return f"{kind}, which is not a drive"
+    journal = Path("/sys/fs/ext4", Path(source).resolve().name, "journal_task")
+    lacks_journal = journal.exists() and journal.read_text().strip() == "<none>"
+    return kind + _NO_JOURNAL * lacks_journal + ", on a loop device" * source.startswith("/dev/loop")
+
+
+def require_journal(directory: Path, virtual_bytes: int) -> None:
+    """Refuse a file system on which scattered writes would make syncs fail, also those of other programs.
+
+    ext4 preallocates 8 MiB around each write to a hole of a large file, and `df` counts that space as free. Once all
+    of it is taken, allocations compete for the space that ext4 takes back, and only a journal makes a sync retry them.
+    """
+    if _NO_JOURNAL in file_system_of(directory) and 3 * virtual_bytes > shutil.disk_usage(directory).free:
+        raise BenchError(
+            f"{directory} is on ext4{_NO_JOURNAL}, where scattered writes to so large a disk fail with ENOSPC",
+            hint="set --directory or TMPDIR to XFS or to ext4 with a journal, or choose smaller --virtual-sizes",
+        )
 
 
 def measure_backups(arguments: argparse.Namespace) -> None:
@@ -135,17 +160,20 @@ def simulate_year() -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--sizes", type=int, nargs="+", default=[100, 1000], metavar="MIB")
+    parser.add_argument("--sizes", type=int, nargs="+", default=[100, 400], metavar="MIB")
     parser.add_argument("--changes", type=int, default=200, metavar="PAGES")
     parser.add_argument("--virtual-sizes", type=int, nargs="+", default=[4, 4096], metavar="GIB")
-    parser.add_argument("--outages", type=float, nargs="+", default=[3, 30], metavar="SECONDS")
+    parser.add_argument("--outages", type=float, nargs="+", default=[3, 10], metavar="SECONDS")
     parser.add_argument(
         "--operations", nargs="+", choices=(names := [*POOL_OPERATIONS, _SITE, "backup", "cluster"]), default=names
     )
     parser.add_argument("--hosts", type=int, nargs="+", default=[5, 50], help="for `cluster`: hosts of 40 VMs each")
     parser.add_argument("--year", action="store_true", help="simulate the space that a year of backups takes instead")
     parser.add_argument(
-        "--directory", type=Path, default=Path("/var/tmp"), help="where to put the data, about 10 GiB by default"
+        "--directory",
+        type=Path,
+        default=os.environ.get("TMPDIR") or "/var/tmp",
+        help="where to put the data, about 4 GiB (default: TMPDIR or /var/tmp)",
     )
     arguments = parser.parse_args()
     if arguments.year:
