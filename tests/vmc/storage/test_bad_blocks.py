@@ -1,5 +1,6 @@
 """A bad or doubtful block is a durable state of that block, which copies keep and only its readers notice."""
 
+import contextlib
 import errno
 import itertools
 import os
@@ -423,3 +424,13 @@ def test_a_failed_second_read_does_not_condemn_a_block_without_a_checksum(replic
         else:
             assert volume.read(BLOCK, BLOCK) == DATA[BLOCK : 2 * BLOCK]
     assert (volume.read(0, len(DATA)), volume.damage.blocks) == (DATA, {})
+
+
+def test_a_modification_time_that_could_not_be_synced_does_not_discard_the_checksums(replicas):
+    path = replicas.paths[0]
+    with mock.patch("os.fsync", side_effect=OSError(errno.EIO, "injected")), contextlib.suppress(OSError):
+        replicas.group.close()
+    os.utime(path, ns=(0, 10**18))  # A power cut has brought back an older time.
+    flip(path, 0)
+    replicas.restart(0)
+    assert (replicas.primary.read_intact(0, BLOCK), replicas.primary.checksums.unconverted) == (None, set())
