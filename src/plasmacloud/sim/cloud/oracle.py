@@ -200,8 +200,10 @@ class DiskOracle:
         times = [each.began_s for each, written in history if written == data]
         if (block := sector * SECTOR_BYTES // BLOCK_BYTES) in self.abandoned:
             return history[0][0]
-        reads_since = [it for it, written in history if written == data and it.began_s > until_s and not it.extent[1]]
-        is_unwritten = len(reads_since) == len(times)
+        # Later reads and restores only repeat such data.
+        is_unwritten = all(
+            it.began_s > until_s and (it.guest is None or not it.extent[1]) for it, other in history if other == data
+        )
         if is_unwritten and (block in self.lost or from_s <= self.doubtful_until_s.get(block, -math.inf)):
             if from_s == until_s:  # Only a guest's read ends a doubt.
                 self.lost.add(block)
