@@ -159,6 +159,22 @@ def test_neither_a_refused_resumption_nor_an_older_run_state_ends_a_switchover()
     assert guest.may_execute
 
 
+@pytest.mark.parametrize(
+    ("for_lease", "events", "expected"),
+    [
+        (True, [migration("active")], ["yank", "stop"]),
+        (False, [migration("active")], ["stop"]),
+        (True, [migration("active"), {"event": "STOP"}], ["stop"]),
+        (True, [migration("failed")], ["stop"]),
+    ],
+)
+def test_a_pause_for_the_lease_aborts_a_migration_before_its_switchover(for_lease, events, expected) -> None:
+    guest = running_guest()
+    receive(guest, *events)
+    guest.pause(for_lease=for_lease)
+    assert commands(guest) == expected
+
+
 @pytest.mark.parametrize("migrates", [False, True])
 def test_a_pause_during_a_migration_is_verified_immediately(migrates) -> None:
     guest = running_guest()

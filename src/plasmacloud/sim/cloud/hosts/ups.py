@@ -167,6 +167,8 @@ class UpsCloud(HostCloud):
             booted |= dict.fromkeys(self.qemus.processes)
             await asyncio.sleep(0.1)
         await stops
+        if is_dark:  # A guest that has stopped for a switchover may continue on its target, so it is never isolated.
+            doomed += [qemu.guest for qemu in booted if qemu.status in ("finish-migrate", "postmigrate")]
         clean = [*doomed, *(qemu.guest for qemu in booted if qemu.has_shut_down)]
         if cut := [qemu for qemu in booted if qemu.resumptions and qemu.guest not in clean]:
             raise Violation("clean-shutdown", f"{cut[-1].process} has lost its power without a shutdown")

@@ -298,7 +298,13 @@ class Guest:
         self._let("cont")
 
     def pause(self, *, for_lease: bool = False) -> None:
-        """Stop the vCPUs; `GuestState.PAUSED` follows."""
+        """Stop the vCPUs; `GuestState.PAUSED` follows.
+
+        A pause for the lease aborts a migration, because nothing may resume the guest until that has ended. A guest
+        that has already stopped for the switchover is left alone, because the abort would resume it.
+        """
+        if for_lease and self._migrates and self._executes:
+            self._break_migration()
         self._held_back = for_lease and (self._held_back or self._unanswered != "stop")
         self._let("stop")
 
@@ -342,7 +348,7 @@ class Guest:
             self._silent = True
             if self._has_migrated and self._yanked_s < self._queried_s < now_s - YANK_AFTER_S:
                 self._yanked_s = now_s
-                self._say("yank", {"instances": [{"type": "migration"}]}, at_once=True)
+                self._break_migration()
         elif now_s >= self._query_at_s:
             self._queried_s, self._query_at_s = now_s, now_s + QUERY_EVERY_S
             self._say("query-status")
@@ -497,6 +503,9 @@ class Guest:
         self._quit_at_s = self._press_at_s = self._deferred_timeout_s = None
         self._kill_at_s = now_s + QUIT_WITHIN_S
         self._say("quit")
+
+    def _break_migration(self) -> None:
+        self._say("yank", {"instances": [{"type": "migration"}]}, at_once=True)
 
     def _let(self, command: str) -> None:
         """Send `stop` or `cont` unless it is already pending: QEMU stops reading when eight commands are queued."""

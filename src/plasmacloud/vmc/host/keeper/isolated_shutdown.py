@@ -16,7 +16,8 @@ with a takeover for the same record, only one of them happens. After a takeover,
 any former primary, and the VM has lost its power at the moment of the pause, as it would have without all this.
 
 A guest whose primary is on another machine, in Ceph or in a shared directory cannot write at all. It is never given up,
-because it can still shut down if the network returns in time.
+because it can still shut down if the network returns in time. Nor is a guest in the switchover of a migration, because
+its target may have its memory.
 """
 
 from collections.abc import Callable, Iterable
