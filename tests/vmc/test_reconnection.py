@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
 from plasmacloud.vmc.host.agent.disk_failover import DiskFollower
 from plasmacloud.vmc.host.progress import watch
@@ -114,6 +115,22 @@ def test_a_renewal_gives_the_guest_new_block_nodes_for_the_same_export(monkeypat
     disks.renew(guest)
     assert disks.is_behind(guest, EXPORT)
     assert before != node_after_following() == node_after_following()
+
+
+@pytest.mark.parametrize("keeper_counts", [False, True])
+def test_the_agent_renames_the_nodes_of_a_server_that_returns_unless_the_keeper_does(monkeypatch, keeper_counts):
+    guest = guest_in(GuestState.BLOCKED)
+    keeper = AsyncMock(guests={"web": guest})
+    disks = DiskFollower(keeper, lambda _: __file__, Mock(), Mock(), Mock())
+    monkeypatch.setattr("plasmacloud.vmc.host.agent.disk_failover.connect", lambda _: AsyncMock())
+    monkeypatch.setattr(disks, "connect", connect := AsyncMock())
+    asyncio.run(disks.follow(guest, EXPORT))
+    guest = keeper.guests["web"] = replace(guest, server_changes=int(keeper_counts))
+    asyncio.run(disks.disconnect_disk(guest, replace(EXPORT, address="127.0.0.1:10810")))
+    assert disks.is_behind(guest, EXPORT)
+    asyncio.run(disks.follow(guest, EXPORT))
+    assert not disks.is_behind(guest, EXPORT)
+    assert (connect.call_args.args[2] == EXPORT) == keeper_counts
 
 
 @in_virtual_time
