@@ -8,6 +8,7 @@ endpoint cannot reach AWS.
 """
 
 import argparse
+import fcntl
 import json
 import os
 import re
@@ -291,7 +292,10 @@ def main() -> None:
     program, is_example = given.client.partition("-")[0], given.client == "opentofu-example"
     programs = (given.programs or ROOT / "build" / program).absolute()
     if not given.in_namespace:
-        install(program, programs)
+        programs.parent.mkdir(parents=True, exist_ok=True)
+        with programs.with_name(f"{programs.name}.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)  # Two steps of the release check may need one client at the same time.
+            install(program, programs)
         image = os.environ.setdefault("PLASMA_TEST_CLOUD_IMAGE", str(programs / "debian.qcow2"))
         if is_example and not Path(image).exists():
             script = ROOT / "tests/vmc/importing/build_cloud_image.sh"
