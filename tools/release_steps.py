@@ -51,6 +51,8 @@ _MEASURED = (
     *("leader-kill", "leader-term", "pause", "s3-node-failure", "flaredb-node-failure", "val13"),
 )
 """Scenarios that need both cores, or whose times the manual publishes. Those that fail most often come first."""
+_BUILD = "compiled/build"
+"""Servers use the compiled modules as soon as they exist. The package has them, so the measured scenarios need them."""
 _DEBIAN_PACKAGES = {
     "package": ("systemd-container", "debootstrap", "e2fsprogs"),
     "third-party/tests": ("mmdebstrap", "fdisk", "e2fsprogs", "dosfstools"),
@@ -73,6 +75,7 @@ def all_steps() -> Steps:
     client = (sys.executable, "tests/vmc/ec2_clients_run.py")
     scenarios = _lab_steps()
     steps: dict[str, Sequence[str]] = {
+        _BUILD: (sys.executable, "tools/compile_modules.py"),
         **{f"lab/{name}": scenarios[f"lab/{name}"] for name in _MEASURED},
         "scenarios/tests": (*tests, *(f"--ignore={path}" for path in _LAB_RUNS), "--release", "scenarios"),
         "scenarios/lab-runs": (*tests, *_LAB_RUNS, "--release", "scenarios"),
@@ -115,21 +118,27 @@ def decides_a_release(step: str) -> bool:
     return step not in FOR_THE_SOAK and not is_benchmark(step)
 
 
+def _is_measured(step: str) -> bool:
+    return step.removeprefix("lab/") in _MEASURED
+
+
 def runs_alone(step: str) -> bool:
     """Return whether no other step may run beside this one."""
-    return step.startswith("figures/") or step in FOR_THE_SOAK or step.removeprefix("lab/") in _MEASURED
+    return step.startswith("figures/") or step in (*FOR_THE_SOAK, _BUILD) or _is_measured(step)
 
 
 def select(steps: Steps, names: Sequence[str]) -> Steps:
     """Return the named steps and all steps of the named parts, or else those that decide a release.
 
-    Raises `ValueError` for an unknown name.
+    A measured scenario also selects the compiled build. Raises `ValueError` for an unknown name.
     """
     if unknown := [name for name in names if name not in steps and name not in PARTS]:
         raise ValueError(f"there is no part or step {unknown[0]!r}; --list shows them")
     if not names:
         return {step: command for step, command in steps.items() if decides_a_release(step)}
-    return {step: command for step, command in steps.items() if {step, step.split("/")[0]} & {*names}}
+    named = {step for step in steps if {step, step.split("/")[0]} & {*names}}
+    named |= {_BUILD} if any(map(_is_measured, named)) else set()
+    return {step: command for step, command in steps.items() if step in named}
 
 
 def preparation(steps: Steps) -> list[str]:

@@ -35,6 +35,13 @@ def test_a_release_needs_a_year_a_long_storm_and_an_upgrade_that_each_have_the_m
     assert not [word for command in steps.values() for word in command if word.startswith("--seed")]
 
 
+@pytest.mark.parametrize("names", [[], ["lab"], ["lab/vm-power-cut"]])
+def test_published_times_are_measured_with_the_compiled_modules_that_the_package_has(names):
+    step, command = next(iter(select(all_steps(), names).items()))
+    assert command[-1] == "tools/compile_modules.py"
+    assert runs_alone(step)
+
+
 def test_the_results_page_is_written_last_from_the_scenarios_of_the_same_run():
     *others, last = steps = select(all_steps(), [])
     assert last == "figures/results"
