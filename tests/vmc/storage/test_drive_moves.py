@@ -502,6 +502,23 @@ def test_the_zeros_that_replace_an_unreadable_block_never_pass_for_an_interrupte
         assert volume.read(0, 4096) == block
 
 
+def test_a_block_that_was_partly_written_between_two_read_errors_does_not_expect_its_old_data(tmp_path, monkeypatch):
+    server, unreadable = Server(tmp_path).fill(), BadSectors(monkeypatch).blocks
+    unreadable.add(sector := (server.volume.path.stat().st_ino, 0))
+    copy_sidecars = SidecarCopy.copy
+
+    def before_the_switch(_):
+        monkeypatch.setattr(SidecarCopy, "copy", copy_sidecars)
+        unreadable.clear()
+        assert not write(server.files.group, 512, b"n" * 512)
+        unreadable.add(sector)
+
+    monkeypatch.setattr(SidecarCopy, "copy", before_the_switch)
+    server.move("b")
+    assert (server.drives_with_data(), server.volume.read_intact(0, 4096)) == (["b"], None)
+    assert server.volume.read_blocks(0, 4096)[1] != block_crcs(DATA[:4096])  # A snapshot could supply that data.
+
+
 def test_an_unreadable_change_log_fails_only_one_attempt_of_a_move(tmp_path, monkeypatch):
     server, unreadable = Server(tmp_path).fill(), BadSectors(monkeypatch).blocks
     server.files.group.checkpoint()
