@@ -157,7 +157,8 @@ def open_data_dir(
     disk = OsDisk() if disk is None else disk
     identity_file = path / _IDENTITY
     with contextlib.ExitStack() as undo:
-        try:
+        hint = "the directory must be writable by the user that runs the server, on a disk with free space"
+        with reported_as(StorageError, f"cannot use the data directory {path}", hint=hint):
             disk.make_directory(path)
             names = contents(disk.list_directory(path))
             if not (_IDENTITY in names or PENDING_NAME in names or _is_fresh(names)):
@@ -194,11 +195,6 @@ def open_data_dir(
                 disk,
             )
             keep_reserve(path, disk=disk)
-        except OSError as error:
-            raise StorageError(
-                f"cannot use the data directory {path}: {error.strerror}",
-                hint="the directory must be writable by the user that runs the server, on a disk with free space",
-            ) from error
         undo.pop_all()
     return DataDir(path, life, lock, disk, version)
 
@@ -213,13 +209,9 @@ class DirectoryOwner(NamedTuple):
 
 def read_directory_owner(path: Path, *, disk: Disk | None = None) -> DirectoryOwner | None:
     """Return the owner of a data directory, or None if it has none yet. Raises `ConfigError` if it is unreadable."""
-    try:
+    hint = "check that --data-dir is correct and readable by the user that runs the server"
+    with reported_as(ConfigError, f"{path / _IDENTITY} cannot be read", hint=hint):
         found = _read(path / _IDENTITY, OsDisk() if disk is None else disk)
-    except OSError as error:
-        raise ConfigError(
-            f"{path / _IDENTITY} cannot be read: {error.strerror}",
-            hint="check that --data-dir is correct and readable by the user that runs the server",
-        ) from error
     return None if found is None else DirectoryOwner(found.name, int(found.cluster_id, 16), int(found.member_id, 16))
 
 

@@ -11,7 +11,7 @@ import uvloop
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.descriptors import connections_within, raise_descriptor_limit
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.memory.allocator import keep_large_buffers
 from plasmacloud.base.signals import stop_on_signals
@@ -171,10 +171,6 @@ class GrpcListener:
 
 
 async def _listen(server: Server, address: Address, tls: ServerTls | None, what: str, flag: str) -> None:
-    try:
+    hint = f"check {flag}: the port may be in use, or the address may not belong to this machine"
+    with reported_as(ConfigError, f"cannot listen for {what} on {address}", hint=hint):
         await server.start(address.host, address.port, tls=tls)
-    except OSError as error:
-        raise ConfigError(
-            f"cannot listen for {what} on {address}: {error.strerror}",
-            hint=f"check {flag}: the port may be in use, or the address may not belong to this machine",
-        ) from error

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.errors import ConfigError, PlasmaError, reported_as
 from plasmacloud.base.files.durable_file import create_directory_durably, write_durably
 from plasmacloud.cluster.machine_config import DEFAULT_DATA, DEFAULT_FILE
 from plasmacloud.cluster.supervisor.releases import runs_from_package
@@ -171,10 +171,8 @@ def install_unit(text: str, drop_in: str) -> None:
 
 def control(*words: str) -> None:
     """Run ``systemctl``. Raises `PlasmaError` with its error output on failure."""
-    try:
+    with reported_as(PlasmaError, f"systemctl {' '.join(words)}", OSError, subprocess.SubprocessError):
         done = subprocess.run(["systemctl", *words], capture_output=True, text=True, timeout=_COMMAND_S)
-    except (OSError, subprocess.SubprocessError) as error:
-        raise PlasmaError(f"systemctl {' '.join(words)}: {error}") from error
     if done.returncode:
         raise PlasmaError(f"systemctl {' '.join(words)}: {done.stderr.strip() or f'status {done.returncode}'}")
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from plasmacloud.base.release_levels import FEATURE_LEVELS, LEVEL, LevelError, release_of, settings_in
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client.ops import Txn, delete, mod_revision, put
 from plasmacloud.client.types import KeyValue
 
@@ -26,10 +27,7 @@ def rewrite(stored: KeyValue | bytes | None, record: msgspec.Struct) -> bytes:
 
     Within a list, a record is recognized by its first field.
     """
-    try:
-        before = msgspec.json.decode(stored.value if isinstance(stored, KeyValue) else stored or b"{}", type=dict)
-    except (msgspec.MsgspecError, UnicodeError):
-        before = {}  # A damaged record can be replaced.
+    before = decode_or_none(stored, dict) or {}  # A damaged record can be replaced.
     if isinstance(needed := before.pop(NEEDED_LEVEL, 0), int) and needed > LEVEL:
         name = stored.key.decode(errors="replace") if isinstance(stored, KeyValue) else type(record).__name__
         raise LevelError(

@@ -11,7 +11,7 @@ import msgspec
 from google.protobuf.message import DecodeError
 
 from plasmacloud.base.address import Address, parse_address
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.logging import get_logger
 from plasmacloud.chainfire.bootstrap.discovery import Decision, Founders, Machine, Report, Step, common_version, decide
 from plasmacloud.chainfire.config import ServerConfig
@@ -90,14 +90,10 @@ class _Forming:
 
     async def listen(self) -> None:
         address = self._config.listen_client
-        try:
+        hint = "check --listen-client: the port may be in use, or the address may not belong to this machine"
+        with reported_as(ConfigError, f"cannot listen for clients on {address}", hint=hint):
             tls = self._config.security.for_clients()
             await self._server.start(address.host, address.port, tls=tls)
-        except OSError as error:
-            raise ConfigError(
-                f"cannot listen for clients on {address}: {error.strerror}",
-                hint="check --listen-client: the port may be in use, or the address may not belong to this machine",
-            ) from error
 
     async def agree(self) -> Formed:
         while True:

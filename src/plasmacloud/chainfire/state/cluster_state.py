@@ -19,7 +19,7 @@ from typing import NamedTuple
 import msgspec
 
 from plasmacloud.base.address import Address
-from plasmacloud.base.errors import StorageError
+from plasmacloud.base.errors import StorageError, reported_as
 from plasmacloud.chainfire.mvcc.errors import RefusalKind, not_a_message
 from plasmacloud.chainfire.state import cluster_version
 from plasmacloud.chainfire.state.member_commands import (
@@ -290,12 +290,10 @@ class ClusterState:
     @classmethod
     def decode(cls, data: bytes) -> "ClusterState":
         """Decode the output of `encode`. Raises `BadClusterState`, or `UnsupportedFormat` for a newer version."""
-        try:
+        with reported_as(BadClusterState, "the saved membership cannot be read", msgspec.MsgspecError, BadConfState):
             saved = msgspec.msgpack.decode(data, type=_Saved)
             state = cls(saved.cluster_id, saved.founders, saved.version)
             state.conf = ConfState.decode(saved.conf)
-        except (msgspec.MsgspecError, BadConfState) as error:
-            raise BadClusterState(f"the saved membership cannot be read: {error}") from error
         if not cluster_version.FIRST <= state.version <= cluster_version.NEWEST:
             raise _too_new(f"the cluster has version {state.version}")
         state.founding_version = saved.founding_version or state.version

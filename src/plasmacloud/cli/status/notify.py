@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.log_options import log_options
 from plasmacloud.cli.common.options import FILE, address_option, option
@@ -88,10 +88,8 @@ def notify(
     async def try_out() -> None:
         notice = Notice(kind="news", subject="a test", text=f"A test of plasma notify on {machine}: all is well")
         for sink in sinks:
-            try:
+            with reported_as(ConfigError, sink.name, OSError):
                 await sink.send(notice, datetime.now(UTC))
-            except OSError as error:
-                raise ConfigError(f"{sink.name}: {error}") from error
             click.echo(f"{sink.name}: delivered")
         if beat is not None:
             if (status := (await fetch("GET", beat, timeout_s=SEND_S, external=True)).status) >= 300:

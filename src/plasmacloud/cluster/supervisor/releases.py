@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError, ExitCode
+from plasmacloud.base.errors import ConfigError, ExitCode, reported_as
 from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.cluster.supervisor.supervisor_locks import TRIAL, read_hold
 
@@ -109,10 +109,8 @@ def check_release(release: Release, config: Path) -> None:
 
 def run_checked(failure: str, *argv: str) -> str:
     """Run a program and return its output. Raises `ConfigError` with ``failure`` and the last lines of output."""
-    try:
+    with reported_as(ConfigError, failure, OSError, subprocess.SubprocessError):
         done = subprocess.run(argv, capture_output=True, errors="replace", stdin=subprocess.DEVNULL, timeout=_COMMAND_S)
-    except (OSError, subprocess.SubprocessError) as error:
-        raise ConfigError(f"{failure}: {error}") from error
     if done.returncode:
         failed = ConfigError("\n  ".join([f"{failure}:", *(done.stderr or done.stdout).strip().splitlines()[-_LINES:]]))
         if argv[1:3] == ("-m", "plasmacloud") and done.returncode == ExitCode.NOT_EXECUTED:

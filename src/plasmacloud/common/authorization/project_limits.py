@@ -75,13 +75,8 @@ class ProjectLimits(msgspec.Struct, frozen=True, kw_only=True):
 
 def has_strict_defaults(view: Mapping[str, KeyValue], project: str) -> bool:
     """Return whether a project was created after release 0.3.0. Older ones, and ``default``, keep their behaviour."""
-    try:
-        return (
-            project != DEFAULT_PROJECT
-            and msgspec.json.decode(view[PROJECTS + project].value, type=Project).created_s > 0
-        )
-    except (msgspec.MsgspecError, UnicodeError):
-        return False
+    record = None if project == DEFAULT_PROJECT else decode_or_none(view[PROJECTS + project], Project)
+    return record is not None and record.created_s > 0
 
 
 def parse_uplink_range(text: str) -> tuple[str, IPv4Network]:

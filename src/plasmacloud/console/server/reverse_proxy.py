@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from litestar.types import ASGIApp
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.common.http_api.cross_origin import PROXIED
 from plasmacloud.console.web.layout import POLICY
 
@@ -46,14 +46,11 @@ class ProxySettings(NamedTuple):
 
 def make_proxy_settings(trusted: str = LOOPBACK, public_url: str = "") -> ProxySettings:
     """Validate --trusted-proxy and --public-url. Raises `ConfigError`."""
-    try:
+    hint = "give addresses or networks: 10.0.0.5,10.1.0.0/24"
+    with reported_as(ConfigError, "--trusted-proxy", ValueError, hint=hint):
         networks = tuple(
             ipaddress.ip_network(each.strip(), strict=False) for each in trusted.split(",") if each.strip()
         )
-    except ValueError as error:
-        raise ConfigError(
-            f"--trusted-proxy: {error}", hint="give addresses or networks: 10.0.0.5,10.1.0.0/24"
-        ) from None
     if not public_url:
         return ProxySettings(networks)
     invalid = ConfigError(f"--public-url {public_url} is invalid", hint="write it like https://example.org/plasma")

@@ -11,6 +11,7 @@ from typing import Any, Final
 import cramjam
 import numpy as np
 
+from plasmacloud.base.errors import reported_as
 from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.labels import LabelMatcher
 from plasmacloud.flaredb.storage.samples import SeriesSet, is_reference, referenced
@@ -21,13 +22,11 @@ _OPS: Final = ("=", "!=", "=~", "!~")
 
 def unsnap(body: bytes) -> memoryview:
     """Decompress a Snappy block after checking its declared size."""
-    try:
+    with reported_as(BadData, "the body is not valid snappy", cramjam.DecompressionError):
         if (size := cramjam.snappy.decompress_raw_len(body)) > MAX_BYTES:
             raise BadData(f"the decompressed request exceeds {MAX_BYTES} bytes")
         plain = np.empty(size, np.uint8).data
         return plain[: cramjam.snappy.decompress_raw_into(body, plain)]
-    except cramjam.DecompressionError as error:
-        raise BadData(f"the body is not valid snappy: {error}") from None
 
 
 def snap(data: bytes) -> bytes:

@@ -14,6 +14,7 @@ from urllib.parse import quote_plus, urlencode
 import msgspec
 
 from plasmacloud.base.errors import reported_as
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.common.authorization.records import Provider
 from plasmacloud.common.http_api.http_client import Answer, HttpFailed, Url, fetch, parse_url
 from plasmacloud.iam.openid.cached import Cached
@@ -174,11 +175,8 @@ class ProviderClient:
 
     def _decode(self, answer: Answer, kind: type[Decoded]) -> Decoded:
         name = self.provider.name
-        if 400 <= answer.status < 500:
-            try:
-                raise _explain(msgspec.json.decode(answer.body, type=_Refusal), name)
-            except (msgspec.MsgspecError, UnicodeDecodeError):
-                pass  # fall back to reporting the status
+        if 400 <= answer.status < 500 and (refusal := decode_or_none(answer.body, _Refusal)) is not None:
+            raise _explain(refusal, name)
         try:
             return msgspec.json.decode(self._expect(answer), type=kind)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:

@@ -156,12 +156,9 @@ def verify_manifest(root: Path) -> list[str]:
 
     Raises `UnreadableEvidence` if the manifest cannot be read.
     """
-    try:
+    hint = "pass the directory that `plasma lab run` printed"
+    with reported_as(UnreadableEvidence, f"{root} has no {MANIFEST}", hint=hint):
         text = (root / MANIFEST).read_text()
-    except OSError as error:
-        raise UnreadableEvidence(
-            f"{root} has no {MANIFEST}: {error.strerror}", hint="pass the directory that `plasma lab run` printed"
-        ) from error
     listed: dict[str, str] = {}
     problems: list[str] = []
     for number, line in enumerate(text.splitlines(), start=1):

@@ -4,7 +4,7 @@ import ipaddress
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.logging import get_logger
 from plasmacloud.lightningstor.errors import S3Error
 
@@ -27,12 +27,9 @@ class TrustedProxies:
     """The networks whose ``X-Forwarded-For`` and ``X-Forwarded-Proto`` count. Raises `ConfigError`."""
 
     def __init__(self, networks: Iterable[str] = ()) -> None:
-        try:
+        hint = "pass an address or a network like 10.0.0.0/24"
+        with reported_as(ConfigError, "--trusted-proxy", ValueError, hint=hint):
             self._networks = [ipaddress.ip_network(each, strict=False) for each in networks]
-        except ValueError as error:
-            raise ConfigError(
-                f"--trusted-proxy: {error}", hint="pass an address or a network like 10.0.0.0/24"
-            ) from None
         self._warned = False
 
     def client(self, peer: str, headers: Mapping[str, str], *, secure: bool) -> RemoteClient:

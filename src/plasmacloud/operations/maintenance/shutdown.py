@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.errors import ExitCode, PlasmaError, reported_as
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster.machine_config import MachineConfig
@@ -83,12 +83,9 @@ class ClusterPower:
 
         if problem := await _wait(not_ready, within_s):
             self._say(f"continuing although not every machine is ready: {problem}")
-        try:
+        hint = "power on its machines, then repeat"
+        with reported_as(Incomplete, "the store is not available", ClientError, hint=hint):
             names = await self._stopped_vms()
-        except ClientError as error:
-            raise Incomplete(
-                f"the store is not available: {error}", hint="power on its machines, then repeat"
-            ) from None
         if problem:  # otherwise the machines release it themselves
             await self._client.delete(REPLICA_HOLD)
         vms = (await vm_service.read_inventory(self._client)).vms

@@ -69,7 +69,7 @@ class LeaseSupport:
         self._told = {instance: told for instance, told in self._told.items() if instance in guests}
         for instance, guest in guests.items():
             servers, resume = self._servers(view, guest), _should_run(view, guest)
-            spec = _record(view, VMS + guest.vm, records.VmSpec)
+            spec = decode_or_none(view.get(VMS + guest.vm), records.VmSpec)
             timeout_s = spec.guest_timeout_s(self._config.host.stop_within_s) if spec is not None else 0.0
             if self._told.get(instance) != (servers, resume, timeout_s):
                 await self._keeper.request(
@@ -84,7 +84,7 @@ class LeaseSupport:
 
     def _servers(self, view: View, guest: GuestView) -> tuple[str, ...]:
         """Return the addresses of all servers whose grants the guest may need."""
-        copies = _record(view, COPIES + find_disk(view, guest.vm, guest.uuid), Copies)
+        copies = decode_or_none(view.get(COPIES + find_disk(view, guest.vm, guest.uuid)), Copies)
         if copies is None:
             return ()
         if copies.backend:
@@ -93,7 +93,7 @@ class LeaseSupport:
             {f"{SERVERS}{copies.pool}/{name}" for name in (*copies.complete, copies.joining, *copies.holders)}
         )
         for key in keys:
-            if server := _record(view, key, DiskServer):
+            if server := decode_or_none(view.get(key), DiskServer):
                 self._addresses[key] = address_of(server)
         return tuple(self._addresses[key] for key in keys if key in self._addresses)
 
@@ -101,7 +101,7 @@ class LeaseSupport:
         """Put a guest under the new lease if the store, read after that lease was acquired, still assigns it here."""
         key = OWNERS + guest.vm
         found = (await self._client.get(key, timeout=_READ_WITHIN_S)).first
-        owner = _record({key: found} if found else {}, key, Owner)
+        owner = decode_or_none(found, Owner)
         ours = (self._config.host.name, self._config.incarnation, guest.uuid, guest.generation)
         if owner is not None and (owner.host, owner.incarnation, owner.uuid, owner.generation) == ours:
             await self._keeper.request(protocol.Confirm, vm=guest.vm, generation=guest.generation, epoch=epoch)
@@ -109,12 +109,9 @@ class LeaseSupport:
 
 def _should_run(view: View, guest: GuestView) -> bool:
     """Return whether nothing but a lost lease or a disk error is a reason for the guest to be paused."""
-    owner, spec = _record(view, OWNERS + guest.vm, Owner), _record(view, VMS + guest.vm, records.VmSpec)
-    export = _record(view, EXPORTS + guest.vm, records.Export)
+    owner = decode_or_none(view.get(OWNERS + guest.vm), Owner)
+    spec = decode_or_none(view.get(VMS + guest.vm), records.VmSpec)
+    export = decode_or_none(view.get(EXPORTS + guest.vm), records.Export)
     if owner is None or spec is None or export is None:
         return False
     return owner.phase is Phase.RUNNING and not spec.paused and not export.moving
-
-
-def _record(view: View, key: str, kind: type[records.Record]) -> records.Record | None:
-    return decode_or_none(view.get(key), kind)

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.errors import ConfigError, PlasmaError, reported_as
 from plasmacloud.vmc.host.data_dir import file_stem, run_stem
 from plasmacloud.vmc.host.firmware.ovmf import find_ovmf
 from plasmacloud.vmc.host.qemu import nbd_connection
@@ -222,20 +222,16 @@ def _check(spec: VmSpec, export: Export, *, arrives: bool) -> None:
             raise UnusableSpecError(f"{spec.name}: {text!r} is not a valid UUID")
     if not 1 <= spec.cpus <= MAX_CPUS:
         raise UnusableSpecError(f"{spec.name}: invalid vCPU count {spec.cpus}", hint=f"use 1 to {MAX_CPUS}")
-    try:
+    with reported_as(UnusableSpecError, spec.name, ConfigError):
         stored(network_of(spec.segment) or "none")
-    except ConfigError as error:
-        raise UnusableSpecError(f"{spec.name}: {error}") from error
     if spec.hardware not in VERSIONS:
         raise UnusableSpecError(f"{spec.name} needs hardware version {spec.hardware}; this host knows up to {NEWEST}")
     if spec.memory_mib < 1:
         raise UnusableSpecError(f"{spec.name}: invalid memory size {spec.memory_mib} MiB")
     if (not export.name and not arrives) or export.uuid != spec.uuid:
         raise UnusableSpecError(f"{spec.name}: its disk has no NBD export")
-    try:
+    with reported_as(UnusableSpecError, spec.name, UnusableSpecError):
         check_devices(spec.devices)
-    except UnusableSpecError as error:
-        raise UnusableSpecError(f"{spec.name}: {error}") from error
     if spec.devices != Devices() and not VERSIONS[spec.hardware].hot_plug:
         raise UnusableSpecError(f"{spec.name}: its devices need hardware version {FIRST_WITH_HOT_PLUG}")
     for _, version in spec.devices.beyond(spec.hardware):

@@ -8,6 +8,7 @@ from typing import Final, Protocol
 
 import zstandard
 
+from plasmacloud.base.errors import reported_as
 from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES, ImageRefused
 
 _FEED_BYTES: Final = 2048
@@ -75,15 +76,13 @@ async def _decompress(stream: ByteStream, kind: str) -> AsyncIterator[bytes]:
     """Decompress all frames of a stream. Parallel compressors write several, and xz and tar may pad with zeros."""
     new = _COMPRESSIONS[kind][1]
     decompressor = new()
-    try:
+    with reported_as(ImageRefused, f"the {kind} data is damaged", _Damaged, hint="download the file again"):
         while data := await stream.read(_FEED_BYTES):
             while data := data.lstrip(b"\0") if decompressor.eof else data:
                 decompressor = new() if decompressor.eof else decompressor
                 for part in _expand(decompressor, data):
                     yield part
                 data = decompressor.unused_data if decompressor.eof else b""
-    except _Damaged as error:
-        raise ImageRefused(f"the {kind} data is damaged: {error}", hint="download the file again") from error
     if not decompressor.eof:
         raise ImageRefused(f"the {kind} data ends too early", hint="download the file again")
 
