@@ -1,4 +1,4 @@
-"""Queries to the kernel over netlink(7)."""
+"""Requests to the kernel over netlink(7)."""
 
 import os
 import socket
@@ -8,16 +8,18 @@ from typing import Final
 _HEADER: Final = struct.Struct("=IHHII")  # struct nlmsghdr
 _ATTRIBUTE: Final = struct.Struct("=HH")
 _REQUEST, _ACK, _DUMP = 0x1, 0x4, 0x300
+REPLACE, EXCL, CREATE = 0x100, 0x200, 0x400
 _ERROR, _DONE = 2, 3
 _TIMEOUT_S: Final = 1.0
 
 
-def request(protocol: int, kind: int, body: bytes, *, dump: bool = False) -> list[bytes]:
+def request(protocol: int, kind: int, body: bytes, *, dump: bool = False, flags: int = 0) -> list[bytes]:
     """Send one request, and return the bodies of the replies. Raises `OSError`."""
     replies: list[bytes] = []
+    flags |= _REQUEST | (_DUMP if dump else _ACK)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol) as kernel:
         kernel.settimeout(_TIMEOUT_S)
-        kernel.send(_HEADER.pack(_HEADER.size + len(body), kind, _REQUEST | (_DUMP if dump else _ACK), 1, 0) + body)
+        kernel.send(_HEADER.pack(_HEADER.size + len(body), kind, flags, 1, 0) + body)
         while True:
             data, offset = kernel.recv(1 << 16), 0
             while offset < len(data):
@@ -29,6 +31,10 @@ def request(protocol: int, kind: int, body: bytes, *, dump: bool = False) -> lis
                     return replies
                 replies.append(reply)
                 offset += length + -length % 4
+
+
+def attribute(kind: int, value: bytes) -> bytes:
+    return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(value), kind) + value + bytes(-len(value) % 4)
 
 
 def attributes(data: bytes) -> dict[int, bytes]:

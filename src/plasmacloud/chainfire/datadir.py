@@ -162,10 +162,7 @@ def open_data_dir(
             disk.make_directory(path)
             names = contents(disk.list_directory(path))
             if not (_IDENTITY in names or PENDING_NAME in names or _is_fresh(names)):
-                raise ConfigError(
-                    f"{path} is not empty and is not a ChainFire data directory",
-                    hint="choose an empty or a new directory for --data-dir",
-                )
+                raise _foreign_directory(path)
             lock = disk.lock_directory(path)
             undo.callback(lock.release)
             if repair is not None:
@@ -221,11 +218,13 @@ def write_note(path: Path, name: str, content: bytes, *, disk: Disk | None = Non
     with reported_as(StorageError, f"cannot use the data directory {path}"):
         disk.make_directory(path)
         if not _is_fresh(contents(disk.list_directory(path))):
-            raise ConfigError(
-                f"{path} is not empty and is not a ChainFire data directory",
-                hint="choose an empty or a new directory for --data-dir",
-            )
+            raise _foreign_directory(path)
         write_file(path / name, content, disk=disk, temporary=_TEMPORARY)
+
+
+def _foreign_directory(path: Path) -> ConfigError:
+    hint = "choose an empty or a new directory for --data-dir"
+    return ConfigError(f"{path} is not empty and is not a ChainFire data directory", hint=hint)
 
 
 def _is_fresh(names: Set[str]) -> bool:

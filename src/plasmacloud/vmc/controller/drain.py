@@ -42,7 +42,7 @@ def plan_joint_failover(inventory: Inventory, hosts: Collection[str]) -> Mapping
 
 def departures(inventory: Inventory, host: str) -> Mapping[str, Choice]:
     """Like `plan_failover`, but for a drain: live migration is preferred, and a VM that cannot shut down stays."""
-    blocked = [vm.name for vm in inventory.vms.values() if _state(vm) is RunState.BLOCKED]
+    blocked = [vm.name for vm in inventory.vms.values() if vm.run_state is RunState.BLOCKED]
     stuck = dict.fromkeys(blocked, "its disk is unreachable, so the guest cannot shut down")
     if host in inventory.hosts and inventory.hosts[host].agent_is_silent:
         stuck = dict.fromkeys(inventory.vms, f"the agent of {host} does not respond")
@@ -262,10 +262,6 @@ def _why_not_placed(vm: Vm, inventory: Inventory) -> str:
     if vm.illegible or vm.spec is None:
         return f"these records cannot be read: {', '.join(vm.illegible)}"
     return "no other host is alive" if vm.spec.pool in inventory.pools else f"the pool {vm.spec.pool!r} is offline"
-
-
-def _state(vm: Vm) -> RunState | None:
-    return vm.current_report.state if vm.current_report else None
 
 
 def _runs(vm: Vm, incarnation: str) -> bool:

@@ -177,7 +177,7 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def matches_spec(self) -> bool:
         """Whether the guest is running, or is paused at its user's request rather than by a failure."""
-        state = self.current_report.state if self.current_report else None
+        state = self.run_state
         paused = self.spec is not None and self.spec.paused and state is RunState.PAUSED
         return (paused or state is RunState.RUNNING) and not (self.current_report and self.current_report.stall)
 
@@ -191,6 +191,10 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
     def current_report(self) -> Report | None:
         """The host's report, if it is for the owner's generation."""
         return self.report if self.owner and self.report and _same(self.owner, self.report) else None
+
+    @property
+    def run_state(self) -> RunState | None:
+        return self.current_report.state if self.current_report else None
 
 
 def _same(owner: Owner, other: Export | Report) -> bool:

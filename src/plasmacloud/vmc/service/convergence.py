@@ -122,6 +122,6 @@ def _runs(vm: Vm, ordered: VmSpec) -> bool:
         return False
     if owner.phase in (Phase.FAILED, Phase.STOPPED):
         raise NotConverging(f"{ordered.name} is {owner.phase.value}: {owner.reason}")
-    state = vm.current_report.state if vm.current_report is not None else None
+    state = vm.run_state
     stands = state is RunState.PAUSED or (ordered.paused and state is RunState.BLOCKED)
     return owner.phase is Phase.RUNNING and stands == ordered.paused

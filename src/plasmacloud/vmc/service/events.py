@@ -78,13 +78,13 @@ def _vm(before: Vm | None, after: Vm | None) -> str:
         )
     if after.owner is not None and _step(after.owner) != _step(before.owner):
         return _phase(after, after.owner, after.spec)
-    if _state(after) != _state(before) and after.owner is not None and after.owner.phase is Phase.RUNNING:
+    if after.run_state != before.run_state and after.owner is not None and after.owner.phase is Phase.RUNNING:
         is_moving = not after.spec.paused and any(vm.export and vm.export.moving for vm in (before, after))
         return {
             RunState.PAUSED: "is paused: its primary replica is moving" if is_moving else "is paused",
             RunState.BLOCKED: "is stalled: its disk is unreachable",
             RunState.RUNNING: "has resumed",
-        }.get(_state(after), "")  # type: ignore[arg-type]
+        }.get(after.run_state, "")  # type: ignore[arg-type]
     if after.pool_says and after.pool_says != before.pool_says:
         return f"pool {after.spec.pool}: {after.pool_says}"
     if after.spec.deleted and not before.spec.deleted:
@@ -103,10 +103,6 @@ def _has_lost_power(before: Vm, after: Vm) -> bool:
     ):
         return before.report is None or before.report.status != POWER_CUT  # The report may have come and gone.
     return report is not None and report.status == POWER_CUT and report != before.report and not is_forced
-
-
-def _state(vm: Vm) -> RunState | None:
-    return vm.current_report.state if vm.current_report else None
 
 
 def _step(owner: Owner | None) -> tuple[object, ...]:

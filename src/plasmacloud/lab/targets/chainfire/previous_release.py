@@ -25,7 +25,7 @@ RELEASED_HINT = f"pass --released with the `plasma` executable of {RELEASE} or i
 def why_missing(named: Path | None) -> str | None:
     """Return why the previous release is unavailable, or None if it is available."""
     if named is not None:
-        if _source_below(named) is None and not (named.is_file() and os.access(named, os.X_OK)):
+        if source_below(named) is None and not (named.is_file() and os.access(named, os.X_OK)):
             return f"{named} is neither an executable nor a plasmacloud source directory"
         return None
     try:
@@ -49,7 +49,7 @@ def released_command(named: Path | None, folder: Path) -> list[str]:
     problem = why_missing(named)
     if problem is not None:
         raise ConfigError(f"no previous release to upgrade from: {problem}", hint=RELEASED_HINT)
-    if named is not None and (source := _source_below(named)) is None:
+    if named is not None and (source := source_below(named)) is None:
         return [str(named.absolute())]
     if named is None:
         source = folder / "src"
@@ -63,7 +63,7 @@ def released_command(named: Path | None, folder: Path) -> list[str]:
     return ["/usr/bin/env", f"PYTHONPATH={source.absolute()}", sys.executable, "-m", "plasmacloud"]
 
 
-def _source_below(folder: Path) -> Path | None:
+def source_below(folder: Path) -> Path | None:
     """Return the PYTHONPATH entry for a source directory or checkout, or None if ``folder`` is neither."""
     return next((path for path in (folder, folder / "src") if (path / "plasmacloud" / "__main__.py").is_file()), None)
 

@@ -11,6 +11,7 @@ from typing import Final
 
 import plasmacloud
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.lab.targets.chainfire.previous_release import source_below
 
 PREVIOUS_RELEASE: Final = "0.6.0"
 _COMMIT: Final = "d5303b0312dfccda5d9a14de8b8fb05ed86815ec"
@@ -56,18 +57,14 @@ def previous_environment(folder: Path) -> Path:
 
 def check_installation(path: Path) -> None:
     """Raise `ConfigError` unless the path is a source directory, or the `plasma` of a virtual environment."""
-    if _source_in(path) is None and not (path.is_file() and path.resolve().with_name("python").exists()):
+    if source_below(path) is None and not (path.is_file() and path.resolve().with_name("python").exists()):
         raise ConfigError(f"{path} is neither a plasmacloud source directory nor the `plasma` of a virtual environment")
 
 
 def released_python(path: Path, folder: Path) -> Path:
     """Return the interpreter of an installation. For a source directory, create an environment in ``folder``."""
-    source = _source_in(path)
+    source = source_below(path)
     return path.resolve().with_name("python") if source is None else _environment(folder, source) / "bin" / "python"
-
-
-def _source_in(path: Path) -> Path | None:
-    return next((each for each in (path, path / "src") if (each / "plasmacloud" / "__main__.py").is_file()), None)
 
 
 def _environment(folder: Path, source: Path) -> Path:
