@@ -119,7 +119,6 @@ def begin_install(
     mark: LogMark | None = None,
     prepared: bool = False,
     disk: Disk | None = None,
-    stores: RecordStores = StateStore,
 ) -> Pending:
     """Durably commit to replacing this member's state with the snapshot. `finish_pending` carries that out.
 
@@ -128,9 +127,9 @@ def begin_install(
     Raises `DamagedSnapshot`, `BadInstall` or `StorageError`.
     """
     disk = OsDisk() if disk is None else disk
-    info = read_info(snapshot, disk=disk) if prepared else prepare_state(
-        data_dir, snapshot, identity=identity, disk=disk, stores=stores
-    )  # fmt: skip
+    info = (
+        read_info(snapshot, disk=disk) if prepared else prepare_state(data_dir, snapshot, identity=identity, disk=disk)
+    )
     if mark is None:
         mark = info.mark
     if (mark.index, mark.term) != (info.index, info.term):

@@ -106,7 +106,6 @@ class SegmentWriter:
         self._capacity = 0
         self._seed = 0
         self._offset = 0
-        self._first_offset = 0
         self._sequence = 1
         self._last_index = 0
         self._last_term = 0
@@ -128,7 +127,6 @@ class SegmentWriter:
             raise write_error(f"opening {path}", error) from error
         self._segment, self._seed = header.segment, salt_seed(header.salt)
         self._capacity = header.segment_bytes
-        self._first_offset = header.padded_bytes
         self._offset = recovered.tail_offset
         self._sequence = recovered.next_sequence
         self._last_index, self._last_term = recovered.index.last_index, recovered.index.last_term
@@ -256,7 +254,7 @@ class SegmentWriter:
         self.close()
         self._file = segment.file
         self._segment, self._seed, self._capacity = number, salt_seed(header.salt), segment.size_bytes
-        self._offset = self._first_offset = len(raw)
+        self._offset = len(raw)
         self._metrics.segments_opened += 1
         return header
 

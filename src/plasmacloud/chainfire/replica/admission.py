@@ -8,10 +8,10 @@ window would overestimate it, because commands are executed in bursts, and a lim
 down, because they are executed in batches. Commands above the limit are refused at once: they are not executed and are
 safe to retry. The limit is lifted after a period without refusals.
 
-The bound is the *base* latency of a command without queueing, plus ``target_s``. A slow disk or network is not a queue,
+The bound is the *base* latency of a command without queueing, plus `TARGET_S`. A slow disk or network is not a queue,
 and a limit below the number of commands in transit would only cost throughput. The base is the shortest wait seen. It
 is raised in two cases in which the queue is not the cause of long waits: nothing was refused for a while and waits
-still exceed the bound, or the limit has dropped to the ``floor`` without shortening them.
+still exceed the bound, or the limit has dropped to `FLOOR` without shortening them.
 
 A burst on an idle member and the backlog of a failover are admitted, because the queue shrinks in both cases.
 
@@ -35,21 +35,10 @@ _CUT: Final = 0.7
 class Admission:
     """The adaptive limit of one queue. The caller reports executed and refused commands."""
 
-    def __init__(
-        self,
-        ceiling: int,
-        *,
-        floor: int = FLOOR,
-        target_s: float = TARGET_S,
-        interval_s: float = INTERVAL_S,
-        calm_s: float = CALM_S,
-    ) -> None:
+    def __init__(self, ceiling: int) -> None:
         """Create the limit. ``ceiling`` is its value when there is no overload."""
         self._ceiling = ceiling
-        self._floor = min(floor, ceiling)
-        self._target_s = target_s
-        self._interval_s = interval_s
-        self._calm_s = calm_s
+        self._floor = min(FLOOR, ceiling)
         self._base_s = float("inf")
         self._began_s = 0.0  # start of the current interval
         self._executed = 0  # in the interval
@@ -69,7 +58,7 @@ class Admission:
     @property
     def bound_s(self) -> float:
         """The wait above which the queue counts as a standing queue."""
-        return self._base_s + self._target_s
+        return self._base_s + TARGET_S
 
     def executed(self, waited_s: float, count: int, left: int, now: float) -> int:
         """Record that ``count`` commands were executed together, and return the new limit.
@@ -77,14 +66,14 @@ class Admission:
         ``waited_s`` is the wait of the oldest of them, and ``left`` is the number still queued.
         """
         passed_s = now - self._began_s
-        if passed_s > 10 * self._interval_s:  # nothing was executed for a while: that says nothing about the rate
+        if passed_s > 10 * INTERVAL_S:  # nothing was executed for a while: that says nothing about the rate
             self._begin(now)
             self._left_before = left + count
             passed_s = 0.0
         self._executed += count
         if waited_s < self._least_wait_s:
             self._least_wait_s = waited_s
-        if passed_s < self._interval_s:
+        if passed_s < INTERVAL_S:
             return self.limit
         self._past.append((now, self._executed, passed_s))
         while self._past[0][0] < now - _REMEMBERED_S:
@@ -104,7 +93,7 @@ class Admission:
         wanted = int(self._best_rate_per_s() * self.bound_s)
         if not self.shedding:
             self._refused_s = self._cut_s = now  # the period without refusals starts now
-        elif now - self._refused_s > self._calm_s:
+        elif now - self._refused_s > CALM_S:
             self._forget_queue()
             return
         elif now - self._least_wait_s > self._cut_s and self._least_wait_s > _TOO_LONG * self.bound_s:

@@ -8,7 +8,6 @@ holds its partial result in memory and pins its revision.
 import asyncio
 from collections import deque
 
-from plasmacloud.base.logging import get_logger
 from plasmacloud.chainfire.mvcc.errors import RpcRefusal
 from plasmacloud.chainfire.mvcc.range_query import RangeQuery
 from plasmacloud.chainfire.mvcc.slices import SLICE_KEYS, Work
@@ -25,8 +24,6 @@ MAX_WAITING = 1024
 
 LongRead = Work[bytes] | Work[list[bytes]]
 """Sliced work that returns the reply body, or its pieces if it may be large."""
-
-log = get_logger("chainfire")
 
 
 def query_work(query: RangeQuery) -> Work[list[bytes]]:

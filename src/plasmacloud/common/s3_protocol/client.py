@@ -126,15 +126,9 @@ class S3Client:
             query["continuation-token"] = token
 
     async def upload(
-        self,
-        path: S3Path,
-        data: AsyncIterator[bytes | memoryview],
-        size: int,
-        headers: Mapping[str, str] | None = None,
-        *,
-        part_headers: Mapping[str, str] | None = None,
+        self, path: S3Path, data: AsyncIterator[bytes | memoryview], size: int, headers: Mapping[str, str] | None = None
     ) -> None:
-        """Upload an object atomically. A large one is sent in parts; they and the completion get ``part_headers``."""
+        """Upload an object atomically. A large one is sent in parts."""
         if size <= _PART_BYTES:
             await self.ask("PUT", path, b"".join([piece async for piece in data]), headers)
             return
@@ -143,10 +137,10 @@ class S3Client:
             parts = list[str]()
             async for part in cut(data, max(_PART_BYTES, -(-size // _MOST_PARTS))):
                 number = str(len(parts) + 1)
-                async with self.open("PUT", path, part, part_headers, uploadId=upload, partNumber=number) as answer:
+                async with self.open("PUT", path, part, uploadId=upload, partNumber=number) as answer:
                     parts.append(fields(PartNumber=number, ETag=answer.headers.get("etag", "")))
             listed = document("CompleteMultipartUpload", fields(Part=parts))
-            parse_result(path, await self.ask("POST", path, listed, part_headers, uploadId=upload))
+            parse_result(path, await self.ask("POST", path, listed, uploadId=upload))
         except BaseException:
             with contextlib.suppress(S3Failed):
                 await self.ask("DELETE", path, uploadId=upload)

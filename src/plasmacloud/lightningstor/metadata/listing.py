@@ -119,11 +119,9 @@ async def walk_versions(
     return sorted(rows, key=lambda row: row[0])[:limit]
 
 
-async def scan_slowly(
-    client: Client, base: bytes, prefix: str = "", start: str = ""
-) -> AsyncIterator[tuple[str, bytes]]:
+async def scan_slowly(client: Client, base: bytes, start: str = "") -> AsyncIterator[tuple[str, bytes]]:
     """Yield all records, reading each page at its own revision, for scans that outlast the store's history."""
-    while (rows := await walk(client, base, prefix=prefix, delimiter="", start=start, limit=500, revision=0)).keys:
+    while (rows := await walk(client, base, prefix="", delimiter="", start=start, limit=500, revision=0)).keys:
         for key, value in zip(*rows, strict=True):
             yield key, value or b""
         start = rows.keys[-1] + "\0"

@@ -10,7 +10,6 @@ import ssl
 from collections import Counter
 from typing import Final, Protocol, cast
 
-from plasmacloud.base.logging import get_logger
 from plasmacloud.rpc.peer.certificate import read_certificate
 from plasmacloud.vmc.network.forwarding import MIN_FRAME
 from plasmacloud.vmc.network.wire import BadMessage, Greeting, Unpacker, pack, pack_greeting, read_greeting
@@ -19,8 +18,6 @@ WAITING_BYTES: Final = 1 << 20
 _DEAD_MS: Final = 5000
 """A connection is closed when the peer acknowledges nothing for this long."""
 _GREETED_WITHIN_S: Final = 5.0
-
-log = get_logger("switch")
 
 
 class Owner(Protocol):
