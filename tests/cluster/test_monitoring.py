@@ -5,12 +5,17 @@ from pathlib import Path
 
 import plasmacloud
 from plasmacloud.base.address import Address
-from plasmacloud.cluster.monitoring import ALERTS, dashboard, queries, rules, scraping
+from plasmacloud.cluster.monitoring import ALERTS, PANELS, dashboard, rules, scraping
 from plasmacloud.vmc.service.host_status import HOST_STATES
 from plasmacloud.vmc.service.vm_state import VM_STATES
 
 METRIC = re.compile(r"\b((?:plasma|etcd)_[a-z0-9_]+)")
 PARTS = ("_total", "_bucket", "_sum", "_count")
+
+
+def queries() -> list[str]:
+    """Return all PromQL queries used by the alerts and panels."""
+    return [*(alert.when for alert in ALERTS), *(panel.query for panel in PANELS)]
 
 
 def test_monitoring_uses_only_exported_metrics() -> None:

@@ -3,7 +3,7 @@
 All metrics come from each machine's ``/metrics`` page, where they are labelled by role.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from plasmacloud.base.address import Address
@@ -315,8 +315,3 @@ def _draw(panel: Panel, number: int, source: Mapping[str, str]) -> dict[str, Any
         "fieldConfig": {"defaults": defaults, "overrides": []},
         "targets": [{"refId": "A", "datasource": source, "expr": panel.query, "legendFormat": panel.legend}],
     }
-
-
-def queries() -> Sequence[str]:
-    """Return all PromQL queries used by the alerts and panels."""
-    return [*(alert.when for alert in ALERTS), *(panel.query for panel in PANELS)]

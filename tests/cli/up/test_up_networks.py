@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from plasmacloud.base.system_tools import environment
-from plasmacloud.guests.caller import read_calls
 from plasmacloud.sandbox.network import enter
+from support.caller_output import read_calls
 from support.cloud import cloud_timeout, require_namespaces, require_qemu
 from support.up import Up
 from support.wait import wait_until

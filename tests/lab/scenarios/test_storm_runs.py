@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from plasmacloud.lab.scenarios.storm.schedule import open_schedule
+from plasmacloud.lab.scenarios.storm.schedule import decode
 from support.lab import LabRun, lab_timeout
 
 pytestmark = [pytest.mark.release("scenarios"), lab_timeout]
@@ -22,7 +22,7 @@ def test_the_failing_schedule_of_the_canary_shrinks_to_one_leader_kill(tmp_path:
     with LabRun(out, "shrink", file, "--attempts", 1, "--out", out) as run:
         run.wait()
     assert "1 fault in 1 round: failed in 1 of 1 run" in run.output
-    (fault,) = open_schedule(out / "shortest.jsonl").faults
+    (fault,) = decode((out / "shortest.jsonl").read_text(), "shortest.jsonl").faults
     assert (fault.fault, fault.node) == ("kill", "leader")
     (evidence,) = out.glob("run-*")
     assert (evidence / "canary/storm/schedule.jsonl").read_text() == (out / "shortest.jsonl").read_text()

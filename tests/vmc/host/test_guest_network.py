@@ -16,13 +16,13 @@ from websockets.sync.client import connect
 
 from plasmacloud.base.process import free_ports
 from plasmacloud.guests import caller
-from plasmacloud.guests.caller import Call, read_calls
 from plasmacloud.vmc.host.data_dir import file_stem
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import HostLease, HostRecord, RunState
 from plasmacloud.vmc.network.control_protocol import PeerSwitch, SwitchSpec
 from plasmacloud.vmc.network.switch import Switch
 from plasmacloud.vmc.network.wire import Greeting
+from support.caller_output import Call, read_calls
 from support.cli import PLASMA
 from support.wait import DEADLINE_S, wait_until
 

@@ -12,6 +12,7 @@ from plasmacloud.common.authorization.records import PROJECTS
 from plasmacloud.guests import caller
 from plasmacloud.iam.plans import IamError
 from plasmacloud.iam.project_contents import release_project
+from support.caller_output import read_calls
 from support.store import Store
 from support.wait import DEADLINE_S, wait_until
 
@@ -28,7 +29,7 @@ def test_projects_have_separate_networks_images_quotas_and_backups(store: Store,
 
     def heard(vm: str) -> set[str]:
         """Return the guests whose frames a guest has received."""
-        return {call.sender for call in caller.read_calls(next(files.glob(f"{vm}-*.console")).read_bytes())}
+        return {call.sender for call in read_calls(next(files.glob(f"{vm}-*.console")).read_bytes())}
 
     async def release() -> None:
         async with Client(store.endpoints, timeout=DEADLINE_S) as client:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from plasmacloud.vmc.model.lifecycle import TABLE, Event, IllegalEvent, after, markdown_table
+from plasmacloud.vmc.model.lifecycle import TABLE, Event, IllegalEvent, after
 from plasmacloud.vmc.model.records import Phase
 
 MANUAL = Path(__file__).parents[3] / "docs" / "reference" / "vms.md"
@@ -30,6 +30,16 @@ def test_an_illegal_event_raises() -> None:
 
 def test_every_phase_can_be_reached_and_left() -> None:
     assert {phase for phase, _ in TABLE} == set(Phase) == set(TABLE.values())
+
+
+def markdown_table() -> str:
+    """Render the transitions for the manual, with one row per event and resulting phase."""
+    rows: dict[tuple[Event, Phase], list[str]] = {}
+    for (phase, event), following in TABLE.items():
+        rows.setdefault((event, following), []).append(f"`{phase.value}`")
+    lines = ["| Event | From | To |", "|---|---|---|"]
+    lines += [f"| {event.value} | {', '.join(phases)} | `{to.value}` |" for (event, to), phases in rows.items()]
+    return "\n".join(lines) + "\n"
 
 
 def test_the_manual_shows_the_table() -> None:

@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from plasmacloud.sim.vms.sites import Violation, explore
 from plasmacloud.vmc.model import site_roles
 from plasmacloud.vmc.model.site_roles import Role, SiteLink
 from plasmacloud.vmc.sites import advice
+from support.site_roles_model import Violation, explore
 
 
 def test_no_order_of_two_events_breaks_a_property():
@@ -63,7 +63,7 @@ after_seeing, confirms, advise = site_roles._after_seeing, site_roles._confirms,
 )
 def test_the_model_finds_a_broken_rule(monkeypatch, rule, mutant, problem):
     monkeypatch.setattr(site_roles, rule, mutant)
-    monkeypatch.setattr("plasmacloud.sim.vms.sites.judge", lambda *_: None)
+    monkeypatch.setattr("support.site_roles_model.judge", lambda *_: None)
     with pytest.raises(Violation, match=problem):
         explore(2)
 
@@ -88,6 +88,6 @@ def test_the_model_finds_wrong_advice(monkeypatch, wrong, problem):
 )
 def test_the_model_finds_a_start_that_a_missing_record_permits(monkeypatch, rule, mutant):
     monkeypatch.setattr(site_roles, rule, mutant)
-    monkeypatch.setattr("plasmacloud.sim.vms.sites.judge", lambda *_: None)
+    monkeypatch.setattr("support.site_roles_model.judge", lambda *_: None)
     with pytest.raises(Violation, match="returning"):
         explore(3)

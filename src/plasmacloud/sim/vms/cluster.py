@@ -26,7 +26,6 @@ from plasmacloud.vmc.model.records import (
     RunState,
     VmSpec,
 )
-from plasmacloud.vmc.service.vm_state import reason_of, state_of
 
 
 class MemoryStore:
@@ -146,10 +145,6 @@ class Cluster:
         self.pool = True
         self.put(records.POOLS + "default", PoolRecord(name="default", address="storage:10809"))
 
-    def close_pool(self) -> None:
-        self.pool = False
-        self.store.delete(records.POOLS + "default")
-
     def guest_ends(self, name: str, status: str, *, clean: bool = False, ran: bool = True) -> None:
         owner = self.owner(name)
         said = Report(
@@ -162,12 +157,6 @@ class Cluster:
             running_ns=1 if ran else 0,
         )
         self.put(records.REPORTS + name, said)
-
-    def disk_fails(self, name: str, problem: str) -> None:
-        """The pool cannot open the disk for the present generation."""
-        owner = self.owner(name)
-        said = Export(uuid=owner.uuid, generation=owner.generation, name="", problem=problem)
-        self.put(records.EXPORTS + name, said)
 
     # Time and what follows
 
@@ -252,19 +241,6 @@ class Cluster:
         owner = self.vm(name).owner
         assert owner is not None
         return owner
-
-    def state(self, name: str) -> str:
-        inventory = InventoryReader().read(self.store.view)
-        return state_of(inventory.vms[name], inventory)
-
-    def reason(self, name: str) -> str:
-        inventory = InventoryReader().read(self.store.view)
-        return reason_of(inventory.vms[name], inventory)
-
-    def where(self) -> dict[str, str]:
-        """Host and phase of each VM."""
-        owners = {vm.name: vm.owner for vm in InventoryReader().read(self.store.view).vms.values()}
-        return {name: f"{owner.phase.value} {owner.host}".strip() if owner else "new" for name, owner in owners.items()}
 
     def moves(self, name: str) -> list[Move]:
         return [

@@ -118,13 +118,3 @@ def has_powered_off(spec: VmSpec, owner: Owner | None) -> bool:
         spec.starts,
     )
     return spec.running and is_stopped
-
-
-def markdown_table() -> str:
-    """Render the transitions for the manual, with one row per event and resulting phase."""
-    rows: dict[tuple[Event, Phase], list[str]] = {}
-    for (phase, event), following in TABLE.items():
-        rows.setdefault((event, following), []).append(f"`{phase.value}`")
-    lines = ["| Event | From | To |", "|---|---|---|"]
-    lines += [f"| {event.value} | {', '.join(phases)} | `{to.value}` |" for (event, to), phases in rows.items()]
-    return "\n".join(lines) + "\n"

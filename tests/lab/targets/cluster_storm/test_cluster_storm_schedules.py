@@ -16,10 +16,11 @@ from plasmacloud.lab.targets.cluster.storm.deployment import Equipment
 from plasmacloud.lab.targets.cluster.storm.faults import FAULTS, equipment_for
 from plasmacloud.lab.targets.cluster.storm.generator import draw_steps
 from plasmacloud.lab.targets.cluster.storm.journal import Execution, Finding, Observations
-from plasmacloud.lab.targets.cluster.storm.operations import EXEMPT_ROUTES, OPERATIONS
+from plasmacloud.lab.targets.cluster.storm.operations import OPERATIONS
 from plasmacloud.lab.targets.cluster.storm.report import judge_coverage, judge_properties, write_reports
 from plasmacloud.lab.targets.cluster.storm.schedule import AUDIT, ClusterHeader, ClusterSchedule, Step
 from plasmacloud.operations.api.app import make_app
+from support.storm_exemptions import EXEMPT_ROUTES
 
 ROOT = Path(__file__).parents[4]
 

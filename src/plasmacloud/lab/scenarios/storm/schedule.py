@@ -110,11 +110,6 @@ def encode(schedule: AnySchedule) -> str:
     return "".join(json.dumps(msgspec.to_builtins(line)) + "\n" for line in lines)
 
 
-def open_schedule(file: Path) -> Schedule:
-    """Read a schedule file. Raises `ConfigError` if it is unreadable or invalid, with the line number."""
-    return decode(read_text(file), str(file))
-
-
 def read_text(file: Path) -> str:
     """Return the text of a schedule file. Raises `ConfigError`."""
     with reported_as(ConfigError, f"cannot read {file}"):

@@ -14,10 +14,9 @@ from plasmacloud.lab.targets.cluster.storm.operations import (
     sites,
     vms,
 )
-from plasmacloud.lab.targets.cluster.storm.operations.registry import EXEMPT_ROUTES, OPERATIONS
+from plasmacloud.lab.targets.cluster.storm.operations.registry import OPERATIONS
 
 __all__ = [
-    "EXEMPT_ROUTES",
     "OPERATIONS",
     "backups",
     "copies",
