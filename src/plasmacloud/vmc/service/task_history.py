@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.waiting import Polling
 from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.common.authorization.projects import project_of, qualify
@@ -30,7 +31,6 @@ from plasmacloud.vmc.model.records import VMS, VmSpec
 from plasmacloud.vmc.service.visibility import in_project, sees_cluster
 from plasmacloud.vmc.service.vms import VmError
 from plasmacloud.vmc.tasks.goals import goal_of
-from plasmacloud.vmc.tasks.observation import record_at
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -136,7 +136,7 @@ async def read_history(
     """Return the first ``limit`` matching tasks in the order of `history_in`. Raises `ClientError`."""
     spec_key = VMS + qualify(wanted.subject, "" if wanted.project == EVERYWHERE else wanted.project)
     view = await _read_with_results(client, actor, OPEN, ALIVE, DONE, *([spec_key] if wanted.subject else []))
-    vm = record_at(view, spec_key, VmSpec)
+    vm = decode_or_none(view.get(spec_key), VmSpec)
     return [task for task in visible_tasks(history_in(view), actor, view) if wanted.matches(task, vm)][:limit]
 
 

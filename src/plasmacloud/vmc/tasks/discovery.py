@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterator
 from typing import Final
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.common.tasks.origin import CLUSTER, SCHEDULE
 from plasmacloud.common.tasks.records import OpenTask, new_task
 from plasmacloud.vmc.model.inventory import View
@@ -19,7 +20,6 @@ from plasmacloud.vmc.tasks.goals import (
     VolumeMoveGoal,
     with_goal,
 )
-from plasmacloud.vmc.tasks.observation import record_at
 
 _KINDS: Final = {
     cause.value: kind
@@ -38,7 +38,7 @@ _SCRUB_REQUEST_NS: Final = 15 * 10**9
 
 def discover(view: View, key: str, known: Collection[Goal], now_ns: int) -> Iterator[OpenTask]:
     """Yield the tasks that one record shows, except those with ``known`` goals."""
-    if key.startswith(MOVES) and (move := record_at(view, key, Move)) and move.cause in _KINDS:
+    if key.startswith(MOVES) and (move := decode_or_none(view.get(key), Move)) and move.cause in _KINDS:
         if (goal := MoveGoal(move.uuid, move.generation)) not in known:
             vm, identity = key.removeprefix(MOVES).partition("/")[0], f"{goal} {move.detected_ns}"
             task = new_task(
@@ -47,7 +47,7 @@ def discover(view: View, key: str, known: Collection[Goal], now_ns: int) -> Iter
             detail = move.why if _KINDS[move.cause] == "relocate" else move.from_host
             detail = "; ".join(filter(None, (detail, move.cpu_fallback)))
             yield with_goal(task, goal, f"{move.cause}: {detail}" if detail else move.cause)
-    elif key.startswith(COPIES) and (copies := record_at(view, key, Copies)) and copies.joining:
+    elif key.startswith(COPIES) and (copies := decode_or_none(view.get(key), Copies)) and copies.joining:
         if (
             copies.size_bytes
             and not copies.deleted
@@ -55,9 +55,9 @@ def discover(view: View, key: str, known: Collection[Goal], now_ns: int) -> Iter
         ):
             task = new_task("copy", copies.vm, "vm", origin=CLUSTER, at_ns=now_ns, uuid=copies.uuid)
             yield with_goal(task, resync, f"syncing a replica from {copies.server} to {copies.joining}")
-    elif key.startswith(SERVERS) and (server := record_at(view, key, DiskServer)):
+    elif key.startswith(SERVERS) and (server := decode_or_none(view.get(key), DiskServer)):
         yield from _of_server(view, server, known, now_ns)
-    elif key.startswith(REBALANCES) and (plan := record_at(view, key, Rebalance)) and plan.reason:
+    elif key.startswith(REBALANCES) and (plan := decode_or_none(view.get(key), Rebalance)) and plan.reason:
         rebalance = RebalanceGoal({disk: it.target for disk, it in plan.moves.items()})
         if rebalance not in known:
             task = new_task("rebalance", plan.pool, "pool", origin=CLUSTER, at_ns=now_ns)
@@ -65,7 +65,7 @@ def discover(view: View, key: str, known: Collection[Goal], now_ns: int) -> Iter
 
 
 def _of_server(view: View, server: DiskServer, known: Collection[Goal], now_ns: int) -> Iterator[OpenTask]:
-    if (move := server.moving) and (copies := record_at(view, COPIES + move.disk, Copies)):
+    if (move := server.moving) and (copies := decode_or_none(view.get(COPIES + move.disk), Copies)):
         goal = VolumeMoveGoal(server.pool, server.name, move.disk, move.volume, move.target)
         requested = {(each.disk, each.volume) for each in known if isinstance(each, DriveClassGoal)}
         if goal not in known and (move.disk, move.volume) not in requested:

@@ -1,14 +1,8 @@
 """What the store's records show about a task."""
 
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
-import msgspec
-
-from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.common.tasks.records import TaskState
-from plasmacloud.vmc.model.inventory import View
-
-Record = TypeVar("Record", bound=msgspec.Struct)
 
 
 class Observation(NamedTuple):
@@ -21,8 +15,3 @@ class Observation(NamedTuple):
     state: TaskState = TaskState.RUNNING
     progress: str = ""
     is_stalled: bool = False
-
-
-def record_at(view: View, key: str, kind: type[Record]) -> Record | None:
-    """Return a record, or None if it is missing or unreadable."""
-    return decode_or_none(view.get(key), kind)

@@ -1,5 +1,6 @@
 """Judges the tasks of storage servers from the store's records."""
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.common.tasks.records import TaskState
 from plasmacloud.vmc.model.drives import drain_key
 from plasmacloud.vmc.model.inventory import View
@@ -15,17 +16,17 @@ from plasmacloud.vmc.tasks.goals import (
     ScrubGoal,
     VolumeMoveGoal,
 )
-from plasmacloud.vmc.tasks.observation import Observation, record_at
+from plasmacloud.vmc.tasks.observation import Observation
 
 
 def _server(view: View, pool: str, name: str) -> DiskServer | None:
     key = f"{SERVERS}{pool}/{name}"
-    return record_at({key: latest_version(view, key, view[key])}, key, DiskServer) if key in view else None
+    return decode_or_none(latest_version(view, key, view[key]), DiskServer) if key in view else None
 
 
 def observe_resync(view: View, goal: ResyncGoal) -> Observation:
     """Judge the sync of one replica."""
-    copies = record_at(view, COPIES + goal.disk, Copies)
+    copies = decode_or_none(view.get(COPIES + goal.disk), Copies)
     if copies is None or copies.deleted:
         return Observation("the disk was deleted", TaskState.CANCELLED)
     if goal.target in copies.complete:
@@ -39,7 +40,7 @@ def observe_resync(view: View, goal: ResyncGoal) -> Observation:
 
 def observe_rebalance(view: View, pool: str, goal: RebalanceGoal) -> Observation:
     """Judge a rebalance, whose record is deleted both when it finishes and when it is cancelled."""
-    disks = [copies for disk in goal.targets if (copies := record_at(view, COPIES + disk, Copies))]
+    disks = [copies for disk in goal.targets if (copies := decode_or_none(view.get(COPIES + disk), Copies))]
     moved = sum(goal.targets[copies.disk] in copies.complete for copies in disks)
     text = f"{moved} of {len(disks)} replicas have moved"
     if REBALANCES + pool in view:
@@ -48,7 +49,7 @@ def observe_rebalance(view: View, pool: str, goal: RebalanceGoal) -> Observation
 
 
 def _latest_scrub_request(view: View, pool: str) -> str:
-    return request.id if (request := record_at(view, SCRUB_REQUESTS + pool, ScrubRequest)) else ""
+    return request.id if (request := decode_or_none(view.get(SCRUB_REQUESTS + pool), ScrubRequest)) else ""
 
 
 def observe_scrub(view: View, pool: str, goal: ScrubGoal) -> Observation:
@@ -101,8 +102,8 @@ def observe_volume_move(view: View, goal: VolumeMoveGoal) -> Observation:
 
 def observe_drive_class(view: View, vm: str, goal: DriveClassGoal) -> Observation:
     """Judge the move of all replicas of a volume to another class of drive. The pool retries until it succeeds."""
-    copies = record_at(view, COPIES + goal.disk, Copies)
-    spec = record_at(view, VMS + (copies.vm if copies else vm), VmSpec)
+    copies = decode_or_none(view.get(COPIES + goal.disk), Copies)
+    spec = decode_or_none(view.get(VMS + (copies.vm if copies else vm)), VmSpec)
     if spec is None or spec.uuid != goal.uuid or spec.deleted:
         return Observation("the VM was deleted or renamed", TaskState.CANCELLED)
     if spec.disk != goal.disk or spec.drive_classes.get(goal.volume, "") != goal.drive_class:

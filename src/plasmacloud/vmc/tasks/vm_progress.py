@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.common.tasks.records import TaskState
 from plasmacloud.vmc.controller.drain import progress
 from plasmacloud.vmc.controller.migration import was_booted
@@ -11,7 +12,7 @@ from plasmacloud.vmc.model.records import Copies, Departure, Export, Move, Owner
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 from plasmacloud.vmc.tasks.goals import DrainGoal, MoveGoal, VmGoal
-from plasmacloud.vmc.tasks.observation import Observation, record_at
+from plasmacloud.vmc.tasks.observation import Observation
 
 _REPLACED: Final = Observation("a later request replaced it", TaskState.CANCELLED)
 _GONE: Final = Observation("the VM was deleted or renamed", TaskState.CANCELLED)
@@ -20,7 +21,8 @@ _POWERED_OFF: Final = "the guest did not shut down in time, and was powered off"
 
 def observe_request(view: View, kind: str, vm: str, goal: VmGoal) -> Observation:
     """Judge a user's request for a VM."""
-    spec, owner = record_at(view, records.VMS + vm, VmSpec), record_at(view, records.OWNERS + vm, Owner)
+    spec = decode_or_none(view.get(records.VMS + vm), VmSpec)
+    owner = decode_or_none(view.get(records.OWNERS + vm), Owner)
     owner = owner if owner is not None and owner.uuid == goal.uuid else None
     if kind == "create" and not goal.running:
         return Observation("created, and not started", TaskState.SUCCEEDED)
@@ -86,8 +88,8 @@ def _not_running(owner: Owner) -> Observation:
 
 
 def _rollback(view: View, spec: VmSpec, goal: VmGoal) -> Observation:
-    copies = record_at(view, records.COPIES + spec.disk, Copies)
-    export = record_at(view, records.EXPORTS + spec.name, Export)
+    copies = decode_or_none(view.get(records.COPIES + spec.disk), Copies)
+    export = decode_or_none(view.get(records.EXPORTS + spec.name), Export)
     is_cleared = not spec.rollback and spec.last_rollback == goal.rollback  # Every pool clears a finished request.
     if copies.restored == goal.rollback if copies else is_cleared:
         return Observation("rolled back", TaskState.SUCCEEDED)
@@ -106,7 +108,7 @@ def _step(view: View, vm: str, owner: Owner | None) -> Observation:
         case Phase.WAITING:
             return Observation(f"waiting{reason}")
         case Phase.FENCING:
-            export = record_at(view, records.EXPORTS + vm, Export)
+            export = decode_or_none(view.get(records.EXPORTS + vm), Export)
             return Observation(
                 f"preparing its disks for {owner.host}{reason}", progress=export.problem if export else ""
             )
@@ -116,7 +118,7 @@ def _step(view: View, vm: str, owner: Owner | None) -> Observation:
             return Observation(f"stopping on {owner.host}")
         case Phase.MIGRATING:
             text = f"copying its memory from {owner.host} to {owner.next_host}"
-            sent = record_at(view, records.DEPARTURES + vm, Departure)
+            sent = decode_or_none(view.get(records.DEPARTURES + vm), Departure)
             if sent is None or sent.generation != owner.next_generation:
                 return Observation(text)
             return Observation(text, progress=f"{text}: {sent.left_bytes >> 20} MiB left")
@@ -125,8 +127,8 @@ def _step(view: View, vm: str, owner: Owner | None) -> Observation:
 
 def observe_move(view: View, vm: str, goal: MoveGoal) -> Observation:
     """Judge a failover, an evacuation or a restart after a crash."""
-    move = record_at(view, records.move_key(vm, goal.generation), Move)
-    owner = record_at(view, records.OWNERS + vm, Owner)
+    move = decode_or_none(view.get(records.move_key(vm, goal.generation)), Move)
+    owner = decode_or_none(view.get(records.OWNERS + vm), Owner)
     if move is None or owner is None or move.uuid != goal.uuid:
         return _GONE
     if move.problem:
