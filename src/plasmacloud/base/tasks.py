@@ -96,3 +96,9 @@ async def cancel_all(*tasks: asyncio.Future[Any]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def retrieve_exception(future: asyncio.Future[Any]) -> None:
+    """Silence asyncio's warning about the exception of a finished future, for which no caller may be waiting."""
+    if not future.cancelled():
+        future.exception()

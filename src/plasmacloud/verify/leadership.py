@@ -5,7 +5,7 @@ Whenever nodes report a leader for a term, they must all report the same one.
 Some systems build the Status response from two values that do not change together. etcd reports the term of the last
 *applied* entry with the leader that it follows *now*, so just after an election or a restart, a node reports the new
 leader with the old term. For such systems (``term_lags``), a leader first reported under an inherited term counts only
-after ``settle_ns`` has passed and the node has applied something, because the first entry from a new leader has the new
+after `SETTLE_NS` has passed and the node has applied something, because the first entry from a new leader has the new
 term. The excluded samples are counted and reported.
 """
 
@@ -33,9 +33,7 @@ class LeadershipResult(msgspec.Struct, frozen=True):
         return len(self.leaders)
 
 
-def check_leadership(
-    statuses: Iterable[StatusSample], *, term_lags: bool = False, settle_ns: int = SETTLE_NS
-) -> LeadershipResult:
+def check_leadership(statuses: Iterable[StatusSample], *, term_lags: bool = False) -> LeadershipResult:
     """Check that every term has at most one leader, and that no running node's term decreases."""
     by_incarnation: dict[tuple[str, int], list[StatusSample]] = defaultdict(list)
     samples = 0
@@ -51,7 +49,7 @@ def check_leadership(
         for earlier, later in pairwise(run):
             if later.term < earlier.term and later.sent_ns >= earlier.at_ns:
                 findings.append(f"{node} went back from term {earlier.term} to {later.term}")
-        credible = _settled(run, settle_ns) if term_lags else run
+        credible = _settled(run) if term_lags else run
         excused += len(run) - len(credible)
         for sample in credible:
             if sample.leader:
@@ -63,7 +61,7 @@ def check_leadership(
     return LeadershipResult(samples, {term: sorted(claims) for term, claims in witnesses.items()}, excused, findings)
 
 
-def _settled(run: list[StatusSample], settle_ns: int) -> list[StatusSample]:
+def _settled(run: list[StatusSample]) -> list[StatusSample]:
     """Return the samples except those that may report a new leader with the previous leader's term."""
     kept: list[StatusSample] = []
     first = run[0]  # the first sample that reported the current leader
@@ -78,7 +76,7 @@ def _settled(run: list[StatusSample], settle_ns: int) -> list[StatusSample]:
         elif sample.leader != leader:
             leader, first, inherited = sample.leader, sample, True
         applied_since = sample.revision > first.revision
-        if not inherited or (applied_since and sample.at_ns - first.at_ns >= settle_ns):
+        if not inherited or (applied_since and sample.at_ns - first.at_ns >= SETTLE_NS):
             kept.append(sample)
     return kept
 

@@ -107,9 +107,6 @@ def _read(file: Path) -> bytes:
 
 
 def _parse_key(file: Path | None, load: Callable[[], Any]) -> Any:
-    try:
+    problem, hint = f"--auth-token: {file} contains no valid key", "use an unencrypted PEM file"
+    with reported_as(ConfigError, problem, ValueError, TypeError, UnsupportedAlgorithm, hint=hint):
         return load()
-    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise ConfigError(
-            f"--auth-token: {file} contains no valid key: {error}", hint="use an unencrypted PEM file"
-        ) from error

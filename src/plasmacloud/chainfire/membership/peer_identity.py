@@ -51,6 +51,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import retrieve_exception
 from plasmacloud.raft_storage.disk import Disk, OsDisk
 from plasmacloud.raft_storage.small_files import read_durably, write_file
 from plasmacloud.raft_storage.wal_errors import is_full
@@ -257,12 +258,12 @@ class PeerRegistry:
         loop = asyncio.get_running_loop()
         if self._saving is None:
             self._saving = loop.create_future()
-            self._saving.add_done_callback(_retrieve)
+            self._saving.add_done_callback(retrieve_exception)  # `on_fatal` reports a failure.
             self._write(self._saving)
             return self._saving
         if self._waiting is None:
             self._waiting = loop.create_future()
-            self._waiting.add_done_callback(_retrieve)
+            self._waiting.add_done_callback(retrieve_exception)
         return self._waiting
 
     def _write(self, done: "asyncio.Future[None]") -> None:
@@ -303,12 +304,6 @@ class PeerRegistry:
     def close(self) -> None:
         """Stop writing the file. The member is shutting down and admits no more peers."""
         self._closed = True
-
-
-def _retrieve(future: "asyncio.Future[None]") -> None:
-    """Silence asyncio's warning about an unretrieved exception; `on_fatal` reports the failure."""
-    if not future.cancelled():
-        future.exception()
 
 
 def rejection_error(accuser: str, member_id: int, refusal: PeerRefusal) -> MemberRejected:

@@ -18,6 +18,7 @@ from typing import Final
 
 from plasmacloud.base.slow_peer import is_delivered
 from plasmacloud.base.staggered_race import AllFailed, first_of
+from plasmacloud.base.tasks import retrieve_exception
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.base.tls_errors import describe_tls_error
 from plasmacloud.rpc.client.addresses import NumericAddress, resolve
@@ -205,7 +206,7 @@ class Channel:
                     if loop.time() < self._next_attempt_s:
                         raise _unavailable(f"{self.address} is unreachable: {self._last_error}")
                     self._attempt = loop.create_task(self._connect())
-                    self._attempt.add_done_callback(_note_outcome)
+                    self._attempt.add_done_callback(retrieve_exception)
                 attempt = self._attempt
                 await asyncio.wait([attempt])
                 if attempt.cancelled():
@@ -317,12 +318,6 @@ async def _wait_gone(connections: Sequence[ClientConnection]) -> None:
     staying = [connection.gone for connection in connections if not connection.gone.done()]
     if staying:
         await asyncio.wait(staying, timeout=_CLOSE_GRACE_S)
-
-
-def _note_outcome(attempt: asyncio.Task[ClientConnection]) -> None:
-    """Retrieve the attempt's exception, in case no caller is waiting for it any more."""
-    if not attempt.cancelled():
-        attempt.exception()
 
 
 class ClientStream:
