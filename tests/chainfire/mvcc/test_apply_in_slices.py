@@ -7,6 +7,7 @@ from dict_store import DictStore, new_machine
 
 from plasmacloud.chainfire.mvcc import errors
 from plasmacloud.chainfire.mvcc.hashing import StateHash
+from plasmacloud.chainfire.mvcc.slices import finish
 from plasmacloud.chainfire.state.commands import encode_batch
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.chainfire.state.state_machine import Results, StateMachine
@@ -150,14 +151,14 @@ def test_readers_never_see_a_partly_applied_command(request_: Request) -> None:
         assert not RangeResponse.FromString(store.range(RangeRequest(key=b"new"))).kvs
         with pytest.raises(errors.RpcRefusal, match="future revision"):
             store.range(RangeRequest(key=b"000003", revision=revision + 1))
-        txn = TxnResponse.FromString(store.read_txn(reading))
+        txn = TxnResponse.FromString(finish(store.read_txn_work(reading)))
         assert txn.succeeded
         assert (txn.header.revision, txn.responses[0].response_range.count) == (revision, 1000)
         assert (StateHash(store).revision, store.state_hash()) == before
     assert halves > 5
     assert RangeResponse.FromString(slow.run()).count == 1000, "an earlier query must keep reading its own revision"
     assert member.count() == ((201, revision + 1) if isinstance(request_, TxnRequest) else (0, revision + 1))
-    assert not TxnResponse.FromString(store.read_txn(reading)).succeeded
+    assert not TxnResponse.FromString(finish(store.read_txn_work(reading))).succeeded
 
 
 def test_a_refused_transaction_changes_nothing_even_when_that_takes_many_slices_to_find_out() -> None:

@@ -11,6 +11,7 @@ from plasmacloud.chainfire.mvcc.errors import RpcRefusal
 from plasmacloud.chainfire.mvcc.key_index import bound
 from plasmacloud.chainfire.mvcc.range_query import RangeQuery
 from plasmacloud.chainfire.mvcc.records import is_tombstone
+from plasmacloud.chainfire.mvcc.slices import finish
 from plasmacloud.chainfire.state.commands import encode_batch
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.chainfire.state.state_machine import Results, StateMachine
@@ -90,7 +91,7 @@ class StoreAgainstOracle(RuleBasedStateMachine):
         everything = RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
         exists = Compare(key=b"\0", range_end=b"\0", target=Compare.VERSION, result=Compare.GREATER, version=0)
         both = TxnRequest(compare=[exists], success=[RequestOp(request_range=everything)] * 2)
-        txn = TxnResponse.FromString(store.read_txn(both))
+        txn = TxnResponse.FromString(finish(store.read_txn_work(both)))
         assert txn.header.revision == self.oracle.revision
         assert txn.succeeded == (count > 0)
         assert [response.response_range.count for response in txn.responses] == ([count] * 2 if count else [])

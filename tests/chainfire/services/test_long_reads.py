@@ -297,7 +297,7 @@ def test_a_read_only_transaction_is_isolated_from_concurrent_writes(store: MvccS
     request = read_only_txn(
         everything(), RangeRequest(key=b"k00003"), everything(limit=100), RangeRequest(key=b"k03999")
     )
-    expected = TxnResponse.FromString(store.read_txn(request))
+    expected = TxnResponse.FromString(finish(store.read_txn_work(request)))
     assert len(expected.responses[0].response_range.kvs) == KEYS
     rounds = itertools.count()
     body = finish(with_concurrent_writes(store, store.read_txn_work(request), rounds))
@@ -325,7 +325,7 @@ def test_comparisons_are_isolated_from_concurrent_writes(store: MvccStore) -> No
     assert reply.header.revision == revision
     assert reply.responses[0].response_range.count == KEYS
     for comparison in (compares[0], compares[2]):
-        assert not TxnResponse.FromString(store.read_txn(TxnRequest(compare=[comparison]))).succeeded
+        assert not TxnResponse.FromString(finish(store.read_txn_work(TxnRequest(compare=[comparison])))).succeeded
 
 
 def test_a_revision_written_during_a_transaction_counts_as_a_future_revision(store: MvccStore) -> None:

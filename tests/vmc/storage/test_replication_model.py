@@ -4,11 +4,9 @@ from collections import defaultdict, deque
 
 import pytest
 
-from plasmacloud.sim.vms import replication, verdicts
+from plasmacloud.sim.vms import pool_mutants, replication, verdicts
 from plasmacloud.sim.vms.pool_mutants import (
     MUTANTS,
-    NETWORK_MUTANTS,
-    RESTORE_MUTANTS,
     relies_on_a_copy_after_a_power_cut,
     takes_over_with_an_old_owner,
 )
@@ -18,6 +16,23 @@ from plasmacloud.sim.vms.verdicts import Verdict
 from plasmacloud.sim.vms.walks import walk_with_lost_checksums, walk_with_restore, walk_with_verdicts
 from plasmacloud.vmc.storage.builtin.decisions.state import Condition
 from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
+
+RESTORE_MUTANTS = [
+    (pool_mutants.trusts_a_restored_record, "was overwritten"),
+    (pool_mutants.acknowledges_before_it_saves_its_history, "was overwritten"),
+    (pool_mutants.compares_only_epochs, "was overwritten"),
+    (pool_mutants.does_not_wait_after_a_restore, "an outdated replica is served"),
+]
+"""These bugs show only in the model of `restored_store`."""
+
+NETWORK_MUTANTS = [
+    (pool_mutants.reconnects_under_its_guest, "without the write"),
+    (pool_mutants.opens_during_an_interruption, "beside a broken mirror"),
+    (pool_mutants.yields_to_an_unfinished_copy, "without the write"),
+    (pool_mutants.records_a_volume_before_it_is_replicated, "without the recorded volume"),
+    (pool_mutants.skips_a_rollback_that_has_failed, "before the rollback"),
+]
+"""These bugs show only in the model of `verdicts`."""
 
 NEED_TWO_FAULTS = {
     "takes_an_unfinished_copy",

@@ -164,12 +164,8 @@ class MvccStore:
         walk = index.living if self.tip == at else index.known
         return take(walk(start, end, after=after), self.chunk_keys)
 
-    def read_txn(self, request: rpc_pb2.TxnRequest) -> bytes:
-        """Execute a read-only Txn in one go and return the serialized TxnResponse. Raises `RpcRefusal`."""
-        return finish(self.read_txn_work(request))
-
     def read_txn_work(self, request: rpc_pb2.TxnRequest) -> Work[bytes]:
-        """Execute a read-only Txn in slices. Raises `RpcRefusal`.
+        """Execute a read-only Txn in slices, and return the serialized TxnResponse. Raises `RpcRefusal`.
 
         Concurrent writes are not visible: everything is read at the starting revision, which is pinned.
         """

@@ -180,20 +180,3 @@ MUTANTS = [
     (deletes_a_replica_that_was_dropped, "usable replica was destroyed"),
     (takes_over_with_an_old_owner, "fenced"),
 ]
-
-RESTORE_MUTANTS = [
-    (trusts_a_restored_record, "was overwritten"),
-    (acknowledges_before_it_saves_its_history, "was overwritten"),
-    (compares_only_epochs, "was overwritten"),
-    (does_not_wait_after_a_restore, "an outdated replica is served"),
-]
-"""These bugs show only in the model of `restored_store`."""
-
-NETWORK_MUTANTS = [
-    (reconnects_under_its_guest, "without the write"),
-    (opens_during_an_interruption, "beside a broken mirror"),
-    (yields_to_an_unfinished_copy, "without the write"),
-    (records_a_volume_before_it_is_replicated, "without the recorded volume"),
-    (skips_a_rollback_that_has_failed, "before the rollback"),
-]
-"""These bugs show only in the model of `verdicts`."""
