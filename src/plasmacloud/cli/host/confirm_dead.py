@@ -32,10 +32,10 @@ def _login_name() -> str:
 def confirm_dead(settings: CloudSettings, name: str, reason: str, operator: str) -> None:
     """Declare a lost host dead, so that its VMs fail over immediately.
 
-    Normally the controller waits before a failover: briefly for a single host, 30 seconds if most hosts are lost, and
-    until the lease expires if the lease is long. This command ends the wait. The disks are still fenced from the old
-    host first, so a mistaken confirmation loses no data, but it restarts the VMs. The command is refused while the host
-    is alive, and the confirmation is cleared when the host returns.
+    Normally the controller waits before a failover: until the lease expires, then for the restart delay, and longer if
+    most hosts are lost. This command ends the wait. The disks are still fenced from the old host first, so a mistaken
+    confirmation loses no data, but it restarts the VMs. The command is refused while the host is alive, and the
+    confirmation is cleared when the host returns.
     """
     if not operator.strip() or not reason.strip():
         raise click.UsageError("--reason and --operator must not be empty")
