@@ -26,6 +26,8 @@ from plasmacloud.sim.cloud.storage_steps import (
 )
 from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.model.bad_blocks import Resolution
+from plasmacloud.vmc.model.records import SERVERS
+from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.service.bad_blocks import ask_primary
 from plasmacloud.vmc.service.promotion import promote_replica
 
@@ -138,7 +140,14 @@ class DiskCloud(ServerCloud):
         """End all faults, also those that are still to come, and return whether the disks are replicated."""
         await asyncio.sleep(self._armed_until_s - self.kernel.world.now_s)
         await self._recover()
+        await self._expect("redundancy-returns", self._uncompared_replica)
         return self._replicas > 1
+
+    def _uncompared_replica(self) -> str:
+        """Describe an in-sync replica that has lost power and not been compared since. Its takeover restarts guests."""
+        lost = {(it.name, disk) for it in self.records(SERVERS, DiskServer).values() for disk in it.lost_power or ()}
+        in_sync = {(server.name, disk) for disk, _, servers in replicas(self) for server in servers}
+        return next((f"{disk} on {name} has not been compared" for name, disk in sorted(lost & in_sync)), "")
 
     async def outlast_fault(self, rng: random.Random, how: str = "", role: int = 0) -> str:
         """Check that the same guests keep writing during one of the `OUTAGES`. The primary has the ``role`` 0."""
