@@ -29,7 +29,8 @@ async def is_avoided(scene: Scene) -> str:
         scene.new_vms = tuple(f"new{number}" for number in range(1, count + 1))
     for vm in scene.new_vms:
         if vm not in storm.disks:
-            await launch_vm(storm, Step(1, "launch", vm, variant=PLAIN_VM + _WITHOUT_WAITING))
+            # One request can time out at the machine's store member, which the API then avoids.
+            await launch_vm(storm, Step(1, "launch", vm, variant=PLAIN_VM + _WITHOUT_WAITING), attempts=2)
         hosts = {owner["host"] for owner in await storm.api.versions("owners", vm)}
         if scene.machine in hosts or not any(hosts):
             return f"a new VM was assigned to {scene.machine if any(hosts) else 'no host'}"

@@ -15,6 +15,7 @@ from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
 WAIT: Final = "wait=20s"
 _TIMEOUT_S: Final = 300.0
 """This is longer than the servers' own limits, so that no request is still being executed after it."""
+_NOT_EXECUTED: Final = b'"outcome":"not-executed"'
 
 
 async def send(storm: Storm, request: str, body: object = None, *, role: str = "api", to: str = "") -> Response:
@@ -32,13 +33,18 @@ async def send(storm: Storm, request: str, body: object = None, *, role: str = "
     return response
 
 
-async def change(storm: Storm, request: str, body: object = None, effects: Effects | None = None) -> Response:
+async def change(
+    storm: Storm, request: str, body: object = None, effects: Effects | None = None, attempts: int = 1
+) -> Response:
     """Send a request and apply its effects to the model. Raises `NotApplicable` if it was not executed.
 
     If the outcome is unknown, the cluster first heals. The first effect that would change anything then shows whether
-    the request was executed, and the next audit holds the cluster to all or none of them.
+    the request was executed, and the next audit holds the cluster to all or none of them. A caller that keeps
+    a fault up cannot wait for that, and allows further ``attempts`` for a request that is answered as not executed.
     """
     response = await send(storm, request, body)
+    if attempts > 1 and _NOT_EXECUTED in response.body:
+        return await change(storm, request, body, effects, attempts - 1)
     if response.is_refusal:
         raise NotApplicable(f"refused with {response}")
     changes = {key: value for key, value in (effects or {}).items() if storm.facts.get(key) != value}
@@ -49,7 +55,7 @@ async def change(storm: Storm, request: str, body: object = None, effects: Effec
             if observed.get(key) == storm.facts.get(key):
                 raise NotApplicable(f"not executed after {response}")
             problem = f"{request} was executed, although it was answered with {response}"
-            storm.journal.check("truth/not-executed", problem if b'"outcome":"not-executed"' in response.body else "")
+            storm.journal.check("truth/not-executed", problem if _NOT_EXECUTED in response.body else "")
     storm.facts.apply(changes)
     return response
 

@@ -34,6 +34,7 @@ async def launch_vm(
     *,
     labels: Mapping[str, object] | None = None,
     memory_mib: int = 32,
+    attempts: int = 1,
 ) -> None:
     """Create the step's VM from an image whose content is ``root``. The model ignores the settings in ``labels``."""
     key, equipment = f"vm/{step.vm}", storm.equipment
@@ -48,9 +49,9 @@ async def launch_vm(
     effects = {key: RUNNING, **{f"{key}/{name}": value for name, value in settings.items()}}
     effects |= {f"{key}/disk/{name}": size for name, size in sizes.items()}
     if step.pick(True, False):
-        await change(storm, f"PUT /v1/vms/{step.vm}?{WAIT}", body, effects)
+        await change(storm, f"PUT /v1/vms/{step.vm}?{WAIT}", body, effects, attempts)
     else:
-        await change(storm, "POST /v1/vms", {"name": step.vm, **body}, effects)
+        await change(storm, "POST /v1/vms", {"name": step.vm, **body}, effects, attempts)
     await adopt_vm(storm, step.vm, {ROOT: root or {Span()}})
 
 
