@@ -45,7 +45,7 @@ _LAB_RUNS = (
 )
 """Test modules that run scenarios of the lab part again, with fixed seeds."""
 _MEASURED = (
-    *("cluster-storm", "cluster-year", "cluster-upgrade", "cluster-scale"),
+    *("cluster-storm", "cluster-year", "cluster-upgrade", "partial-failures", "cluster-scale"),
     *("vm-power-cut", "vm-power-cut-one-link", "vm-cable-replug", "vm-migration-under-load", "vm-live-migration"),
     *("vm-storageless-migration", "vm-replica-failover", "prismnet-migration", "prismnet-gateway"),
     *("leader-kill", "leader-term", "pause", "s3-node-failure", "flaredb-node-failure", "val13"),
