@@ -43,9 +43,6 @@ class _Node(SupervisedProcess):
         return f"{self.name} ready at {self.plan.client} after {took} (process {self.process.pid})"
 
 
-"""A function that builds a node's command line from the plan and its data directory."""
-
-
 def serve_argv(plan: ClusterPlan, node: NodePlan, directory: Path) -> Sequence[str]:
     """Return the command line that runs a ChainFire node with this Python interpreter."""
     argv = [sys.executable, "-m", "plasmacloud", "chainfire", "serve"]

@@ -1,7 +1,7 @@
 """What an operator must do about the roles of a VM at both sites. This module is pure.
 
 Only `Advice.RELEASE` picks the data to give up, and only if both histories are reliable. The search in
-The tests' `site_roles_model` checks that, and that both sites report two writers.
+the tests' `site_roles_model` checks that, and that both sites report two writers.
 """
 
 from enum import Enum
