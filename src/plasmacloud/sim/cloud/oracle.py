@@ -180,7 +180,9 @@ class DiskOracle:
         """Check that a copy of the `AREAS`, by address, shows the disk at one moment between these times."""
         survivor = self.latest.guest if self.latest and self.latest.began_s > until_s else None
         parts = [each for offset, data in {**_ZEROS, **areas}.items() for each in _split(offset, data)]
-        newest_s = max(self._origin(what, *each, survivor, (from_s, until_s)).began_s for each in parts)
+        origins = [self._origin(what, *each, survivor, (from_s, until_s)) for each in parts]
+        # A guest's read shows data that was there before, so only a write tells the moment of the copy.
+        newest_s = max(it.began_s for it in origins if it.guest is None or it.extent[1])
         for each in parts if newest_s > from_s else ():
             self._origin(what, *each, survivor, (newest_s, until_s))
 
