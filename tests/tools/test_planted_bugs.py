@@ -3,6 +3,8 @@
 import ast
 
 import pytest
+from tools.long_command import ROOT
+from tools.mutation import planted
 from tools.mutation.planting import Bug, planted_tree
 
 SOURCE = """
@@ -29,3 +31,18 @@ def test_only_the_chosen_bug_takes_effect_and_only_where_its_condition_holds(act
 def test_a_bug_that_could_never_take_effect_is_refused(bug):
     with pytest.raises(SystemExit, match="broken"):
         planted_tree(SOURCE, {"broken": bug})
+
+
+@pytest.mark.parametrize(
+    ("names", "expected"), [([], ["disk", "host"]), (["hosts"], ["host"]), (["rare", "disks"], ["disk", "rare"])]
+)
+def test_a_bug_that_is_marked_as_missed_is_searched_for_only_by_its_name(names, expected):
+    bugs = {"disk": Bug(), "host": Bug(profile="hosts"), "rare": Bug(profile="hosts", missed="It needs three faults.")}
+    assert list(planted.select(bugs, names)) == expected
+
+
+def test_each_missed_bug_names_an_existing_test_that_detects_it():
+    for name, bug in planted.read_bugs(planted.BUGS).items():
+        if bug.missed:
+            path, _, test = bug.detected_by.partition("::")
+            assert f"def {test}(" in (ROOT / path).read_text(), name

@@ -4,7 +4,9 @@ All bugs of a profile share one search on one core. Each seed runs without a bug
 effect, so a bug is simulated only where it can matter. A failure counts only if it is not a known one, and if the seed
 passes without the bug. The CPU time of a bug is what a search for it alone would have needed.
 
-Exit status: 0 if every bug is found and no seed fails without one, 1 otherwise.
+A bug that the list marks as missed is searched for only if it is named.
+
+Exit status: 0 if every bug of the search is found and no seed fails without one, 1 otherwise.
 """
 
 import argparse
@@ -21,7 +23,7 @@ import time
 import tomllib
 import traceback
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -129,11 +131,20 @@ def read_bugs(path: Path) -> dict[str, Bug]:
     return {name: Bug(**fields) for name, fields in tomllib.loads(path.read_text()).items()}
 
 
+def select(bugs: Mapping[str, Bug], names: Collection[str]) -> dict[str, Bug]:
+    """Return the named bugs, and those of the named profiles that are not marked as missed. No name means all."""
+    return {
+        name: bug
+        for name, bug in bugs.items()
+        if name in names or (not bug.missed and (bug.profile in names or not names))
+    }
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tools.mutation.planted", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("names", nargs="*", metavar="NAME", help="a bug or a profile (default: all bugs)")
+    parser.add_argument("names", nargs="*", metavar="NAME", help="a bug or a profile (default: all profiles)")
     parser.add_argument("--bugs", type=Path, default=BUGS, metavar="FILE", help="another list of bugs")
     parser.add_argument("--minutes", type=float, default=5.0, help="the CPU time for each bug (default: 5)")
     parser.add_argument("--first-seed", type=int, default=1, help="the seed to begin with (default: 1)")
@@ -143,7 +154,7 @@ def main() -> int:
     bugs = read_bugs(given.bugs)
     if unknown := set(given.names) - bugs.keys() - {bug.profile for bug in bugs.values()}:
         parser.error(f"{given.bugs} has no bug or profile {min(unknown)!r}")
-    bugs = {name: bug for name, bug in bugs.items() if not given.names or {name, bug.profile} & set(given.names)}
+    bugs = select(bugs, given.names)
     plant(bugs, (branches := Branches()).is_planted)
 
     import plasmacloud.sim.cloud.search.run  # noqa: F401 - the runs share these imports

@@ -27,6 +27,8 @@ class Bug(NamedTuple):
     correct: str = ""
     wrong: str = ""
     when: str = "True"
+    missed: str = ""
+    detected_by: str = ""
 
 
 def _children(node: ast.AST) -> dict[tuple[str, int | None], Any]:
