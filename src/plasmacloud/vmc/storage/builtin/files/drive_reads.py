@@ -31,8 +31,11 @@ def read_blocks(descriptor: int, offset: int, length: int) -> list[bytes | None]
     return blocks
 
 
-def has_outage(descriptor: int, size_bytes: int) -> bool:
-    """Return whether the drive reads none of a sample of a file's blocks. Its errors then prove no bad sector."""
+def has_outage(descriptor: int, size_bytes: int, sibling: int | None = None) -> bool:
+    """Return whether the drive reads none of a sample of a file's blocks. Its errors then prove no bad sector.
+
+    If the file has too few blocks for a sample, the first block of a ``sibling`` on the same drive must be readable.
+    """
     failed = set[int]()
     for place in range(_PROBED_PLACES):
         blocks = allocated_units(descriptor, size_bytes * place // _PROBED_PLACES, size_bytes, BLOCK_BYTES)
@@ -43,7 +46,14 @@ def has_outage(descriptor: int, size_bytes: int) -> bool:
                 failed.add(block)
             elif not is_dirty:
                 return False
-    return len(failed) >= _PROBES
+    if len(failed) >= _PROBES or sibling is None:
+        return len(failed) >= _PROBES
+    try:
+        read_uncached(sibling, 0, BLOCK_BYTES)
+    except OSError:
+        return True
+    is_hole = not list(allocated_units(sibling, 0, BLOCK_BYTES, BLOCK_BYTES))
+    return is_hole or os.fstat(sibling).st_dev != os.fstat(descriptor).st_dev
 
 
 def is_cached(descriptor: int, offset: int) -> bool:

@@ -1,0 +1,113 @@
+"""What becomes of flushed data when a second fault precedes the recovery from the first."""
+
+import contextlib
+import errno
+import os
+from unittest.mock import Mock, patch
+
+import pytest
+from disk_rig import DISK, SIZE, DiskServer, intercepted, open_files
+from nbd_client import Failed
+from replica_rig import BLOCK, DATA, BadSectors, checksum, flip, write
+
+from plasmacloud.vmc.storage.builtin.decisions.state import Attach, Condition, MirrorState, OpenIncoming
+from plasmacloud.vmc.storage.builtin.files import drive_reads
+from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile
+from plasmacloud.vmc.storage.shared.images.protocol import BadBlock
+from support.memory_store import asynchronous
+from support.wait import wait_until_async
+
+SECTOR = 512
+OLD, NEW = DATA[:BLOCK], DATA[BLOCK : 2 * BLOCK]
+
+
+def failing(number=errno.EIO):
+    return Mock(side_effect=OSError(number, "injected"))
+
+
+def flushed(directory, data):
+    """Return the files of a disk whose only data is this, with checksums that are not in doubt."""
+    files = open_files(directory)
+    volume = files.create("", SIZE)
+    assert not write(files.group, 0, data)
+    checksum(volume)
+    files.write_metadata(generation=1, crcs="kept")
+    return files, volume
+
+
+@pytest.mark.parametrize("blocks", [1, 12])
+def test_a_partial_write_during_an_outage_keeps_the_block_of_a_nearly_empty_volume(tmp_path, blocks):
+    files, volume = flushed(tmp_path, OLD * blocks)
+    with intercepted("pread", volume.path, failing()), patch.object(drive_reads, "read_uncached", failing()):
+        error = write(files.group, 0, NEW[:SECTOR])
+    assert (volume.read(0, blocks * BLOCK), error) == (OLD * blocks, errno.EIO)
+
+
+def test_a_guest_can_rewrite_the_only_block_of_a_volume_sector_by_sector_if_it_is_bad(tmp_path, monkeypatch):
+    files, volume = flushed(tmp_path, OLD)
+    BadSectors(monkeypatch).add(volume.path, 0)
+    assert not write(files.group, 0, NEW[:SECTOR])
+    with pytest.raises(BadBlock):
+        volume.read(SECTOR, SECTOR)
+    assert not write(files.group, SECTOR, NEW[SECTOR:])
+    assert volume.read(0, BLOCK) == NEW
+
+
+@contextlib.asynccontextmanager
+async def secondary_without_checksums(directory):
+    """Yield two servers with the block `OLD` and an allocated block of zeros."""
+    for name in "ab":
+        files, volume = flushed(directory / name, OLD + bytes(BLOCK))
+        files.group.close()
+    volume.checksums.path.unlink()
+    async with DiskServer(directory / "a") as primary, DiskServer(directory / "b") as secondary:
+        yield primary, secondary
+
+
+@pytest.mark.parametrize("offset", [0, BLOCK], ids=["data", "zeros"])
+@asynchronous
+async def test_a_replica_that_had_lost_its_checksums_detects_damage_after_its_resync(tmp_path, offset):
+    async with secondary_without_checksums(tmp_path) as (primary, secondary):
+        await primary.replicate_to(secondary)
+        flip(secondary.path, offset)
+        checksum(volume := secondary.files.group.volumes[""])
+        assert volume.read_intact(offset, BLOCK) is None
+
+
+@asynchronous
+async def test_a_replica_without_space_for_its_lost_checksums_does_not_finish_its_resync(tmp_path):
+    async with secondary_without_checksums(tmp_path) as (primary, secondary):
+        await secondary.do(OpenIncoming(1, SIZE, keep_usable=True))
+        with patch.object(CrcFile, "store", failing(errno.ENOSPC)):
+            await primary.do(Attach(1, secondary.name, str(secondary.address)))
+            mirror = primary.disk.replica.mirrors[secondary.name]
+            await wait_until_async(lambda: mirror.state in (MirrorState.READY, MirrorState.BROKEN))
+        assert (mirror.state, secondary.disk.replica_state().condition) == (MirrorState.BROKEN, Condition.SUSPECT)
+
+
+async def fail_sync_and_die(directory):
+    """Leave the write `NEW` unflushed after a failed sync of the only replica, and end its server without a trace."""
+    flushed(directory, OLD)[0].group.close()
+    async with DiskServer(directory) as server:
+        await server.serve()
+        server.disk.stop = failing()
+        async with server.client() as guest:
+            await guest.fill(0, NEW)
+            with intercepted("fdatasync", server.path, failing()), pytest.raises(Failed):
+                await guest.flush()
+        await wait_until_async(lambda: server.pool.files.read_metadata()[DISK].failed)
+
+
+def evict_lost_page(path):
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), OLD, 0)
+
+
+@asynchronous
+async def test_a_recorded_failure_of_a_sync_restarts_the_guest_and_keeps_its_flushed_data(tmp_path):
+    await fail_sync_and_die(tmp_path)
+    async with DiskServer(tmp_path) as server:
+        evict_lost_page(server.path)
+        await server.disk.reopen()
+        assert (server.pool.exports, server.disk.state().lost_generation) == ({}, 1)
+        assert server.files.group.volumes[""].read(0, BLOCK) == OLD
