@@ -5,7 +5,7 @@ Each node is a separate `plasma chainfire serve` process with its own data and l
 
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -43,6 +43,10 @@ class _Node(SupervisedProcess):
         return f"{self.name} ready at {self.plan.client} after {took} (process {self.process.pid})"
 
 
+Argv = Callable[[ClusterPlan, NodePlan, Path], Sequence[str]]
+"""A function that builds a node's command line from the plan and its data directory."""
+
+
 def serve_argv(plan: ClusterPlan, node: NodePlan, directory: Path) -> Sequence[str]:
     """Return the command line that runs a ChainFire node with this Python interpreter."""
     argv = [sys.executable, "-m", "plasmacloud", "chainfire", "serve"]
@@ -63,6 +67,7 @@ class Supervisor:
         *,
         ready_timeout_s: float,
         reporter: Reporter,
+        argv: Argv = serve_argv,
         tls: TlsFiles | None = None,
         election: "ElectionServices | None" = None,
         iam: ServerProcess | None = None,
@@ -77,6 +82,7 @@ class Supervisor:
         self._data_dir = data_dir
         self._ready_timeout_s = ready_timeout_s
         self._reporter = reporter
+        self._argv = argv
         self._nodes: list[_Node] = []
 
     async def run(self) -> int:
@@ -88,7 +94,7 @@ class Supervisor:
             return await StageRunner(stages, self._data_dir, self._ready_timeout_s, self._reporter).run(self._announce)
 
     def _node(self, node: NodePlan, client: Client) -> _Node:
-        argv = serve_argv(self._plan, node, self._data_dir / node.name)
+        argv = self._argv(self._plan, node, self._data_dir / node.name)
         process = ManagedProcess(node.name, argv, log_path=self._data_dir / f"{node.name}.log")
         return _Node(node, process, client, self._reporter)
 
