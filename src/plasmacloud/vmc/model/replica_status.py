@@ -1,5 +1,6 @@
 """The location and replication status of disks."""
 
+import functools
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
@@ -245,12 +246,15 @@ def latest_version(view: Mapping[str, KeyValue], key: str, stored: KeyValue) -> 
     return msgspec.structs.replace(stored, value=report.value, mod_revision=report.mod_revision)
 
 
+_decode_cached = functools.lru_cache(maxsize=10_000)(decode_or_none)
+
+
 def replica_status_in(view: Mapping[str, KeyValue]) -> ReplicaStatus:
     """Extract the servers and replicas from a view, skipping undecodable records."""
 
     def decoded(prefix: str, kind: Any) -> list[Any]:
         stored = (latest_version(view, key, kv) for key, kv in view.items() if key.startswith(prefix))
-        return [it for kv in stored if (it := decode_or_none(kv, kind))]
+        return [it for kv in stored if (it := _decode_cached(kv.value, kind))]
 
     return ReplicaStatus(
         {server.name: server for server in decoded(SERVERS, DiskServer)},
