@@ -54,10 +54,10 @@ def test_a_guest_can_rewrite_the_only_block_of_a_volume_sector_by_sector_if_it_i
 
 
 @contextlib.asynccontextmanager
-async def secondary_without_checksums(directory):
-    """Yield two servers with the block `OLD` and an allocated block of zeros."""
+async def secondary_without_checksums(directory, data=OLD + bytes(BLOCK)):
+    """Yield two servers with the same data, by default the block `OLD` and an allocated block of zeros."""
     for name in "ab":
-        files, volume = flushed(directory / name, OLD + bytes(BLOCK))
+        files, volume = flushed(directory / name, data)
         files.group.close()
     volume.checksums.path.unlink()
     async with DiskServer(directory / "a") as primary, DiskServer(directory / "b") as secondary:
@@ -83,6 +83,22 @@ async def test_a_replica_without_space_for_its_lost_checksums_does_not_finish_it
             mirror = primary.disk.replica.mirrors[secondary.name]
             await wait_until_async(lambda: mirror.state in (MirrorState.READY, MirrorState.BROKEN))
         assert (mirror.state, secondary.disk.replica_state().condition) == (MirrorState.BROKEN, Condition.SUSPECT)
+
+
+@asynchronous
+async def test_a_resync_repairs_bad_sectors_that_resemble_an_outage_on_a_replica_without_checksums(
+    tmp_path, monkeypatch
+):
+    async with secondary_without_checksums(tmp_path, data := OLD * 16) as (primary, secondary):
+        sectors = BadSectors(monkeypatch)
+        for block in range(16):
+            sectors.add(secondary.path, block * BLOCK)
+        await secondary.do(OpenIncoming(1, SIZE, keep_usable=True))
+        await primary.do(Attach(1, secondary.name, str(secondary.address)))
+        mirror = primary.disk.replica.mirrors[secondary.name]
+        await wait_until_async(lambda: mirror.state in (MirrorState.READY, MirrorState.BROKEN))
+        assert mirror.state is MirrorState.READY
+        assert secondary.files.group.volumes[""].read(0, len(data)) == data
 
 
 async def fail_sync_and_die(directory):
