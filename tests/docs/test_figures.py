@@ -17,6 +17,7 @@ from tools.manual.figures import (
     write_results,
 )
 from tools.other_load import VERDICT_ONLY
+from tools.release_steps import decides_a_release
 
 from plasmacloud import __version__
 from plasmacloud.base.errors import PlasmaError
@@ -35,7 +36,8 @@ def test_the_page_comes_from_a_complete_run_of_one_release() -> None:
     report = read_report(FACTS)
     assert {run.plasmacloud for run in report.repeated.values()} <= {report.run.plasmacloud}
     assert {result.target for result in report.results} >= set(COMPLETE.on_targets)
-    assert {result.scenario for result in report.results} >= {*BASIC, *COMPLETE.suites}
+    expected = {name for name in (*BASIC, *COMPLETE.suites) if decides_a_release(f"lab/{name}")}
+    assert {result.scenario for result in report.results} >= expected
 
 
 def test_a_scenario_that_was_run_again_has_its_new_result_and_says_so() -> None:

@@ -51,6 +51,7 @@ _TRANSIENT = re.compile(
     re.MULTILINE | re.VERBOSE,
 )
 _BENCHMARK_S = 2 * 3600
+_WITHOUT_TIMES = "A scenario that shared the computer with another one is shown without times."
 _PARTIAL_FAILURES = """
 ## Partial failures
 
@@ -79,7 +80,7 @@ def results_page(report: RunReport) -> str:
     states = [state for result in report.results for state in result.degraded]
     has_faults = any(OF_FAULT in name for result in report.results for name in result.distributions)
     sections = (
-        render_page(report),
+        render_page(report).replace("#built-in-guests).\n", f"#built-in-guests). {_WITHOUT_TIMES}\n", 1),
         _PARTIAL_FAILURES + render_partial_failures(report),
         _NETWORK_FAULTS + render_faults(report) if has_faults else "",
         _IAM_FAULTS + render_states(states) if states else "",
