@@ -31,7 +31,7 @@ def check_cache(evidence: Sequence[Observation]) -> Check:
     """Check that the API server serves consistent lists from its cache, which it does only if it trusts the store."""
     counts = [each for each in evidence if isinstance(each, CacheReads)]
     served, fallen_back = sum(each.served for each in counts), sum(each.fallen_back for each in counts)
-    findings = [] if served > fallen_back else ["the API server read most lists from the store"]
+    findings = [] if served > fallen_back or not counts else ["the API server read most lists from the store"]
     return _check("lists-from-cache", counts, findings, f"{served} from the cache, {fallen_back} fell back", "most")
 
 
