@@ -13,6 +13,8 @@ def test_a_vm_fails_over_when_its_machine_loses_power(tmp_path, family):
         second_token, third_token = cloud.init("h1")
         cloud.join(h2=second_token, h3=third_token)
         assert cloud.on("h2").json("cluster", "failover", "show")["restart_delay_s"] == 15
+        cloud.on("h2").ok("cluster", "failover", "set", "--restart-delay", "0s")
+        assert cloud.on("h2").json("cluster", "failover", "show")["restart_delay_s"] == 0
         cloud.on("h2").ok("cluster", "failover", "set", "--restart-delay", "5s")  # A machine is silent only after 10 s.
         cloud.on("h2").ok("vm", "launch", "ticker", "t1")
         cloud.wait_until_protected("h2")

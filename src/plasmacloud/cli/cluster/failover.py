@@ -36,7 +36,11 @@ def show(settings: CloudSettings) -> None:
     "set",
     epilog=examples("plasma cluster failover set --restart-delay 15s", "plasma cluster failover set --lease 15s"),
 )
-@option("--restart-delay", type=Duration(), help="How long VMs wait for a silent host after its lease, from 0s to 1h.")
+@option(
+    "--restart-delay",
+    type=Duration(allow_zero=True),
+    help="How long VMs wait for a silent host after its lease, from 0s to 1h.",
+)
 @option("--lease", type=Duration(), help="How long a host may be silent before its lease ends, from 2s to 1h.")
 @store_first_command
 def set_lease(settings: CloudSettings, lease: float | None, restart_delay: float | None = None) -> None:

@@ -154,9 +154,12 @@ def _own_token() -> "Callable[[float], Awaitable[str]]":
 
 
 class Duration(ParamType[float]):
-    """A duration with a unit, converted to seconds. Zero is rejected."""
+    """A duration with a unit, converted to seconds. Zero is rejected unless it is allowed."""
 
     name = "duration"
+
+    def __init__(self, *, allow_zero: bool = False) -> None:
+        self._allows_zero = allow_zero
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         if isinstance(value, float):
@@ -165,7 +168,7 @@ class Duration(ParamType[float]):
             seconds = parse_duration(str(value))
         except ConfigError as error:
             self.fail(f"{error}: {error.hint}", param, ctx)
-        if seconds <= 0:
+        if seconds == 0 and not self._allows_zero:
             self.fail(f"{value!r} must be greater than zero", param, ctx)
         return seconds
 
