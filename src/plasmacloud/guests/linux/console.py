@@ -14,6 +14,8 @@ from typing import Final
 
 import msgspec
 
+SHUTDOWN_TEXT: Final = b"SHUTDOWN clean."
+"""What the guest prints when it has closed its database and unmounted its file system."""
 _RECORD: Final = re.compile(rb"(?:COMMIT (\d+) in boot (\d+)|BOOT (\d+) found transaction (\d+) of boot (\d+))\.\r*\n")
 
 

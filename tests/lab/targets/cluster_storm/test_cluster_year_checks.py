@@ -1,5 +1,7 @@
 """Each check of ``cluster-year`` passes for an uneventful year, and fails for the fault that it exists to find."""
 
+from unittest.mock import Mock
+
 import pytest
 from msgspec.structs import replace
 
@@ -7,13 +9,14 @@ from plasmacloud.guests.linux import Commit, DiskReport, TransactionRange
 from plasmacloud.guests.linux.data_volume import RINGS, RingReport, VolumeReport
 from plasmacloud.guests.scribe import BOOT_SECTOR, SLOW_BOOT_SECTOR
 from plasmacloud.lab.report.html.trends import trend_charts
+from plasmacloud.lab.targets.cluster.storm.consoles import Consoles
 from plasmacloud.lab.targets.cluster.storm.journal import Journal
 from plasmacloud.lab.targets.cluster.year.calendar import MONTHLY, PARTS, YEARLY, events_of
 from plasmacloud.lab.targets.cluster.year.checks import GAUGES, judge_year, trend_of
 from plasmacloud.lab.targets.cluster.year.deployment import next_bug_fix_release
 from plasmacloud.lab.targets.cluster.year.layout import layout_problem
 from plasmacloud.lab.targets.cluster.year.observations import Event, YearObservations
-from plasmacloud.lab.targets.cluster.year.reference_vm import replica_problems
+from plasmacloud.lab.targets.cluster.year.reference_vm import NAME, ReferenceVm, replica_problems
 from plasmacloud.lab.targets.cluster.year.store_usage import count_keys, overfull_histories
 from plasmacloud.lab.targets.cluster.year.suite import WitnessYear
 from plasmacloud.lab.targets.cluster.year.witness import verdict_problem
@@ -178,3 +181,13 @@ def test_a_shared_host_or_an_uneven_load_is_a_layout_problem(h1, h2, problem):
     ]
     text = layout_problem(hosts, specs)
     assert problem in text if problem else not text
+
+
+def test_the_linux_guests_clean_shutdown_is_counted_once(tmp_path):
+    (log := tmp_path / f"h1/host/vms/{NAME}-0123abcd.console").parent.mkdir(parents=True)
+    log.write_bytes(b"BOOT 1 found transaction 0 of boot 0.\r\nSHUTDOWN clean.\r\n")
+    storm = Mock(consoles=Consoles(tmp_path), disks={NAME: Mock(uuid="0123abcd")}, deployment=Mock(directory=tmp_path))
+    reference = ReferenceVm(storm)
+    for _ in range(2):
+        reference.read_console()
+    assert storm.consoles.guest("0123abcd").shutdowns == 1

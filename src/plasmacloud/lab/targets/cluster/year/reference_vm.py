@@ -11,6 +11,7 @@ import aiohttp
 
 from plasmacloud.guests import linux
 from plasmacloud.guests.linux import Boot, Commit, DiskReport
+from plasmacloud.guests.linux.console import SHUTDOWN_TEXT
 from plasmacloud.guests.linux.data_volume import COLD_BYTES, VOLUME_BYTES, VOLUME_NAME, VolumeReport, inspect_volume
 from plasmacloud.guests.linux.recipes import DATA_BYTES, DATA_OFFSET
 from plasmacloud.lab.targets.cluster.storm.healing import BOOT_S
@@ -76,7 +77,7 @@ class ReferenceVm:
         await self.set_pace(is_busy=False)
 
     def read_console(self) -> None:
-        """Take in the guest's new boots and commits from its console log on every host."""
+        """Take in the guest's new boots, commits and shutdowns from its console log on every host."""
         storm = self._storm
         positions, self._positions = self._positions, {}
         for file in storm.deployment.directory.glob(f"h?/host/vms/{NAME}-*.console") if NAME in storm.disks else ():
@@ -85,6 +86,7 @@ class ReferenceVm:
                 log.seek(position)
                 lines = b"".join(log.read().rpartition(b"\n")[:2])
                 self._positions[file] = position + len(lines)
+                guest.shutdowns += lines.count(SHUTDOWN_TEXT)
                 for record in linux.parse_console(lines):
                     if isinstance(record, Boot):
                         guest.boots.add(record.number)
