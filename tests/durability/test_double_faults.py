@@ -43,6 +43,21 @@ def test_a_partial_write_during_an_outage_keeps_the_block_of_a_nearly_empty_volu
     assert (volume.read(0, blocks * BLOCK), error) == (OLD * blocks, errno.EIO)
 
 
+def test_an_outage_condemns_no_zeros_whose_checksums_are_lost(tmp_path):
+    files, volume = flushed(tmp_path, data := OLD + bytes(BLOCK))
+    files.group.close()
+    volume.checksums.path.unlink()
+    files.open_volumes()
+    files.derive_checksums()
+    with (
+        intercepted("pread", volume.path, failing()),
+        patch.object(drive_reads, "read_uncached", failing()),
+        pytest.raises(OSError, match="fails all reads"),
+    ):
+        volume.read_blocks(0, len(data))
+    assert volume.read(0, len(data)) == data
+
+
 def test_a_guest_can_rewrite_the_only_block_of_a_volume_sector_by_sector_if_it_is_bad(tmp_path, monkeypatch):
     files, volume = flushed(tmp_path, OLD)
     BadSectors(monkeypatch).add(volume.path, 0)
@@ -99,6 +114,18 @@ async def test_a_resync_repairs_bad_sectors_that_resemble_an_outage_on_a_replica
         await wait_until_async(lambda: mirror.state in (MirrorState.READY, MirrorState.BROKEN))
         assert mirror.state is MirrorState.READY
         assert secondary.files.group.volumes[""].read(0, len(data)) == data
+
+
+@asynchronous
+async def test_a_secondary_that_leaves_after_the_guest_is_known_to_have_its_last_write(tmp_path):
+    async with DiskServer(tmp_path / "a") as primary, DiskServer(tmp_path / "b") as secondary:
+        await primary.serve()
+        await primary.replicate_to(secondary)
+        ours, theirs = (server.files.group.volumes[""].changes for server in (primary, secondary))
+        async with primary.client() as guest:
+            await guest.write(0, NEW)
+            assert 0 in ours.recent.since(theirs.stored_point)
+        await wait_until_async(lambda: 0 not in ours.recent.since(theirs.stored_point))
 
 
 async def fail_sync_and_die(directory):

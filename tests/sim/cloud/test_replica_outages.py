@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from plasmacloud.sim.cloud.damage import FLIPPED_BIT
 from plasmacloud.sim.cloud.disks import DiskCloud
 from plasmacloud.sim.cloud.scripted_vm import ScriptedVm
 from plasmacloud.sim.cloud.storage_steps import replicas, stall
@@ -98,6 +99,29 @@ def test_a_replica_returns_although_a_sync_fails_while_it_prepares_for_its_resyn
 
     run(scenario)
     assert failed
+
+
+def test_a_returning_replica_repairs_a_primary_that_has_lost_its_checksums_meanwhile():
+    async def scenario(cloud, servers):
+        (vm,), (disk, _, _), (primary, secondary) = cloud.vms, next(replicas(cloud)), servers
+        vm.guest.is_quiet = True
+        await asyncio.sleep(15)
+        written = primary.contents(disk)
+        for server in (secondary, primary):
+            cloud._down_until_s[server] = cloud.kernel.world.now_s + 60
+            server.process.terminate()
+            await asyncio.sleep(5)
+        assert next(replicas(cloud))[2] == [primary]
+        cloud._damage.inflict(FLIPPED_BIT, random.Random(1))
+        assert primary.contents(disk) != written
+        directory, name = primary.sidecar(disk, "", ".crc")
+        directory.drive.set_entries((directory, name, None))
+        for server in servers:
+            server.start()
+        await asyncio.sleep(30)
+        assert [server.contents(disk) == written for server in servers] == [True, True]
+
+    run(scenario)
 
 
 def test_a_guest_writes_after_a_rollback_while_it_repeats_its_first_reads():

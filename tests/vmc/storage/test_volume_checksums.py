@@ -336,7 +336,7 @@ def test_missing_checksums_are_recorded_before_any_is_derived_and_leave_a_note_o
     share_findings(volume, replicas.link(1))
     replicas.restart()
     assert [bool(each.read(0, 1) and each.damage.unverified_blocks) for each in replicas.volumes] == [bool(crcs)] * 2
-    assert replicas.files[0].metadata.crcs == "kept"
+    assert replicas.files[0].metadata.crcs == ("made" if crcs else "kept")
 
 
 @pytest.mark.parametrize("failures", [6, 10**6], ids=["intermittent errors", "outage"])

@@ -354,6 +354,7 @@ class Disk:
             write_through=shared,
             guest=self._uuid,
             arrivals=self.replica.open_arrivals(),
+            on_idle=self.replica.note_idle,
         )
         self._exports[generation] = self.pool.exports[export.name] = export
         self._opened_ns = time.time_ns()

@@ -132,6 +132,8 @@ class Replica:
         self._keeps_points_until = time.monotonic() + _ABSENCE_S * (len(copies.holders) > len(copies.complete))
         for name in self.mirrors.keys() & copies.synced:
             self.mirrors[name].is_recorded = True
+        if self.files.metadata.crcs == "made":
+            self.tend_in_background()
         if before is None or copies.term != before.term:
             self._term, self._fresh = copies.term, {}
             # A record from a store that went back in time may list replicas that have since missed writes.
@@ -203,11 +205,18 @@ class Replica:
             for volume in volumes:
                 with contextlib.suppress(OSError):  # `_on_fault` has been told.
                     self._tend(volume)
+            with contextlib.suppress(OSError):
+                self._settle_made_checksums()
             self._is_tending = False
 
         if not self._is_tending and (volumes := list(self.files.group.volumes.values())):
             self._is_tending = True
             spawn(tend)
+
+    def note_idle(self) -> None:
+        """Record a sync point, so that a secondary that leaves now is known to have every write. Any thread may ask."""
+        with contextlib.suppress(RuntimeError):  # The event loop has ended.
+            self._loop.call_soon_threadsafe(self.tend_in_background)
 
     def _tend(self, volume: Volume) -> None:
         volume.check_present()
@@ -218,6 +227,14 @@ class Replica:
             has_peer = any(link.identical for link in self.files.group.links(volume))
             if has_peer and not changes.stored_point.endswith(history_tag(self.files.history)):
                 self._sync_point(volume)
+
+    def _settle_made_checksums(self) -> None:
+        """Yield to a returned secondary, whose checksums still reveal damage in every block that it has not missed."""
+        if self.files.metadata.crcs == "made" and (
+            ready := [it for it in self.mirrors.copy().values() if it.is_recorded and it.state is MirrorState.READY]
+        ):
+            self.files.settle_made_checksums(keep=not any(mirror.has_own_data for mirror in ready))
+            self._changed_in_thread()
 
     def _sync_point(self, volume: Volume, sync: Callable[[], None] | None = None) -> None:
         point, keeps_oldest = new_point(self.files.history), time.monotonic() < self._keeps_points_until
@@ -459,6 +476,8 @@ class Replica:
         if files.linked and not step.in_sync:
             await in_thread(files.prepare_rebuild)
         await in_thread(self._check, keeps_stages=True)
+        if files.metadata.crcs == "made":
+            await in_thread(files.settle_made_checksums, keep=False)
         is_stuck = any(it.needs_reset for it in files.group.volumes.values())  # An earlier attempt forgot its fault.
         is_faulty = self._failed or is_stuck or files.metadata.crcs == "lost"
         if step.in_sync and (is_faulty or ROOT not in files.sizes or files.unavailable - unavailable):

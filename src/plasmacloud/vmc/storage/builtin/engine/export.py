@@ -32,6 +32,7 @@ class DiskExport:
 
     With ``write_through``, every write is synced before it is acknowledged. ``guest`` is the UUID of the VM whose QEMU
     may open the export; otherwise only machines may. During a live restore, ``arrivals`` knows the missing blocks.
+    ``on_idle`` is called in the thread of the last connection when that ends.
     """
 
     floor_share = 1.0
@@ -44,6 +45,7 @@ class DiskExport:
         write_through: bool = False,
         guest: str | None = None,
         arrivals: Arrivals | None = None,
+        on_idle: Callable[[], object] = int,
     ) -> None:
         self.name = name
         self.guest = guest
@@ -51,6 +53,7 @@ class DiskExport:
         self.arrivals = arrivals
         self.write_through = write_through
         self.closed = False
+        self._on_idle = on_idle
         self.connections: set[Client] = set()
         self._writers: dict[str, Client] = {}  # by volume: the newest connection that has written
         self._choosing_writer = threading.Lock()
@@ -68,6 +71,11 @@ class DiskExport:
                 older, self._writers[connection.name] = sorted((previous, connection), key=lambda each: each.number)
                 if previous is not connection:
                     older.cut()
+
+    def disconnected(self, connection: Client) -> None:
+        self.connections.discard(connection)
+        if not (self.connections or self.closed):
+            self._on_idle()
 
     def find(self, volume: str) -> Volume | None:
         """Return the volume that a client asks for. Raises ``OSError``."""

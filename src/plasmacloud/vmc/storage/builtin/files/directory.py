@@ -91,8 +91,11 @@ class DiskMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the replica has gone back in time, lost its metadata or failed, and no resync has ended since."""
     ahead: bool = False
     """Whether only this replica has an isolated guest's acknowledged writes, while others still count as in sync."""
-    crcs: Literal["", "kept", "lost"] = ""
-    """Whether checksums were lost. This is empty until all volumes have had some, as old releases kept none."""
+    crcs: Literal["", "kept", "lost", "made"] = ""
+    """Whether checksums were lost. This is empty until all volumes have had some, as old releases kept none.
+
+    The last in-sync replica has "made" new ones from its data, which stand in until another replica is in sync.
+    """
 
     @property
     def condition(self) -> Condition:

@@ -88,6 +88,8 @@ class Mirror:
         """Whether a comparison has been deferred, and has not ended."""
         self.is_recorded = to.in_sync
         """Whether this server has committed the secondary as in sync."""
+        self.has_own_data = False
+        """Whether the secondary has kept blocks and checksums from before its resync."""
         self._fields = {"disk": disk, "server": to.replica, "epoch": to.epoch}
         self._loop = asyncio.get_running_loop()
         self._links: dict[Volume, Link] = {}
@@ -193,6 +195,7 @@ class Mirror:
         may_defer = not self._strict and JOURNAL not in volumes  # The reads of a standby are not listed.
         survey = functools.partial(VolumeResync, self._group, limit=self._limit, progress=progress, may_defer=may_defer)
         resyncs = [await in_thread(survey, volume, self._links[volume]) for volume in new.values()]
+        self.has_own_data |= any(resync.keeps_data for resync in resyncs)
         partial = [resync for resync in resyncs if resync.is_partial]
         self.defers = bool(partial)
         if new:
