@@ -123,7 +123,7 @@ async def test_a_secondary_that_leaves_after_the_guest_is_known_to_have_its_last
         await primary.replicate_to(secondary)
         ours, theirs = (server.files.group.volumes[""].changes for server in (primary, secondary))
         async with primary.client() as guest:
-            await guest.write(0, NEW)
+            await guest.write(0, NEW[:SECTOR])
             assert 0 in ours.recent.since(theirs.stored_point)
         await wait_until_async(lambda: 0 not in ours.recent.since(theirs.stored_point))
 

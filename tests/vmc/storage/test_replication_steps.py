@@ -12,6 +12,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     Commit,
     Condition,
     DeriveChecksums,
+    DistrustChecksums,
     MirrorState,
     MirrorView,
     PoolView,
@@ -344,6 +345,14 @@ def test_a_primary_without_checksums_yields_to_a_secondary_that_responds_and_els
         last = replace(lost, mirrors={}, condition=condition)
         assert serving(alone, last, order=(ME, "s3")) == DeriveChecksums()
         assert serving(alone, replace(last, pausing=True), order=(ME, "s3")).copies.joining == "s3"
+
+
+def test_derived_checksums_yield_only_to_a_secondary_that_can_serve_the_guest():
+    copies, replica = as_primary()
+    derived = replace(replica, mirrors={OTHER: replace(replica.mirrors[OTHER], has_better_checksums=True)})
+    assert (serving(copies, replica), serving(copies, derived)) == (None, DistrustChecksums())
+    assert serving(copies, derived, holds=True) is None
+    assert serving(copies, derived, host_reaches={OTHER: False}) is None
 
 
 def test_a_secondary_without_checksums_refuses_its_mirror_and_takes_over_if_it_is_the_last_copy():

@@ -16,7 +16,9 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     Condition,
     DeriveChecksums,
     Detach,
+    DistrustChecksums,
     MirrorState,
+    Peer,
     PoolView,
     Remedy,
     ReplicaState,
@@ -351,6 +353,9 @@ def _replicate(copies: Copies, replica: ReplicaState, server: PoolView) -> Step 
         if replica.mirrors[copies.joining].state is not MirrorState.READY:
             return _overtake_full_copy(copies, replica, server)
         return Commit(membership.with_joining_in_sync(copies)) if replica.shared else Share(shared=True)
+    better = (name for name in copies.synced if replica.mirrors[name].has_better_checksums)
+    if not (server.holds or replica.task or replica.pausing) and any(_may_lead(server.peer(it)) for it in better):
+        return DistrustChecksums()
     if len(copies.complete) < server.wanted and (step := _add_best(copies, replica, server)):
         return step
     if copies.before:
@@ -407,10 +412,13 @@ def _move(copies: Copies, replica: ReplicaState, server: PoolView) -> Commit | N
     for name in best:
         if name == server.name:
             break
-        peer = server.peer(name)
-        if name in copies.synced and peer.is_healthy and False not in (peer.well_connected, peer.host_reaches):
+        if name in copies.synced and _may_lead(server.peer(name)):
             return Commit(membership.handed_to(copies, name), takes_over=True)
     return None
+
+
+def _may_lead(peer: Peer) -> bool:
+    return peer.is_healthy and False not in (peer.well_connected, peer.host_reaches)
 
 
 def _best_first(names: list[str], server: PoolView) -> list[str]:

@@ -25,6 +25,7 @@ class MirrorState(Enum):
 class MirrorView(msgspec.Struct, frozen=True):
     epoch: int
     state: MirrorState
+    has_better_checksums: bool = False  # The secondary has kept its own, whereas the primary's were derived.
 
 
 class Condition(IntEnum):
@@ -232,6 +233,10 @@ class DeriveChecksums(msgspec.Struct, frozen=True):
     """Let the last copy compute its missing checksums from its data, and count those blocks as unverified."""
 
 
+class DistrustChecksums(msgspec.Struct, frozen=True):
+    """Count derived checksums as lost again, so that a secondary with the original ones takes over."""
+
+
 class Attach(msgspec.Struct, frozen=True):
     """Make a mirror to this secondary. If it is ``in_sync`` already, requests wait for it from the start."""
 
@@ -259,6 +264,7 @@ class OpenArrivals(msgspec.Struct, frozen=True):
     """Start to load the map of a live restore, so that its missing blocks can be delivered."""
 
 
-ReplicaStep = OpenIncoming | CloseIncoming | Adopt | SaveHistory | Share | DeriveChecksums | Attach | Detach
+_ChecksumStep = DeriveChecksums | DistrustChecksums
+ReplicaStep = OpenIncoming | CloseIncoming | Adopt | SaveHistory | Share | _ChecksumStep | Attach | Detach
 VolumeStep = MakeVolume | Grow | RemoveVolume | Restore
 Step = steps.Step | Commit | AmendSpec | StepDown | OpenArrivals | ReplicaStep | VolumeStep | Violation

@@ -160,11 +160,10 @@ class DiskFiles:
                 log.error("the last copy of a volume has lost checksums; computing them", file=volume.path.name)
         self.write_metadata(crcs="made")
 
-    def settle_made_checksums(self, *, keep: bool) -> None:
-        """Keep derived checksums for good, or count them as lost again because another replica has the originals."""
+    def settle_made_checksums(self, crcs: str) -> None:
         with self._writing:
             if self.metadata.crcs == "made":
-                self.write_metadata(crcs="kept" if keep else "lost")
+                self.write_metadata(crcs=crcs)
 
     def write_serial(self, serial: int) -> None:
         """Record a serial number on each drive of the replica, because each may go back in time by itself."""

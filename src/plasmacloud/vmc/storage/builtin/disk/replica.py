@@ -24,8 +24,8 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     CloseIncoming,
     DeriveChecksums,
     Detach,
+    DistrustChecksums,
     MirrorState,
-    MirrorView,
     OpenIncoming,
     ReplicaState,
     ReplicaStep,
@@ -107,7 +107,7 @@ class Replica:
             ailing=self._cannot_write or self._hangs,
             shared=metadata.shared,
             term=self._term,
-            mirrors={name: MirrorView(mirror.to.epoch, mirror.state) for name, mirror in mirrors.items()},
+            mirrors={name: mirror.view(is_derived=metadata.crcs == "made") for name, mirror in mirrors.items()},
             fresh=self._fresh,
             avoided=frozenset(name for name, (_, retry_at) in failures.items() if now < retry_at),
             pausing=now < self._retry_at,
@@ -132,8 +132,6 @@ class Replica:
         self._keeps_points_until = time.monotonic() + _ABSENCE_S * (len(copies.holders) > len(copies.complete))
         for name in self.mirrors.keys() & copies.synced:
             self.mirrors[name].is_recorded = True
-        if self.files.metadata.crcs == "made":
-            self.tend_in_background()
         if before is None or copies.term != before.term:
             self._term, self._fresh = copies.term, {}
             # A record from a store that went back in time may list replicas that have since missed writes.
@@ -205,8 +203,10 @@ class Replica:
             for volume in volumes:
                 with contextlib.suppress(OSError):  # `_on_fault` has been told.
                     self._tend(volume)
-            with contextlib.suppress(OSError):
-                self._settle_made_checksums()
+            mirrors = self.mirrors.copy().values() if self.files.metadata.crcs == "made" else ()
+            if mirrors and all(it.state is MirrorState.READY and not it.has_own_data for it in mirrors):
+                with contextlib.suppress(OSError):  # All replicas have the derived checksums now.
+                    self.files.settle_made_checksums("kept")
             self._is_tending = False
 
         if not self._is_tending and (volumes := list(self.files.group.volumes.values())):
@@ -227,14 +227,6 @@ class Replica:
             has_peer = any(link.identical for link in self.files.group.links(volume))
             if has_peer and not changes.stored_point.endswith(history_tag(self.files.history)):
                 self._sync_point(volume)
-
-    def _settle_made_checksums(self) -> None:
-        """Yield to a returned secondary, whose checksums still reveal damage in every block that it has not missed."""
-        if self.files.metadata.crcs == "made" and (
-            ready := [it for it in self.mirrors.copy().values() if it.is_recorded and it.state is MirrorState.READY]
-        ):
-            self.files.settle_made_checksums(keep=not any(mirror.has_own_data for mirror in ready))
-            self._changed_in_thread()
 
     def _sync_point(self, volume: Volume, sync: Callable[[], None] | None = None) -> None:
         point, keeps_oldest = new_point(self.files.history), time.monotonic() < self._keeps_points_until
@@ -345,6 +337,8 @@ class Replica:
                 return in_thread(self.files.write_history, record)
             case DeriveChecksums():
                 return in_thread(self.files.derive_checksums)
+            case DistrustChecksums():
+                return in_thread(self.files.settle_made_checksums, "lost")
             case OpenIncoming():
                 return self._open_incoming(step)
             case CloseIncoming(epochs):
@@ -477,7 +471,7 @@ class Replica:
             await in_thread(files.prepare_rebuild)
         await in_thread(self._check, keeps_stages=True)
         if files.metadata.crcs == "made":
-            await in_thread(files.settle_made_checksums, keep=False)
+            await in_thread(files.settle_made_checksums, "lost")
         is_stuck = any(it.needs_reset for it in files.group.volumes.values())  # An earlier attempt forgot its fault.
         is_faulty = self._failed or is_stuck or files.metadata.crcs == "lost"
         if step.in_sync and (is_faulty or ROOT not in files.sizes or files.unavailable - unavailable):

@@ -22,7 +22,7 @@ from plasmacloud.base.waiting import Polling
 from plasmacloud.vmc.model.records import copy_name
 from plasmacloud.vmc.model.site_roles import JOURNAL
 from plasmacloud.vmc.model.storage_records import ROOT, ResyncProgress, volume_export_name
-from plasmacloud.vmc.storage.builtin.decisions.state import Attach, MirrorState
+from plasmacloud.vmc.storage.builtin.decisions.state import Attach, MirrorState, MirrorView
 from plasmacloud.vmc.storage.builtin.engine import queries
 from plasmacloud.vmc.storage.builtin.engine.closed_exports import EXPORT_POLL_S
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
@@ -108,6 +108,10 @@ class Mirror:
         if self._equal is not None and self._equal.issuperset(self._group.volumes.values()):
             return MirrorState.COPYING if self.defers and self.is_recorded else MirrorState.READY
         return MirrorState.COPYING if self._linked else MirrorState.CONNECTING
+
+    def view(self, *, is_derived: bool) -> MirrorView:
+        state = self.state
+        return MirrorView(self.to.epoch, state, is_derived and self.has_own_data and state is MirrorState.READY)
 
     def status(self) -> MirrorStatus:
         state = self.state
