@@ -23,6 +23,7 @@ from plasmacloud.vmc.storage.builtin.files.crc_file import crc_position
 FLIPPED_BIT, BAD_SECTOR, FLIPPED_CRC = "a flipped bit", "a bad sector", "a flipped CRC"
 _AT_REST_S = 12.0
 _RECOVERY_S = 40.0
+_UNNOTICED_S = 1.0
 
 
 def _file(server: StorageServer, disk: str, volume: str, suffix: str = "") -> Inode | None:
@@ -52,6 +53,12 @@ class _Defect(NamedTuple):
         if self.kind == BAD_SECTOR:
             return file.is_unreadable(self.offset)
         return file.cached.read(self.offset, len(self.garbled)) == self.garbled
+
+
+def _witnesses_have_just_crashed(defect: _Defect, servers: list[StorageServer], now_s: float) -> bool:
+    """Return whether a doubtful block has no witness, although the record still calls the crashed ones in sync."""
+    is_doubtful = defect.server.restarted_s > defect.at_s - _RECOVERY_S and defect.is_on(defect.server)
+    return is_doubtful and all(it is defect.server or it.crashed_s > now_s - _UNNOTICED_S for it in servers)
 
 
 class Damage:
@@ -130,6 +137,8 @@ class Damage:
                     self._observe_alone(oracle, defects, self._alone_since_s.setdefault((disk, block), now_s))
                 elif self._alone_since_s.pop((disk, block), None) and block in oracle.doubtful_until_s:
                     oracle.doubtful_until_s[block] = now_s
+                elif _witnesses_have_just_crashed(defects[0], servers, now_s):
+                    oracle.doubtful_until_s[block] = now_s + _UNNOTICED_S
 
     def _of(self, disk: str, blocks: Set[int]) -> list[tuple[int, list[_Defect]]]:
         """Return the defects of these blocks. Another site may have inflicted some, because it shares the oracle."""
