@@ -74,13 +74,15 @@ async def test_a_secondary_that_lost_power_is_intact_only_after_a_resync(tmp_pat
         assert secondary.disk.replica_state().intact
 
 
+@pytest.mark.parametrize("size", [SIZE, 2 * SIZE], ids=["same size", "growing"])
 @pytest.mark.parametrize("has_rebooted", [False, True])
 @asynchronous
-async def test_a_secondary_that_lost_power_stays_in_sync_only_if_the_primary_did_too(tmp_path, has_rebooted):
+async def test_a_secondary_that_lost_power_stays_in_sync_only_if_the_primary_did_too(tmp_path, has_rebooted, size):
     async with (
         server_with(tmp_path / "b", boot_id="earlier boot", copied=True) as secondary,
         server_with(tmp_path / "a", unflushed=("earlier boot" if has_rebooted else boot_id(), 1)) as primary,
     ):
+        primary.files.group.volumes[""].grow(size)
         await secondary.do(OpenIncoming(1, SIZE, in_sync=True))
         await primary.do(Attach(replica="b", address=str(secondary.address), epoch=1, in_sync=True))
 

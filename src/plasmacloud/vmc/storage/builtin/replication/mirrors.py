@@ -281,9 +281,8 @@ class Mirror:
 
 def _check_kept_power(link: Link) -> None:
     """Refuse a secondary that has lost unflushed writes, because it would confirm their flush before its resync."""
-    copy = queries.send(link, queries.ReadChunk(0, cached=True)).decode(ChunkCopy, 3 * _OPEN_S)
-    if copy.has_flushed and not copy.is_current:
-        raise ConnectionError("it has lost power, and with it the unflushed writes")
+    if not queries.send(link, queries.ReadChunk(0, cached=True)).decode(ChunkCopy, 3 * _OPEN_S).is_current:
+        raise ConnectionError("it may have lost power, and with it the unflushed writes")
 
 
 def _flush(links: list[Link]) -> None:
