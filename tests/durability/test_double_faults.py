@@ -11,7 +11,7 @@ from nbd_client import Failed
 from replica_rig import BLOCK, DATA, BadSectors, checksum, flip, write
 
 from plasmacloud.vmc.storage.builtin.decisions.state import Attach, Condition, MirrorState, OpenIncoming
-from plasmacloud.vmc.storage.builtin.files import drive_reads
+from plasmacloud.vmc.storage.builtin.files import drive_reads, links
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile
 from plasmacloud.vmc.storage.shared.images.protocol import BadBlock
 from support.memory_store import asynchronous
@@ -56,6 +56,14 @@ def test_an_outage_condemns_no_zeros_whose_checksums_are_lost(tmp_path):
     ):
         volume.read_blocks(0, len(data))
     assert volume.read(0, len(data)) == data
+
+
+def test_a_change_log_counts_as_deleted_only_after_a_sync_of_its_directory(tmp_path):
+    _, volume = flushed(tmp_path, OLD)
+    with patch.object(links, "sync_directory", failing()):
+        for _ in range(2):  # A power cut would bring the log back, without the writes that follow.
+            with pytest.raises(OSError, match="injected"):
+                volume.forget_changes()
 
 
 def test_a_guest_can_rewrite_the_only_block_of_a_volume_sector_by_sector_if_it_is_bad(tmp_path, monkeypatch):

@@ -46,10 +46,10 @@ def sidecar(path: Path, suffix: str) -> Path:
 
 def remove_sidecars(path: Path, *suffixes: str) -> None:
     """Delete a volume's sidecar files durably. The one in use goes last, so that no stale one takes its place."""
-    for file in (each.with_suffix(suffix) for each in (data_path(path), path) for suffix in suffixes):
+    for file in dict.fromkeys(each.with_suffix(suffix) for each in (data_path(path), path) for suffix in suffixes):
+        file.unlink(missing_ok=True)
         with contextlib.suppress(FileNotFoundError):
-            file.unlink()
-            sync_directory(file.parent)
+            sync_directory(file.parent)  # An earlier attempt may have failed between these two calls.
 
 
 def drive_path(target: Path) -> Path:
