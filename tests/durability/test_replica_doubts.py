@@ -23,6 +23,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     SaveHistory,
 )
 from plasmacloud.vmc.storage.builtin.disk.rollback import restore_volume
+from plasmacloud.vmc.storage.builtin.drives.mover import _move_volume
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.processes.messages import DiskReport, StepBasis
 from plasmacloud.vmc.storage.builtin.processes.remote_disk import RemoteDisk
@@ -90,6 +91,15 @@ async def test_a_secondary_that_lost_power_stays_in_sync_only_if_the_primary_did
             return {primary.disk.mirrors()["b"].state} & {MirrorState.READY, MirrorState.BROKEN}
 
         assert await wait_until_async(outcome) == {MirrorState.READY if has_rebooted else MirrorState.BROKEN}
+
+
+@asynchronous
+async def test_a_crashed_primary_changes_its_drive_only_after_its_secondary_is_linked(tmp_path):
+    async with server_with(tmp_path / "pool", shared=True) as server:
+        (volume := server.files.group.volumes[""]).file()
+        volume.checksums.flag(0, 1)
+        with pytest.raises(OSError, match="not been compared"):
+            await anext(_move_volume(server.disk, "", tmp_path / "drive", None))
 
 
 @asynchronous

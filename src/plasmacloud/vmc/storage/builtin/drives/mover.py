@@ -187,6 +187,9 @@ def _move_volume(disk: Disk, name: str, folder: Path | None, bookmark: Bookmark 
 
     def work() -> None:
         if (volume := files.group.volumes.get(name)) is not None:
+            volume.file()
+            if not (files.metadata.copied or disk.may_settle):  # An unreadable block would be carried over as bad.
+                raise OSError(errno.EBUSY, "the replicas have not been compared since a crash")
             move.volume(files, name, volume)
 
     return _execute(move, work)
