@@ -20,7 +20,8 @@ def started(directory: Path, store: Store, lease: str) -> Iterator[World]:
             yield world
         finally:
             world.stop()
-            print(world.host.log.read_text())  # shown when the test fails
+            if world.host.log.exists():
+                print(world.host.log.read_text())  # shown when the test fails
 
 
 @pytest.fixture

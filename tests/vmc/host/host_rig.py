@@ -84,7 +84,7 @@ async def _connect_monitor(path: str, attempts: int = 3) -> QMPClient:
     return monitor
 
 
-def ask_monitor(path: str, command: str, **arguments: object) -> Any:
+def ask_monitor(path: str, command: str, *, within_s: float = DEADLINE_S, **arguments: object) -> Any:
     """One QMP command."""
 
     async def talk() -> Any:
@@ -94,7 +94,7 @@ def ask_monitor(path: str, command: str, **arguments: object) -> Any:
         finally:
             await monitor.disconnect()
 
-    return asyncio.run(talk())
+    return asyncio.run(asyncio.wait_for(talk(), within_s))
 
 
 class Pool:
@@ -127,7 +127,7 @@ class Pool:
     def start(self) -> None:
         """Start the daemon, and reopen its earlier exports."""
         self.process.start()
-        wait_until(lambda: self._say("query-block-exports") is not None, "the pool answers")
+        wait_until(self._answers, "the pool answers")
         for name in tuple(self._exports):
             self.open(name)
 
@@ -147,7 +147,13 @@ class Pool:
         state = ticker.read_disk(self.disk).state
         return 0 if state is None else state.counter
 
-    def _say(self, command: str, **arguments: object) -> Any:
+    def _answers(self) -> bool:
+        """A client that connects while QEMU sets its monitor up may never be answered, so it connects again."""
+        with contextlib.suppress(TimeoutError):
+            return self._say("query-block-exports", within_s=DEADLINE_S / 12) is not None
+        return False
+
+    def _say(self, command: str, **arguments: Any) -> Any:
         try:
             return ask_monitor(self._monitor, command, **arguments)
         except Exception as error:
