@@ -268,17 +268,21 @@ class AcceptanceRig(BaseRig):
         self, vm: str, path: str, request: bytes, reply: bytes, within_s: float
     ) -> re.Match[bytes] | None:
         """Send a request to a VM's console or port, and return the match of the pattern ``reply``, or None."""
+        problem = "the connection is open, but silent"
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(within_s):
                 while True:
-                    with contextlib.suppress(NoConsole, WebSocketException):
+                    try:
                         place, received = await locate_vm(self.client, vm), b""
                         async with await connect_to_host(place, f"/v1/vms/{vm}/{path}", self.machine.tls) as socket:
                             await socket.send(request)
                             while not (match := re.search(reply, received)):
                                 received += await socket.recv(decode=False)
                             return match
+                    except (NoConsole, WebSocketException) as error:
+                        problem = f"the last attempt ended with: {error}"
                     await asyncio.sleep(_POLL_S)
+        self.say(f"{vm} has not answered within {within_s:.0f} s; {problem}")
         return None
 
     async def inspect(self, copy: str = "", as_of_ns: int = 0) -> None:
