@@ -41,7 +41,9 @@ def accept(cluster: Cluster) -> None:
     first.run("mkdir -p ~/.cache; cp -a /mnt/nas/cache/plasmacloud ~/.cache/")
     refusal = first.run("plasma lab accept --yes", check=False)
     expect("would hit other VMs" in refusal and "db1" in refusal, "the test did not refuse the machines of db1")
-    first.run("plasma lab accept --yes --allow-other-vms --within 3m --out evidence", within_s=2400)
+    # The lab's scenario cluster-acceptance tests all machines of a cluster.
+    accept = f"plasma lab accept --yes --machine {cluster.host_of('db1').name} --allow-other-vms"
+    first.run(f"{accept} --within 3m --out evidence", within_s=2400)
     first.run("plasma lab report evidence")
     expect(last_commit(first, "db1").number > before.number, "db1 has not survived the test")
     expect("accept-" not in first.run("plasma vm list; plasma iam project list"), "the test has left its project")
