@@ -1,7 +1,8 @@
 """Run the checks that decide a release and are too long for CI. They take at most 150 minutes on two idle cores.
 
-Steps whose times are published run alone, and the others two at a time. Name parts (lab) or single steps
-(lab/vm-power-cut) to run only those, including the benchmarks and the steps that are otherwise left to ./dev soak.
+Steps whose times are published run alone. The others share the machine, so their scenarios judge safety and recovery
+but not speed, unless you pass --alone. Name parts (lab) or single steps (lab/vm-power-cut) to run only those, including
+the benchmarks and the steps that are otherwise left to ./dev soak.
 A failed step does not stop the others, and a step that cannot run on this machine fails. With --resume, steps that
 have passed on the same sources are left out.
 
@@ -30,14 +31,15 @@ from tools.release_steps import (
     all_steps,
     decides_a_release,
     is_benchmark,
+    is_scenario,
     preparation,
     runs_alone,
     select,
 )
 
 _STEP_S = 3 * 3600.0
-_LANES = ("19100-25899", "25900-32699")
-"""The ports for the tests of each of the steps that run at the same time."""
+_LANES = ("19100-22499", "22500-25899", "25900-29299", "29300-32699")
+"""The ports of the steps that run at the same time. A scenario mostly waits, so it takes one lane, others two."""
 
 
 def sources_digest(root: Path = ROOT) -> str:
@@ -61,16 +63,18 @@ def state_of(step: str, out: Path, digest: str) -> str:
 
 
 class RunningStep(contextlib.ExitStack):
-    """A step that has been started. Closing it stops its processes. ``lane`` is None if it runs alone."""
+    """A step that has been started. Closing it stops its processes."""
 
-    def __init__(self, step: str, template: Sequence[str], folder: Path, lane: str | None) -> None:
+    def __init__(self, step: str, template: Sequence[str], folder: Path, lanes: Sequence[str]) -> None:
         super().__init__()
-        self.step, self.lane, self._folder = step, lane, folder
+        self.step, self.lanes, self._folder = step, lanes, folder
+        self._shares = len(lanes) < len(_LANES)
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
         self.command = [word.format(out=folder / "evidence") if word == OUT else word for word in template]
+        self.command += ["--untimed"] if self._shares and is_scenario(step) else []
         self._started_s, self._others_s = time.monotonic(), others_cpu_s()
-        ports = ("env", f"PLASMA_PORT_RANGE={lane}") if lane else ()
+        ports = ("env", f"PLASMA_PORT_RANGE={lanes[0]}") if self._shares else ()
         with (folder / "log").open("wb") as log:
             self._process = self.enter_context(started([*ports, *self.command], log))
 
@@ -82,7 +86,7 @@ class RunningStep(contextlib.ExitStack):
         outcome = "passed" if self._process.poll() == 0 else "FAILED"
         self.close()
         elapsed_s, remark = time.monotonic() - self._started_s, ""
-        if self.lane:
+        if self._shares:
             reason = "it shared the machine with another step"
         elif reason := why_verdict_only(others_cpu_s() - self._others_s, elapsed_s, os.environ):
             remark = f"; its times must not be published, because {reason}"
@@ -96,18 +100,17 @@ class RunningStep(contextlib.ExitStack):
         return f"{self.step} {outcome} after {elapsed_s:.0f} s{remark}"
 
 
-def check(steps: Steps, out: Path, digest: str, *, resume: bool) -> bool:
+def check(steps: Steps, out: Path, digest: str, *, resume: bool, alone: bool = False) -> bool:
     """Run the steps, record each outcome below ``out``, and return whether all have passed."""
     waiting = [step for step in steps if not resume or state_of(step, out, digest) != "passed"]
     running: list[RunningStep] = []
     started_s = time.monotonic()
     with contextlib.ExitStack() as cleanup:
         while waiting or running:
-            free = [lane for lane in _LANES if all(each.lane not in (lane, None) for each in running)]
-            if waiting and free and not (running and runs_alone(waiting[0])):
+            free = [lane for lane in _LANES if all(lane not in each.lanes for each in running)]
+            if waiting and (needed := _lanes_needed(waiting[0], alone=alone)) <= len(free):
                 step = waiting.pop(0)
-                lane = None if runs_alone(step) else free[0]
-                running.append(cleanup.enter_context(RunningStep(step, steps[step], out / step, lane)))
+                running.append(cleanup.enter_context(RunningStep(step, steps[step], out / step, free[:needed])))
                 _say(f"step {len(steps) - len(waiting)} of {len(steps)}, {step}: {shlex.join(running[-1].command)}")
             elif ended := next((each for each in running if each.has_ended()), None):
                 running.remove(ended)
@@ -120,6 +123,12 @@ def check(steps: Steps, out: Path, digest: str, *, resume: bool) -> bool:
     if failed:
         _say(f"repeat the failed steps with: ./dev release-check {' '.join(failed)}")
     return not failed
+
+
+def _lanes_needed(step: str, *, alone: bool) -> int:
+    if alone or runs_alone(step):
+        return len(_LANES)
+    return 1 if is_scenario(step) else 2
 
 
 def _say(text: str) -> None:
@@ -135,6 +144,7 @@ def main() -> int:
     )
     parser.add_argument("names", nargs="*", metavar="PART", help="a part or a step (default: what decides a release)")
     parser.add_argument("--resume", action="store_true", help="leave out the steps that have passed on these sources")
+    parser.add_argument("--alone", action="store_true", help="run one step at a time, each with its time limits")
     parser.add_argument("--list", action="store_true", help="show the steps and their last outcomes, and run nothing")
     given = parser.parse_args()
     try:
@@ -149,7 +159,8 @@ def main() -> int:
     os.environ["PATH"] += f"{os.pathsep}{ROOT / 'build/kubernetes/bin'}"  # .ci/prepare installs kube-apiserver there.
     interrupt_on_signals()
     try:
-        return 0 if run(preparation(steps), _STEP_S) and check(steps, out, digest, resume=given.resume) else 1
+        is_prepared = run(preparation(steps), _STEP_S)
+        return 0 if is_prepared and check(steps, out, digest, resume=given.resume, alone=given.alone) else 1
     except KeyboardInterrupt:
         print(f"release-check: interrupted; continue with: ./dev release-check --resume {' '.join(given.names)}")
         return 130

@@ -19,7 +19,7 @@ PARTS = {
     "third-party": "long runs with other systems, OpenTofu and Ansible",
     "nested-kvm": "KVM, VFIO, LUKS, vhost-net, VLANs and OVN's kernel datapath, in an emulated machine",
     "package": "the manual on three systemd-nspawn machines with the Debian package (needs root)",
-    "lab": "every scenario of the lab, with its time limits (needs an idle machine)",
+    "lab": "every scenario of the lab (needs an idle machine)",
     "figures": "rewrite the manual's results from the lab part, and measure its benchmarks again",
 }
 _SIMULATED = (
@@ -69,7 +69,7 @@ Steps = Mapping[str, Sequence[str]]
 def all_steps() -> Steps:
     """Return the command of each step by its name, which is ``PART`` or ``PART/...``, in the order in which they run.
 
-    Among the steps that share the machine, the long ones come first, so that both lanes end together.
+    Among the steps that share the machine, the long ones come first, so that all lanes end together.
     """
     tests = (sys.executable, "-m", "pytest", "--strict-skips", "--numprocesses=2")
     client = (sys.executable, "tests/vmc/ec2_clients_run.py")
@@ -108,6 +108,10 @@ def _lab_steps() -> Steps:
         general = (name for name in names if not SCENARIOS[name].only_on)
         steps |= {f"lab/{name}-on-{target}": (*lab, name, f"--target={target}") for name in general}
     return steps
+
+
+def is_scenario(step: str) -> bool:
+    return step.startswith("lab/")
 
 
 def is_benchmark(step: str) -> bool:

@@ -106,9 +106,9 @@ STAGES = {
         "the Ansible example, which must change nothing the second time", lambda turn: _client("ansible", turn)
     ),
     "scenarios": Stage(
-        "the scenarios that the release check leaves out, and the planted bugs; one turn takes about three hours",
-        lambda _: (sys.executable, "-m", "tools.release_check", *FOR_THE_SOAK),
-        overrun_s=8 * 3600.0,
+        "what the release check leaves out, and every scenario with its time limits; one turn takes several hours",
+        lambda _: (sys.executable, "-m", "tools.release_check", "--alone", "lab", *FOR_THE_SOAK),
+        overrun_s=16 * 3600.0,
     ),
 }
 

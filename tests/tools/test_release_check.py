@@ -65,6 +65,19 @@ def test_two_steps_share_the_machine_and_a_measured_one_waits_for_both(tmp_path)
     assert "shared the machine" in (tmp_path / "a" / VERDICT_ONLY).read_text()
 
 
+@pytest.mark.parametrize(
+    ("step", "alone", "arguments"),
+    [("lab/wan", False, "--untimed"), ("lab/wan", True, ""), ("lab/pause", False, ""), ("package", False, "")],
+)
+def test_a_scenario_is_held_to_its_time_limits_whenever_it_has_the_machine_to_itself(tmp_path, step, alone, arguments):
+    assert check({step: ["echo"]}, tmp_path, "same", resume=False, alone=alone)
+    assert (tmp_path / step / "log").read_text().strip() == arguments
+
+
+def test_the_soak_holds_every_scenario_to_its_time_limits():
+    assert {"--alone", "lab"} <= set(runpy.run_module("tools.soak")["STAGES"]["scenarios"].command(None))
+
+
 @pytest.mark.parametrize("name", [name for name, suite in SUITES.items() if "canary" in suite.target])
 def test_a_canary_passes_its_step_only_by_failing_the_check_for_its_defect(tmp_path, name):
     def status(lab, failed_check):
