@@ -202,6 +202,7 @@ def test_the_openapi_document_has_what_client_generators_need(site: Site, app: s
     assert [
         name for name, count in Counter([*titles, *(call["operationId"] for call in calls)]).items() if count > 1
     ] == []
+    assert '"items": false' not in json.dumps(document), "openapi-python-client cannot parse a boolean schema there"
     assert set(document["components"]["securitySchemes"]) == {"bearer", "certificate"}
     assert all({"401", "403"} <= set(call["responses"]) for call in calls if call["security"])
     if app == "api":

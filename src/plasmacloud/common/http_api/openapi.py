@@ -148,12 +148,12 @@ def _references(node: Any) -> Iterator[str]:
 
 
 def _renamed(node: Any, names: dict[str, str]) -> Any:
-    """Rename the references. Also state the type of enumerations, which generators need and msgspec omits."""
+    """Rename the references. For generators, also state the type of enumerations, and end tuples by maxItems alone."""
     if isinstance(node, list):
         return [_renamed(each, names) for each in node]
     if not isinstance(node, dict):
         return node
-    found = {key: _renamed(value, names) for key, value in node.items()}
+    found = {key: _renamed(value, names) for key, value in node.items() if (key, value) != ("items", False)}
     if isinstance(found.get("$ref"), str):
         found["$ref"] = _REFERENCE + names[found["$ref"].removeprefix(_REFERENCE)]
     if isinstance(found.get("enum"), list) and all(isinstance(each, str) for each in found["enum"]):
