@@ -21,11 +21,11 @@ _RESTORING: Final = "restoring from the backup"
 
 
 class _Throttle:
-    """Lets one chunk be opened every `_CHUNK_S`. The opening of a file waits for the lab to give up its lease."""
+    """Lets one chunk be opened every `interval_s`. The opening of a file waits for the lab to give up its lease."""
 
     def __init__(self, folder: Path) -> None:
         self.held = [os.open(path, os.O_RDONLY) for path in folder.glob("**/vms/*/chunks/*/*")]
-        self.total = len(self.held)
+        self.total, self.interval_s = len(self.held), _CHUNK_S
         for descriptor in self.held:
             fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)  # Unlike SIGIO, this signal is ignored.
             fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
@@ -34,7 +34,7 @@ class _Throttle:
         wanted: dict[int, None] = {}  # in the order of the requests
         try:
             while True:
-                await asyncio.sleep(_CHUNK_S)
+                await asyncio.sleep(self.interval_s)
                 wanted |= {it: None for it in self.held if fcntl.fcntl(it, fcntl.F_GETLEASE) != fcntl.F_WRLCK}
                 for descriptor in list(wanted)[:1]:
                     del wanted[descriptor]
@@ -72,6 +72,7 @@ class InterruptedLiveRestore(StorageFault):
             await _run(rig, "vm", "backup", "restore", vm, "--live")
             rig.note(f"{vm} ran after {time.monotonic() - began_s:.1f} s")
             await rig.all_settled(timeout=HEAL_S)
+            throttle.interval_s *= 5  # The guest has booted, and the rest must outlast two migrations on a slow host.
             await _run(rig, "vm", "migrate", vm)
             await PrimaryPowerCut().arrange(rig)
             shown, listed = await _run(rig, "vm", "show", vm), await _run(rig, "vm", "backup", "list", vm)
@@ -80,6 +81,7 @@ class InterruptedLiveRestore(StorageFault):
             evidence = f"the guest commits on {machine}, and {left} of {throttle.total} chunks are unread"
             rig.record_proof(self.name, left > 0, evidence)
             await cut_power(rig, names.POWER_OFF, [machine])
+            throttle.interval_s = _CHUNK_S
             await rig.until(lambda: rig.host_of(vm) not in ("", machine), what=f"{vm} fails over")
             await rig.all_settled(timeout=HEAL_S)
         finally:
