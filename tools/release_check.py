@@ -38,8 +38,8 @@ from tools.release_steps import (
 )
 
 _STEP_S = 3 * 3600.0
-_LANES = ("19100-22499", "22500-25899", "25900-29299", "29300-32699")
-"""The ports of the steps that run at the same time. A scenario mostly waits, so it takes one lane, others two."""
+_LANES = ("19100-25899", "25900-32699")
+"""The ports for the tests of each of the steps that run at the same time. A third cluster would overload two cores."""
 
 
 def sources_digest(root: Path = ROOT) -> str:
@@ -126,9 +126,7 @@ def check(steps: Steps, out: Path, digest: str, *, resume: bool, alone: bool = F
 
 
 def _lanes_needed(step: str, *, alone: bool) -> int:
-    if alone or runs_alone(step):
-        return len(_LANES)
-    return 1 if is_scenario(step) else 2
+    return len(_LANES) if alone or runs_alone(step) else 1
 
 
 def _say(text: str) -> None:

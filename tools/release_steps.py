@@ -69,7 +69,7 @@ Steps = Mapping[str, Sequence[str]]
 def all_steps() -> Steps:
     """Return the command of each step by its name, which is ``PART`` or ``PART/...``, in the order in which they run.
 
-    Among the steps that share the machine, the long ones come first, so that all lanes end together.
+    Among the steps that share the machine, the long ones come first, so that both lanes end together.
     """
     tests = (sys.executable, "-m", "pytest", "--strict-skips", "--numprocesses=2")
     client = (sys.executable, "tests/vmc/ec2_clients_run.py")
