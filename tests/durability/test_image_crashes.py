@@ -1,8 +1,11 @@
 """An image and its checksums survive a power cut at any point of an import, a conversion or a deletion."""
 
 import asyncio
+import contextlib
+import errno
 import json
-from unittest.mock import AsyncMock, Mock
+import os
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -37,19 +40,49 @@ def read_image(images):
     return None
 
 
+def import_image(catalog, version, data):
+    request = ImportImage(name="debian", must_boot=False)
+    with catalog.draft("debian") as draft:
+        session, copy = AsyncMock(**{"receive_part.side_effect": [data, b""]}), SharingCopy(draft, 0)
+        asyncio.run(receive_file(draft, Mock(), None, request, session, copy.write))
+        copy.finish()
+        asyncio.run(catalog.add("debian", draft, ".raw", version, replace=True))
+
+
+def fetch_image(catalog, version, data):
+    async def fetch_volume(_source, _volume, draft, *_):
+        (copy := SharingCopy(draft, 0)).write(0, data)
+        copy.finish()
+
+    entry = Mock(version=version, file="debian.raw")
+    with patch.multiple(
+        catalog_module,
+        open_volumes=lambda *_: contextlib.nullcontext(),
+        fetch_volume=fetch_volume,
+        decode_entry=lambda _: entry,
+    ):
+        asyncio.run(catalog._fetch("debian", entry))
+
+
 def test_an_image_is_imported_replaced_and_deleted_atomically(crashes, images):
-    catalog, request = ImageCatalog(None, "pool", images, None), ImportImage(name="debian", must_boot=False)
     with crashes.recording(None):
+        catalog = ImageCatalog(None, "pool", images, None)
         for version, data in (("v2", FIRST), ("v1", SECOND)):
-            with catalog.draft("debian") as draft:
-                session, copy = AsyncMock(**{"receive_part.side_effect": [data, b""]}), SharingCopy(draft, 0)
-                asyncio.run(receive_file(draft, Mock(), None, request, session, copy.write))
-                copy.finish()
-                asyncio.run(catalog.add("debian", draft, ".raw", version, replace=True))
+            import_image(catalog, version, data)
             crashes.acknowledge(data)
         old_layout.keep(images)
         asyncio.run(catalog.delete("debian"))
         crashes.acknowledge(None)
+    crashes.verify(lambda: read_image(images))
+
+
+@pytest.mark.parametrize("store", [import_image, fetch_image])
+def test_the_first_image_survives_although_the_drive_was_full_when_the_server_started(crashes, images, store):
+    with patch.object(os, "mkdir", side_effect=OSError(errno.ENOSPC, "injected")):
+        catalog = ImageCatalog(AsyncMock(), "pool", images, Mock(fetch=lambda copy: copy(None)))
+    with crashes.recording(None):
+        store(catalog, "v1", FIRST)
+        crashes.acknowledge(FIRST)
     crashes.verify(lambda: read_image(images))
 
 
@@ -75,3 +108,31 @@ def test_an_old_image_keeps_its_checksums_throughout_its_conversion(crashes, ima
         old_layout.convert(images)
         old_layout.drop(images)
     crashes.verify(lambda: (read_image(images), [it.version for it in map(image_at, files_of(images, "debian")) if it]))
+
+
+@pytest.mark.parametrize("can_link", [True, False], ids=["one file system", "two file systems"])
+def test_the_old_layout_lists_an_image_only_with_its_data_and_its_checksums(crashes, images, monkeypatch, can_link):
+    def link(source, target, link=os.link):
+        if not can_link and ".stored" in str(source) and "image-checksums" in str(target):
+            raise OSError(errno.EXDEV, "injected")
+        link(source, target)
+
+    def read_as_old_release():
+        if not (records := crashes.root / "image-versions.json").exists():
+            return None
+        files = images / "debian.raw", crashes.root / "image-checksums" / "debian.raw.crc"
+        return json.loads(records.read_text())["debian"]["version"], *(file.read_bytes() for file in files)
+
+    def recover():
+        found = read_as_old_release()
+        old_layout.keep(images)
+        assert read_as_old_release() == complete
+        return found
+
+    monkeypatch.setattr(os, "link", link)
+    import_image(ImageCatalog(None, "pool", images, None), "v1", FIRST)
+    complete = "v1", FIRST, crc_path(files_of(images, "debian")[0]).read_bytes()
+    with crashes.recording(None):
+        old_layout.keep(images)
+        crashes.acknowledge(complete)
+    crashes.verify(recover)

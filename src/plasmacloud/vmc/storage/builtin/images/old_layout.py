@@ -78,8 +78,10 @@ def _share(source: Path, target: Path) -> None:
     try:
         os.link(source, target)
     except OSError:  # The image directory may be a file system of its own.
-        copy_sparse(source, target)
-        sync_path(target)
+        (draft := Path(f"{target}.part")).unlink(missing_ok=True)
+        copy_sparse(source, draft)
+        sync_path(draft)
+        draft.rename(target)
 
 
 def keep(images: Path) -> None:
