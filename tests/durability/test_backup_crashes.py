@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from simulated_disk import Disk
 
+from plasmacloud.backup.chunks import references
 from plasmacloud.backup.chunks.blobs import FolderBlobs
 from plasmacloud.backup.folder import Folder
 from plasmacloud.backup.records import Backup
@@ -42,3 +43,12 @@ def test_a_file_that_is_created_once_keeps_its_first_content(crashes):
             asyncio.run(blobs.create("owner", data))
             crashes.acknowledge(b"first")
     crashes.verify(lambda: asyncio.run(blobs.read("owner")))
+
+
+def test_a_finished_backup_is_never_marked_as_unfinished_again(crashes):
+    blobs, name = FolderBlobs(crashes.root), "vm-20260101T000000Z"
+    asyncio.run(references.begin(blobs, name))
+    with crashes.recording([name]):
+        asyncio.run(references.remove_unfinished(blobs, committed=[name]))
+        crashes.acknowledge([])
+    crashes.verify(lambda: asyncio.run(blobs.names("unfinished")))

@@ -58,6 +58,19 @@ def test_an_outage_condemns_no_zeros_whose_checksums_are_lost(tmp_path):
     assert volume.read(0, len(data)) == data
 
 
+def test_a_failed_sync_of_the_data_is_not_hidden_by_the_recovery_of_the_checksums(tmp_path):
+    files, volume = flushed(tmp_path, OLD)
+    assert not write(files.group, 0, NEW)
+    volume.checksums.flag(0, 1)
+    with patch.object(CrcFile, "write_header", failing()), pytest.raises(OSError, match="injected"):
+        volume.checksums.save()
+    once = Mock(side_effect=[OSError(errno.EIO, "injected")] + 9 * [None])  # Linux reports a lost write only once.
+    with intercepted("fdatasync", volume.path, once), pytest.raises(OSError, match="injected"):
+        files.derive_checksums()
+    with pytest.raises(OSError, match="cannot be flushed"):
+        files.group.flush_and_wait(volume)
+
+
 def test_a_change_log_counts_as_deleted_only_after_a_sync_of_its_directory(tmp_path):
     _, volume = flushed(tmp_path, OLD)
     with patch.object(links, "sync_directory", failing()):

@@ -29,6 +29,8 @@ from plasmacloud.iam.client.credentials import write_credentials
 from plasmacloud.operations.maintenance import installation
 from plasmacloud.prismnet import membership
 from plasmacloud.prismnet.credentials import Credentials
+from plasmacloud.vmc.host.keeper.last_run import LastRun
+from plasmacloud.vmc.model.records import GapKind
 from plasmacloud.vmc.storage.shared.ceph.pool_files import write_config
 
 
@@ -133,6 +135,15 @@ def test_a_supervisor_creates_its_state_directory_durably(crashes):
     with crashes.recording(False), Supervisor._take_directory(supervisor):
         crashes.acknowledge(True)
     crashes.verify(supervisor._directory.exists)
+
+
+def test_a_power_cut_is_not_mistaken_for_the_previous_orderly_stop_of_the_keeper(crashes):
+    last_run = LastRun(SimpleNamespace(path=crashes.root, worker=Mock(submit=lambda write: write())))
+    last_run.tick(0.0, has_stopped=True)
+    with crashes.recording(GapKind.STOP):
+        last_run.tick(60.0)
+        crashes.acknowledge(GapKind.CRASH)
+    crashes.verify(lambda: last_run.read()[0])
 
 
 def test_an_interrupted_write_leaves_only_the_old_file(tmp_path):

@@ -1,5 +1,6 @@
 """A volume keeps its flushed writes through a power cut, and its change log and checksums stay truthful."""
 
+import asyncio
 import contextlib
 import errno
 import os
@@ -11,6 +12,7 @@ from replica_rig import BLOCK, OPEN, checksum, flip, write
 
 from plasmacloud.vmc.storage.builtin.disk.rollback import restore_volume
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
+from plasmacloud.vmc.storage.builtin.scrub import origins
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES
 
 
@@ -50,6 +52,19 @@ def test_the_disputed_version_of_a_block_is_durable_before_its_replica_is_delete
     with crashes.recording("a..."):
         volume.store_disputed(0, b"b" * BLOCK)
         crashes.acknowledge("b...")
+    crashes.verify(lambda: first_bytes(volume.path))
+
+
+def test_a_block_from_the_origin_of_a_clone_is_durable_once_it_counts_as_repaired(crashes, files):
+    volume, original = files.group.volumes[""], b"a" * BLOCK
+    write(files.group, 0, original)
+    checksum(volume)
+    flip(volume.path, 0, mask=ord("a") ^ ord("x"))
+    volume.read_blocks(0, BLOCK)
+    disk = Mock(replica=Mock(files=files), volumes=lambda: [""])
+    with crashes.recording("x..."):
+        assert asyncio.run(origins._restore(disk, Mock(synced=()), "", {0: original}))
+        crashes.acknowledge("a...")
     crashes.verify(lambda: first_bytes(volume.path))
 
 
