@@ -2,6 +2,7 @@
 
 import itertools
 import re
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -9,9 +10,11 @@ from botocore.exceptions import ClientError
 from ec2_requests import KEY, SMALL, SSH, add_router, add_snapshot, instances, reach, refused, run, specs, subnet
 
 from plasmacloud.common.authorization import records as iam
-from plasmacloud.common.authorization.decisions import NEEDED
+from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.common.authorization.decisions import NEEDED, Decision
+from plasmacloud.common.http_api.problems import Problem
 from plasmacloud.common.network_model import records as network
-from plasmacloud.vmc.ec2 import launch
+from plasmacloud.vmc.ec2 import launch, termination
 from plasmacloud.vmc.ec2.actions import ACTIONS, is_read_only
 from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.model import records
@@ -227,5 +230,17 @@ def test_a_launch_is_authorized_for_the_name_that_it_finally_uses(cloud, project
 
 def test_kept_volumes_cannot_escape_a_policy_under_the_name_of_their_holder(cloud, project, ec2):
     kept = {"DeviceName": "/dev/sdb", "Ebs": {"VolumeSize": 1, "DeleteOnTermination": False}}
-    termination = {"InstanceIds": [run(ec2, "safe", BlockDeviceMappings=[kept])]}
-    assert_needs(ec2, "TerminateInstances", termination, "vm.export safe@*")
+    request = {"InstanceIds": [run(ec2, "safe", BlockDeviceMappings=[kept])]}
+    assert_needs(ec2, "TerminateInstances", request, "vm.export safe@*")
+
+
+@pytest.mark.parametrize("restricted", ["db", "db-volumes-.*"], ids=["old name", "new name"])
+def test_a_holder_is_not_renamed_if_that_changes_the_permissions_of_the_caller(restricted):
+    def decide(action, _project, name):
+        return Decision(allowed=not (action == "vm.export" and re.fullmatch(restricted, name)), why=DENIAL)
+
+    view = mock.Mock(holders={"i-1"}, stored={}, record=lambda _: Record(), disks_of=lambda _: {})
+    call = mock.Mock(view=view, actor=Actor("ann", decide), qualify="{}@shop".format)
+    holder = SimpleNamespace(id="i-1", spec=records.VmSpec(name="db@shop", uuid="u", image=""))
+    with pytest.raises(Problem, match=DENIAL):
+        termination._wish(call, holder)

@@ -62,6 +62,7 @@ REQUESTS = [
         ["vm.put new@shop", "network.change new@shop", "vm.export web@shop", "vm.start new@shop"],
     ),
     (f"POST {WEB}/backups/old/restore", {"in_place": True}, ["vm.rollback web@shop"]),
+    (f"POST {WEB}/backups/old/restore", {"name": "new", "live": True}, ["vm.start new@shop"]),
     (f"POST {WEB}/backups/old/restore", {"name": "new", "disk": "root"}, ["vm.put new@shop", "vm.export web@shop"]),
     ("PUT /v1/vms/new@shop/import", import_header(adopt={"": "rbd/old"}), ["image.put new@shop", "cluster.change *"]),
     ("PUT /v1/images/debian@shop?replace=true", b"", ["image.delete debian@shop"]),

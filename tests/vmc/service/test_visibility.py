@@ -29,7 +29,7 @@ from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaMove, ReplicaStatus
 from plasmacloud.vmc.model.scrubs import DataDamage, Problem, ScrubRun, ScrubStatus, ScrubSubject
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot
-from plasmacloud.vmc.model.storage_records import Copies, DiskServer, PoolRecord, ResyncProgress
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, PoolRecord, RestoreProgress, ResyncProgress
 from plasmacloud.vmc.service.double_loss import DoubleLoss
 from plasmacloud.vmc.service.events import InventoryEvent
 from plasmacloud.vmc.service.host_details import HostDetails
@@ -74,7 +74,9 @@ SERVER = DiskServer(
     pool="default",
     address="",
     images=NAMES,
+    restores=dict.fromkeys(DISKS, RestoreProgress(rollback="")),
     resyncs=dict.fromkeys(DISKS, ResyncProgress(to="s2")),
+    resync_errors=dict.fromkeys(DISKS, ""),
     drives=(DriveStatus(path="/a", volumes=dict.fromkeys(DISKS, ("",))),),
     moving=VolumeMove(disk=DISKS[-1], volume="", target="/b"),
     file_systems=(
@@ -90,7 +92,10 @@ COPIES = {f"{name}-00000000": Copies(vm=name, uuid="", pool="default", epoch=1, 
 REBALANCE = Rebalance(pool="default", moves=dict.fromkeys(DISKS, ReplicaMove(source="s1", target="s2")))
 NETWORKS = {
     network.TOPOLOGY: Topology(network=dict.fromkeys(NAMES, Network("10.0.0.0/24"))),
-    network.STATUS + "h1": network.HostStatus(pieces={}, gateways=dict.fromkeys(NAMES, "h1")),
+    network.STATUS + "h1": network.HostStatus(
+        pieces={}, gateways=dict.fromkeys(NAMES, "h1"), failed_checks=dict.fromkeys(NAMES, ("tcp/80",))
+    ),
+    network.PATHS + "h1": network.PathReport(responders={"public": "the next hop of a router of rival"}),
     network.STATUS + "h2": "a damaged record that names web@rival",
 }
 RECORDS = {
@@ -197,6 +202,16 @@ def test_a_member_gets_the_status_of_their_projects_even_if_no_vm_is_hidden(monk
         "cluster",
         "projects",
     ]
+
+
+def test_the_status_of_a_member_counts_only_the_vms_of_their_projects(monkeypatch):
+    cluster = Cluster(1)
+    for name in ("web@shop", "web@rival"):
+        cluster.launch(name)
+    cluster.settle()
+    client = VirtualClient({key: kv.value for key, kv in cluster.store.view.items()})
+    monkeypatch.setattr(status_routes, "actor_of", lambda actor: actor)
+    assert asyncio.run(status_routes.get_status.fn(client, mock.Mock(), MEMBER)).vms_up == 1
 
 
 def test_a_member_is_told_that_the_state_of_their_vms_is_unknown_without_a_quorum(monkeypatch):
