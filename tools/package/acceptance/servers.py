@@ -100,7 +100,7 @@ def replace_disk(cluster: Cluster) -> None:
     broken.run("systemctl start plasma")
     broken.run(f"plasma host undrain {broken.name} --bring-back")
     cluster.wait_until_protected()
-    broken.retry(f"ls {POOL}/images", "database")
+    broken.retry(f"ls {POOL}/images/.stored", "database")
     broken.run("plasma image list")
     broken.run("plasma pool rebalance --within 5m")
     broken.run("plasma pool list")
@@ -159,7 +159,7 @@ def replace_machine(cluster: Cluster) -> None:
     lost.run(f"plasma cluster join {token} --systemd")
     _schedule_backups(lost)
     cluster.wait_until_protected()
-    lost.retry(f"ls {POOL}/images", "database")
+    lost.retry(f"ls {POOL}/images/.stored", "database")
     lost.run("plasma cluster members")
     lost.run("plasma doctor", check=False)
 
