@@ -145,6 +145,8 @@ def main() -> int:
     parser.add_argument("--alone", action="store_true", help="run one step at a time, each with its time limits")
     parser.add_argument("--list", action="store_true", help="show the steps and their last outcomes, and run nothing")
     given = parser.parse_args()
+    if given.alone and given.resume:
+        parser.error("--alone cannot resume, because a step may have passed without its time limits")
     try:
         steps = select(all_steps(), given.names)
     except ValueError as error:
