@@ -292,11 +292,12 @@ def test_a_failed_timeout_check_does_not_affect_other_connections(
         server = Server(EchoService().table)
         fine, broken = FakeConnection(None), FakeConnection(ValueError("a bug"))
         server.connections = {fine, broken}
+        began_s = asyncio.get_running_loop().time()
         server._check_connections()
         assert (fine.looks, broken.looks) == (1, 1)
         assert (fine.aborted, broken.aborted) == (False, True)
         assert server._check_timer is not None
-        assert server._check_timer.when() > asyncio.get_running_loop().time(), "and looks again"
+        assert server._check_timer.when() > began_s, "and looks again"
         server._check_timer.cancel()
 
     run(main())
