@@ -1,4 +1,4 @@
-"""Run the checks that decide a release and are too long for CI. Allow five hours on two idle cores.
+"""Run the checks that decide a release and are too long for CI. Allow 150 minutes on two idle cores.
 
 Steps whose times are published run alone. The others share the machine, so their scenarios judge safety and recovery
 but not speed, unless you pass --alone. Name parts (lab) or single steps (lab/vm-power-cut) to run only those, including

@@ -23,19 +23,39 @@ PARTS = {
     "figures": "rewrite the manual's results from the lab part, and measure its benchmarks again",
 }
 _SIMULATED = (
-    *("vm-host-cut-off", "vm-host-isolated", "vm-storage-cut-off", "vm-storage-lost", "vm-three-machines"),
-    *("vm-qemu-kill", "vm-agent-kill", "vm-keeper-freeze", "vm-control-plane-restart", "vm-neighbour-death"),
-    *("vm-disk-error", "vm-disk-hang", "vm-two-disks-fail", "vm-resync-interrupted", "vm-disk-storm"),
+    *("vm-host-cut-off", "vm-storage-cut-off", "vm-storage-lost", "vm-three-machines", "vm-power-cut-all"),
+    *("vm-agent-kill", "vm-keeper-kill", "vm-neighbour-death", "vm-migration-faults", "cluster-ups"),
+    *("vm-disk-error", "vm-disk-hang", "vm-disk-full", "vm-two-disks-fail", "vm-resync-interrupted", "vm-disk-storm"),
+    *("flapping", "delay", "loss", "rate", "wan"),
 )
-"""Scenarios whose faults the simulator injects under the same code. The storm adds real processes to them."""
+"""Scenarios whose faults a simulator injects under the same code. The storms and the year add real processes."""
+_TESTED = (
+    *("vm-host-death", "vm-host-freeze", "vm-host-isolated", "vm-keeper-freeze", "vm-qemu-kill", "vm-drain"),
+    *("vm-control-plane-restart", "vm-second-copy", "vm-replica-failover", "vm-store-lost", "vm-switch-reboot"),
+    *("vm-storageless-migration", "service-restart", "cluster-shutdown", "disaster-recovery", "prismnet-ovn-leader"),
+    *("quorum-loss", "rolling-restart", "cluster-join", "watch-recovery", "lease-expiry"),
+    *("s3-sigv4", "iam-asking-service", "kubernetes", "patroni"),
+)
+"""Scenarios that CI or the step ``scenarios/tests`` runs, so that a step of their own only adds trials."""
 _REPEATED = (
-    *("soak", "cluster-year-witness", "cluster-upgrade-previous", "cluster-storm-rbd", "cluster-overload"),
-    *("kubernetes-etcd", "patroni-etcd"),
+    *("soak", "node-kill", "cluster-upgrade-previous", "cluster-overload", "cluster-acceptance"),
+    *("vm-live-migration", "vm-migration-under-load", "vm-lifecycle", "vm-disk-trim", "vm-disk-placement"),
+    *("cluster-scale", "cluster-year-witness", "vm-zone-power-cut", "vm-witness-lost", "vm-site-round-trip"),
+    *("cluster-storm-rbd", "vm-rbd-power-cut", "vm-rbd-host-freeze", "vm-rbd-migration", "vm-rbd-unfenced"),
+    *("rolling-restart-on-lightningstor", "rolling-restart-on-flaredb", "kubernetes-etcd", "patroni-etcd"),
 )
-"""Scenarios that repeat another one for longer, in another layout or on etcd, or that repeat one of its parts."""
+"""Scenarios that repeat what another step does: for longer, in another layout, on Ceph or on etcd."""
+_CLIENTS = ("opentofu", "opentofu-example", "ansible", "ansible-modules", "packer")
+_OF_TESTS_AND_OTHER_SYSTEMS = (
+    *(f"mutation/{kind}" for kind in (*KINDS, "storage")),
+    *(f"third-party/{name}" for name in ("tests", *_CLIENTS)),
+    "nested-kvm",
+)
+"""Steps that judge our tests, or our compatibility with other software. Together they take hours."""
 FOR_THE_SOAK = (
-    *(f"lab/{name}" for name in (*_SIMULATED, *_REPEATED)),
-    *("scenarios/lab-runs", "third-party/opentofu", "mutation/storage"),
+    *(f"lab/{name}" for name in (*_SIMULATED, *_TESTED, *_REPEATED)),
+    "scenarios/lab-runs",
+    *_OF_TESTS_AND_OTHER_SYSTEMS,
 )
 """The steps that `./dev soak` runs instead of the release check."""
 _LAB_RUNS = (
@@ -45,12 +65,10 @@ _LAB_RUNS = (
 )
 """Test modules that run scenarios of the lab part again, with fixed seeds."""
 _MEASURED = (
-    *("cluster-storm", "cluster-year", "cluster-upgrade", "partial-failures", "cluster-scale"),
-    *("vm-power-cut", "vm-power-cut-one-link", "vm-cable-replug", "vm-migration-under-load", "vm-live-migration"),
-    *("vm-storageless-migration", "vm-replica-failover", "prismnet-migration", "prismnet-gateway"),
-    *("leader-kill", "leader-term", "pause", "s3-node-failure", "flaredb-node-failure", "val13"),
+    *("partial-failures", "cluster-storm", "cluster-upgrade", "cluster-year"),
+    *("vm-power-cut", "vm-power-cut-one-link", "vm-cable-replug", "leader-kill", "pause"),
 )
-"""Scenarios that need both cores, or whose times the manual publishes. Those that fail most often come first."""
+"""Scenarios that need both cores, or whose times the README publishes."""
 _BUILD = "compiled/build"
 """Servers use the compiled modules as soon as they exist. The package has them, so the measured scenarios need them."""
 _DEBIAN_PACKAGES = {
@@ -69,26 +87,27 @@ Steps = Mapping[str, Sequence[str]]
 def all_steps() -> Steps:
     """Return the command of each step by its name, which is ``PART`` or ``PART/...``, in the order in which they run.
 
-    Among the steps that share the machine, the long ones come first, so that both lanes end together.
+    The steps that share the machine come first, because they try most of the product in the least time. The package
+    and the end-to-end tests each fill both cores at times, so the lab's small scenarios run between them.
     """
     tests = (sys.executable, "-m", "pytest", "--strict-skips", "--numprocesses=2")
     client = (sys.executable, "tests/vmc/ec2_clients_run.py")
     scenarios = _lab_steps()
+    shared = {step: command for step, command in scenarios.items() if not _is_measured(step)}
     steps: dict[str, Sequence[str]] = {
         _BUILD: (sys.executable, "tools/compile_modules.py"),
-        **{f"lab/{name}": scenarios[f"lab/{name}"] for name in _MEASURED},
-        "scenarios/tests": (*tests, *(f"--ignore={path}" for path in _LAB_RUNS), "--release", "scenarios"),
-        "scenarios/lab-runs": (*tests, *_LAB_RUNS, "--release", "scenarios"),
         "package": ("./dev", "package", "test"),
+        **{part: (*tests, "--release", part) for part in ("compiled", "versions")},
+        **{step: command for step, command in shared.items() if step.removeprefix("lab/") not in SUITES},
+        "scenarios/tests": (*tests, *(f"--ignore={path}" for path in _LAB_RUNS), "--release", "scenarios"),
+        **shared,
+        **{f"lab/{name}": scenarios[f"lab/{name}"] for name in _MEASURED},
+        "scenarios/lab-runs": (*tests, *_LAB_RUNS, "--release", "scenarios"),
         "third-party/tests": (*tests, "--release", "third-party"),
+        **{f"third-party/{name}": (*client, name, OUT) for name in _CLIENTS},
         **{f"mutation/{kind}": (sys.executable, "-m", "tools.mutation", kind) for kind in KINDS},
         "mutation/storage": (sys.executable, "-m", "tools.mutation.planted"),
-        **{part: (*tests, "--release", part) for part in ("nested-kvm", "compiled", "versions")},
-        **{
-            f"third-party/{name}": (*client, name, OUT)
-            for name in ("opentofu", "opentofu-example", "ansible", "ansible-modules", "packer")
-        },
-        **scenarios,
+        "nested-kvm": (*tests, "--release", "nested-kvm"),
     }
     write = (sys.executable, "-m", "tools.manual.figures")
     steps["figures/results"] = (*write, "results", *filter(decides_a_release, scenarios))
@@ -101,7 +120,7 @@ def _lab_steps() -> Steps:
     steps: dict[str, Sequence[str]] = {f"lab/{name}": (*lab, name) for name in (*SUITES, *SCENARIOS)}
     steps["lab/cluster-storm"] = (*lab, "--minutes=10", "cluster-storm")
     # The default limit leaves room for slower computers than the one on which releases are measured.
-    steps["lab/vm-power-cut"] = (*lab, "--threshold=vm-power-cut.running_p50_ms=4500", "vm-power-cut")
+    steps["lab/vm-power-cut"] = (*lab, "--trials=5", "--threshold=vm-power-cut.running_p50_ms=4500", "vm-power-cut")
     canaries = (name for name, suite in SUITES.items() if suite.target in MUST_FAIL)
     steps |= {f"lab/{name}": (sys.executable, "tools/run_canary.py", *lab, name) for name in canaries}
     for target, names in COMPLETE.on_targets.items():

@@ -67,7 +67,7 @@ def test_two_steps_share_the_machine_and_a_measured_one_waits_for_both(tmp_path)
 
 @pytest.mark.parametrize(
     ("step", "alone", "arguments"),
-    [("lab/wan", False, "--untimed"), ("lab/wan", True, ""), ("lab/pause", False, ""), ("package", False, "")],
+    [("lab/storm", False, "--untimed"), ("lab/storm", True, ""), ("lab/pause", False, ""), ("package", False, "")],
 )
 def test_a_scenario_is_held_to_its_time_limits_whenever_it_has_the_machine_to_itself(tmp_path, step, alone, arguments):
     assert check({step: ["echo"]}, tmp_path, "same", resume=False, alone=alone)
