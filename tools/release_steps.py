@@ -97,7 +97,8 @@ def all_steps() -> Steps:
     steps: dict[str, Sequence[str]] = {
         _BUILD: (sys.executable, "tools/compile_modules.py"),
         "package": ("./dev", "package", "test"),
-        **{part: (*tests, "--release", part) for part in ("compiled", "versions")},
+        "compiled/tests": (*tests, "--release", "compiled"),
+        "versions": (*tests, "--release", "versions"),
         **{step: command for step, command in shared.items() if step.removeprefix("lab/") not in SUITES},
         "scenarios/tests": (*tests, *(f"--ignore={path}" for path in _LAB_RUNS), "--release", "scenarios"),
         **shared,

@@ -21,6 +21,11 @@ def test_every_marked_test_and_every_lab_scenario_has_a_step():
     assert select(steps, list(PARTS)) == steps
 
 
+def test_no_step_deletes_the_directory_of_another_when_it_starts():
+    steps = all_steps()
+    assert not [(outer, inner) for outer in steps for inner in steps if inner.startswith(f"{outer}/")]
+
+
 def test_the_soak_runs_every_check_that_the_release_check_leaves_out():
     steps = all_steps()
     left_out = {step for step in steps.keys() - select(steps, []).keys() if not is_benchmark(step)}
