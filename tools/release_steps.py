@@ -26,21 +26,21 @@ _SIMULATED = (
     *("vm-host-cut-off", "vm-storage-cut-off", "vm-storage-lost", "vm-three-machines", "vm-power-cut-all"),
     *("vm-agent-kill", "vm-keeper-kill", "vm-neighbour-death", "vm-migration-faults", "cluster-ups"),
     *("vm-disk-error", "vm-disk-hang", "vm-disk-full", "vm-two-disks-fail", "vm-resync-interrupted", "vm-disk-storm"),
-    *("flapping", "delay", "loss", "rate", "wan"),
+    *("flapping", "delay", "loss", "wan"),
 )
 """Scenarios whose faults a simulator injects under the same code. The storms and the year add real processes."""
 _TESTED = (
     *("vm-host-death", "vm-host-freeze", "vm-host-isolated", "vm-keeper-freeze", "vm-qemu-kill", "vm-drain"),
-    *("vm-control-plane-restart", "vm-second-copy", "vm-replica-failover", "vm-store-lost", "vm-switch-reboot"),
+    *("vm-control-plane-restart", "vm-second-copy", "vm-replica-failover", "vm-store-lost"),
     *("vm-storageless-migration", "service-restart", "cluster-shutdown", "disaster-recovery", "prismnet-ovn-leader"),
     *("quorum-loss", "rolling-restart", "cluster-join", "watch-recovery", "lease-expiry"),
-    *("s3-sigv4", "iam-asking-service", "kubernetes", "patroni"),
+    *("s3-sigv4", "iam-asking-service", "kubernetes"),
 )
-"""Scenarios that CI or the step ``scenarios/tests`` runs, so that a step of their own only adds trials."""
+"""Scenarios that CI or the step ``scenarios/tests`` runs with fewer trials, and thus fewer variants of the fault."""
 _REPEATED = (
-    *("soak", "node-kill", "cluster-upgrade-previous", "cluster-overload", "cluster-acceptance"),
+    *("soak", "node-kill", "cluster-upgrade-previous", "cluster-acceptance"),
     *("vm-live-migration", "vm-migration-under-load", "vm-lifecycle", "vm-disk-trim", "vm-disk-placement"),
-    *("cluster-scale", "cluster-year-witness", "vm-zone-power-cut", "vm-witness-lost", "vm-site-round-trip"),
+    *("cluster-scale", "cluster-year-witness", "vm-witness-lost"),
     *("cluster-storm-rbd", "vm-rbd-power-cut", "vm-rbd-host-freeze", "vm-rbd-migration", "vm-rbd-unfenced"),
     *("rolling-restart-on-lightningstor", "rolling-restart-on-flaredb", "kubernetes-etcd", "patroni-etcd"),
 )
@@ -122,6 +122,7 @@ def _lab_steps() -> Steps:
     steps["lab/cluster-storm"] = (*lab, "--minutes=10", "cluster-storm")
     # The default limit leaves room for slower computers than the one on which releases are measured.
     steps["lab/vm-power-cut"] = (*lab, "--trials=5", "--threshold=vm-power-cut.running_p50_ms=4500", "vm-power-cut")
+    steps["lab/vm-switch-reboot"] = (*lab, "--trials=3", "vm-switch-reboot")  # one for each duration
     canaries = (name for name, suite in SUITES.items() if suite.target in MUST_FAIL)
     steps |= {f"lab/{name}": (sys.executable, "tools/run_canary.py", *lab, name) for name in canaries}
     for target, names in COMPLETE.on_targets.items():

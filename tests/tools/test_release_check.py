@@ -1,4 +1,4 @@
-"""`./dev release-check` covers everything that CI leaves out, and resumes only what has passed on the same sources."""
+"""The release check and the soak cover what CI leaves out. Only steps that passed on the same sources are skipped."""
 
 import json
 import runpy

@@ -1,1 +1,1 @@
-"""The mutation step of `./dev release-check`: every sync call and every permission check is needed by a test."""
+"""`./dev release-check mutation`: every sync call and every permission check is needed by a test."""

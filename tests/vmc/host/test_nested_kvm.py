@@ -1,6 +1,6 @@
 """The KVM path on a machine without KVM: two hosts run inside an emulated machine whose AMD processor can nest guests.
 
-The test takes several minutes, and belongs to `./dev release-check`.
+The test takes several minutes, and belongs to `./dev release-check nested-kvm`.
 
 It says nothing about speed, or about Intel processors.
 """
