@@ -9,8 +9,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.cluster.roles import read_server
 from plasmacloud.cli.cluster.server import EXAMPLE
 from plasmacloud.cluster.machine_config import MachineConfig
-from plasmacloud.cluster.roles import HOST_KEYS, KINDS
-from plasmacloud.vmc.model.records import ALIVE, HOSTS
+from plasmacloud.cluster.roles import KINDS
 
 
 def written(tmp_path: Path, text: str) -> Path:
@@ -95,7 +94,3 @@ def test_secrets_stay_out_of_command_lines(tmp_path: Path) -> None:
     notify = read_server(written(tmp_path, text))[1][-1]
     assert "SECRET" not in " ".join(notify.argv)
     assert notify.environment == {"PLASMA_NOTIFY_WEBHOOKS": "https://a.example/SECRET https://b.example/SECRET"}
-
-
-def test_the_host_probe_reads_the_keys_that_a_host_writes() -> None:
-    assert HOST_KEYS == (ALIVE, HOSTS)

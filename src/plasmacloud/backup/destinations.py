@@ -15,6 +15,7 @@ from plasmacloud.backup.chunks.past_blobs import READ_ONLY, PastBlobs
 from plasmacloud.backup.folder import Busy, Folder, decode_backup
 from plasmacloud.backup.mounts import claim_folder
 from plasmacloud.backup.records import NAME, Backup, name_at
+from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.text_file import expand_path
 from plasmacloud.client import Client
@@ -23,7 +24,7 @@ from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path, find_acco
 from plasmacloud.common.s3_protocol.client import S3Client
 from plasmacloud.control.record_rewrite import rewrite
 
-_LOCKS = "/plasmacloud/backup/v1/locks/"
+_LOCKS = store_keys.BACKUP + "locks/"
 
 
 class BackupDestination(Protocol):

@@ -15,6 +15,7 @@ from plasmacloud.backup.inventory import read_incarnations, read_names, read_sou
 from plasmacloud.backup.records import ACCESS, EXCLUDED, FOLDERS, LOST, REPORTS, UNSEARCHED
 from plasmacloud.backup.restore import PointInTime
 from plasmacloud.backup.services.object_settings import OBJECT_SETTINGS, without_seeding
+from plasmacloud.base import store_keys
 from plasmacloud.base.keys import prefix_end
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, Txn, delete, missing, put
@@ -32,8 +33,6 @@ from plasmacloud.vmc.service.vms import read_inventory
 
 KINDS: Final = ("images", "vms", "objects", "buckets", "metrics")
 """The kinds of sources, in the order in which they are restored."""
-_VMC: Final = "/plasmacloud/vmc/"
-_S3: Final = "/plasmacloud/s3/"
 _VM_SETTINGS: Final = (
     LEASE_KEY,
     RESTART_DELAY_KEY,
@@ -97,7 +96,7 @@ async def unmark_lost(client: Client, source: str) -> None:
 
 async def forget_directories(client: Client) -> None:
     """Remove the identities of pool and backup directories from a restored store, whose machines may be new ones."""
-    for prefix in (_VMC + "directories/", FOLDERS, REPORTS, ACCESS):
+    for prefix in (store_keys.VMC + "directories/", FOLDERS, REPORTS, ACCESS):
         await client.delete(prefix, prefix=True)
 
 
@@ -120,13 +119,13 @@ async def declare_disks_lost(client: Client, point: PointInTime | None = None) -
     kept = [(prefix + name).encode() for name in unused for prefix in (vm_records.VMS, vm_records.SEEDS)]
     kept += [key.encode() for key in _VM_SETTINGS]
     kept += [(HOST_TAGS + host).encode() for host in await read_names(client, HOST_TAGS)]
-    await _delete_except(client, _VMC.encode(), [(key, key + b"\0") for key in kept])
+    await _delete_except(client, store_keys.VMC.encode(), [(key, key + b"\0") for key in kept])
     await _delete_except(client, objects.PREFIX, [(each, prefix_end(each)) for each in _KEPT_OF_OBJECTS])
-    await client.delete(_S3, prefix=True)
+    await client.delete(store_keys.S3, prefix=True)
     async for bucket in client.scan(objects.BUCKETS, prefix=True, page=50):
         await client.put(bucket.key, without_seeding(bucket.value))
     lost = await read_names(client, LOST)
-    await _delete_except(client, b"/plasmacloud/flaredb/", [(each, prefix_end(each)) for each in _KEPT_OF_METRICS])
+    await _delete_except(client, store_keys.FLAREDB.encode(), [(each, prefix_end(each)) for each in _KEPT_OF_METRICS])
     region_map = await read_map(client)
     for name, tenant in region_map.tenants.items():
         key = metrics.TENANTS + name

@@ -13,11 +13,12 @@ from typing import Final
 import msgspec
 
 from plasmacloud.backup.destinations import BackupDestination, open_destination
+from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, ClientError, Txn, missing, put
 from plasmacloud.control.silence import RESUME_COMMAND, is_silent
 
-CLUSTER: Final = "/plasmacloud/backup/v1/cluster"
+CLUSTER: Final = store_keys.BACKUP + "cluster"
 _OWNER: Final = "owner"
 _ID: Final = re.compile(r"[0-9a-f]{16}")
 _FIRST: Final = "/clusters/first"

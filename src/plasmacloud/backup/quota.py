@@ -9,6 +9,7 @@ from typing import Final
 
 from plasmacloud.backup.inventory import read_names
 from plasmacloud.backup.records import BY_USER, Backup
+from plasmacloud.base import store_keys
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.project_limits import LIMITS, keys_of, limits_in
@@ -16,7 +17,7 @@ from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.vmc.service.vms import QuotaExceeded
 from plasmacloud.vmc.service.vms.reads import read_keys
 
-_REQUESTED: Final = "/plasmacloud/backup/v1/requested/"
+_REQUESTED: Final = store_keys.BACKUP + "requested/"
 """The prefix of the keys ``PROJECT/VM``, by which the backups of deleted and renamed VMs still count."""
 
 

@@ -6,31 +6,32 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.stored_json import decode_or_none
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 FORMAT: Final = 1
-REPORTS: Final = "/plasmacloud/backup/v1/reports/"
+REPORTS: Final = store_keys.BACKUP + "reports/"
 """The key prefix of backup reports; the machine name follows."""
-EXCLUDED: Final = "/plasmacloud/backup/v1/excluded/"
+EXCLUDED: Final = store_keys.BACKUP + "excluded/"
 """The key prefix of the sources that opted out of backups; a name such as ``vms/web1`` follows.
 
 The value is the source's identity, or is empty if the exclusion applies to any source of that name.
 """
-EXCLUDED_SSE_C: Final = "/plasmacloud/backup/v1/excluded-sse-c/"
+EXCLUDED_SSE_C: Final = store_keys.BACKUP + "excluded-sse-c/"
 """The key prefix of the buckets whose backups count as complete without SSE-C objects; ``buckets/NAME`` follows.
 
 The value is the bucket's creation time in nanoseconds, so a later bucket of that name does not inherit this.
 """
-LOST: Final = "/plasmacloud/backup/v1/lost/"
+LOST: Final = store_keys.BACKUP + "lost/"
 """The key prefix of the sources that a disaster recovery has yet to restore. See `lost_disks.LostSource`."""
-UNSEARCHED: Final = "/plasmacloud/backup/v1/unsearched/"
+UNSEARCHED: Final = store_keys.BACKUP + "unsearched/"
 """The key prefix of the kinds, such as ``vms``, that a recovery has yet to search for sources newer than the store."""
-FOLDERS: Final = "/plasmacloud/backup/v1/folders/"
+FOLDERS: Final = store_keys.BACKUP + "folders/"
 """The key prefix of the remembered identities of backup folders."""
-ACCESS: Final = "/plasmacloud/backup/v1/access/"
+ACCESS: Final = store_keys.BACKUP + "access/"
 """The key prefix of the `MachineAccess` records; the machine name follows."""
 NAME: Final = re.compile(r"(store|vm|election|metrics|bucket|images|machine)-\d{8}T\d{6}Z")
 CHUNK_NAME: Final = re.compile(NAME.pattern + r"/\d+")

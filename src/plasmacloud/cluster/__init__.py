@@ -1,5 +1,5 @@
 """One machine of a cluster: the roles that it runs, and how it joins and leaves.
 
-This package only starts programs, reads files and speaks public protocols. A role is one of the servers that `plasma`
-can run.
+A role is one of the servers that `plasma` can run. This package starts them as programs. It lies above the services, so
+it reads their records and speaks their protocols with their own declarations.
 """

@@ -16,10 +16,10 @@ from plasmacloud.client.ops import delete
 from plasmacloud.cluster import records
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.members import list_machines
-from plasmacloud.cluster.replica_hold import STORAGE_STOPS
 from plasmacloud.cluster.supervisor.machine_state import running_supervisor
 from plasmacloud.cluster.systemd import UNIT, control, runs_here
 from plasmacloud.control.zone_records import ZONES
+from plasmacloud.vmc.model.storage_records import STORAGE_STOPS
 
 STOPS_S: Final = 120.0
 _POLL_S: Final = 0.1

@@ -5,11 +5,11 @@ from collections.abc import Sequence
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.store_keys import HOSTS
 from plasmacloud.client import Client, Txn, put
 from plasmacloud.cluster import records
 from plasmacloud.cluster.members import ListedMachine, list_machines
 from plasmacloud.cluster.records import MachineRecord
-from plasmacloud.cluster.roles import HOST_KEYS
 
 
 class Openness(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,7 +68,7 @@ def plan_closing(facts: Openness, own_key: str, *, force: bool) -> list[MachineR
 async def read_openness(client: Client) -> Openness:
     """Read the facts from the store. Raises `ClientError`."""
     known = [records.decode(kv.value, MachineRecord) for kv in await client.get(records.MACHINES, prefix=True)]
-    hosts = {kv.key.decode().removeprefix(HOST_KEYS[1]) for kv in await client.get(HOST_KEYS[1], prefix=True)}
+    hosts = {kv.key.decode().removeprefix(HOSTS) for kv in await client.get(HOSTS, prefix=True)}
     return Openness(
         closed=(await client.get(records.CLOSED)).first is not None,
         machines=tuple(await list_machines(client)),

@@ -16,22 +16,23 @@ from typing import TypeVar
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.cluster.links.model import LinkReport, Network, addresses_by_network
 from plasmacloud.cluster.supervisor.machine_state import RoleReport
 
-PREFIX = "/plasmacloud/cluster/v1/"
-MACHINES = PREFIX + "machines/"
-ALIVE = PREFIX + "alive/"
+PREFIX = store_keys.CLUSTER
+MACHINES = store_keys.MACHINES
+ALIVE = store_keys.LIVE_MACHINES
 TOKENS = PREFIX + "tokens/"
 DRILLS = PREFIX + "drills/"
 REJECTED = PREFIX + "rejected/"
 NEW_ADDRESSES = PREFIX + "new-addresses/"
 """Each leased key lists the addresses that `plasma cluster set-address` needs in one machine's certificate."""
-MAINTENANCE = PREFIX + "maintenance"
+MAINTENANCE = store_keys.MAINTENANCE
 """The lock held while a machine is deliberately taken down."""
 ACCEPTANCE = PREFIX + "acceptance"
 """Names the project of `plasma lab accept` until that project has been removed."""
-CLOSED = PREFIX + "closed"
+CLOSED = store_keys.CLOSED
 """Exists if every port needs credentials; see `closing`. Clusters that 0.2.0 created lack it until they are closed."""
 SHUTDOWN = PREFIX + "shutdown"
 """Exists from `plasma cluster shutdown` until `start`, and holds the names of the VMs to start again, in order."""

@@ -18,11 +18,8 @@ from plasmacloud.cluster.supervisor.halt import Stage, read_halt
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state
 from plasmacloud.cluster.supervisor.policy import RoleState
 from plasmacloud.cluster.supervisor.readiness import ask_state
+from plasmacloud.vmc.model.storage_records import REPLICA_HOLD, STORAGE_STOPS
 
-REPLICA_HOLD: Final = "/plasmacloud/vmc/v1/replica-hold/all"
-"""The key that storage servers obey. It repeats `vmc.model.records`, which `cluster` may not import."""
-STORAGE_STOPS: Final = "/plasmacloud/vmc/v1/storage-stops/"
-"""This repeats `vmc.model.storage_records` too."""
 _STOP_TTL_S: Final = 30 * 60
 LONGEST_S: Final = 300.0
 """How long the machines that are back wait for the others."""

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.address import Address, is_loopback, parse_address
 from plasmacloud.base.units import parse_duration
 from plasmacloud.cluster.endpoint_list import read_endpoints
@@ -23,10 +24,6 @@ OBJECTS_PORT, METRICS_PORT = 9000, 7400
 PORTS = (STORE_PORT, PEER_PORT, CLUSTER_PORT, IDENTITY_PORT, API_PORT, HOST_PORT, DISK_PORT, IMAGE_PORT)
 """The ports that machines must be able to reach on each other."""
 WITNESS_PORTS = (STORE_PORT, PEER_PORT, CLUSTER_PORT)
-HOST_KEYS = ("/plasmacloud/vmc/v1/alive/", "/plasmacloud/vmc/v1/hosts/")
-"""The store prefixes under which a host registers. They repeat `vmc.model.records`, which `cluster` may not import."""
-POOL_SERVERS = "/plasmacloud/vmc/v1/servers/"
-"""The store prefix under which storage servers register."""
 
 Flags = Mapping[str, Any]
 
@@ -216,11 +213,11 @@ def _pool_test(machine: MachineConfig, flags: Flags) -> Probe:
     if not flags.get("shared"):
         return serves
     address = str(flags.get("advertise") or flags["listen"])
-    return either(serves, stands_by(POOL_SERVERS, address, lambda: _store_urls(machine), machine.tls))
+    return either(serves, stands_by(store_keys.LIVE_STORAGE, address, lambda: _store_urls(machine), machine.tls))
 
 
 def _host_test(machine: MachineConfig, flags: Flags) -> Probe:
-    return _registered(machine, [f"{prefix}{flags['name']}" for prefix in HOST_KEYS], "the host")
+    return _registered(machine, [store_keys.LIVE_HOSTS + flags["name"], store_keys.HOSTS + flags["name"]], "the host")
 
 
 def _network_test(machine: MachineConfig, flags: Flags) -> Probe:

@@ -11,9 +11,10 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.client.types import KeyValue
 
-CONDITIONS: Final = "/plasmacloud/vmc/v1/conditions/"
+CONDITIONS: Final = store_keys.VM_STATE + "conditions/"
 """The key prefix. It lies in the range that the VM controller watches."""
 SPACE: Final = "space"
 """The kind of a condition whose subject is the mount point of a file system that is filling up."""

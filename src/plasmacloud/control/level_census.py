@@ -1,37 +1,39 @@
 """Derives from the services' own records which servers the cluster has, and which release level each accepts.
 
 A server states its level in its leased registration, so it withdraws simply by starting the previous release. An
-offline server may return with either release, and therefore accepts nothing. The prefixes repeat those of the services,
-which this package may not import.
+offline server may return with either release, and therefore accepts nothing.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.release_levels import release_of
+from plasmacloud.base.store_keys import (
+    DRAINED_METRICS,
+    HOSTS,
+    LIVE_APIS,
+    LIVE_HOSTS,
+    LIVE_MACHINES,
+    LIVE_METRICS,
+    LIVE_NETWORK,
+    LIVE_OBJECTS,
+    LIVE_STORAGE,
+    MACHINES,
+    METRICS_STORES,
+    NETWORK_HOSTS,
+    OBJECT_DISKS,
+    POOL_DIRECTORIES,
+    REPLICAS,
+    TENANTS,
+)
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Client, KeyValue, RangeResult, Txn, get
 
-PREFIX: Final = "/plasmacloud/release/v1/"
+PREFIX: Final = store_keys.RELEASE
 LEVEL_KEY: Final = PREFIX + "level"
 """The cluster's level as a decimal number."""
 
-MACHINES: Final = "/plasmacloud/cluster/v1/machines/"
-LIVE_MACHINES: Final = "/plasmacloud/cluster/v1/alive/"
-HOSTS: Final = "/plasmacloud/vmc/v1/hosts/"
-LIVE_HOSTS: Final = "/plasmacloud/vmc/v1/alive/"
-POOL_DIRECTORIES: Final = "/plasmacloud/vmc/directories/v1/"
-REPLICAS: Final = "/plasmacloud/vmc/v1/copies/"
-LIVE_STORAGE: Final = "/plasmacloud/vmc/v1/servers/"
-NETWORK_HOSTS: Final = "/plasmacloud/vnet/v1/hosts/"
-LIVE_NETWORK: Final = "/plasmacloud/vnet/v1/status/"
-OBJECT_DISKS: Final = "/plasmacloud/s3/v1/disks/"
-LIVE_OBJECTS: Final = "/plasmacloud/s3/v1/servers/"
-METRICS_STORES: Final = "/plasmacloud/flaredb/v1/known/"
-DRAINED_METRICS: Final = "/plasmacloud/flaredb/v1/drained/"
-TENANTS: Final = "/plasmacloud/flaredb/v1/tenants/"
-LIVE_METRICS: Final = "/plasmacloud/flaredb/v1/stores/"
-LIVE_APIS: Final = "/plasmacloud/servers/v1/"
 API_LEVELS: Final = LIVE_APIS + "levels/"
 """An announcement holds only a URL, so its server states the level under this prefix, on the same lease."""
 

@@ -13,11 +13,12 @@ import time
 from collections.abc import AsyncIterator
 from typing import Final
 
+from plasmacloud.base import store_keys
 from plasmacloud.client import Client, ClientError, Txn, delete, exists, put
 from plasmacloud.client.errors import RequestRefused
 from plasmacloud.rpc.status import StatusCode
 
-_PREFIX: Final = "/plasmacloud/backup/v1/silence/"
+_PREFIX: Final = store_keys.BACKUP + "silence/"
 SILENT: Final = _PREFIX + "on"
 RESUME_COMMAND: Final = "plasma backup resume"
 PAUSED: Final = "replication, forwarding, webhooks, alerts, notifications, lifecycle expiry, metrics expiry and backups"

@@ -8,10 +8,11 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client.types import KeyValue
 
-WORKING_LINKS: Final = "/plasmacloud/vmc/v1/working-links/"
+WORKING_LINKS: Final = store_keys.VM_STATE + "working-links/"
 """The key prefix. It lies in the range that a VM host watches."""
 
 

@@ -9,10 +9,11 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.client import Client, KeyValue, RequestRefused
 from plasmacloud.rpc.status import StatusCode
 
-ZONES: Final = "/plasmacloud/vmc/v1/zones/"
+ZONES: Final = store_keys.VM_STATE + "zones/"
 """The key prefix, followed by the machine's name. It lies in the range that hosts and storage servers already watch."""
 REFRESH_S: Final = 3.0
 """How often a server reads its machine's zone."""

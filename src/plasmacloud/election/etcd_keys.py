@@ -20,10 +20,11 @@ would be ambiguous, so that every key can be read from its right end.
 from typing import Literal
 from urllib.parse import quote
 
+from plasmacloud.base import store_keys
 from plasmacloud.client.ops import Compare, version
 from plasmacloud.election.leadership import Epoch
 
-PREFIX = "/plasmacloud/election"
+PREFIX = store_keys.ELECTIONS
 TIMELINE = 0
 """The timeline of all epochs in etcd or ChainFire, whose history never forks."""
 

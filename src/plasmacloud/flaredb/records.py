@@ -18,12 +18,13 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.client import KeyValue
 from plasmacloud.flaredb.sites.roles import SiteRecord
 
-PREFIX: Final = "/plasmacloud/flaredb/v1/"
-TENANTS: Final = PREFIX + "tenants/"
-STORES: Final = PREFIX + "stores/"
+PREFIX: Final = store_keys.METRICS_STATE
+TENANTS: Final = store_keys.TENANTS
+STORES: Final = store_keys.LIVE_METRICS
 RETIRED: Final = PREFIX + "retired/"
 """Key prefix of retired member IDs, whose replicas the stores delete. A missing record never deletes a replica.
 
@@ -33,9 +34,9 @@ DELETED: Final = PREFIX + "deleted/"
 """Key prefix of the identities of deleted tenants. Every store also keeps them on its disk."""
 ABANDONED: Final = PREFIX + "abandoned/"
 """Key prefix of the identities of tenants whose disks were declared lost. Surviving replicas are kept but not used."""
-DRAINED: Final = PREFIX + "drained/"
+DRAINED: Final = store_keys.DRAINED_METRICS
 """Key prefix of the names of drained stores."""
-KNOWN: Final = PREFIX + "known/"
+KNOWN: Final = store_keys.METRICS_STORES
 """Key prefix of the `KnownStore` records, by store name."""
 SITES: Final = PREFIX + "sites/"
 """Key prefix of the `SiteRecord` of each tenant that has taken part in a promotion."""

@@ -1,13 +1,11 @@
-"""Refuses to delete a project that owns objects, and removes its settings with it.
-
-The objects belong to other services, which this package may not import, so their keys are repeated here.
-"""
+"""Refuses to delete a project that owns objects, and removes its settings with it."""
 
 from collections.abc import Iterator
 from typing import Final
 
 import msgspec
 
+from plasmacloud.base.store_keys import BUCKETS, EC2, IMAGES, TENANTS
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Client, KeyValue, Txn, delete, mod_revision
 from plasmacloud.client.mirror import read_prefixes
@@ -20,10 +18,6 @@ from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import KINDS
 from plasmacloud.iam.plans import IamError
 
-IMAGES: Final = "/plasmacloud/vmc/images/v1/"
-BUCKETS: Final = "/lightningstor/v1/buckets/"
-TENANTS: Final = "/plasmacloud/flaredb/v1/tenants/"
-EC2: Final = "/plasmacloud/ec2/v1/"
 _NAMED: Final = 5
 
 

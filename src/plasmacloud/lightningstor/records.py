@@ -11,32 +11,33 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.client import KeyValue
 from plasmacloud.common.s3_protocol import access_keys
 from plasmacloud.common.s3_protocol.access_keys import AccessKey as AccessKey
 from plasmacloud.common.s3_protocol.accounts import S3Account
 from plasmacloud.lightningstor.errors import S3Error
 
-CLUSTER: Final = "/plasmacloud/s3/v1/"
+CLUSTER: Final = store_keys.S3_STATE
 """The prefix of the cluster state, which is small and has no secrets: servers and consoles mirror it."""
-DISKS: Final = CLUSTER + "disks/"
-SERVERS: Final = CLUSTER + "servers/"
+DISKS: Final = store_keys.OBJECT_DISKS
+SERVERS: Final = store_keys.LIVE_OBJECTS
 EPOCH: Final = CLUSTER + "epoch"
 HEALING: Final = CLUSTER + "healing"
 HEAL_WANTED: Final = CLUSTER + "heal-wanted"
 SCRUB_WANTED: Final = CLUSTER + "scrub-wanted"
-CATALOG: Final = CLUSTER + "catalog"
-REBUILD: Final = CLUSTER + "rebuild"
+CATALOG: Final = store_keys.OBJECT_CATALOG
+REBUILD: Final = store_keys.OBJECT_REBUILD
 ORPHANS_ACCEPTED: Final = CLUSTER + "orphans-accepted"
 REPLICATION: Final = CLUSTER + "replication"
 STORE: Final = access_keys.STORE_LINK
 
-PREFIX: Final = b"/lightningstor/v1/"
+PREFIX: Final = store_keys.OBJECT_METADATA.encode()
 """The prefix of all other records. It is far from `CLUSTER`, so that no control plane watch spans it."""
 ELECTION: Final = PREFIX.decode() + "leader"
 INSTALLATION: Final = PREFIX + b"installation"
 ACCESS_KEYS: Final = access_keys.ACCESS_KEYS
-BUCKETS: Final = PREFIX + b"buckets/"
+BUCKETS: Final = store_keys.BUCKETS.encode()
 BLOBS: Final = PREFIX + b"b/"
 MANIFESTS: Final = PREFIX + b"m/"
 PARTS: Final = PREFIX + b"p/"

@@ -13,7 +13,6 @@ from typing import Any
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client
-from plasmacloud.cluster.replica_hold import REPLICA_HOLD
 from plasmacloud.cluster.roles import CLUSTER_PORT, IMAGE_PORT, STORE_PORT
 from plasmacloud.local_cluster.data_services import data_servers, suggest_data, urls_of
 from plasmacloud.local_cluster.iam import LOCAL_USER, identity_server, sign_in_link, suggest_login
@@ -31,6 +30,7 @@ from plasmacloud.local_cluster.vm_plan import (
 )
 from plasmacloud.sandbox.cloud.installation import install
 from plasmacloud.sandbox.network.machines import Machines, machines_problem
+from plasmacloud.vmc.model.storage_records import REPLICA_HOLD
 from plasmacloud.vmc.qemu_programs import find_qemu
 
 

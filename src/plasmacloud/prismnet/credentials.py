@@ -15,20 +15,18 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from plasmacloud.base import pki
+from plasmacloud.base import pki, store_keys
 from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.store_keys import CLOSED, MACHINES
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError, KeyValue, RangeResult, Txn, get, mod_revision, put
 from plasmacloud.control.record_rewrite import rewrite
 
-CREDENTIALS: Final = "/plasmacloud/ovn-credentials/v1"
+CREDENTIALS: Final = store_keys.OVN_CREDENTIALS
 """This key is outside the prefixes that the API shows to users."""
-CLOSED: Final = "/plasmacloud/cluster/v1/closed"
-MACHINES: Final = "/plasmacloud/cluster/v1/machines/"
-"""These two repeat `cluster.records`, which a service may not import."""
 
 _NAME: Final = "ovn"
 _DAYS: Final = 36_000

@@ -8,7 +8,6 @@ import pytest
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.cli.cluster.roles import read_server
-from plasmacloud.cluster.replica_hold import REPLICA_HOLD
 from plasmacloud.guests.ticker import TickLog, find_flaws, read_disk
 from plasmacloud.local_cluster.vm_plan import (
     SECOND_STORAGE,
@@ -18,6 +17,7 @@ from plasmacloud.local_cluster.vm_plan import (
     save_machines,
 )
 from plasmacloud.sandbox.cloud.installation import install
+from plasmacloud.vmc.model.storage_records import REPLICA_HOLD
 from served_cluster import http
 from support.cloud import cloud_timeout, require_namespaces, require_qemu
 from support.up import Up, has_exited

@@ -20,10 +20,6 @@ from support.memory_store import MemoryClient, asynchronous
 from support.wait import DEADLINE_S, wait_until, wait_until_async
 
 
-def test_the_network_role_and_the_cluster_use_the_same_store_keys():
-    assert (credentials.CLOSED, credentials.MACHINES) == (cluster_records.CLOSED, cluster_records.MACHINES)
-
-
 @asynchronous
 async def test_ovn_gets_a_new_authority_when_the_cluster_closes_and_after_a_machine_is_shut_out(tmp_path, monkeypatch):
     def start(_, config):

@@ -10,13 +10,8 @@ from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Network, Port, Router, SecurityGroup, Topology
 from plasmacloud.common.network_model.topology_file import format_topology, read_topology
 from plasmacloud.common.network_model.validation import checked
-from plasmacloud.flaredb.records import TENANTS
-from plasmacloud.iam import project_contents
-from plasmacloud.lightningstor.records import BUCKETS
 from plasmacloud.prismnet.northbound import desired_rows
 from plasmacloud.vmc.model.devices import Devices
-from plasmacloud.vmc.model.ec2_keys import PREFIX as EC2
-from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.quotas import allowance_refusals, image_refusals
 from plasmacloud.vmc.model.records import VmSpec, Volume
 from plasmacloud.vmc.service.vms import BadName, check_name
@@ -64,11 +59,6 @@ def test_equal_topologies_of_projects_share_only_the_uplink_in_ovn(tmp_path) -> 
     assert desired_rows(NetworkState({}, both)).keys() == alone[0] | alone[1]
     (file := tmp_path / "networks.toml").write_text(format_topology(both))
     assert read_topology(file) == both
-
-
-def test_the_deletion_of_a_project_looks_at_the_keys_of_the_other_services() -> None:
-    repeated = (project_contents.IMAGES, project_contents.BUCKETS, project_contents.TENANTS, project_contents.EC2)
-    assert repeated == (IMAGES, BUCKETS.decode(), TENANTS, EC2)
 
 
 def test_an_allowance_for_one_vlan_opens_neither_the_bridge_nor_its_other_vlans():

@@ -17,11 +17,12 @@ import msgspec
 from plasmacloud.backup.catalog.registry import Destination, existing_home
 from plasmacloud.backup.destinations import stored_sources
 from plasmacloud.backup.records import Backup
+from plasmacloud.base import store_keys
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError, Txn, delete, put
 
-CATALOG: Final = "/plasmacloud/backup/v1/catalog/"
+CATALOG: Final = store_keys.BACKUP + "catalog/"
 _BY_FOLDER: Final = CATALOG + "by-folder/"
 _BY_IDENTITY: Final = CATALOG + "by-identity/"
 _SCANS: Final = CATALOG + "scans/"

@@ -17,14 +17,15 @@ import msgspec
 from plasmacloud.backup.destinations import BackupDestination, BucketDestination, open_destination
 from plasmacloud.backup.encryption import read_key
 from plasmacloud.backup.ownership import find_home, read_identity, read_owner
+from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.files.text_file import expand_path
 from plasmacloud.client import Client, KeyValue
 from plasmacloud.common.s3_protocol.accounts import S3Account, parse_path
 
-PLACES: Final = "/plasmacloud/backup/v1/places/"
+PLACES: Final = store_keys.BACKUP + "places/"
 """The key prefix of the `Destination` records; the ID follows."""
-SECRETS: Final = "/plasmacloud/backup-secrets/v1/"
+SECRETS: Final = store_keys.BACKUP_SECRETS
 """The key prefix of the `Secrets` records; the destination's ID follows."""
 _ANSWER_S: Final = 30.0
 

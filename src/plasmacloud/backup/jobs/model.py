@@ -9,12 +9,13 @@ import msgspec
 
 from plasmacloud.backup.jobs.calendar import Calendar
 from plasmacloud.backup.retention import Retention
+from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import VmSpec
 
-JOBS: Final = "/plasmacloud/backup/v1/jobs/"
+JOBS: Final = store_keys.BACKUP + "jobs/"
 REPORTER: Final = "job/"
 """The prefix of `Report.machine` in a job's report; the job's name follows."""
 TABLE_JOB: Final = "server.toml"

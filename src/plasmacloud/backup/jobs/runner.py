@@ -28,6 +28,7 @@ from plasmacloud.backup.records import REPORTS
 from plasmacloud.backup.schedule import JobRun, Schedule, log_backup
 from plasmacloud.backup.services.feeder import Feeder
 from plasmacloud.backup.services.vms import VmSource
+from plasmacloud.base import store_keys
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
@@ -38,7 +39,7 @@ from plasmacloud.control.duties import repeat
 from plasmacloud.control.silence import is_silent
 from plasmacloud.vmc.service.vms import read_inventory
 
-_LOCKS: Final = "/plasmacloud/backup/v1/job-locks/"
+_LOCKS: Final = store_keys.BACKUP + "job-locks/"
 _POLL_S: Final = 10.0
 _AGAIN_S: Final = 600.0
 _LONG_STEP_S: Final = 60.0

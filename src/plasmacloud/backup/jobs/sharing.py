@@ -19,12 +19,13 @@ import msgspec
 
 from plasmacloud.backup.folder import Busy
 from plasmacloud.backup.sources import Source
+from plasmacloud.base import store_keys
 from plasmacloud.client import Client, RequestRefused, Txn, missing, put
 from plasmacloud.vmc.model.inventory import Inventory
 
-INVITATIONS: Final = "/plasmacloud/backup/v1/invitations/"
+INVITATIONS: Final = store_keys.BACKUP + "invitations/"
 DEFAULT_PARALLEL: Final = 4
-_TURNS: Final = "/plasmacloud/backup/v1/turns/"
+_TURNS: Final = store_keys.BACKUP + "turns/"
 _LEASE_S: Final = 30
 _JOINING_S: Final = 15.0
 _LARGE_BYTES: Final = 16 << 30

@@ -14,6 +14,7 @@ from plasmacloud.backup.catalog.registry import read_destinations
 from plasmacloud.backup.inventory import read_names
 from plasmacloud.backup.jobs.model import JOBS, REPORTER, TABLE_JOB, BackupJob, JobSettings, jobs_in
 from plasmacloud.backup.records import REPORTS
+from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, Txn, delete, exists, mod_revision, put
 from plasmacloud.client.ops import Op
@@ -23,9 +24,9 @@ from plasmacloud.control.cluster_level import require_settings
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.service.vms import read_inventory
 
-DESTINATIONS: Final = "/plasmacloud/backup/v1/destinations/"
+DESTINATIONS: Final = store_keys.BACKUP + "destinations/"
 """The key prefix of the names of the destinations that each machine offers to jobs; the machine's name follows."""
-_REQUESTERS: Final = "/plasmacloud/backup/v1/job-requesters/"
+_REQUESTERS: Final = store_keys.BACKUP + "job-requesters/"
 """The key prefix of the `Origin` of each job's last request. Users who may read a job may not all see that name."""
 _ATTEMPTS: Final = 20
 

@@ -16,6 +16,7 @@ from plasmacloud.backup.services.vm_restore import isolated
 from plasmacloud.backup.services.vms import SavedVm, VmSource
 from plasmacloud.backup.services.volume_upload import VolumeUpload
 from plasmacloud.backup.waiting import wait_for
+from plasmacloud.base import store_keys
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
@@ -40,7 +41,7 @@ class BootedVmSource(VmSource):
         saved = SavedVm.of(reader.manifest)
         name = BOOT_CHECK_PREFIX + hashlib.sha256(self._name.encode()).hexdigest()[:10]
         name = qualify(name, project_of(self._name))  # Only the VM's own project may see a copy of its data.
-        async with client.lock(f"/plasmacloud/backup/v1/locks/{name}", ttl_s=60, timeout=3600.0):
+        async with client.lock(f"{store_keys.BACKUP}locks/{name}", ttl_s=60, timeout=3600.0):
             await _remove(client, name)  # a crash may have left it
             spec = replace(isolated(saved.spec, name), image="")
             try:

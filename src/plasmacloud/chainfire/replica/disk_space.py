@@ -24,6 +24,8 @@ from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from typing import TYPE_CHECKING
 
+from plasmacloud.base import store_keys
+from plasmacloud.base.keys import prefix_end
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.units import format_size
 from plasmacloud.chainfire.replica import frames
@@ -40,9 +42,9 @@ if TYPE_CHECKING:
     from plasmacloud.chainfire.replica.replica import Replica
 
 _RESERVE_BYTES = 1 << 20
-_CONTROL_PLANE = b"/plasmacloud/"
-_USER_DATA = b"/plasmacloud/election"
-_VM_RECORDS = (b"/plasmacloud/vmc/", b"/plasmacloud/vmc0")
+_CONTROL_PLANE = store_keys.CONTROL_PLANE.encode()
+_USER_DATA = store_keys.ELECTIONS.encode()
+_VM_RECORDS = (store_keys.VMC.encode(), prefix_end(store_keys.VMC.encode()))
 _REPEAT_S = 0.5
 _FORGET_S = 3.0  # a report expires if it is not repeated for this long
 _HAND_OVER_S = 5.0  # between attempts to transfer leadership

@@ -4,6 +4,8 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.keys import prefix_end
+from plasmacloud.base.store_keys import CONTROL_PLANE, OBJECT_STORE
 from plasmacloud.cli.common.options import option
 
 if TYPE_CHECKING:
@@ -11,7 +13,7 @@ if TYPE_CHECKING:
     from plasmacloud.client.auth import Permission
 
 FORCE = option("--force", is_flag=True, help="Continue even if the cluster's machines lose access to the store.")
-_NEEDED_RANGES = ((b"/plasmacloud/", b"/plasmacloud0"), (b"/lightningstor/", b"/lightningstor0"))
+_NEEDED_RANGES = tuple((it.encode(), prefix_end(it.encode())) for it in (CONTROL_PLANE, OBJECT_STORE))
 
 Removes = Callable[[str, str, tuple[bytes, bytes] | None], bool]
 """Tells whether a change takes a key range from a user's role. The range is None for the role root."""

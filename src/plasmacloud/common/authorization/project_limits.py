@@ -17,13 +17,14 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import KeyValue, Txn, mod_revision, put
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT, PROJECTS, Project
 from plasmacloud.control.record_rewrite import rewrite
 
-PREFIX: Final = "/plasmacloud/projects/v1/"
+PREFIX: Final = store_keys.PROJECTS
 LIMITS: Final = PREFIX + "limits/"
 ALLOCATIONS: Final = PREFIX + "allocations/"
 DEFAULT_UPLINK: Final = "public"

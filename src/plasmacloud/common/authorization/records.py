@@ -10,9 +10,10 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ExitCode, PlasmaError
 
-PREFIX: Final = "/plasmacloud/iam/v1/"
+PREFIX: Final = store_keys.IAM
 """The IAM key prefix. Its format version changes if old readers would misread a record."""
 
 PUBLIC: Final = PREFIX + "public/"

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.release_levels import LEVEL
 from plasmacloud.client import ClientError, Txn, put
@@ -15,7 +16,7 @@ from plasmacloud.control.level_census import API_LEVELS
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-PREFIX: Final = "/plasmacloud/servers/v1/"
+PREFIX: Final = store_keys.LIVE_APIS
 """The prefix of the announcements; the service and the URL follow."""
 API: Final = "api"
 IDENTITY: Final = "identity"

@@ -11,10 +11,11 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.client import KeyValue
 from plasmacloud.common.network_model.topology import KINDS, Topology
 
-INCARNATIONS: Final = "/plasmacloud/network-incarnations/v1/"
+INCARNATIONS: Final = store_keys.NETWORK_INCARNATIONS
 """The prefix of each project's record. The record outlives its project, whose name may be reused too."""
 
 

@@ -20,21 +20,22 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.address import Address
 
-PREFIX: Final = "/plasmacloud/vnet/v1/"
+PREFIX: Final = store_keys.NETWORKS
 TOPOLOGY: Final = PREFIX + "topology"
 TRIAL: Final = PREFIX + "trial"
 ALLOCATION: Final = PREFIX + "allocation"
 CENTRAL: Final = PREFIX + "central"
-HOSTS: Final = PREFIX + "hosts/"
-STATUS: Final = PREFIX + "status/"
+HOSTS: Final = store_keys.NETWORK_HOSTS
+STATUS: Final = store_keys.LIVE_NETWORK
 PATHS: Final = PREFIX + "paths/"
 MOVING: Final = PREFIX + "moving/"
-CONNECTIONS: Final = "/plasmacloud/vnet/volatile/connections/"
+CONNECTIONS: Final = store_keys.VNET + "volatile/connections/"
 """The batches of `prismnet.handover`, by target host and interface. They lie outside the range that others watch."""
-VMS: Final = "/plasmacloud/vmc/v1/vms/"
-OWNERS: Final = "/plasmacloud/vmc/v1/owners/"
+VMS: Final = store_keys.VMS
+OWNERS: Final = store_keys.OWNERS
 
 DATABASES: Final = {"nb": "OVN_Northbound", "sb": "OVN_Southbound"}
 CLIENT_PORTS: Final = {"nb": 6641, "sb": 6642}

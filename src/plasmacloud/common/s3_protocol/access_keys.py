@@ -4,10 +4,12 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
+
 SERVICES: Final = ("s3", "ec2")
-ACCESS_KEYS: Final = b"/lightningstor/v1/keys/"
+ACCESS_KEYS: Final = store_keys.OBJECT_METADATA.encode() + b"keys/"
 """The prefix of the keys' records, in the store that holds LightningStor's metadata."""
-STORE_LINK: Final = "/plasmacloud/s3/v1/store"
+STORE_LINK: Final = store_keys.S3_STATE + "store"
 """The main store has this record, with a list of ``endpoints``, if the metadata is in a separate store."""
 
 

@@ -11,17 +11,18 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.client import Client, KeyValue, RangeResult, Txn, get
 from plasmacloud.common.s3_protocol.access_keys import ACCESS_KEYS, SERVICES, STORE_LINK, AccessKey
 
 _SINCE_0_3: Final = (
-    "/plasmacloud/cluster/v1/closed",
-    "/plasmacloud/s3/v1/catalog",
-    "/plasmacloud/projects/v1/",
-    "/plasmacloud/vmc/directories/v1/",
-    "/plasmacloud/vmc/allocations/v1/",
+    store_keys.CLOSED,
+    store_keys.OBJECT_CATALOG,
+    store_keys.PROJECTS,
+    store_keys.POOL_DIRECTORIES,
+    store_keys.POOL_ALLOCATIONS,
 )
-_REBUILD: Final = "/plasmacloud/s3/v1/rebuild"
+_REBUILD: Final = store_keys.OBJECT_REBUILD
 
 
 class _Rewrite(msgspec.Struct):

@@ -20,10 +20,11 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from plasmacloud.base import store_keys
 from plasmacloud.common.authorization.secret_tokens import without_secrets
 from plasmacloud.common.tasks.origin import Origin, current_origin
 
-PREFIX: Final = "/plasmacloud/tasks/v1/"
+PREFIX: Final = store_keys.TASKS
 OPEN: Final = PREFIX + "open/"
 ALIVE: Final = PREFIX + "alive/"
 DONE: Final = PREFIX + "done/"

@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import run_until_first_ends
@@ -22,7 +23,7 @@ from plasmacloud.vmc.api.metrics import cluster_page
 from plasmacloud.vmc.model.assessment import FEW_VMS, OVERVIEW, SUMMARY, Summary, is_accessible
 from plasmacloud.vmc.model.replica_status import SERVER_REPORTS
 
-ELECTION: Final = "/plasmacloud/assessment/v1/assessor"
+ELECTION: Final = store_keys.ASSESSMENT + "assessor"
 _ASSESSED: Final = tuple(sorted({it for it in PREFIXES if not it[:-1].startswith(PREFIXES)} - {SERVER_REPORTS}))
 """The records whose changes outdate an assessment. Reports of progress and usage wait for the next one."""
 _TTL_S: Final = 10

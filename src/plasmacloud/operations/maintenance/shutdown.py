@@ -13,7 +13,7 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.records import SHUTDOWN
-from plasmacloud.cluster.replica_hold import REPLICA_HOLD, hold_replicas
+from plasmacloud.cluster.replica_hold import hold_replicas
 from plasmacloud.cluster.supervisor.halt import Halt, Stage, read_halt
 from plasmacloud.cluster.supervisor.machine_state import running_supervisor
 from plasmacloud.cluster.supervisor.readiness import ask, ask_state
@@ -21,6 +21,7 @@ from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.maintenance.machine import NotNow
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import HAS_GUEST, MAX_SHUTDOWN_TIMEOUT_S, POWER_CUT, Phase, VmSpec
+from plasmacloud.vmc.model.storage_records import REPLICA_HOLD
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.vms.errors import NotPrimary
 

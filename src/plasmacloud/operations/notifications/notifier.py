@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
@@ -29,7 +30,7 @@ from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher, foll
 from plasmacloud.operations.notifications.rules import Notice, NotificationRules, NotifierState, StoreOutage
 from plasmacloud.operations.notifications.sinks import SEND_S, Sink
 
-TOLD: Final = "/plasmacloud/notices/v1/told"
+TOLD: Final = store_keys.NOTICES + "told"
 _ELECTION: Final = "plasma-notices"
 _EVERY_S: Final = 2.0
 _EXAMINE_S: Final = 300.0

@@ -12,14 +12,14 @@ from typing import Any, Final
 
 import msgspec
 
-from plasmacloud.base import pki
+from plasmacloud.base import pki, store_keys
 from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.base.files.machine_roster import read_roster, roster_file, write_roster
 from plasmacloud.sandbox.cloud.plan import CloudPlan, MachinePlan
 from plasmacloud.sandbox.network.base import LOOPBACK
 
-_PREFIX: Final = "/plasmacloud/cluster/v1/"
-RESTART_DELAY_KEY: Final = "/plasmacloud/vmc/v1/failover/restart-delay"
+_PREFIX: Final = store_keys.CLUSTER
+RESTART_DELAY_KEY: Final = store_keys.VM_STATE + "failover/restart-delay"
 _DEBIAN_PACKAGE: Final = "/usr/lib/plasmacloud"
 
 

@@ -9,13 +9,14 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.client import RangeResult, RequestRefused, Txn, get
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-SUMMARY: Final = "/plasmacloud/assessment/v1/summary"
-OVERVIEW: Final = "/plasmacloud/assessment/v1/overview"
+SUMMARY: Final = store_keys.ASSESSMENT + "summary"
+OVERVIEW: Final = store_keys.ASSESSMENT + "overview"
 FEW_VMS: Final = 100
 """Up to this number of VMs, a reader assesses the cluster itself in less time than it would wait for the assessor."""
 

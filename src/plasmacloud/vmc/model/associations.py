@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.client import Client, Txn, delete, put
 from plasmacloud.common.network_model.references import Reference, references_to, release_vm
 from plasmacloud.common.network_model.state import NetworkState
@@ -21,7 +22,7 @@ from plasmacloud.vmc.model.invariant_alerts import refuse
 from plasmacloud.vmc.model.invariants import Grounds, judge
 from plasmacloud.vmc.model.records import VmSpec
 
-PREFIX: Final = "/plasmacloud/vmc/associations/v1/"
+PREFIX: Final = store_keys.VMC + "associations/v1/"
 
 
 def begin_associations(spec: VmSpec, existing: Iterable[Reference] = ()) -> Txn:

@@ -4,11 +4,12 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.vmc.model.storage_records import DEFAULT_OVERCOMMIT
 
-CEPH_POOLS: Final = "/plasmacloud/vmc/ceph-pools/v1/"
+CEPH_POOLS: Final = store_keys.VMC + "ceph-pools/v1/"
 """The prefix of each pool's `CephPool`. It is outside the prefix of the other records, because these contain a key."""
-CEPH_CHECKS: Final = "/plasmacloud/vmc/ceph-checks/v1/"
+CEPH_CHECKS: Final = store_keys.VMC + "ceph-checks/v1/"
 """The prefix of the keys ``ID/HOST``. Each has the problem that a host found with a candidate, or is empty."""
 CEPH_CANDIDATES: Final = CEPH_POOLS + "candidates/"
 """The prefix of the definitions that hosts only check, by a random ID and on the lease of the command that asks."""

@@ -5,10 +5,11 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.free_space import Fullness
 
-DRIVE_DRAINS: Final = "/plasmacloud/vmc/v1/drive-drains/"
+DRIVE_DRAINS: Final = store_keys.VM_STATE + "drive-drains/"
 """The prefix of one empty key for each drive that is to be emptied. Users write it, and the drive's server reads it."""
 ANY_CLASS: Final = "any"
 """What users write for a volume that asks for no class. It is stored as an empty string."""

@@ -2,7 +2,9 @@
 
 from typing import Final
 
-PREFIX: Final = "/plasmacloud/ec2/v1/"
+from plasmacloud.base import store_keys
+
+PREFIX: Final = store_keys.EC2
 ID_DIGITS: Final = 17
 
 

@@ -4,10 +4,11 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client.types import KeyValue
 
-IMAGES: Final = "/plasmacloud/vmc/images/v1/"
+IMAGES: Final = store_keys.IMAGES
 """The prefix of the keys ``POOL/NAME``. Only the pool's servers write them."""
 _REMEMBERED: Final = 20
 

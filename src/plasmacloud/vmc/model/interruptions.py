@@ -8,9 +8,10 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.vmc.model.records import GapKind
 
-INTERRUPTIONS: Final = "/plasmacloud/vmc/history/v1/interruptions/"
+INTERRUPTIONS: Final = store_keys.VMC + "history/v1/interruptions/"
 _KEPT_PER_KIND: Final = 10
 
 

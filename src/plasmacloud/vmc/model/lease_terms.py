@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import KeyValue, RequestRefused, Txn, mod_revision, put
 from plasmacloud.vmc.model.inventory import View
@@ -19,7 +20,7 @@ from plasmacloud.vmc.model.records import ALIVE
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-LEASE_TERMS: Final = "/plasmacloud/vmc/lease-terms/v1/"
+LEASE_TERMS: Final = store_keys.VMC + "lease-terms/v1/"
 """This is outside `records.PREFIX`, so that a leader change does not wake every host once for every other."""
 RENEW_EVERY_S: Final = 1.0
 """The longest interval between a keeper's renewals, however long its lease is."""

@@ -49,6 +49,7 @@ from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.release_levels import encode_registration
 from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.vmc.model.board import Size
@@ -60,27 +61,27 @@ from plasmacloud.vmc.model.storage_records import Export as Export
 from plasmacloud.vmc.model.storage_records import PoolRecord as PoolRecord
 from plasmacloud.vmc.model.storage_records import disk_name as disk_name
 
-PREFIX = "/plasmacloud/vmc/v1/"
+PREFIX = store_keys.VM_STATE
 """The prefix includes the format version. A record that older readers would misread needs a new version."""
-HOSTS = PREFIX + "hosts/"
-ALIVE = PREFIX + "alive/"
+HOSTS = store_keys.HOSTS
+ALIVE = store_keys.LIVE_HOSTS
 SWITCHES = PREFIX + "switches/"
 DRAINS = PREFIX + "drains/"
 DEATHS = PREFIX + "deaths/"
 POOLS = PREFIX + "pools/"
-SERVERS = PREFIX + "servers/"
+SERVERS = store_keys.LIVE_STORAGE
 IMAGE_SERVERS = PREFIX + "image-servers/"
-COPIES = PREFIX + "copies/"
+COPIES = store_keys.REPLICAS
 ASK_KEY = PREFIX + "prompts/ask"  # While it exists, commands that a person types ask before they destroy data.
-VMS = PREFIX + "vms/"
-OWNERS = PREFIX + "owners/"
+VMS = store_keys.VMS
+OWNERS = store_keys.OWNERS
 EXPORTS = PREFIX + "exports/"
 REPORTS = PREFIX + "reports/"
 ARRIVALS = PREFIX + "arrivals/"
 DEPARTURES = PREFIX + "departures/"
 FREEZES = PREFIX + "freezes/"
 MOVES = PREFIX + "moves/"
-SEEDS = "/plasmacloud/vmc/seeds/v1/"
+SEEDS = store_keys.VMC + "seeds/v1/"
 """This is outside `PREFIX`, because every host mirrors that prefix."""
 
 CONTROLLER_ELECTION = "vmc-controller"

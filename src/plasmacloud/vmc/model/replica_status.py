@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.units import format_size
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
 REBALANCES: Final = PREFIX + "rebalances/"
 """Each pool's `Rebalance`. A user or the pool writes it, and the pool deletes it when it is finished."""
-SERVER_REPORTS: Final = "/plasmacloud/vmc/server-reports/v1/"
+SERVER_REPORTS: Final = store_keys.VMC + "server-reports/v1/"
 """Versions of the records in `SERVERS` that differ only in their progress and usage figures.
 
 They are for display, and lie outside the range that agents and storage servers watch.

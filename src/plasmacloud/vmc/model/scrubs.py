@@ -6,9 +6,10 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.units import format_size
 
-SCRUB_REQUESTS: Final = "/plasmacloud/vmc/scrubs/v1/"
+SCRUB_REQUESTS: Final = store_keys.VMC + "scrubs/v1/"
 """Each pool's latest `ScrubRequest`, which users write. A server obeys each request once."""
 
 SubjectKind = Literal["disk", "snapshot", "image"]

@@ -8,13 +8,14 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model.adopted_images import ADOPTED
 from plasmacloud.vmc.model.live_restores import parse_live_restore
 from plasmacloud.vmc.model.records import VmSpec
 
-SNAPSHOTS: Final = "/plasmacloud/vmc/snapshots/v1/"
+SNAPSHOTS: Final = store_keys.VMC + "snapshots/v1/"
 """The prefix of the keys ``UUID/ID``, where the UUID is the VM's."""
 SNAPSHOT_ID: Final = re.compile(r"[0-9a-f]{16}")
 MASK_PREFIX: Final = "_mask."

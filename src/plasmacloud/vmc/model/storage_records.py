@@ -8,12 +8,13 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.vmc.model.disk_history import UNTRACKED, History
 from plasmacloud.vmc.model.drives import DriveStatus, FileSystemUsage, VolumeMove
 from plasmacloud.vmc.model.live_restores import RestoreProgress
 from plasmacloud.vmc.model.scrubs import ScrubStatus
 
-DIRECTORIES = "/plasmacloud/vmc/directories/v1/"
+DIRECTORIES = store_keys.POOL_DIRECTORIES
 """The key prefix under which the identities of pool directories are remembered."""
 ROOT: Final = ""
 """The name of the volume that every VM has."""
@@ -22,9 +23,9 @@ DEFAULT_REPLICAS: Final = 2
 MAX_REPLICAS: Final = 3
 DEFAULT_OVERCOMMIT: Final = 3.0
 
-STORAGE_STOPS: Final = "/plasmacloud/vmc/v1/storage-stops/"
+STORAGE_STOPS: Final = store_keys.VM_STATE + "storage-stops/"
 """A machine without a host announces its stop under its name here, on a lease. Its storage server withdraws that."""
-REPLICA_HOLD: Final = "/plasmacloud/vmc/v1/replica-hold/all"
+REPLICA_HOLD: Final = store_keys.VM_STATE + "replica-hold/all"
 """While this key exists, absent storage servers are awaited and not replaced. A cluster shutdown sets it."""
 
 OPTIONAL_FEATURES: Final = ("replicas", "local-disk", "disk-class", "rebalance", "scrub", "promote")

@@ -4,10 +4,11 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.vmc.model.records import CloudInit, Copies, VmSpec
 
-ORPHANS: Final = "/plasmacloud/vmc/orphans/v1/"
+ORPHANS: Final = store_keys.VMC + "orphans/v1/"
 """The prefix of the keys ``SERVER/DISK``, each of which holds an `Orphan`. Storage servers write them."""
 
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_size
 from plasmacloud.common.tasks.records import new_task
@@ -22,7 +23,7 @@ from plasmacloud.vmc.tasks.goals import RebalanceGoal, record_request
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-POOL_ALLOCATIONS: Final = "/plasmacloud/vmc/allocations/v1/"
+POOL_ALLOCATIONS: Final = store_keys.POOL_ALLOCATIONS
 """The prefix of one key per pool, which every request that takes capacity of the pool compares and writes."""
 
 

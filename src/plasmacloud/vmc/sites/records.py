@@ -5,6 +5,7 @@ from typing import Annotated, Final, Literal, Self, TypeVar
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.units import format_duration
@@ -18,7 +19,7 @@ PREFIX: Final = site_roles.SITES
 SETTINGS: Final = PREFIX + "settings"
 """The coordinator runs only while this key exists."""
 OBSERVATIONS: Final = site_roles.OBSERVATIONS
-_PRIVATE: Final = "/plasmacloud/vmc/site-secrets/v1/"
+_PRIVATE: Final = store_keys.VMC + "site-secrets/v1/"
 PEER: Final = _PRIVATE + "peer"
 INVITATION: Final = _PRIVATE + "invitation"
 COORDINATOR: Final = _PRIVATE + "coordinator"

@@ -15,7 +15,6 @@ from typing import Any, ClassVar, cast
 from plasmacloud.client import ClientError, Unavailable
 from plasmacloud.client.types import Member
 from plasmacloud.cluster import records as cluster_records
-from plasmacloud.cluster.replica_hold import REPLICA_HOLD
 from plasmacloud.cluster.supervisor import peer_wait
 from plasmacloud.cluster.supervisor.machine_state import MachineState, RoleReport
 from plasmacloud.cluster.supervisor.policy import Stop, Supervision
@@ -29,6 +28,7 @@ from plasmacloud.sim.cloud.hosts.qemu import Qemu
 from plasmacloud.sim.kernel import Machine, Process, current_process
 from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.model.migration_settings import HOST_STOP_KEY, HostStop
+from plasmacloud.vmc.model.storage_records import REPLICA_HOLD
 
 _INTERVALS_S = (0, 0, 4, 15, 100)
 _STOP_S = 150.0

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError
 from plasmacloud.vmc.model.replica_status import read_replica_status
@@ -31,7 +32,7 @@ from plasmacloud.vmc.storage.builtin.files.directory import read_json
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
-SERIALS: Final = "/plasmacloud/vmc/serials/v1/"
+SERIALS: Final = store_keys.VMC + "serials/v1/"
 """The prefix of each server's serial numbers, by disk."""
 _INTERVAL_S: Final = 10.0
 _RECEIPT_BYTES: Final = 512

@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.client.errors import LockHeld
 from plasmacloud.vmc.model.records import SERVERS
@@ -23,7 +24,7 @@ _ABSENT_S: Final = 900.0
 """After this time, the drafts of an absent server are treated like this server's own."""
 _RETRY_S: Final = 600.0
 _BUSY_RETRY_S: Final = 10.0
-_LOCKS: Final = "/plasmacloud/vmc/ceph-deletions/v1/"
+_LOCKS: Final = store_keys.VMC + "ceph-deletions/v1/"
 _LOCK_TTL_S: Final = 30
 """Ceph takes as long to forget that a dead server had an image open."""
 
