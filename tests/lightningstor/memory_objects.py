@@ -96,6 +96,11 @@ class Gateway:
         assert answer.status < 300, answer
         return answer
 
+    async def open_up(self, bucket="data"):
+        """Let a bucket have ACLs and public policies."""
+        await self.ok(f"DELETE /{bucket}?publicAccessBlock")
+        await self.ok(f"DELETE /{bucket}?ownershipControls")
+
     async def contents(self, bucket="data"):
         """Read every version as (key, data), newest first. The data of a delete marker is None."""
         listing, versions = await self.ok(f"GET /{bucket}?versions"), []

@@ -61,6 +61,12 @@ def refused(code):
     assert caught.value.response["Error"]["Code"] == code, caught.value
 
 
+def open_up(s3, bucket):
+    """Let a bucket have ACLs and public policies."""
+    s3.delete_public_access_block(Bucket=bucket)
+    s3.delete_bucket_ownership_controls(Bucket=bucket)
+
+
 def read(s3, bucket, key, **more):
     return s3.get_object(Bucket=bucket, Key=key, **more)["Body"].read()
 

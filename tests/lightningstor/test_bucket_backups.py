@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 import pytest
 from msgspec.structs import replace
-from s3_cluster import MIB, ROOT, S3Cluster, keys, read
+from s3_cluster import MIB, ROOT, S3Cluster, keys, open_up, read
 
 from plasmacloud.backup.chunks.manifest import Manifest, StoredFile
 from plasmacloud.backup.creation import take_backup
@@ -102,6 +102,7 @@ def test_all_versions_and_later_changes_come_back_despite_the_settings(s3, bucke
         **contract, Retention={"Mode": "COMPLIANCE", "RetainUntilDate": datetime.now(UTC) + timedelta(3650)}
     )
     s3.put_object_tagging(**contract, Tagging={"TagSet": [{"Key": "state", "Value": "final"}]})
+    open_up(s3, bucket)
     s3.put_object_acl(**contract, ACL="public-read")
     deny = {"Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": f"arn:aws:s3:::{bucket}/*"}
     s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Version": "2012-10-17", "Statement": [deny]}))
@@ -135,6 +136,7 @@ def change_randomly(s3, bucket, chance):
     elif step == "tag":
         s3.put_object_tagging(**version, Tagging={"TagSet": [{"Key": "t", "Value": text}]})
     elif step == "acl":
+        open_up(s3, bucket)
         s3.put_object_acl(**version, ACL=chance.choice(["private", "public-read"]))
     elif has_locks:
         s3.put_object_legal_hold(**version, LegalHold={"Status": chance.choice(["ON", "OFF"])})

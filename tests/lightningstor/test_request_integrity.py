@@ -185,6 +185,7 @@ async def test_a_viewer_reads_an_operator_writes_and_only_an_admin_shares_or_del
     requests += [enable_versioning(), ("DELETE /data?policy",), ("DELETE /data",)]
     async with Objects(tmp_path) as objects:
         key = await objects.add_key("ann", iam_since_s=0.0)
+        await objects.s3.open_up()
         for role, count in zip(iam.Role, (1, 3, 7), strict=True):
             objects.realm.give("ann", "default", role)
             assert [each for each in requests if (await objects.s3.ask(*each, key=key)).status != 403] == requests[
@@ -204,6 +205,7 @@ async def test_a_policy_or_a_grant_admits_only_the_user_and_the_action_that_it_n
 
     async with Objects(tmp_path) as objects:
         s3, keys = objects.s3, [await objects.add_key(name, "own") for name in ("ann", "bob")]
+        await s3.open_up()
         await s3.ok(PUT, b"", {"x-amz-grant-read": 'id="bob"'})
         await s3.ok("PUT /data?acl", b"", {"x-amz-grant-read": 'id="ann"'})
         assert [await admitted(line) for line in ("GET /data/key", "GET /data", PUT)] == [["bob"], ["ann"], []]
@@ -260,6 +262,7 @@ async def test_each_grant_permits_one_kind_of_request_until_acls_are_disabled(tm
     lines = [*itertools.chain(*permitted.values()), "DELETE /data/key?versionId=null", "DELETE /data?policy"]
     async with Objects(tmp_path) as objects:
         s3, ann = objects.s3, await objects.add_key("ann", "own")
+        await s3.open_up()
         for permission, expected in permitted.items():
             for line in (PUT, "PUT /data?acl"):
                 await s3.ok(line, b"", {f"x-amz-grant-{permission}": 'id="ann"'})

@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from botocore.exceptions import ClientError
-from s3_cluster import MIB, ROOT, keys, read, refused
+from s3_cluster import MIB, ROOT, keys, open_up, read, refused
 
 from plasmacloud.client import Client
 from plasmacloud.lightningstor.expiry import expire
@@ -205,6 +205,7 @@ def test_permissions_are_enforced(objects, s3, bucket, tmp_path):
     assert http(url)[0] == http(f"{objects.url()}/new", method="PUT")[0] == 403
     public = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": f"arn:aws:s3:::{bucket}/*"}
     only_tls = public | {"Effect": "Deny", "Action": "s3:Put*", "Condition": {"Bool": {"aws:SecureTransport": False}}}
+    open_up(s3, bucket)
     s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": [public, only_tls]}))
     s3.put_bucket_cors(
         Bucket=bucket, CORSConfiguration={"CORSRules": [{"AllowedOrigins": ["*.a"], "AllowedMethods": ["GET"]}]}

@@ -13,7 +13,7 @@ import boto3
 import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
-from s3_cluster import MIB, ROOT, S3Cluster, keys, read, refused
+from s3_cluster import MIB, ROOT, S3Cluster, keys, open_up, read, refused
 
 from plasmacloud.client import Client
 from plasmacloud.common.authorization import secret_tokens
@@ -25,7 +25,8 @@ from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.expiry import expire
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.records import now_ms
-from plasmacloud.lightningstor.rules.policies import check_policy, evaluate
+from plasmacloud.lightningstor.rules.policies import evaluate
+from plasmacloud.lightningstor.rules.policy_checks import check_policy
 from served_cluster import http
 from support.wait import DEADLINE_S, wait_until
 
@@ -100,6 +101,7 @@ def test_an_acl_opens_exactly_what_it_names(objects, s3, bucket):
     def anonymous(*paths):
         return [http(f"{objects.url()}/{bucket}{path}")[0] for path in paths]
 
+    open_up(s3, bucket)
     s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
     private = s3.put_object(Bucket=bucket, Key="open", Body=b"1")["VersionId"]
     s3.put_object(Bucket=bucket, Key="open", Body=b"2", ACL="public-read")
@@ -156,13 +158,14 @@ def test_a_policy_sees_the_client_behind_a_trusted_proxy(objects, s3, bucket):
     ],
 )
 def test_policy_conditions_are_evaluated_against_request_and_object_tags(condition, expected):
-    check_policy(text := policy({"Action": "s3:*", "Condition": condition}), of_bucket=False)
+    check_policy(text := policy({"Action": "s3:*", "Condition": condition}))
     facts = {"s3:requestobjecttagkeys": ["a", "b"], "s3:existingobjecttag/Team": "ann"}
     assert (evaluate([text], "ann", "GetObject", "arn:aws:s3:::b/k", lambda: facts) == "Allow") == expected
 
 
 def test_the_parts_of_an_upload_are_judged_by_the_headers_that_began_it(objects, s3, bucket):
     condition = {"StringEquals": {"s3:x-amz-server-side-encryption": "AES256"}}
+    open_up(s3, bucket)
     s3.put_bucket_policy(
         Bucket=bucket, Policy=policy({"Principal": "*", "Action": "s3:PutObject", "Condition": condition})
     )

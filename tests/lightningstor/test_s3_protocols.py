@@ -13,7 +13,7 @@ import time
 from http.client import HTTPResponse
 
 import pytest
-from s3_cluster import MIB, S3Cluster, keys, read
+from s3_cluster import MIB, S3Cluster, keys, open_up, read
 
 from plasmacloud.base import pki
 from plasmacloud.base.address import Address
@@ -120,6 +120,7 @@ def test_a_write_whose_client_has_long_gone_is_not_committed(objects, s3, bucket
 
 
 def test_a_chunk_beyond_the_announced_length_is_refused_before_its_bytes(objects, s3, bucket):
+    open_up(s3, bucket)
     everybody = {"Effect": "Allow", "Principal": "*", "Action": "*", "Resource": f"arn:aws:s3:::{bucket}*"}
     s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": everybody}))
     head = (
@@ -142,6 +143,7 @@ def test_disk_requests_need_the_cluster_secret(objects):
 
 
 def test_mangled_requests_never_get_an_internal_error(objects, s3, bucket):
+    open_up(s3, bucket)
     everybody = {"Effect": "Allow", "Principal": "*", "Action": "*", "Resource": f"arn:aws:s3:::{bucket}*"}
     s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": everybody}))
     s3.put_object(Bucket=bucket, Key="k", Body=b"0123456789")

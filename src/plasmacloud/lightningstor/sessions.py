@@ -20,7 +20,7 @@ _PREFIX: Final = "PLSTS"
 class Session(msgspec.Struct, frozen=True, array_like=True):
     """A session of the access key ``parent``, or else of an IAM user at that ``iam_epoch``.
 
-    ``policy`` restricts it. It ends when ``iam_token``, the API token that it was issued for, is revoked.
+    ``policy`` restricts it. It ends with the API token ``iam_token`` or the login ``iam_login`` that requested it.
     """
 
     nonce: bytes
@@ -30,6 +30,7 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     iam_user: str = ""
     iam_epoch: str = ""
     iam_token: str = ""
+    iam_login: str = ""
 
 
 def token_of(session: Session) -> str:

@@ -59,6 +59,8 @@ def make(cloud):
         upload,
         [s3.do("PUT", "/vault/parts", {"uploadId": upload, "partNumber": 1}, bodies[2])[0]["etag"]],
     )
+    for setting in ("publicAccessBlock", "ownershipControls"):
+        s3.do("DELETE", "/vault", {setting: ""})
     s3.do("PUT", "/vault/public", body=bodies[3], headers={"x-amz-acl": "public-read"})
     s3.do("DELETE", "/vault/gone", {"versionId": s3.do("PUT", "/vault/gone", body=b"gone")[0]["x-amz-version-id"]})
     seen = look(s3)

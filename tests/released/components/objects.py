@@ -114,6 +114,7 @@ def make(cloud):
         )
     cloud.run("s3", "bucket", "create", "plain", "--owner", "ann", "--quota", "1GiB")
     s3, written = S3(url, KEYS["ann"]), set()
+    s3.attempt("DELETE", "/plain", {"publicAccessBlock": ""})  # Release 0.2.0 has no such setting.
     s3.do("PUT", "/versions")
     s3.do("PUT", "/locked", headers={"x-amz-bucket-object-lock-enabled": "true"})
 

@@ -158,13 +158,14 @@ def remove(settings: CloudSettings, name: str) -> None:
 
 def _read_policies(names: tuple[str, ...]) -> dict[str, str]:
     from plasmacloud.lightningstor.errors import S3Error
-    from plasmacloud.lightningstor.rules.policies import CANNED, check_policy
+    from plasmacloud.lightningstor.rules.policies import CANNED
+    from plasmacloud.lightningstor.rules.policy_checks import check_policy
 
     texts = {}
     for name in names:
         try:
             texts[name] = CANNED.get(name) or decode_text(Path(name).read_bytes())
-            check_policy(texts[name], of_bucket=False)
+            check_policy(texts[name])
         except OSError as error:
             raise ConfigError(f"cannot read {name}: {error.strerror}", hint=f"a policy is {_POLICY[:-1]}") from None
         except S3Error as error:

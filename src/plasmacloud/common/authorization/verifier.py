@@ -137,7 +137,7 @@ class Verifier:
         user = _check_enabled(directory.users.get(claims.sub))
         if user.epoch != claims.epoch:
             raise TokenRefused("the token has been revoked")
-        if claims.sid and records.ENDED_SESSIONS + claims.sid in self._copy.view:
+        if self.has_ended(claims.sid):
             raise TokenRefused("the session has ended")
         certified = claims.cnf is not None
         # Both times come from the clocks of identity servers, so this server's own clock does not matter.
@@ -150,6 +150,10 @@ class Verifier:
             expires_s=claims.exp,
             session=claims.sid,
         )
+
+    def has_ended(self, session: str) -> bool:
+        """Return whether a login was logged out or revoked within the last day. An empty ID names no login."""
+        return bool(session) and records.ENDED_SESSIONS + session in self._copy.view
 
     def decide(self, caller: Caller, action: str, project: str, name: str = "") -> Decision:
         """Decide whether the caller may perform an action on the named resource in a project."""

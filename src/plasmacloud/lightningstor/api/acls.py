@@ -75,10 +75,16 @@ async def with_grants(request: S3Request, draft: Version) -> Version:
 async def check_grants(request: S3Request, bucket: Bucket, grants: Grants) -> None:
     """Raise `S3Error` unless the bucket accepts these grants and all their users exist."""
     acl.check_allowed(bucket, grants)
-    if unknown := {name for name, _ in grants} - {acl.OWNER, "root", *acl.GROUPS}:
-        keys = request.catalog.client.scan(records.ACCESS_KEYS, prefix=True, page=50)
-        if unknown := unknown - {records.decode_access_key(kv.value).user async for kv in keys}:
-            raise S3Error("InvalidArgument", f"there is no user {min(unknown)}")
+    if unknown := await unknown_users(request, {name for name, _ in grants} - {acl.OWNER, *acl.GROUPS}):
+        raise S3Error("InvalidArgument", f"there is no user {min(unknown)}")
+
+
+async def unknown_users(request: S3Request, names: set[str]) -> set[str]:
+    """Return those of the users who have no access key."""
+    if not (names := names - {"root"}):
+        return names
+    keys = request.catalog.client.scan(records.ACCESS_KEYS, prefix=True, page=50)
+    return names - {records.decode_access_key(kv.value).user async for kv in keys}
 
 
 @by_names

@@ -77,12 +77,10 @@ def find_key(request: S3Request, access_key: str, token: str, record: bytes | No
     root, session = request.backend.root, sessions.read_session(access_key, token)
     request.session, request.by_root = session, False
     if session is not None and session.iam_user:
-        directory = request.backend.identities.directory
-        user, revoked = (
-            directory.users.get(session.iam_user),
-            session.iam_token and session.iam_token not in directory.api_tokens,
-        )
-        if user is None or user.epoch != session.iam_epoch or revoked:
+        identities = request.backend.identities
+        user = identities.directory.users.get(session.iam_user)
+        revoked = session.iam_token and session.iam_token not in identities.directory.api_tokens
+        if user is None or user.epoch != session.iam_epoch or revoked or identities.has_ended(session.iam_login):
             raise S3Error("InvalidToken", "the session has been revoked")
         key = AccessKey(id="", secret="", user=user.name, iam_since_s=user.created_s)
     elif root is not None and root.id == (access_key if session is None else session.parent):

@@ -10,12 +10,12 @@ from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.encryption import BY_CUSTOMER, BY_SERVER
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.records import AccessKey, Bucket, Version, now_ms
-from plasmacloud.lightningstor.rules import acl
+from plasmacloud.lightningstor.rules import acl, object_lock
+from plasmacloud.lightningstor.rules.actions import Permission, permission_of
 from plasmacloud.lightningstor.rules.bucket_projects import choose_project
 from plasmacloud.lightningstor.rules.policies import ARN, HEADER_KEYS, QUERY_KEYS, Facts, evaluate, principal_arn
 from plasmacloud.lightningstor.rules.values import DAY_MS, iso_time, read_time
 
-_WRITES: Final = ("PutObject", "DeleteObject", "AbortMultipartUpload")
 _LOCK: Final = "object-lock-"
 
 
@@ -100,17 +100,28 @@ def _iam_allows(request: S3Request, caller: AccessKey, action: str, project: str
     user = identities.directory.users.get(caller.user)
     if user is None or user.created_s != caller.iam_since_s:
         return False
-    kind = "s3.read" if action.startswith(("Get", "List")) else "s3.write" if action.startswith(_WRITES) else "s3.admin"
-    if action.endswith("Acl") and kind == "s3.write" and _opens_access(request):
-        kind = "s3.admin"
-    return identities.decide(Caller(name=caller.user, token_id=caller.id), kind, project, name).allowed
+    permission = Permission.WRITE if _is_harmless(request, action) else permission_of(action)
+    return identities.decide(Caller(name=caller.user, token_id=caller.id), permission.value, project, name).allowed
 
 
-def _opens_access(request: S3Request) -> bool:
-    """Return whether a request may grant access to others, which IAM reserves for admins like a bucket policy."""
-    return acl.CANNED.get(request.headers.get("x-amz-acl", "")) != () or bool(
-        request.http.length and "acl" in request.query
-    )
+def _is_harmless(request: S3Request, action: str) -> bool:
+    """Return whether this use of an admin's action shares nothing, lifts nothing, and can be undone by an admin.
+
+    Writers may use it then, because ordinary clients send ``private``, and backup tools extend retentions.
+    """
+    headers = request.headers | request.implied
+    match action:
+        case "PutObjectAcl" | "PutObjectVersionAcl":
+            has_document = request.http.length and "acl" in request.query
+            return acl.CANNED.get(headers.get("x-amz-acl", "")) == () and not has_document
+        case "PutObjectLegalHold":
+            return "legal-hold" not in request.query and headers.get(f"x-amz-{_LOCK}legal-hold") == "OFF"
+        case "PutObjectRetention":  # Shortening a retention also needs BypassGovernanceRetention.
+            until = headers.get(f"x-amz-{_LOCK}retain-until-date")
+            if not until or headers.get(f"x-amz-{_LOCK}mode") != "COMPLIANCE":
+                return True
+            return read_time(until, "the retain-until date") <= now_ms() + object_lock.compliance_ms(request.bucket)
+    return False
 
 
 def _facts(request: S3Request, owner: str, version: Version | None) -> Facts:

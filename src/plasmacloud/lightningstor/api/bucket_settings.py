@@ -9,6 +9,7 @@ from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.common.s3_protocol.documents import fields
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api import sse
+from plasmacloud.lightningstor.api.acls import unknown_users
 from plasmacloud.lightningstor.api.bodies import read_document
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
@@ -17,7 +18,8 @@ from plasmacloud.lightningstor.records import Bucket
 from plasmacloud.lightningstor.rules import acl, notifications, object_lock
 from plasmacloud.lightningstor.rules.cors import read_cors
 from plasmacloud.lightningstor.rules.lifecycle import check_lifecycle
-from plasmacloud.lightningstor.rules.policies import check_policy, is_public
+from plasmacloud.lightningstor.rules.policies import is_public
+from plasmacloud.lightningstor.rules.policy_checks import check_policy, denied_users
 from plasmacloud.lightningstor.rules.values import read_xml, tags_in
 
 
@@ -25,13 +27,13 @@ class BucketSetting(NamedTuple):
     """One kind of bucket configuration.
 
     ``name`` is its subresource, ``action`` its policy action without Get or Put, and ``missing`` the error code when it
-    is not set. ``check`` validates the document, and ``admit`` checks that the servers can carry it out.
+    is not set. ``check`` validates the document alone, and ``admit`` checks it against the bucket and the servers.
     """
 
     name: str
     action: str
     missing: str
-    check: Callable[[str], object]
+    check: Callable[[str], object] | None
     admit: Callable[[S3Request, str], Awaitable[None]] | None = None
 
     async def get(self, request: S3Request) -> Response:
@@ -48,7 +50,8 @@ class BucketSetting(NamedTuple):
     async def put(self, request: S3Request) -> Response:
         """Validate the document and replace the previous one."""
         text = decode_text(await read_document(request))
-        self.check(text)
+        if self.check is not None:
+            self.check(text)
         if self.admit is not None:
             await self.admit(request, text)
         await request.catalog.update_bucket(
@@ -65,6 +68,13 @@ class BucketSetting(NamedTuple):
 
         await request.catalog.update_bucket(request.bucket_name, update)
         return request.reply(204)
+
+
+async def _admit_policy(request: S3Request, text: str) -> None:
+    check_policy(text, request.bucket_name)
+    named = denied_users(text)
+    if named and (unknown := await unknown_users(request, named - request.backend.identities.directory.users.keys())):
+        raise S3Error("MalformedPolicy", f"invalid policy: there is no user {min(unknown)}")
 
 
 async def _admit_encryption(request: S3Request, _: str) -> None:
@@ -89,12 +99,12 @@ def _consistent(bucket: Bucket) -> Bucket:
     if bucket.grants and acl.is_disabled(bucket):
         raise S3Error("InvalidBucketAclWithObjectOwnership", "make the bucket's ACL private before disabling ACLs")
     if (acl.blocks(bucket, "BlockPublicPolicy") or acl.blocks(bucket, "RestrictPublicBuckets")) and _is_public(bucket):
-        raise S3Error("AccessDenied", "a public bucket policy conflicts with the public access block")
+        raise S3Error("AccessDenied", f"a public policy conflicts with the public access block of {bucket.name}")
     return bucket
 
 
 SETTINGS: Final = (
-    BucketSetting("policy", "BucketPolicy", "NoSuchBucketPolicy", lambda text: check_policy(text, of_bucket=True)),
+    BucketSetting("policy", "BucketPolicy", "NoSuchBucketPolicy", None, _admit_policy),
     BucketSetting("cors", "BucketCORS", "NoSuchCORSConfiguration", read_cors),
     BucketSetting("lifecycle", "LifecycleConfiguration", "NoSuchLifecycleConfiguration", check_lifecycle),
     BucketSetting("tagging", "BucketTagging", "NoSuchTagSet", lambda text: tags_in(read_xml(text, "Tagging"), 50)),

@@ -59,10 +59,7 @@ async def create_bucket(request: S3Request) -> Response:
     grants = acl.from_headers(request.headers, request.user)
     if found is not None and (found.owner, found.grants) == (request.user, grants) and not settings:
         return request.reply(headers={"Location": f"/{name}"})  # as in us-east-1: succeed without changes
-    if ownership := request.headers.get("x-amz-object-ownership"):
-        settings[acl.OWNERSHIP] = document("OwnershipControls", fields(Rule=fields(ObjectOwnership=ownership))).decode()
-        if acl.read_ownership(settings[acl.OWNERSHIP]) == "BucketOwnerEnforced" and grants:
-            raise S3Error("InvalidBucketAclWithObjectOwnership", "BucketOwnerEnforced disables ACLs")
+    settings |= acl.settings_of_new_bucket(request.headers.get("x-amz-object-ownership"))
     new = Bucket(
         name=name,
         owner=request.user,
@@ -74,6 +71,10 @@ async def create_bucket(request: S3Request) -> Response:
     )
     if grants:
         authorize(request, "PutBucketAcl", None, "")
+        if acl.is_disabled(new):
+            raise S3Error("InvalidBucketAclWithObjectOwnership", "ACLs need the object ownership BucketOwnerPreferred")
+        if acl.is_public(grants):
+            raise S3Error("InvalidBucketAclWithBlockPublicAccessError", "a new bucket blocks public access")
         await check_grants(request, new, grants)
     await request.backend.project_quotas.admit_bucket(new.project)
     await request.catalog.create_bucket(new)

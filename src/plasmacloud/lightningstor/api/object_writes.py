@@ -220,7 +220,7 @@ def bypasses_governance(request: S3Request, key: str) -> bool:
 
 
 async def delete_object(request: S3Request) -> Response:
-    """Handle DeleteObject. Deleting a missing object succeeds."""
+    """Handle DeleteObject. Deleting a missing object succeeds, unless the request names an ETag."""
     wanted = (
         request.headers.get(name) for name in ("if-match", "x-amz-if-match-size", "x-amz-if-match-last-modified-time")
     )
@@ -260,6 +260,11 @@ async def _delete(
 
     async def decide(change: ObjectChange) -> Version | None:
         version = await change.find(version_id)
+        if version_id is None and wanted.etags is not None:  # Only one of two clients may claim an object.
+            if version is None:
+                raise S3Error("NoSuchKey", "there is no such object")
+            if version.marker:
+                raise conditions.failed()
         if version is not None and not wanted.hold(version):
             raise conditions.failed()
         if version_id is None:

@@ -16,7 +16,8 @@ from plasmacloud.lightningstor.api.bodies import read_document
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
 from plasmacloud.lightningstor.http.exchange import Response
-from plasmacloud.lightningstor.rules.policies import check_policy, principal_arn
+from plasmacloud.lightningstor.rules.policies import principal_arn
+from plasmacloud.lightningstor.rules.policy_checks import check_policy
 from plasmacloud.lightningstor.rules.values import integer, iso_time
 
 _NAMESPACE: Final = "https://sts.amazonaws.com/doc/2011-06-15/"
@@ -64,10 +65,12 @@ def _for_token(request: S3Request, given: dict[str, str]) -> Xml:
     except Stale as error:
         raise S3Error("ServiceUnavailable", str(error)) from None
     name, (nonce, expires_s, policy) = caller.name, _terms(given, _LONGEST_BY_TOKEN_S)
-    if caller.by_api_token and not identities.may_grant(caller):  # A login, unlike its access token, lasts longer.
+    if caller.expires_s and not caller.session:  # A login lasts longer than each of its access tokens.
         expires_s = min(expires_s, int(caller.expires_s))
     epoch, token = identities.directory.users[name].epoch, caller.token_id if caller.by_api_token else ""
-    session = sessions.Session(nonce, expires_s, policy, iam_user=name, iam_epoch=epoch, iam_token=token)
+    session = sessions.Session(
+        nonce, expires_s, policy, iam_user=name, iam_epoch=epoch, iam_token=token, iam_login=caller.session
+    )
     return Xml(_credentials(request, session, name, "") + fields(SubjectFromWebIdentityToken=name))
 
 
@@ -76,7 +79,7 @@ def _terms(given: dict[str, str], longest_s: int) -> tuple[bytes, int, str]:
     if len(policy := given.get("Policy", "")) > _MOST_POLICY_CHARS:
         raise S3Error("PackedPolicyTooLarge", f"a session policy may have at most {_MOST_POLICY_CHARS} characters")
     if policy:
-        check_policy(policy, of_bucket=False)
+        check_policy(policy)
     return os.urandom(8), int(time.time()) + duration_s, policy
 
 

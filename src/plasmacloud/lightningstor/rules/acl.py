@@ -8,6 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
+from plasmacloud.common.s3_protocol.documents import document, fields
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
 from plasmacloud.lightningstor.records import Bucket, Grants
 from plasmacloud.lightningstor.rules.values import malformed, read_xml
@@ -43,6 +44,16 @@ _ON_BUCKET: Final = {
 _ON_OBJECT: Final = {"GetObject": "READ", "GetObjectAcl": "READ_ACP", "PutObjectAcl": "WRITE_ACP"}
 _GRANTEE: Final = re.compile(r'\s*(id|uri|emailaddress)\s*=\s*"?([^"]*?)"?\s*', re.IGNORECASE)
 _MOST_GRANTS: Final = 100
+_SWITCHES: Final = ("BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy", "RestrictPublicBuckets")
+
+
+def settings_of_new_bucket(ownership: str | None = None) -> dict[str, str]:
+    """Return the settings that a bucket begins with. As in S3, public access is blocked and ACLs are disabled."""
+    rule = fields(Rule=fields(ObjectOwnership=ownership or "BucketOwnerEnforced"))
+    controls = document("OwnershipControls", rule).decode()
+    read_ownership(controls)
+    block = document("PublicAccessBlockConfiguration", fields(**dict.fromkeys(_SWITCHES, True))).decode()
+    return {OWNERSHIP: controls, BLOCK: block}
 
 
 def allows(bucket: Bucket, object_grants: Grants, user: str, action: str) -> bool:

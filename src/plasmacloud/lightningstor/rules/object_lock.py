@@ -29,6 +29,12 @@ def read_default_retention(text: str) -> tuple[str, int]:
     return mode, integer(days or years or "", "the period", 1, 36_500 // unit, "InvalidRetentionPeriod") * unit * DAY_MS
 
 
+def compliance_ms(bucket: Bucket) -> int:
+    """Return the longest compliance retention that the bucket's default endorses, with a day for clients that round."""
+    mode, period_ms = read_default_retention(bucket.settings.get(SETTING, WITHOUT_DEFAULT))
+    return period_ms + DAY_MS if mode == "COMPLIANCE" else 0
+
+
 def require_lock(bucket: Bucket) -> None:
     """Raise `S3Error` unless the bucket has object lock enabled."""
     if SETTING not in bucket.settings:

@@ -1,6 +1,6 @@
 """Access policies in the AWS policy language, which MinIO also uses. A deny wins, and the default is to deny.
 
-A policy with an unsupported condition is rejected when it is stored.
+`policy_checks` validates a policy before it is stored.
 """
 
 import functools
@@ -12,13 +12,12 @@ from typing import Final, Literal
 
 import msgspec
 
-from plasmacloud.base.files.documents import load_json
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.rules import acl
 from plasmacloud.lightningstor.rules.values import is_like, read_time
 
 ARN: Final = "arn:aws:s3:::"
-_MOST_CHARS: Final = 20 << 10
+_PRINCIPAL: Final = re.compile(r".*:user/(.*)|arn:aws:iam::([^:]+):root")
 Names = str | list[str] | None
 Scalar = str | bool | int | float
 Principal = Literal["*"] | dict[Literal["AWS"], str | list[str]] | None
@@ -53,15 +52,15 @@ HEADER_KEYS: Final = (
     "x-amz-server-side-encryption-customer-algorithm",
 )
 QUERY_KEYS: Final = ("prefix", "delimiter", "max-keys", "versionId")
-_KEYS: Final = {
+CONDITION_KEYS: Final = {
     *(f"s3:{name.lower()}" for name in (*HEADER_KEYS, *QUERY_KEYS, "resourceaccount")),
     *(f"aws:{name}" for name in ("username", "sourceip", "securetransport", "referer", "useragent", "currenttime")),
     *(f"s3:{name}" for name in ("authtype", "signatureversion", "signatureage", "requestobjecttagkeys")),
     *(f"s3:object-lock-{name}" for name in ("mode", "retain-until-date", "remaining-retention-days", "legal-hold")),
     *(f"aws:{name}" for name in ("userid", "principalarn", "principaltype", "epochtime")),
 }
-_TAG_KEYS: Final = ("s3:existingobjecttag/", "s3:requestobjecttag/")
-_VARIABLES: Final = ("aws:username", "aws:userid")
+TAG_KEYS: Final = ("s3:existingobjecttag/", "s3:requestobjecttag/")
+VARIABLES: Final = ("aws:username", "aws:userid")
 _ORDER: Final = {
     "Equals": operator.eq,
     "LessThan": operator.lt,
@@ -75,7 +74,7 @@ def _ordered(read: Callable[[str], float], compare: Callable[[float, float], boo
     return lambda found, wanted: compare(read(found), read(wanted))
 
 
-_TESTS: Final[Mapping[str, Callable[[str, str], bool]]] = {
+CONDITION_TESTS: Final[Mapping[str, Callable[[str, str], bool]]] = {
     "StringEquals": operator.eq,
     "StringEqualsIgnoreCase": lambda found, wanted: found.lower() == wanted.lower(),
     "StringLike": is_like,
@@ -107,48 +106,13 @@ class _Document(msgspec.Struct, rename="pascal"):
 
 
 @functools.lru_cache(maxsize=256)
-def _statements(text: str) -> list[PolicyStatement]:
+def statements_of(text: str) -> list[PolicyStatement]:
     found = msgspec.json.decode(text, type=_Document).statement
     return found if isinstance(found, list) else [found]
 
 
-def check_policy(text: str, *, of_bucket: bool) -> None:
-    """Raise `S3Error` if a policy is invalid. A bucket policy needs a Principal; a key's policy must have none."""
-    try:
-        if len(text) > _MOST_CHARS:
-            raise ValueError("it is longer than 20 KiB")
-        if unknown := set(re.findall(r"\$\{([^}]*)\}", text)) - {*_VARIABLES}:
-            raise ValueError(f"unsupported variable {min(unknown)}; only {' and '.join(_VARIABLES)} are supported")
-        load_json(text)  # refuses a repeated key, of which only the last would count
-        for statement in _statements(text):
-            _check_statement(statement, of_bucket=of_bucket)
-    except (ValueError, msgspec.MsgspecError, S3Error, RecursionError) as error:
-        raise S3Error("MalformedPolicy", f"invalid policy: {error}") from None
-
-
 def principal_arn(user: str) -> str:
     return f"arn:aws:iam:::user/{user}"
-
-
-def _check_statement(statement: PolicyStatement, *, of_bucket: bool) -> None:
-    if statement.not_principal is not None and (statement.effect == "Allow" or statement.principal is not None):
-        raise ValueError("NotPrincipal needs the Effect Deny, and excludes Principal")
-    if (statement.principal is None and statement.not_principal is None) == of_bucket:
-        raise ValueError("Principal is required in bucket policies and not allowed in user policies")
-    if (statement.action is None) == (statement.not_action is None):
-        raise ValueError("a statement needs either Action or NotAction")
-    resources = _all(statement.resource) + _all(statement.not_resource)
-    of_others = statement.action and all(each.startswith(("admin:", "kms:")) for each in _all(statement.action))
-    if not (resources or of_others) or not all(each == "*" or each.startswith(ARN) for each in resources):
-        raise ValueError(f"a statement needs a Resource that begins with {ARN}")
-    for name, tests in statement.condition.items():
-        if name != "Null" and _plain(name) not in _TESTS:
-            raise ValueError(f"unsupported condition operator {name}")
-        for key, wanted in tests.items():
-            if key.lower() not in _KEYS and not key.lower().startswith(_TAG_KEYS):
-                raise ValueError(f"unsupported condition key {key}")
-            for value in _all(wanted) if name != "Null" else ():
-                _TESTS[_plain(name)](value.partition("/")[0], value)
 
 
 def evaluate(texts: Iterable[str], user: str, action: str, resource: str, facts: Callable[[], Facts]) -> str:
@@ -157,7 +121,7 @@ def evaluate(texts: Iterable[str], user: str, action: str, resource: str, facts:
     An empty ``user`` is anonymous.
     """
     effect, action = "", f"s3:{action.lower()}"
-    for statement in (each for text in texts for each in _statements(text)):
+    for statement in (each for text in texts for each in statements_of(text)):
         if (
             _is_about(statement, user)
             and _covers(statement.action, statement.not_action, lambda each: is_like(action, each.lower()))
@@ -171,34 +135,64 @@ def evaluate(texts: Iterable[str], user: str, action: str, resource: str, facts:
 
 
 def is_public(text: str) -> bool:
-    """Return whether a policy grants anything to anonymous users."""
-    return any(each.effect == "Allow" and _is_about(each, "") for each in _statements(text))
+    """Return whether a policy allows something to everybody. As in S3, a fixed network or user makes it private."""
+    return any(
+        each.effect == "Allow" and _is_about(each, "") and not _is_confined(each) for each in statements_of(text)
+    )
+
+
+def _is_confined(statement: PolicyStatement) -> bool:
+    for name, tests in statement.condition.items():
+        for key, wanted in tests.items():
+            values = as_list(wanted)
+            if (name, key.lower()) == ("IpAddress", "aws:sourceip"):
+                networks = [ipaddress.ip_network(each, strict=False) for each in values]
+                if all(each.prefixlen >= (8 if each.version == 4 else 32) for each in networks):
+                    return True
+            elif (
+                name in ("StringEquals", "StringLike", "ArnEquals", "ArnLike")
+                and key.lower() in (*VARIABLES, "aws:principalarn")
+                and not re.search(r"[*?$]", "".join(values))
+            ):
+                return True
+    return False
+
+
+def principal_names(statement: PolicyStatement) -> list[str]:
+    """Return the users in Principal or NotPrincipal, with ``*`` for everybody. As STS reports, each is an account."""
+    principal = statement.principal if statement.not_principal is None else statement.not_principal
+    if not isinstance(principal, dict):
+        return ["*"]
+    return [
+        (found[1] or found[2] or "") if (found := _PRINCIPAL.fullmatch(each)) else each
+        for each in as_list(principal.get("AWS"))
+    ]
 
 
 def _is_about(statement: PolicyStatement, user: str) -> bool:
-    principal, negated = statement.not_principal or statement.principal, statement.not_principal is not None
-    if not isinstance(principal, dict):
-        return not negated
-    names = [each.rpartition(":user/")[2] for each in _all(principal.get("AWS"))]
-    return ("*" in names or (bool(user) and user in names)) != negated
+    names = principal_names(statement)
+    return ("*" in names or (bool(user) and user in names)) != (statement.not_principal is not None)
 
 
 def _covers(these: Names, all_but: Names, fits: Callable[[str], bool]) -> bool:
-    return any(map(fits, _all(these))) if all_but is None else not any(map(fits, _all(all_but)))
+    return any(map(fits, as_list(these))) if all_but is None else not any(map(fits, as_list(all_but)))
 
 
 def _holds(name: str, tests: Mapping[str, object], facts: Facts, user: str) -> bool:
-    for_all = name.startswith("ForAllValues:") or (":" not in name and "Not" in name)
+    for_all = _is_for_all(name)
     for key, wanted in tests.items():
         kind, slash, tag = key.partition("/")
-        found, values = facts.get(kind.lower() + slash + tag), [_filled(each, user) for each in _all(wanted)]
+        found, values = facts.get(kind.lower() + slash + tag), [_filled(each, user) for each in as_list(wanted)]
         if name == "Null":
             holds = str(found is None).lower() in map(str.lower, values)
         elif found is None:
-            holds = name.endswith("IfExists") or for_all
+            holds = not needs_value(name)
         else:
             try:
-                fits = [any(_TESTS[_plain(name)](each, value) for value in values) for each in _all(found)]
+                fits = [
+                    any(CONDITION_TESTS[plain_operator(name)](each, value) for value in values)
+                    for each in as_list(found)
+                ]
                 holds = (all if for_all else any)(fit != ("Not" in name) for fit in fits)
             except ValueError:
                 raise S3Error("InvalidArgument", f"{key} cannot be evaluated with {name}") from None
@@ -207,7 +201,17 @@ def _holds(name: str, tests: Mapping[str, object], facts: Facts, user: str) -> b
     return True
 
 
-def _plain(name: str) -> str:
+def needs_value(name: str) -> bool:
+    """Return whether a condition operator fails for a request that lacks the key."""
+    return not (name == "Null" or name.endswith("IfExists") or _is_for_all(name))
+
+
+def _is_for_all(name: str) -> bool:
+    return name.startswith("ForAllValues:") or (":" not in name and "Not" in name)
+
+
+def plain_operator(name: str) -> str:
+    """Return a condition operator without its negation and modifiers."""
     return (
         name.removeprefix("ForAllValues:").removeprefix("ForAnyValue:").removesuffix("IfExists").replace("Not", "", 1)
     )
@@ -218,5 +222,5 @@ def _filled(text: str, user: str) -> str:
     return text.replace("${aws:username}", user or "\0").replace("${aws:userid}", user or "\0")
 
 
-def _all(given: object) -> list[str]:
+def as_list(given: object) -> list[str]:
     return [] if given is None else [str(each) for each in (given if isinstance(given, list) else [given])]

@@ -22,6 +22,7 @@ from plasmacloud.lightningstor.health import object_health
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.records import Bucket, now_ms, outbox_key
 from plasmacloud.lightningstor.recovery.store_link import metadata_store
+from plasmacloud.lightningstor.rules.acl import settings_of_new_bucket
 from plasmacloud.operations.api.administration.access import CHANGE, READ, Seconds
 from plasmacloud.operations.api.long_requests import LongRequest, following
 from plasmacloud.operations.task_recording import recording_in_cloud
@@ -141,7 +142,9 @@ class S3Routes(Controller):
         require_bucket_admin(scope, data.name, data.project)
         fields: dict[str, Any] = {"owner": "root", **_checked(data), "versioning": "Enabled" if data.versioning else ""}
         async with open_metadata(client, pools) as store:
-            await _catalog(store).create_bucket(Bucket(created_ms=now_ms(), **fields))
+            await _catalog(store).create_bucket(
+                Bucket(created_ms=now_ms(), settings=settings_of_new_bucket(), **fields)
+            )
         return {"name": data.name}
 
     @patch("/buckets/{name:str}", summary="Change a bucket", **CHANGE)
