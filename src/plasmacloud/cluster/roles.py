@@ -247,7 +247,7 @@ def liveness_of(role: str, machine: MachineConfig, flags: Flags) -> Liveness | N
 
 
 def _host_stops(flags: Flags) -> float:
-    """Return the host role's stop timeout, which includes the time for guests to power down."""
+    """Return how long a stopping host may be silent. A keeper that answers gets more time; see `slow_guests`."""
     return parse_duration(str(flags.get("stop-timeout", "30s"))) + 10.0
 
 

@@ -2,7 +2,8 @@
 
 Started from the CD, `PROGRAM` (source: ``uefi_ticker.s``) copies its EFI system partition to the first disk, writes a
 partition table, and reboots. Started from a disk, it writes up to 20 ticks a second to each disk that it found at boot,
-in the format of `ticker`, and also to the disk's last sector. It flushes each tick before it prints it::
+in the format of `ticker`, and also to the disk's last sector. It obeys the power button, and flushes each tick before
+it prints it::
 
     installing
     installed

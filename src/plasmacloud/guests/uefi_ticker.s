@@ -11,6 +11,11 @@
         .set RING_SECTORS, 1008
         .set MAGIC, 0x4B434954          # "TICK"
         .set MAX_DISKS, 16
+        .set PM1_STATUS, 0x0600         # where OVMF puts the ACPI registers of QEMU's Q35 machine
+        .set PM1_ENABLE, 0x0602
+        .set PM1_CONTROL, 0x0604
+        .set POWER_BUTTON, 0x0100
+        .set SLEEP_S5, 0x2000
 
         # Offsets in the tables and protocols of the UEFI specification.
         .set RUNTIME_SERVICES, 0x58
@@ -144,7 +149,10 @@ install:                                # The partition table comes last, so an 
         xor r9d, r9d
         call [rax + RESET_SYSTEM]
 
-resume: xor r13d, r13d                  # Continue after the newest tick that every used disk has.
+resume: mov dx, PM1_ENABLE
+        mov ax, POWER_BUTTON
+        out dx, ax
+        xor r13d, r13d                  # Continue after the newest tick that every used disk has.
         mov r14d, -1
         xor ebp, ebp
 1:      lea rax, [rip + disks]
@@ -224,7 +232,15 @@ tick:   inc r14d
         lea rdx, [rip + timer]
         lea r8, [rip + result]
         call [r15 + WAIT_FOR_EVENT]
-        jmp tick
+        mov dx, PM1_STATUS
+        in ax, dx
+        test ax, POWER_BUTTON
+        jz tick
+        mov dx, PM1_CONTROL
+        mov ax, SLEEP_S5
+        out dx, ax
+1:      hlt
+        jmp 1b
 
 fail:   lea rsi, [rip + failed]
         call print

@@ -10,6 +10,7 @@ from plasmacloud.vmc.host.agent.reconcile import (
     VmRecords,
     how_it_ended,
     plan,
+    shutdown_attempt,
     shutdown_timeout_s,
 )
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
@@ -295,3 +296,36 @@ def test_an_isolated_guest_is_neither_resumed_nor_connected_to_a_new_primary(pha
     guest = msgspec.structs.replace(GUEST, state=GuestState.PAUSED, isolated=True, shutting_down=True)
     wanted = VmRecords(owner=with_phase(phase), spec=SPEC, export=EXPORT)
     assert plan_for(wanted, guest, disk_has_moved=has_moved).step is expected
+
+
+@pytest.mark.parametrize(
+    ("fields", "next_host", "cuts"),
+    [
+        ({"running": False}, "", False),
+        ({"restarts": 1}, "h1", False),
+        ({}, "h2", False),
+        ({"power_off_late": True}, "h2", False),
+        ({"running": False, "power_off_late": True}, "", True),
+        ({"restarts": 1, "power_off_late": True}, "h1", True),
+        ({}, "h1", True),
+    ],
+    ids=["stop", "restart", "drain", "drain after EC2", "EC2 stop", "EC2 reboot", "needed machine stops"],
+)
+def test_only_a_stopping_machine_or_ec2_cuts_the_power_of_a_late_guest(fields, next_host, cuts) -> None:
+    owner = msgspec.structs.replace(OWNER, phase=Phase.STOPPING, next_host=next_host)
+    wanted = VmRecords(spec=msgspec.structs.replace(SPEC, **fields), owner=owner)
+    assert shutdown_attempt(wanted, host_stops=False) == (0 if cuts else 1)
+    assert shutdown_attempt(wanted, host_stops=True) == 0
+
+
+def test_a_missed_shutdown_is_reported_until_the_stop_is_repeated_or_forced_or_the_host_stops() -> None:
+    def planned(state=GuestState.RUNNING, *, host_stops=False, **fields):
+        spec = msgspec.structs.replace(SPEC, running=False, **fields)
+        guest = msgspec.structs.replace(GUEST, state=state, missed_shutdown=1)
+        wanted = VmRecords(spec=spec, owner=with_phase(Phase.STOPPING), export=EXPORT)
+        return plan_for(wanted, guest, host_stops=host_stops)
+
+    assert (planned().step, planned().report.missed_shutdown) == (Step.NOTHING, 1)
+    assert planned(GuestState.BLOCKED).step is Step.RESUME
+    assert planned(repeated_stops=1).step is planned(host_stops=True).step is Step.POWER_DOWN
+    assert planned(force=True).step is Step.KILL

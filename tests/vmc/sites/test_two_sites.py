@@ -72,7 +72,7 @@ class Site:
     def replicate(self, disk, *options):
         (image := self.cloud.directory / "image").write_bytes(disk)
         self.ok("image", "import", image, "--as", "guest", "--no-cloud-init")
-        self.ok("vm", "create", *(options or ("guest", "db")), "--stop-timeout", "1s")
+        self.ok("vm", "create", *(options or ("guest", "db")))
         self.ok("site", "add", "db")
         self.wait_for(other_role="standby", problem="")
 
@@ -123,7 +123,7 @@ def test_a_selected_vm_gets_a_standby_on_the_mapped_network_that_cannot_be_start
     assert "1.0 MiB/s" in a.ok("site", "set", "--bandwidth", "1MiB", "--lag-target", "1m")
     (image := tmp_path / "scribe.raw").write_bytes(scribe.disk_content())
     a.ok("image", "import", image, "--as", "scribe", "--no-cloud-init")
-    a.ok("vm", "create", "scribe", "db", "--tag", "prod", "--network", "lan", "--stop-timeout", "1s")
+    a.ok("vm", "create", "scribe", "db", "--tag", "prod", "--network", "lan")
     a.wait_for(role="primary", other_role="standby", problem="")
     b.wait("the standby has the definition of its first round", lambda: b.spec()["segment"])
     assert (b.spec()["uuid"], b.spec()["segment"]) == (a.spec()["uuid"], "far")

@@ -25,7 +25,7 @@ T = TypeVar("T")
 )
 @duration_option(
     "--guest-timeout",
-    default="3m",
+    default="5m",
     help="How long to wait for each group of guests to shut down. A longer stop timeout of a VM extends the default.",
 )
 @click.option("--force", is_flag=True, help="Power off guests that take longer, and ignore machines that are down.")

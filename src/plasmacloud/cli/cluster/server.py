@@ -52,7 +52,7 @@ bootstrap = true                # create a cluster; or: join = ["10.0.0.2:2379"]
 
 [host]                          # plasma host run
 #memory = "48GiB"               # for guests
-#stop-timeout = "30s"
+#stop-timeout = "5m"
 
 [api]                           # plasma vm serve
 #iam = true                     # authorise users by IAM role; the default in a closed cluster

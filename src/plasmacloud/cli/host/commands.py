@@ -88,7 +88,7 @@ def host() -> None:
     help="Lease TTL: other hosts may take over this host's VMs after it has been silent for this long. "
     "`plasma cluster failover set` overrides it.",
 )
-@option("--stop-timeout", type=Duration(), default="30s", help="Timeout for guest shutdown.")
+@option("--stop-timeout", type=Duration(), default="5m", help="How long a guest may take to shut down.")
 @option(
     "--insecure",
     is_flag=True,

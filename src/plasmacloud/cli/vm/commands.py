@@ -93,8 +93,8 @@ def start(settings: CloudSettings, within: float, wait: bool, **selection: Any) 
 def stop(settings: CloudSettings, force: bool, within: float, wait: bool, **selection: Any) -> int:
     """Ask guests to shut down, and wait until they have.
 
-    A guest that does not shut down is powered off after the --stop-timeout of the VM, or else of its host. Pass
-    --within to give it longer.
+    If a guest has not shut down after the --stop-timeout of the VM, or else of its host, the command fails and the
+    guest keeps running. Pass --within to give it longer.
     """
     return _power(settings, "stop", Selection(**selection), within, wait=wait, force=force)
 
@@ -106,8 +106,8 @@ def stop(settings: CloudSettings, force: bool, within: float, wait: bool, **sele
 def restart(settings: CloudSettings, within: float, wait: bool, **selection: Any) -> int:
     """Shut guests down and start them again, all at once.
 
-    A VM stays on its host if it still fits there. A guest that does not shut down is powered off after the
-    --stop-timeout of the VM, or else of its host. Pass --within to give it longer.
+    A VM stays on its host if it still fits there. If a guest has not shut down after the --stop-timeout of the VM,
+    or else of its host, the command fails and the guest keeps running. Pass --within to give it longer.
     """
     return _power(settings, "restart", Selection(**selection), within, wait=wait)
 
@@ -130,9 +130,12 @@ def _power(
     settings: CloudSettings, action: "Power", selection: Selection, within_s: float, *, wait: bool, force: bool = False
 ) -> int:
     """Submit the requests for all selected VMs, then wait for each. A failure does not affect the other VMs."""
+    from plasmacloud.vmc.service.convergence import has_restarted
+
     shuts_down = action != "start" and not force
     timeout_s = _shutdown_timeout_s(within_s) if shuts_down else 0.0
     waiting: dict[str, Any] = {"wait": wait, "within": within_s, "shuts_down": shuts_down}
+    waiting["arrived"] = has_restarted if action == "restart" else None
 
     def order(name: str, cloud: "Cloud") -> "Awaitable[VmSpec]":
         return cloud.power(name, action, force=force, shutdown_timeout_s=timeout_s)

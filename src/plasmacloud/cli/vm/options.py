@@ -19,7 +19,7 @@ wait_options = options(_wait_option, _within_option(help="How long to wait."))
 shutdown_wait_options = options(
     _wait_option,
     _within_option(
-        help="Give the guest at least this long to shut down before it is powered off, and fail if the request takes "
-        "longer. Without this flag, its stop timeout applies. With 60s, the wait includes a power-off."
+        help="Give the guest at least this long to shut down, and fail if the request takes longer. "
+        "Without this flag, its stop timeout applies."
     ),
 )

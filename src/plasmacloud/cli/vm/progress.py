@@ -55,6 +55,7 @@ async def follow(
     With ``by_progress``, the time counts from the last progress of a migration.
     """
     from plasmacloud.vmc.controller.migration import MigrationWatch
+    from plasmacloud.vmc.model.records import DEFAULT_STOP_TIMEOUT_S
     from plasmacloud.vmc.service.convergence import NotConverging, has_converged
 
     has_ended, stall_s, migrations = arrived or has_converged, within_s, MigrationWatch()
@@ -64,7 +65,8 @@ async def follow(
         ordered, spec_before = None, progress.spec
         try:
             ordered = await order(cloud) if callable(order) else order
-            within_s += max(ordered.guest_timeout_s(), ordered.shutdown_timeout_s) if add_stop_timeout else 0.0
+            if add_stop_timeout:
+                within_s += max(ordered.guest_timeout_s(DEFAULT_STOP_TIMEOUT_S), ordered.shutdown_timeout_s)
             while True:
                 revision, now = mirror.revision, progress.tell()
                 if has_ended(now.vms.get(name), ordered):
@@ -73,11 +75,10 @@ async def follow(
                     within_s = progress.passed_s + stall_s
                 if progress.passed_s >= within_s:
                     state = f"{name} {unfinished}" if unfinished else _how_far(now, name)
-                    hint = _power_off_notice(now.vms.get(name)) + _see(name)
-                    raise WaitTimeout(f"{state} after {format_duration(within_s)}", hint=hint)
+                    raise WaitTimeout(f"{state} after {format_duration(within_s)}", hint=_see(name))
                 await mirror.changed(revision, within_s - progress.passed_s)
         except NotConverging as error:
-            raise WaitTimeout(safe(str(error)), hint=_see(name)) from error
+            raise WaitTimeout(safe(str(error)), hint=safe(error.hint or _see(name))) from error
         except asyncio.CancelledError:  # Ctrl-C
             if ordered is not None or progress.spec != spec_before:  # A request is stored before it is answered.
                 errors.say(f"the request for {name} continues in the background; {_see(name)}")
@@ -169,16 +170,6 @@ def _how_far(inventory: "Inventory", name: str) -> str:
         return f"{name} no longer exists"
     reason = reason_of(vm, inventory)
     return f"{name} is still {state_of(vm, inventory)}{f' ({safe(reason)})' if reason else ''}"
-
-
-def _power_off_notice(vm: "Vm | None") -> str:
-    from plasmacloud.vmc.model.records import Phase
-
-    if vm is None or vm.spec is None or vm.owner is None or vm.owner.phase is not Phase.STOPPING:
-        return ""
-    own_s = vm.spec.guest_timeout_s()
-    length = f" of {format_duration(max(own_s, vm.spec.shutdown_timeout_s))}" if own_s else ""
-    return f"its host powers it off when its stop timeout{length} is over; "
 
 
 def _see(name: str) -> str:

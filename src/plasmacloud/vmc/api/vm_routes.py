@@ -29,7 +29,7 @@ from plasmacloud.vmc.model.records import CloudInit, VmSpec
 from plasmacloud.vmc.model.spec import WantedVm
 from plasmacloud.vmc.service import apply
 from plasmacloud.vmc.service import vms as vm_service
-from plasmacloud.vmc.service.convergence import has_applied, has_moved, was_reset
+from plasmacloud.vmc.service.convergence import has_applied, has_moved, has_restarted, was_reset
 from plasmacloud.vmc.service.protection import Protections, read_protections
 from plasmacloud.vmc.service.visibility import visible_inventory
 from plasmacloud.vmc.service.vm_devices import find_vm
@@ -44,7 +44,7 @@ OnlyNew = Annotated[
 ]
 Force = Annotated[bool, QueryParameter(name="force", description="Power off without a guest shutdown.")]
 ShutdownTimeout = Annotated[
-    str, QueryParameter(name="shutdown_timeout", description="Do not power the guest off before this time, such as 5m.")
+    str, QueryParameter(name="shutdown_timeout", description="Give the guest at least this long, such as 20m.")
 ]
 WithDisk = Annotated[bool, QueryParameter(name="with_disk", description="Also move the disk, in the background.")]
 Throttle = Annotated[bool, QueryParameter(name="throttle", description="Slow a busy guest down rather than give up.")]
@@ -177,7 +177,7 @@ class VmRoutes(Controller):
         shutdown_timeout: ShutdownTimeout = "",
         wait: Wait = "",
     ) -> Response[VmAnswer]:
-        """Ask the guest to shut down. With ``force``, power it off."""
+        """Ask the guest to shut down. A guest that takes too long keeps running. With ``force``, power it off."""
         timeout_s = duration_seconds("shutdown_timeout", shutdown_timeout)
         return await orders.carry_out(
             name, lambda: vm_service.stop(client, name, force=force, shutdown_timeout_s=timeout_s), wait
@@ -196,7 +196,12 @@ class VmRoutes(Controller):
         """Shut the guest down and start it again, on the same host if it still fits."""
         timeout_s = duration_seconds("shutdown_timeout", shutdown_timeout)
         return await orders.once(
-            key, "restart", name, lambda: vm_service.restart(client, name, shutdown_timeout_s=timeout_s), wait
+            key,
+            "restart",
+            name,
+            lambda: vm_service.restart(client, name, shutdown_timeout_s=timeout_s),
+            wait,
+            has_restarted,
         )
 
     @post("/{name:str}/reset", summary="Reset a VM", opt=needs("vm.restart"), **_ACTION)

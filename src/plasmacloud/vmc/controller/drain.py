@@ -3,7 +3,7 @@
 A drained host's VMs leave by live migration if possible, a few at once. A move starts only when another host has
 capacity for the VM, and that capacity stays reserved until the VM runs there. A VM that fits nowhere else therefore
 keeps running where it is. A shutdown may take hours, so live migrations continue meanwhile, but drains never shut down
-two guests at once. `host_stops` uses the same plan for a host that is stopping.
+two guests at once, and a guest that does not shut down stays. `host_stops` uses the same plan for a stopping host.
 """
 
 from collections.abc import Collection, Mapping
@@ -24,6 +24,7 @@ from plasmacloud.vmc.controller.placement import Choice, Demand, place
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause, restarts_in_place
 from plasmacloud.vmc.model.records import MAX_PRIORITY, Phase, RunState
+from plasmacloud.vmc.model.shutdowns import NOT_SHUT_DOWN
 from plasmacloud.vmc.model.site_roles import NOT_CLEARED
 
 _NAMED_HOSTS: Final = 5
@@ -103,6 +104,8 @@ def stranded(inventory: Inventory) -> list[Demand]:
 def _is_restarting_elsewhere(vm: Vm) -> bool:
     if vm.owner is None or not is_moving(vm) or restarts_in_place(vm.spec, vm.owner):
         return False
+    if vm.has_missed_shutdown:
+        return False
     return vm.owner.phase is Phase.STOPPING or was_booted(vm.owner)
 
 
@@ -160,7 +163,9 @@ def progress(inventory: Inventory, host: str, began_with: Collection[str]) -> Pr
         if owner is None or (owner.host != host and vm.name not in began_with):
             continue
         is_evacuated = owner.phase in _STARTING and owner.cause == Cause.HOST_UNHEALTHY.value
-        if is_moving(vm) or is_evacuated or (owner.host == host and vm.name not in stuck):
+        if owner.host == host and vm.has_missed_shutdown and not (vm.spec and vm.spec.running):
+            staying[vm.name] = NOT_SHUT_DOWN
+        elif is_moving(vm) or is_evacuated or (owner.host == host and vm.name not in stuck):
             leaving.append(vm.name)
         elif owner.host == host:
             staying[vm.name] = stuck[vm.name]
@@ -242,12 +247,14 @@ def _prefer_live(demand: Demand, inventory: Inventory) -> Demand:
 
 
 def _requires_live_migration(vm: Vm) -> bool:
-    return vm.spec is not None and vm.spec.require_live_migration
+    return bool(vm.spec and vm.spec.require_live_migration) or bool(vm.owner and vm.owner.outlasted_drain)
 
 
 def _why_not_live(vm: Vm, inventory: Inventory, targets: Collection[str]) -> str:
     """Explain why a VM that must not be restarted has no target."""
     assert vm.owner is not None
+    if vm.owner.outlasted_drain:
+        return f"it cannot migrate, and did not shut down in time; see `plasma vm stop --force {vm.name}`"
     reasons = []
     for target in targets:
         reason = guest_incompatibility(vm, inventory.hosts[vm.owner.host], inventory.hosts[target])

@@ -114,7 +114,7 @@ async def start_instances(call: Call, asked: Instances) -> Document:
 async def stop_instances(call: Call, asked: StopInstances) -> Document:
     changes = []
     for instance in _authorized(call, asked.instance_id):
-        spec = await vms.stop(call.client, instance.name, force=asked.skip_os_shutdown)
+        spec = await vms.stop(call.client, instance.name, force=asked.skip_os_shutdown, power_off_late=True)
         changes.append(transition(instance.id, instance_state(instance), instance_state(instance._replace(spec=spec))))
     return {"instancesSet": changes}
 
@@ -125,7 +125,7 @@ async def reboot_instances(call: Call, asked: Instances) -> Document:
         if (state := instance_state(instance)) in ("stopping", "stopped"):
             raise Ec2Error("IncorrectInstanceState", f"{instance.id} is {state}, so it cannot be rebooted")
     for instance in instances:
-        await vms.restart(call.client, instance.name)
+        await vms.restart(call.client, instance.name, power_off_late=True)
     return {"return": True}
 
 

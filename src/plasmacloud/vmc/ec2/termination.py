@@ -41,7 +41,7 @@ _HOLDER_PREFIX: Final = 23
 class TerminateInstances(Parameters, frozen=True, kw_only=True):
     """The parameters of TerminateInstances.
 
-    ``force`` asks for a power-off after a shutdown that takes too long, which every shutdown has here.
+    ``force`` asks for a power-off after a shutdown that takes too long, which every shutdown has in EC2.
     """
 
     instance_id: list[str]
@@ -140,7 +140,7 @@ async def _terminate(call: Call, instance: Instance, wish: Termination, *, power
             raise not_found("instance", instance.id)
         refuse_if_protected(spec)
         check_writable(spec)
-        return replace(spec, running=False, force=power_off or (spec.force and not spec.running))
+        return replace(spec, running=False, power_off_late=True, force=power_off or (spec.force and not spec.running))
 
     def storing(spec: VmSpec) -> Txn:
         return Txn().then(put(TERMINATIONS + spec.name, msgspec.json.encode(replace(wish, starts=spec.starts))))

@@ -9,6 +9,7 @@ from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.vmc.host.memory_reserve import guest_memory, physical_mib
 from plasmacloud.vmc.model.host_devices import HostDevice
+from plasmacloud.vmc.model.records import DEFAULT_STOP_TIMEOUT_S
 
 
 class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,7 +49,7 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     memory_mib: int
     vm_overhead_mib: int = 0
     lease_ttl_s: int = 3
-    stop_within_s: float = 30.0
+    stop_within_s: float = DEFAULT_STOP_TIMEOUT_S
     log_level: str = "info"
     log_format: str = "text"
     uses_all_cpus: bool = False

@@ -60,6 +60,7 @@ class GuestView(msgspec.Struct, frozen=True, kw_only=True):
     segment: str = ""  # the network of its NIC; see `VmSpec.segment`
     unconfirmed: bool = False  # it runs on grants or its process is frozen, and it needs `Confirm`
     shutting_down: bool = False  # it has been told to power down, and its time is not over
+    missed_shutdown: int = 0  # the `PowerDown.attempt` whose time is over
     stops_with_host: bool = False  # it was powered down at the deadline of the host's stop
     isolated: bool = False  # it ends without its network, and nobody may resume or reconnect it
     qemu: str = ""  # the version of the process
@@ -181,11 +182,15 @@ class DisconnectDisk(_Request, frozen=True, kw_only=True, tag="hang-up"):
 
 
 class PowerDown(_Request, frozen=True, kw_only=True, tag="power-down"):
-    """Press the ACPI power button if the guest has enabled it, and quit QEMU after ``within_s`` seconds."""
+    """Press the ACPI power button for ``within_s`` seconds.
+
+    A guest that is still there then keeps running, and has missed this ``attempt``. Without one, QEMU is made to quit.
+    """
 
     vm: str
     generation: int
     within_s: float
+    attempt: int = 0
 
 
 class End(_Request, frozen=True, kw_only=True, tag="end"):

@@ -13,7 +13,7 @@ from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client.types import KeyValue
 from plasmacloud.control.conditions import CONDITIONS, Condition, Effect, decode_reports
 from plasmacloud.control.zone_records import ZONES, decode_zones
-from plasmacloud.vmc.model import host_health, records
+from plasmacloud.vmc.model import host_health, records, shutdowns
 from plasmacloud.vmc.model.board import Board
 from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.failover_settings import LEASE_KEY, RESTART_DELAY_KEY, FailoverSettings, failover_settings_in
@@ -180,6 +180,11 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
         state = self.run_state
         paused = self.spec is not None and self.spec.paused and state is RunState.PAUSED
         return (paused or state is RunState.RUNNING) and not (self.current_report and self.current_report.stall)
+
+    @property
+    def has_missed_shutdown(self) -> bool:
+        """Whether the guest still runs although its time to shut down is over."""
+        return shutdowns.has_missed_shutdown(self.spec, self.owner, self.report)
 
     @property
     def is_resuming(self) -> bool:

@@ -22,6 +22,7 @@ class Event(Enum):
     MIGRATES = "a live migration starts"
     STAYED = "the migration fails"
     RESTARTED = "the user restarts it"
+    OUTLASTED = "the guest does not shut down"  # in time, and the VM should run
     ENDED = "the guest exits"  # and is not to run again
     GAVE_UP = "the guest exits too often"
 
@@ -77,6 +78,7 @@ TABLE: Final[dict[tuple[Phase, Event], Phase]] = {
     (Phase.MIGRATING, Event.GAVE_UP): Phase.FAILED,
     (Phase.STOPPING, Event.PLACED): Phase.FENCING,  # it was stopped in order to restart
     (Phase.STOPPING, Event.HELD): Phase.WAITING,
+    (Phase.STOPPING, Event.OUTLASTED): Phase.RUNNING,
     (Phase.STOPPING, Event.ENDED): Phase.STOPPED,
     (Phase.FAILED, Event.PLACED): Phase.FENCING,
     (Phase.FAILED, Event.HELD): Phase.WAITING,

@@ -105,6 +105,8 @@ BOOT_CHECK_PREFIX = "boot-check-"
 """The name prefix of the temporary VMs in which backups are booted."""
 
 DEFAULT_MEMORY_MIB = 64
+DEFAULT_STOP_TIMEOUT_S = 300.0
+"""The default time to shut down. A database needs minutes to write its buffers."""
 MAX_SHUTDOWN_TIMEOUT_S = 24 * 3600.0
 
 MAX_PRIORITY = 100
@@ -324,6 +326,10 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """With ``running=False``: power off instead of asking the guest to shut down."""
     shutdown_timeout_s: float = 0.0
     """The time that the latest stop or restart request gives the guest. It can only extend the usual timeout."""
+    power_off_late: bool = False
+    """Whether that request cuts the power of a guest that takes longer, as EC2 does. See `shutdowns`."""
+    repeated_stops: int = 0
+    """Incremented by a stop or restart request during a shutdown, which gives the guest its time again."""
     stop_timeout_s: float = 0.0
     """The time that the guest gets whenever it is asked to shut down. 0 selects the default."""
     freeze: bool = True
@@ -545,6 +551,9 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
     evacuation_targets: tuple[str, ...] = ()  # the targets of the attempts to migrate off an unhealthy host
     requested_targets: tuple[str, ...] = ()  # those of the attempts for a user's request that names no target
     after_power_cut: bool = False  # this generation is a planned restart of a guest that did not shut down
+    failed_shutdowns: int = 0  # how often the guest has outlasted a shutdown, and returned to the phase `RUNNING`
+    failed_restart: int = 0  # the last `VmSpec.restarts` that has failed in this way
+    outlasted_drain: bool = False  # the current drain has failed in this way, and does not try again
     returns_to: str = ""  # the host whose stop has displaced the VM
     repair_attempts: int = 0  # how often a return or a repair has tried to migrate this generation
 
@@ -567,6 +576,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     qemu: str = ""  # the version of its process, which an upgrade of the package does not change; empty if unknown
     multifd: bool = False  # whether its process can migrate over several connections
     stall: str = ""  # `DISK_STALL` or `QEMU_STALL` if the guest makes no progress although nothing has paused it
+    missed_shutdown: int = 0  # the `shutdowns.attempt_number` whose time is over
 
 
 class MigrationTarget(msgspec.Struct, frozen=True, kw_only=True):

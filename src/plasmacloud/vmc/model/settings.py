@@ -380,7 +380,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         Annotated[float, Meta(ge=0, le=MAX_SHUTDOWN_TIMEOUT_S)] | None,
         Setting(
             "Stop timeout",
-            "How long the guest may take to shut down before it is powered off, such as 5m. 0s selects the default.",
+            "How long the guest may take to shut down, such as 15m. 0s selects the default.",
             Group.AVAILABILITY,
             default_text="the host's, or 10m for Windows",
             see="../vms/manage.md#give-a-guest-time-to-shut-down",

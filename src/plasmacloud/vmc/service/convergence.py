@@ -7,6 +7,7 @@ from plasmacloud.vmc.model.devices import hot_plugged
 from plasmacloud.vmc.model.hardware import has_hot_plug
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import Owner, Phase, RunState, VmSpec
+from plasmacloud.vmc.model.shutdowns import NOT_SHUT_DOWN
 from plasmacloud.vmc.model.storage_records import ROOT
 
 
@@ -22,8 +23,27 @@ def has_converged(vm: Vm | None, ordered: VmSpec) -> bool:
     if vm is None or vm.spec is None or not there or ordered.deleted:
         return not there and not ordered.running
     if not ordered.running:
+        if vm.has_missed_shutdown and _has_seen_stop(vm.spec, ordered):
+            raise _not_shut_down(ordered.name, f"`plasma vm start {ordered.name}` withdraws the stop")
         return not vm.spec.running and (vm.owner is None or vm.owner.phase is Phase.STOPPED)
     return _runs(vm, ordered)
+
+
+def _has_seen_stop(spec: VmSpec, ordered: VmSpec) -> bool:
+    return not spec.running and spec.repeated_stops >= ordered.repeated_stops
+
+
+def has_restarted(vm: Vm | None, ordered: VmSpec) -> bool:
+    """Return whether the guest has booted again. Raises `NotConverging`, also if it has not shut down."""
+    owner = vm.owner if vm is not None else None
+    if owner is not None and owner.uuid == ordered.uuid and owner.failed_restart >= ordered.restarts:
+        raise _not_shut_down(ordered.name, "it starts again if the guest still powers off")
+    return has_converged(vm, ordered)
+
+
+def _not_shut_down(name: str, outlook: str) -> NotConverging:
+    hint = f"{outlook}; give it more time with --within, or cut its power with `plasma vm stop --force {name}`"
+    return NotConverging(f"{name}: {NOT_SHUT_DOWN}", hint=hint)
 
 
 def has_devices(vm: Vm | None, ordered: VmSpec) -> bool:

@@ -12,6 +12,7 @@ from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause
 from plasmacloud.vmc.model.records import DISK_STALL, POWER_CUT, QEMU_STALL, Phase, RunState
 from plasmacloud.vmc.model.settings import SETTINGS
+from plasmacloud.vmc.model.shutdowns import NOT_SHUT_DOWN
 
 VM_STATES: Final = (
     *(phase.value for phase in Phase),
@@ -67,6 +68,8 @@ def reason_of(vm: Vm, inventory: Inventory) -> str:
         return f"these records cannot be read: {', '.join(vm.illegible)}"
     if vm.spec is None:
         return "its record was deleted, so it is being stopped"
+    if vm.has_missed_shutdown:
+        return f"{NOT_SHUT_DOWN}; to cut its power, run `plasma vm stop --force {vm.name}`"
     if vm.spec.site is not None and not vm.spec.site.is_writable and not (vm.spec.deleted or vm.pool_says):
         return f"its role at this site is {vm.spec.site.role}; see `plasma site status`"
     if vm.owner is None:
@@ -85,8 +88,12 @@ def reason_of(vm: Vm, inventory: Inventory) -> str:
         return stall
     host = inventory.hosts.get(vm.owner.host)
     if vm.owner.phase is Phase.RUNNING and not vm.owner.reason and host is not None and host.drain is not None:
+        if vm.owner.outlasted_drain:
+            return f"{host.name} is drained, but {NOT_SHUT_DOWN}"
         condition = "it can migrate live" if vm.spec.require_live_migration else "another host has capacity"
         return f"{host.name} is drained; the VM moves when {condition}"
+    if vm.owner.phase is Phase.RUNNING and not vm.owner.reason and vm.owner.failed_restart == vm.spec.restarts > 0:
+        return f"its restart has failed: {NOT_SHUT_DOWN}"
     if vm.spec.paused and state_of(vm, inventory) == RunState.PAUSED.value:
         return "paused by the user"
     if vm.owner.phase is Phase.RUNNING and not vm.owner.reason and (conditions := reasons_to_leave(vm, inventory)):

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.waiting import wait_until
-from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.records import DEFAULT_STOP_TIMEOUT_S, VmSpec
 from plasmacloud.vmc.model.site_roles import Event, Role, after
 from plasmacloud.vmc.sites import standbys
 from plasmacloud.vmc.sites.follower import Site
@@ -83,7 +83,8 @@ async def _wait_for_turn(site: Site, spec: VmSpec) -> None:
     if spec.site is None or not spec.site.resume or not earlier:
         return
     if not spec.site.withdraws_to:  # An operator's promotion does not wait for the other site.
-        await wait_until(have_arrived, _HANDOVER_S + max(it.guest_timeout_s() for it in earlier.values()), 0.2)
+        shutdown_s = max(it.guest_timeout_s(DEFAULT_STOP_TIMEOUT_S) for it in earlier.values())
+        await wait_until(have_arrived, _HANDOVER_S + shutdown_s, 0.2)
     await wait_until(are_promoted, _DEPENDENCY_S, 0.1)
 
 

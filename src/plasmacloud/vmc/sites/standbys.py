@@ -59,7 +59,7 @@ _OF_THIS_SITE: Final = (
     *("name", "uuid", "original_name", "created_ns", "site", "former_site", "deleted", "staging"),
     *("image", "origin", "disk_bytes", "pool", "former_pools", "replicas", "disk_class", "local_disk"),
     *("running", "force", "paused", "shutdown_timeout_s", "starts", "restarts", "migrations", "migrate_to"),
-    *("hosts", "prefer_hosts", "rollback", "last_rollback"),
+    *("power_off_late", "repeated_stops", "hosts", "prefer_hosts", "rollback", "last_rollback"),
 )
 """The fields of `VmSpec` that are not replicated, because they describe this cluster or requests to it."""
 _VOLUMES_S: Final = 60.0
@@ -139,6 +139,7 @@ def with_link(spec: VmSpec, link: SiteLink) -> VmSpec:
         return spec
     if is_writable:
         return replace(spec, running=link.resume, force=False, paused=False, starts=spec.starts + 1)
+    spec = replace(spec, power_off_late=False) if spec.running else spec
     link = replace(link, resume=spec.running or link.resume) if was_writable else link
     rollback = "" if link.role is Role.STANDBY else spec.rollback
     return replace(spec, site=link, running=False, force=link.role is not Role.DRAINING, rollback=rollback)

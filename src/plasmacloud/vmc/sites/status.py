@@ -31,6 +31,9 @@ from plasmacloud.vmc.sites.records import (
 )
 
 NO_STANDBY: Final = "it has no complete standby yet"
+_NOT_SHUT_DOWN: Final = (
+    "the guest did not shut down in time; run `plasma vm stop --force {name}` to continue, or `plasma site resume`"
+)
 _NO_REPLICA: Final = "no working drive has its data; see `plasma status` at its site"
 _OVERDUE_S: Final = 10.0
 _SENDING_ROLES: Final = (*SOURCES, "promoted")
@@ -133,6 +136,8 @@ def vm_status(inventory: Inventory, state: SiteState, spec: VmSpec, link: SiteLi
     is_waiting = link.waits_among(live_hosts(inventory)) and not is_running and (spec.running or other is None)
     advice = advise(link, other, is_waiting=is_waiting or (is_source and vm.pool_says == AWAITS_PEER))
     urgent = advice.value.format(name=spec.name) if advice else ""
+    if vm.has_missed_shutdown and link.role is Role.DRAINING:
+        urgent = urgent or _NOT_SHUT_DOWN.format(name=spec.name)
     urgent = urgent or _handover_problem(link, other, progress, _pair_problem(state, now_ns))
     item = Replicated(
         kind="vm",

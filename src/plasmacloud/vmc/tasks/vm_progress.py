@@ -8,14 +8,16 @@ from plasmacloud.vmc.controller.drain import progress
 from plasmacloud.vmc.controller.migration import was_booted
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Inventory, View
-from plasmacloud.vmc.model.records import Copies, Departure, Export, Move, Owner, Phase, VmSpec
+from plasmacloud.vmc.model.records import Copies, Departure, Export, Move, Owner, Phase, Report, VmSpec
 from plasmacloud.vmc.model.replica_status import replica_status_in
+from plasmacloud.vmc.model.shutdowns import NOT_SHUT_DOWN, has_missed_shutdown
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 from plasmacloud.vmc.tasks.goals import DrainGoal, MoveGoal, VmGoal
 from plasmacloud.vmc.tasks.observation import Observation
 
 _REPLACED: Final = Observation("a later request replaced it", TaskState.CANCELLED)
 _GONE: Final = Observation("the VM was deleted or renamed", TaskState.CANCELLED)
+_NOT_SHUT_DOWN: Final = Observation(NOT_SHUT_DOWN, TaskState.FAILED)
 _POWERED_OFF: Final = "the guest did not shut down in time, and was powered off"
 
 
@@ -38,6 +40,8 @@ def observe_request(view: View, kind: str, vm: str, goal: VmGoal) -> Observation
         return _rollback(view, spec, goal)
     if spec.running != goal.running:
         return _REPLACED
+    if kind == "stop" and has_missed_shutdown(spec, owner, decode_or_none(view.get(records.REPORTS + vm), Report)):
+        return _NOT_SHUT_DOWN
     if kind == "stop":
         return _stop_result(spec, owner) or _step(view, vm, owner)
     if owner is None:
@@ -57,6 +61,8 @@ def _stop_result(spec: VmSpec, owner: Owner | None) -> Observation | None:
 def _start_result(kind: str, owner: Owner, goal: VmGoal) -> Observation | None:
     if owner.starts < goal.starts or owner.restarts < goal.restarts:
         return None
+    if kind == "restart" and owner.failed_restart >= goal.restarts > 0:
+        return _NOT_SHUT_DOWN
     if owner.phase in (Phase.FAILED, Phase.STOPPED):
         return _not_running(owner)
     if owner.phase not in (Phase.RUNNING, Phase.MIGRATING):

@@ -64,7 +64,7 @@ def test_all_mutable_state_survives_a_keeper_handover() -> None:
     by_themselves = {"monitor", "process", "exit_fd", "state", "mentioned"}
     from_the_order = {"_order", "vm", "uuid", "generation", "epoch", "arrives", "segment", "_directory", "_stem"}
     for_grants = {"instance", "frozen", "grant_servers", "should_run", "_held_back"}  # The next agent renews these.
-    for_a_stop = {"isolation", "_linked_slots", "_deferred_timeout_s"}  # A stopping keeper never hands over.
+    for_a_stop = {"isolation", "_linked_slots"}  # A stopping keeper never hands over.
     assert vars(guest).keys() - by_themselves - from_the_order - for_grants - for_a_stop == set(FACTS)
 
 
@@ -265,3 +265,61 @@ def test_the_qemu_version_comes_from_the_running_process() -> None:
     guest = running_guest()
     receive(guest, {"QMP": {"version": 1}}, {"QMP": {"version": {"qemu": {"major": 7, "minor": 2, "micro": 19}}}})
     assert guest.view().qemu == "7.2.19"
+
+
+def drive(qdev, writes):
+    return {"qdev": qdev, "stats": {"wr_operations": writes}}
+
+
+BUTTON = {"id": "human-monitor-command", "return": "= 0x0100"}
+NO_BUTTON = {"id": "human-monitor-command", "return": "= 0x0000"}
+
+
+@pytest.mark.parametrize(
+    ("argv", "messages"),
+    [
+        ((), [BUTTON]),
+        ((), [NO_BUTTON, {"id": "query-blockstats", "return": [drive("disk0", 1)]}]),
+        ((), [NO_BUTTON, {"id": "query-blockstats", "error": {}}]),
+        (("vfio-pci,id=hostport0",), [NO_BUTTON, {"id": "query-blockstats", "return": []}]),
+        ((), [BUTTON, {"event": "STOP"}]),
+    ],
+    ids=["slow", "no button", "unknown writes", "host device", "stalled"],
+)
+def test_a_guest_that_misses_a_requested_shutdown_keeps_its_power(argv, messages) -> None:
+    guest = running_guest(*argv)
+    guest.power_down(0.0, 300.0, attempt=7)
+    receive(guest, *messages)
+    guest.tick(300.0)
+    view = guest.view()
+    assert (view.missed_shutdown, view.ordered, view.shutting_down) == (7, False, False)
+    assert "quit" not in commands(guest)
+    assert guest.wake_at() == float("inf")
+
+
+def test_a_guest_that_waits_for_its_disk_is_asked_to_shut_down_once_it_runs() -> None:
+    guest = running_guest()
+    receive(guest, {"event": "STOP"})
+    guest.power_down(0.0, 300.0, attempt=1)
+    guest.tick(299.0)
+    receive(guest, {"event": "RESUME"})
+    guest.tick(299.0)
+    assert commands(guest) == ["human-monitor-command"]
+
+
+def test_a_firmware_that_has_written_to_no_disk_is_powered_off_at_once() -> None:
+    guest = running_guest()
+    guest.power_down(0.0, 300.0, attempt=1)
+    drives = [drive("disk0", 0), drive("/machine/system.flash1", 9)]
+    receive(guest, NO_BUTTON, {"id": "query-blockstats", "return": drives})
+    assert commands(guest)[-1] == "quit"
+
+
+@pytest.mark.parametrize("stops_s", [100.0, 400.0])
+def test_a_stopping_host_cuts_the_power_of_a_guest_that_ignores_a_request(stops_s) -> None:
+    guest = running_guest()
+    guest.power_down(0.0, 300.0, attempt=1)
+    guest.tick(stops_s)
+    guest.stop_with_host(stops_s, 300.0)
+    guest.tick(700.0)
+    assert commands(guest)[-1] == "quit"

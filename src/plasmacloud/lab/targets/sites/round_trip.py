@@ -12,7 +12,7 @@ from plasmacloud.guests import scribe, uefi_ticker
 from plasmacloud.lab.targets.sites.rig import Site
 from plasmacloud.lab.targets.sites.vm_steps import VmSitesRig
 
-_SCRIBE: Final = {"image": "scribe", "memory": "16MiB", "stop-timeout": "1s"}
+_SCRIBE: Final = {"image": "scribe", "memory": "16MiB"}
 _UEFI: Final = {"image": "installed", "running": False, "firmware": "uefi", "tpm": True}
 
 

@@ -61,6 +61,7 @@ class Host:
             console=f"{machine.address}:{_CONSOLE_PORT}",
             cpus=8,
             memory_mib=memory_mib,
+            stop_within_s=30.0,
         )
         machine.drive.install("/proc/cpuinfo", b"vendor_id: Simulated\nmodel name: Simulated\n")
 

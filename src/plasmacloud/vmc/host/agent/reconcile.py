@@ -15,6 +15,7 @@ ended        report; the controller decides    the same         the same
 ===========  ================================  ===============  ========================
 
 A guest is *held* while its user has paused it or its disk changes its primary. ``force`` turns a stop into a kill.
+A guest that has missed its shutdown is treated like a running one; see `model.shutdowns`.
 """
 
 import re
@@ -28,7 +29,6 @@ from msgspec.structs import replace
 from plasmacloud.vmc.host.protocol import DEAD_STATES, HUNG, GuestState, GuestView
 from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.hardware import OLDEST
-from plasmacloud.vmc.model.lifecycle import restarts_in_place
 from plasmacloud.vmc.model.records import (
     DISK_STALL,
     HOST_STOPPED,
@@ -43,6 +43,7 @@ from plasmacloud.vmc.model.records import (
     RunState,
     VmSpec,
 )
+from plasmacloud.vmc.model.shutdowns import attempt_number, cuts_power, is_drained
 
 Record = TypeVar("Record", MigrationTarget, Departure)
 
@@ -101,7 +102,8 @@ class Observations(msgspec.Struct, frozen=True, kw_only=True):
     hot_plug_is_due: bool = False
     status: GuestStatus = GuestStatus()
     agent_shutdown: AgentShutdown = AgentShutdown.UNAVAILABLE
-    shutdown_timeout_changed: bool = False  # since it was last sent to the keeper
+    shutdown_terms_changed: bool = False  # since they were last sent to the keeper
+    host_stops: bool = False
     stall: str = ""  # see `ProgressTracker`
     has_hung: bool = False
 
@@ -223,10 +225,13 @@ def _departure_step(target: MigrationTarget | None, departure: Departure | None,
     return Step.REFUSE_TO_DEPART if differs and target.hardware == local.hardware else Step.DEPART
 
 
-def _stopping(_owner: Owner, wanted: VmRecords, guest: GuestView, local: Observations) -> ReconcilePlan:
+def _stopping(owner: Owner, wanted: VmRecords, guest: GuestView, local: Observations) -> ReconcilePlan:
     """A shutdown continues after a disk failover or a lost lease. A paused guest cannot shut down."""
     if guest.state is GuestState.STARTING or (wanted.spec is not None and wanted.spec.force):
         return _remove(guest)
+    if (attempt := shutdown_attempt(wanted, host_stops=local.host_stops)) and attempt == guest.missed_shutdown:
+        step = _starting(owner, wanted, guest, local).step
+        return ReconcilePlan(step, replace(_report(owner, guest, local), missed_shutdown=attempt))
     has_begun = guest.shutting_down or local.agent_shutdown in (AgentShutdown.PENDING, AgentShutdown.REFUSED)
     if has_begun and local.disk_has_moved:
         return ReconcilePlan(Step.FOLLOW)
@@ -239,7 +244,7 @@ def _stopping(_owner: Owner, wanted: VmRecords, guest: GuestView, local: Observa
 
 def _shutdown_step(guest: GuestView, local: Observations) -> Step:
     if guest.ordered:
-        return Step.POWER_DOWN if local.shutdown_timeout_changed and not guest.killed else Step.NOTHING
+        return Step.POWER_DOWN if local.shutdown_terms_changed and not guest.killed else Step.NOTHING
     by_agent = {AgentShutdown.AVAILABLE: Step.ASK_GUEST_AGENT, AgentShutdown.PENDING: Step.NOTHING}
     return by_agent.get(local.agent_shutdown, Step.POWER_DOWN)
 
@@ -285,8 +290,13 @@ def shutdown_timeout_s(wanted: VmRecords, host_timeout_s: float) -> float:
     spec, owner = wanted.spec, wanted.owner
     if spec is None or owner is None:
         return host_timeout_s
-    is_drained = spec.running and bool(owner.next_host) and not restarts_in_place(spec, owner)
-    return max(spec.guest_timeout_s(host_timeout_s), 0.0 if is_drained else spec.shutdown_timeout_s)
+    return max(spec.guest_timeout_s(host_timeout_s), 0.0 if is_drained(spec, owner) else spec.shutdown_timeout_s)
+
+
+def shutdown_attempt(wanted: VmRecords, *, host_stops: bool) -> int:
+    """Return the `PowerDown.attempt`, which is 0 if a late guest loses its power."""
+    spec, owner = wanted.spec, wanted.owner
+    return 0 if host_stops or spec is None or owner is None or cuts_power(spec, owner) else attempt_number(spec, owner)
 
 
 def _is_held(wanted: VmRecords) -> bool:

@@ -83,6 +83,13 @@ class _Message(msgspec.Struct, frozen=True):
     greeting: dict[str, Any] = msgspec.field(default_factory=dict, name="QMP")
 
 
+class _Drive(msgspec.Struct, frozen=True):
+    """An element of the reply to `query-blockstats`."""
+
+    stats: dict[str, Any]
+    qdev: str = ""
+
+
 _decoder = msgspec.json.Decoder(_Message)
 
 FACTS: Final = (
@@ -90,6 +97,7 @@ FACTS: Final = (
     *("_quit_at_s", "_kill_at_s", "_press_at_s", "_keep_way", "_unanswered", "_migrates"),
     *("stop_timeout_s", "_host_stops", "_qemu", "_query_at_s", "_queried_s", "_silent"),
     *("_has_migrated", "may_resume_itself", "_server_changes", "_yanked_s"),
+    *("_attempt", "_missed_attempt", "_deferred_timeout_s"),
 )
 """The mutable, serializable attributes of a `Guest`. Their names are part of the handover format."""
 
@@ -139,6 +147,8 @@ class Guest:
         self.isolation = Isolation.NONE
         self._linked_slots = len(_NETDEVS)  # the NIC slots whose link may be up
         self._deferred_timeout_s: float | None = None  # the time to shut down that it gets once it runs
+        self._attempt = 0  # the `PowerDown.attempt` in progress
+        self._missed_attempt = 0
         self._host_stops = False
         self._qemu = ""
         self._query_at_s = 0.0
@@ -235,6 +245,7 @@ class Guest:
             boots=self._order.boots,
             segment=self.segment,
             shutting_down=self._quit_at_s is not None and not self._killed,
+            missed_shutdown=self._missed_attempt,
             stops_with_host=self._host_stops,
             isolated=self.isolation is not Isolation.NONE,
             qemu=self._qemu,
@@ -270,8 +281,11 @@ class Guest:
     @property
     def may_be_isolated(self) -> bool:
         """Whether the guest should shut down but is stopped, and reaches the world only through its NICs and disk."""
-        has_host_device = any(name in word for word in self._order.argv for name in _HOST_DEVICE_IDS)
-        return self.view().shutting_down and not (self._executes or self._migrates or has_host_device)
+        return self.view().shutting_down and not (self._executes or self._migrates or self._has_host_device)
+
+    @property
+    def _has_host_device(self) -> bool:
+        return any(name in word for word in self._order.argv for name in _HOST_DEVICE_IDS)
 
     @property
     def _executes(self) -> bool:
@@ -279,7 +293,7 @@ class Guest:
 
     def isolate(self, now_s: float, within_s: float) -> None:
         """Pause the guest and disconnect its NICs. After `run_isolated`, it has ``within_s`` to shut down."""
-        self.isolation = Isolation.BEGUN
+        self.isolation, self._attempt = Isolation.BEGUN, 0
         self._defer_shutdown(now_s, within_s)
         self._let("stop")
         for name in _NETDEVS:
@@ -353,29 +367,30 @@ class Guest:
             self._queried_s, self._query_at_s = now_s, now_s + QUERY_EVERY_S
             self._say("query-status")
 
-    def power_down(self, now_s: float, within_s: float, *, awaits_resume: bool = False) -> None:
-        """Press the ACPI power button if the guest has enabled it; otherwise quit immediately.
+    def power_down(self, now_s: float, within_s: float, *, attempt: int = 0, awaits_resume: bool = False) -> None:
+        """Press the ACPI power button. If the guest is already shutting down, only its deadline and ``attempt`` change.
 
-        A guest that is stopped quits too, unless it ``awaits_resume``. If the guest is already shutting down, only its
-        deadline changes.
+        With an ``attempt``, a guest that may have unsaved data is never powered off. Without one, QEMU quits at the
+        deadline, and at once if the guest has not enabled the button, or is stopped and not one that ``awaits_resume``.
         """
-        self._ordered = True
+        self._ordered, self._attempt = True, attempt
         if self._deferred_timeout_s is not None:
-            self._deferred_timeout_s = within_s
+            self._defer_shutdown(now_s, within_s)
         elif self._quit_at_s is not None or self._executes:
             if self._quit_at_s is None:
                 self._say("human-monitor-command", {"command-line": _POWER_BUTTON})
             self._quit_at_s = now_s + within_s
-        elif awaits_resume and self._running_ns and not self._migrates:
+        elif self._running_ns and (attempt or (awaits_resume and not self._migrates)):
             self._defer_shutdown(now_s, within_s)
         else:
             self._quit(now_s)
 
     def _defer_shutdown(self, now_s: float, within_s: float) -> None:
-        self._deferred_timeout_s, self._quit_at_s = within_s, now_s + RESUME_WITHIN_S
+        self._deferred_timeout_s, self._quit_at_s = within_s, now_s + (within_s if self._attempt else RESUME_WITHIN_S)
 
     def stop_with_host(self, now_s: float, within_s: float) -> bool:
         """Power the guest down because its host is stopping. Return False if its exit had already been requested."""
+        self._attempt = 0
         if self._ordered:
             return False
         self._host_stops = True
@@ -388,7 +403,7 @@ class Guest:
         return min(at_s for at_s in times if at_s is not None)
 
     def tick(self, now_s: float) -> None:
-        """End a guest whose time to power down is over, and kill a QEMU that does not quit."""
+        """End a shutdown whose time is over, and kill a QEMU that does not quit."""
         if self.frozen:
             self.freeze()  # in case another program has sent SIGCONT
         if self._deferred_timeout_s is not None and self._executes and self.isolation in _MAY_RUN:
@@ -399,7 +414,10 @@ class Guest:
             self._kill_at_s = None
             self.kill(ordered=True)
         elif self._quit_at_s is not None and now_s >= self._quit_at_s:
-            self._quit(now_s)
+            if self._attempt:
+                self._give_up_shutdown()
+            else:
+                self._quit(now_s)
         elif self._press_at_s is not None and now_s >= self._press_at_s:
             self._press_power_button(now_s)
 
@@ -430,8 +448,10 @@ class Guest:
             elif message.id == "query-yank":
                 old = nbd_connection.stale_connections(message.value or (), self._keep_way)
                 self._say("yank", {"instances": old}, at_once=True)
-            elif message.id == "human-monitor-command":
+            elif message.id == "human-monitor-command" and self._quit_at_s is not None:
                 self._on_power_button(now_s, str(message.value))
+            elif message.id == "query-blockstats" and self._quit_at_s is not None:
+                self._on_disk_statistics(now_s, message.value)
 
     def ended(self) -> None:
         """Reap the exited process and remove its sockets and seed disk."""
@@ -491,8 +511,22 @@ class Guest:
         value = _PORT_VALUE.search(said)
         if value is not None and int(value[1], 16) & _POWER_BUTTON_ENABLED:
             self._press_power_button(now_s)
+        elif self._attempt:
+            self._say("query-blockstats")
         else:
             self._quit(now_s)
+
+    def _on_disk_statistics(self, now_s: float, drives: object) -> None:
+        """Power off a guest that has no power button and has written nothing, such as a firmware without a disk."""
+        if self._attempt and (self._has_host_device or _may_have_written(drives)):
+            self._press_power_button(now_s)  # It may enable the button later.
+        else:
+            self._quit(now_s)
+
+    def _give_up_shutdown(self) -> None:
+        """Treat the guest as if it had never been asked to shut down."""
+        self._quit_at_s = self._press_at_s = self._deferred_timeout_s = None
+        self._missed_attempt, self._attempt, self._ordered = self._attempt, 0, self._killed
 
     def _press_power_button(self, now_s: float) -> None:
         self._press_at_s = now_s + PRESS_EVERY_S
@@ -520,6 +554,16 @@ class Guest:
             self.monitor.send(msgspec.json.encode(order) + b"\n")
         except Disconnected:
             pass  # its exit is handled separately; a QEMU without a monitor is killed when it must stop
+
+
+def _may_have_written(drives: object) -> bool:
+    """Return False if the reply to `query-blockstats` shows no write, apart from those to the firmware's variables."""
+    try:
+        return any(
+            it.stats["wr_operations"] for it in msgspec.convert(drives, list[_Drive]) if "system.flash" not in it.qdev
+        )
+    except (msgspec.ValidationError, KeyError):
+        return True
 
 
 def _log_files(order: Start) -> tuple[str, str]:

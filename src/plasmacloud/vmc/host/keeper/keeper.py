@@ -388,7 +388,9 @@ class Keeper:
             case protocol.DisconnectDisk():
                 guest.disconnect_disk(order.keep)
             case protocol.PowerDown():
-                guest.power_down(now_s, order.within_s, awaits_resume=self._deadline.has_begun)
+                is_stopping = self._deadline.has_begun
+                attempt = 0 if is_stopping else order.attempt
+                guest.power_down(now_s, order.within_s, attempt=attempt, awaits_resume=is_stopping)
             case protocol.End(if_silent=True):
                 guest.kill_if_silent()
             case protocol.End():

@@ -32,10 +32,12 @@ if TYPE_CHECKING:
 
 
 async def start(client: "Client", name: str) -> VmSpec:
-    """Start a VM, or resume it if it is paused. Raises `VmError`."""
+    """Start a VM, resume it if it is paused, or withdraw a stop that has failed. Raises `VmError`."""
 
     def started(spec: VmSpec, _owner: Owner | None) -> VmSpec:
-        return msgspec.structs.replace(spec, running=True, force=False, paused=False, starts=spec.starts + 1)
+        return msgspec.structs.replace(
+            spec, running=True, force=False, power_off_late=False, paused=False, starts=spec.starts + 1
+        )
 
     written = await update_spec(client, name, started)
     return await record_vm_request(client, "start", written, "start requested")
@@ -52,19 +54,25 @@ async def pause(client: "Client", name: str, *, paused: bool = True) -> VmSpec:
     return await update_spec(client, name, stands)
 
 
-async def restart(client: "Client", name: str, *, shutdown_timeout_s: float = 0.0) -> VmSpec:
-    """Shut a VM down and start it again, on the same host if it still fits. Raises `VmError`."""
+def _with_shutdown_terms(spec: VmSpec, owner: Owner | None, timeout_s: float, *, power_off_late: bool) -> VmSpec:
+    return msgspec.structs.replace(
+        spec,
+        shutdown_timeout_s=min(timeout_s, MAX_SHUTDOWN_TIMEOUT_S),
+        power_off_late=power_off_late,
+        repeated_stops=spec.repeated_stops + (owner is not None and owner.phase is Phase.STOPPING),
+    )
 
-    def restarted(spec: VmSpec, _owner: Owner | None) -> VmSpec:
+
+async def restart(
+    client: "Client", name: str, *, shutdown_timeout_s: float = 0.0, power_off_late: bool = False
+) -> VmSpec:
+    """Shut a VM down as `stop` does, and start it again, on the same host if it still fits. Raises `VmError`."""
+
+    def restarted(spec: VmSpec, owner: Owner | None) -> VmSpec:
         if not spec.running:
             raise VmStopped(f"{name} is stopped", hint=f"start it with `plasma vm start {name}`")
-        return msgspec.structs.replace(
-            spec,
-            restarts=spec.restarts + 1,
-            force=False,
-            paused=False,
-            shutdown_timeout_s=min(shutdown_timeout_s, MAX_SHUTDOWN_TIMEOUT_S),
-        )
+        spec = _with_shutdown_terms(spec, owner, shutdown_timeout_s, power_off_late=power_off_late)
+        return msgspec.structs.replace(spec, restarts=spec.restarts + 1, force=False, paused=False)
 
     written = await update_spec(client, name, restarted)
     return await record_vm_request(client, "restart", written, "restart requested")
@@ -129,20 +137,26 @@ async def stay(client: "Client", name: str) -> VmSpec:
 
 
 async def stop(
-    client: "Client", name: str, *, force: bool = False, shutdown_timeout_s: float = 0.0, with_cluster: bool = False
+    client: "Client",
+    name: str,
+    *,
+    force: bool = False,
+    shutdown_timeout_s: float = 0.0,
+    power_off_late: bool = False,
+    with_cluster: bool = False,
 ) -> VmSpec:
     """Ask the guest to shut down; with ``force``, cut its power. Raises `VmError`.
 
-    The guest is powered off after ``shutdown_timeout_s`` or its usual timeout, whichever is longer.
+    The guest has ``shutdown_timeout_s`` or its usual timeout, whichever is longer. It then keeps running, unless the
+    request has ``power_off_late``.
     If it only stops ``with_cluster``, a promotion at a second site still starts it.
     """
 
-    def stopped(spec: VmSpec, _owner: Owner | None) -> VmSpec:
+    def stopped(spec: VmSpec, owner: Owner | None) -> VmSpec:
         if spec.site is not None and spec.site.role is Role.PRIMARY:
             spec = msgspec.structs.replace(spec, site=msgspec.structs.replace(spec.site, resume=with_cluster))
-        return msgspec.structs.replace(
-            spec, running=False, force=force, shutdown_timeout_s=min(shutdown_timeout_s, MAX_SHUTDOWN_TIMEOUT_S)
-        )
+        spec = _with_shutdown_terms(spec, owner, shutdown_timeout_s, power_off_late=power_off_late)
+        return msgspec.structs.replace(spec, running=False, force=force)
 
     written = await update_spec(client, name, stopped)
     return await record_vm_request(client, "stop", written, "power-off requested" if force else "shutdown requested")

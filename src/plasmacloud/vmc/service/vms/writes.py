@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 ATTEMPTS: Final = 60
 _UNKNOWN_ATTEMPTS: Final = 5
-_OF_STANDBYS: Final = ("force", "shutdown_timeout_s", "deletion_protection", "replicas", "hosts", "prefer_hosts")
+_OF_STANDBYS: Final = (
+    *("force", "shutdown_timeout_s", "power_off_late", "repeated_stops"),
+    *("deletion_protection", "replicas", "hosts", "prefer_hosts"),
+)
 """The fields that users may change while the other site has the VM."""
 Also = Callable[[VmSpec], Txn] | None
 """Returns further conditions and writes for the transaction that stores a spec. It is called for each attempt."""

@@ -126,10 +126,10 @@ class Deployment:
         environment = {
             "PLASMA_HOST_RUN_CPUS": "8",
             "PLASMA_HOST_RUN_MEMORY": "2GiB",
-            "PLASMA_HOST_RUN_STOP_TIMEOUT": "10s",
             "PLASMA_VM_SERVE_BACKUP_TO": str(self.backups),
             "PLASMA_BACKUP_SERVE_STORE_ONLY": "true",
             **timers,
+            "PLASMA_HOST_RUN_STOP_TIMEOUT": "10s",
         }
         if Equipment.CEPH in equipment:
             environment["PLASMA_POOL_SERVE_NAME"] = BUILT_IN_POOL

@@ -10,7 +10,7 @@ from plasmacloud.lab.targets.cluster.storm.inventory import RUNNING, Replicas, r
 from plasmacloud.lab.targets.cluster.storm.model.disks import ROOT
 from plasmacloud.lab.targets.cluster.storm.state import RoundFailed, Storm
 
-_REMEDY: Final = re.compile(r"`(plasma (?:pool (?!list)|vm start|disk replaced)[^`]*)`")
+_REMEDY: Final = re.compile(r"`(plasma (?:pool (?!list)|vm start|vm stop|disk replaced)[^`]*)`")
 _REMEDY_AFTER_S: Final = 20.0
 """How long the cluster must keep naming a command before the storm runs it."""
 BOOT_S: Final = 240.0
