@@ -2,22 +2,21 @@
 
 import asyncio
 
+from plasmacloud.cluster.supervisor.keeper_view import waits_for_slow_guests
 from plasmacloud.cluster.supervisor.machine_state import MachineState
-from plasmacloud.cluster.supervisor.peer_wait import FOR_SLOW_GUESTS, needed_roles
 from plasmacloud.cluster.supervisor.policy import Kill, Stop, Supervision
-from plasmacloud.cluster.supervisor.slow_guests import waits_for_slow_guests
+from plasmacloud.cluster.supervisor.stop_rule import FOR_SLOW_GUESTS, needed_roles
 from plasmacloud.vmc.host import protocol
 
 
 def test_the_supervisor_speaks_the_protocol_of_the_keeper(tmp_path, monkeypatch):
     async def keeper(reader, writer):
-        request = protocol.decode_request(await reader.readline())
         view = protocol.View(incarnation="1", epoch=1, may_run=True, stopping=True)
-        writer.write(protocol.encode(protocol.Answer(id=request.id)) + protocol.encode(view))
+        writer.write(protocol.encode(view))
         writer.close()
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("plasmacloud.cluster.supervisor.slow_guests.ANSWER_S", 60.0)
+    monkeypatch.setattr("plasmacloud.cluster.supervisor.keeper_view.ANSWER_S", 60.0)
 
     async def ask_keeper():
         async with await asyncio.start_unix_server(keeper, "keeper.sock"):

@@ -12,8 +12,8 @@ from plasmacloud.cli.cluster.startup import parse_roles
 from plasmacloud.cluster import systemd
 from plasmacloud.cluster.supervisor.halt import Halt, Stage, read_halt, write_halt
 from plasmacloud.cluster.supervisor.machine_state import MachineState, RoleReport
-from plasmacloud.cluster.supervisor.peer_wait import is_cluster_stop, needed_roles
 from plasmacloud.cluster.supervisor.policy import RoleState, Start, Stop, Supervision
+from plasmacloud.cluster.supervisor.stop_rule import is_cluster_stop, needed_roles
 from plasmacloud.operations.maintenance.machine import ResyncWatch
 from plasmacloud.operations.maintenance.shutdown import start_order
 from plasmacloud.vmc.model.records import DiskServer, VmSpec

@@ -14,18 +14,28 @@ from plasmacloud.cluster.supervisor.stop_rule import (
     FOR_SLOW_GUESTS,
     PATIENCE_S,
     REBOOT_PATIENCE_S,
+    Decision,
     Guest,
     Intent,
     Situation,
     StopRule,
 )
 from plasmacloud.cluster.systemd import intent_of
+from plasmacloud.vmc.host.agent.host_stop import Remaining, remaining_work
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.inventory import InventoryReader
+from plasmacloud.vmc.model.last_replicas import ReplicaMachines
 from plasmacloud.vmc.model.machine_stops import MACHINE_STOPS, shutdowns_in
 from plasmacloud.vmc.model.records import Copies, DiskServer, Owner, Phase
+from plasmacloud.vmc.model.replica_status import replica_status_in
+
+
+def placed(complete, joining="", holders=""):
+    return ReplicaMachines(frozenset(complete), frozenset(joining), frozenset(holders))
+
 
 ROLES = ("store", "pool", "host")
-DB = Guest(name="db", uuid="u", replicas=frozenset("ac"))
+DB = Guest(name="db", uuid="u", replicas=placed("ac"))
 ALONE = Situation(
     roles=dict.fromkeys("abc", ROLES),
     others=(),
@@ -57,7 +67,7 @@ def test_a_machine_that_no_guest_needs_goes_at_once(intent):
     assert course(replace(LAST_VOTE, guests=()), intent) == (None, 0)
 
 
-@pytest.mark.parametrize("situation", [LAST_VOTE, with_guest(ALONE, replicas=frozenset("a"))])
+@pytest.mark.parametrize("situation", [LAST_VOTE, with_guest(ALONE, replicas=placed("a"))])
 def test_a_needed_machine_asks_for_a_shutdown_unless_it_reboots_and_does_not_wait_for_ever(situation):
     assert course(situation) == course(situation, Intent.POWER_OFF) == (PATIENCE_S, 2 * PATIENCE_S - 1)
     assert course(situation, Intent.REBOOT) == (None, REBOOT_PATIENCE_S)
@@ -79,7 +89,7 @@ def test_a_need_that_passes_shuts_nothing_down():
 
 
 def test_a_voters_brief_absence_shuts_no_guest_down_although_another_guest_is_overdue():
-    guests = (replace(DB, replicas=frozenset("a")), Guest(name="web", uuid="w", replicas=frozenset("bc")))
+    guests = (replace(DB, replicas=placed("a")), Guest(name="web", uuid="w", replicas=placed("bc")))
     rule, asked = StopRule("a", Intent.POWER_OFF, 0), set()
     for now_s in range(200):
         situation = LAST_VOTE if now_s % 25 < 10 else ALONE
@@ -108,7 +118,7 @@ def test_a_guest_whose_host_has_lost_its_lease_is_not_taken_for_one_that_is_down
 )
 def test_an_unreplicated_guest_is_paused_for_a_reboot_and_shut_down_for_a_power_off(intent, stopping, expected):
     situation = replace(ALONE, voters={}, stopping=frozenset(stopping))
-    assert course(with_guest(situation, replicas=frozenset("a"), is_replicated=False), intent) == expected
+    assert course(with_guest(situation, replicas=placed("a"), is_replicated=False), intent) == expected
 
 
 def test_of_two_machines_that_reboot_together_the_first_goes_although_the_second_keeps_its_storage():
@@ -122,14 +132,14 @@ def test_of_two_machines_that_reboot_together_the_first_goes_although_the_second
 @pytest.mark.parametrize(("is_live", "roles"), [(True, ROLES), (False, ("pool",))])
 def test_a_resync_is_awaited_unless_its_target_has_stopped(is_live, roles):
     situation = replace(ALONE, roles={"a": roles, "b": ROLES, "c": ROLES}, voters={})
-    situation = with_guest(situation, replicas=frozenset("a"), resync_target="c", is_live=is_live)
+    situation = with_guest(situation, replicas=placed("a", joining="c"), is_live=is_live)
     assert course(situation, until_s=1000) == (None, None)
     assert course(replace(situation, stopping=frozenset("ac")))[1] < 2 * PATIENCE_S
 
 
 def test_an_election_does_not_end_the_wait_but_an_outage_does():
     assert course(replace(ALONE, has_quorum=False)) == (None, PATIENCE_S)
-    assert course(replace(with_guest(ALONE, replicas=frozenset("bc")), has_quorum=False, voters={})) == (None, 0)
+    assert course(replace(with_guest(ALONE, replicas=placed("bc")), has_quorum=False, voters={})) == (None, 0)
 
 
 def test_replicas_are_held_only_once_no_guest_can_need_a_takeover():
@@ -158,7 +168,9 @@ def test_in_any_order_no_guest_loses_its_disk_or_the_quorum(count, interval_s, s
             ends_s = {vm: now_s + 40 for vm, (host, _) in vms.items() if host == name} | ends_s
         live = {vm for vm in vms if now_s < ends_s.get(vm, now_s + 1)}
         guests = tuple(
-            Guest(name=vm, uuid=vm, is_live=vm in live, is_stopping=vm in ends_s, replicas=replicas & on)
+            Guest(
+                name=vm, uuid=vm, is_live=vm in live, is_stopping=vm in ends_s, replicas=ReplicaMachines(replicas & on)
+            )
             for vm, (_, replicas) in vms.items()
         )
         known = Situation(roles=roles, others=(), stopping=frozenset(rules), guests=guests)
@@ -182,6 +194,39 @@ def stored(values):
     }
 
 
+def behind_on_b(*resyncing):
+    """Return the records of running VMs whose only complete replica is on "a". Each is being resynced, or is not."""
+    values = {records.SERVERS + it: DiskServer(name=f"s{it}", pool="p", address="", host=it) for it in "ab"}
+    for number, is_resyncing in enumerate(resyncing):
+        name = f"vm{number}"
+        disk = Copies(vm=name, uuid=name, pool="p", epoch=1, server="sa", holders=("sa", "sb"))
+        values[records.COPIES + disk.disk] = replace(disk, replica="sb" if is_resyncing else "")
+        values[records.OWNERS + name] = Owner(uuid=name, generation=1, phase=Phase.RUNNING, host="c")
+    return stored((key, msgspec.json.encode(it)) for key, it in values.items())
+
+
+@pytest.mark.parametrize(("is_resyncing", "asked_s"), [(True, 1200 + PATIENCE_S), (False, PATIENCE_S)])
+def test_an_outdated_replica_does_not_replace_the_last_complete_one(is_resyncing, asked_s):
+    situation = replace(ALONE, guests=stop_records.guests_in(behind_on_b(is_resyncing), {"c"}))
+    assert course(situation, Intent.POWER_OFF) == (asked_s, asked_s + PATIENCE_S - 1)
+
+
+@pytest.mark.parametrize("intent", Intent)
+def test_the_supervisor_and_the_agent_both_wait_for_a_resync_that_is_queued_behind_another(intent):
+    view, rule = behind_on_b(True, False), StopRule("a", intent, 0)
+    situation = replace(ALONE, guests=stop_records.guests_in(view, {"c"}))
+    decisions = {rule.decide(situation, now_s) for now_s in range(0, 1200, 10)}
+    assert decisions == {Decision(FOR_SLOW_GUESTS, ("vm0", "vm1"))}
+    remaining = remaining_work("a", InventoryReader().read(view), replica_status_in(view), [])
+    assert remaining == Remaining([], ["vm0", "vm1"], is_busy=True)
+
+
+def test_a_disk_that_no_other_machine_holds_does_not_wait_for_the_resyncs_of_others():
+    guests = (*stop_records.guests_in(behind_on_b(True), {"c"}), replace(DB, replicas=placed("a", holders="a")))
+    rule = StopRule("a", Intent.POWER_OFF, 0)
+    assert [rule.decide(replace(ALONE, guests=guests), now_s).shut_down for now_s in (0, PATIENCE_S)] == [(), ("u",)]
+
+
 def test_the_supervisor_and_the_vm_plane_read_each_others_records():
     disk = Copies(vm="db", uuid="u", pool="p", epoch=1, server="sa", replica="sb", in_sync=True, newcomer="sc")
     values = {records.SERVERS + it: DiskServer(name=f"s{it}", pool="p", address="", host=it) for it in "abc"}
@@ -194,7 +239,7 @@ def test_the_supervisor_and_the_vm_plane_read_each_others_records():
         [*((key, msgspec.json.encode(it)) for key, it in values.items()), *stops, (records.OWNERS + "x", b"")]
     )
     assert all(key.startswith(stop_records.PREFIXES) for key in view)
-    expected = replace(DB, replicas=frozenset("abd"), resync_target="c", is_stopping=True)
+    expected = replace(DB, replicas=placed("abd", joining="c", holders="abd"), is_stopping=True)
     assert stop_records.guests_in(view, stop_records.leased_hosts(view)) == (expected,)
     assert (stop_records.stop_order(view), shutdowns_in(view)) == (["z", "a"], {"u": "z"})
 

@@ -30,7 +30,7 @@ from plasmacloud.cluster.roles import (
     liveness_of,
     url_of,
 )
-from plasmacloud.cluster.supervisor.slow_guests import has_no_guests, waits_for_slow_guests
+from plasmacloud.cluster.supervisor.keeper_view import has_no_guests, waits_for_slow_guests
 from plasmacloud.cluster.supervisor.supervisor import SLOW_GUESTS_S, Role, peer_wait_s
 from plasmacloud.cluster.systemd import drop_in_text
 

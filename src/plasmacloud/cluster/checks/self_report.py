@@ -1,7 +1,5 @@
 """What a machine sees of itself. Any process of root can find it out, even if `plasma server` has stopped."""
 
-import asyncio
-import contextlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
@@ -18,7 +16,7 @@ from plasmacloud.cluster.links.model import LinkReport
 from plasmacloud.cluster.links.service import read_addresses
 from plasmacloud.cluster.space_check import role_directories
 from plasmacloud.cluster.supervisor.halt import Stage, read_halt
-from plasmacloud.cluster.supervisor.liveness import keeper_connection
+from plasmacloud.cluster.supervisor.keeper_view import ask_keeper
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state, running_supervisor
 from plasmacloud.cluster.supervisor.policy import UNRESPONSIVE, RoleState
 from plasmacloud.common.network_model.interfaces import address_on
@@ -83,9 +81,7 @@ def _check_roles(run_dir: Path, state: MachineState | None) -> Iterator[Conditio
 
 
 async def _count_guests(state: MachineState) -> dict[str, int] | None:
-    with contextlib.suppress(OSError, ValueError, KeyError, msgspec.MsgspecError):
-        for directory in role_directories(state, ["host"]):
-            async with asyncio.timeout(_KEEPER_S), keeper_connection(directory) as reader:
-                return dict(Counter(it["state"] for it in msgspec.json.decode(await reader.readline())["guests"]))
-        return {}
-    return None
+    for directory in role_directories(state, ["host"]):
+        view = await ask_keeper(directory, _KEEPER_S)
+        return None if view is None else dict(Counter(guest.state.value for guest in view.guests))
+    return {}

@@ -6,13 +6,13 @@ itself, in its own protocol, and any reply or refusal passes. Only silence count
 
 import asyncio
 import contextlib
-import os
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.hang_clock import Activity, HangClock, is_stopped, read_activity
+from plasmacloud.cluster.supervisor.keeper_view import read_keeper_view
 
 INTERVAL_S: Final = 2.0
 REPORTED_S: Final = 3.0
@@ -54,26 +54,9 @@ def storage_server(address: Address, image_port: int) -> Liveness:
     return Liveness(request, is_cheap=True)
 
 
-@contextlib.asynccontextmanager
-async def keeper_connection(host_directory: Path) -> AsyncIterator[asyncio.StreamReader]:
-    """Connect to a keeper, which sends its view to each new client as one line of JSON. Raises `OSError`."""
-    directory = os.open(host_directory, os.O_PATH)  # The full path may be too long for a socket address.
-    try:
-        reader, writer = await asyncio.open_unix_connection(f"/proc/self/fd/{directory}/keeper.sock", limit=1 << 24)
-    finally:
-        os.close(directory)
-    with contextlib.closing(writer):
-        yield reader
-
-
 def keeper_view(host_directory: Path) -> Liveness:
     """Return a probe that waits for a keeper's view."""
-
-    async def request() -> None:
-        async with keeper_connection(host_directory) as reader:
-            await reader.read(1)
-
-    return Liveness(request, is_cheap=True)
+    return Liveness(lambda: read_keeper_view(host_directory), is_cheap=True)
 
 
 class HangWatch:

@@ -19,11 +19,8 @@ from plasmacloud.cluster.supervisor import stop_records
 from plasmacloud.cluster.supervisor.machine_state import MachineState
 from plasmacloud.cluster.supervisor.policy import RoleState
 from plasmacloud.cluster.supervisor.readiness import ANSWER_S, ask_state
-from plasmacloud.cluster.supervisor.stop_rule import EVERYTHING as EVERYTHING
-from plasmacloud.cluster.supervisor.stop_rule import FOR_SLOW_GUESTS as FOR_SLOW_GUESTS
-from plasmacloud.cluster.supervisor.stop_rule import Decision, Intent, Situation, StopRule
-from plasmacloud.cluster.supervisor.stop_rule import is_cluster_stop as is_cluster_stop
-from plasmacloud.cluster.supervisor.stop_rule import needed_roles as needed_roles
+from plasmacloud.cluster.supervisor.stop_rule import EVERYTHING, Decision, Intent, Situation, StopRule
+from plasmacloud.vmc.model.machine_stops import MACHINE_STOPS
 
 _LOOK_S: Final = 0.3
 _ANNOUNCEMENT_TTL_S: Final = 10
@@ -48,7 +45,7 @@ class PeerWait:
 
     def __init__(self, client: Client, name: str, tls: TlsFiles | None) -> None:
         self._client, self._name, self._tls = client, name, tls
-        self._key = stop_records.MACHINE_STOPS + name
+        self._key = MACHINE_STOPS + name
         self._urls: dict[str, str] = {}
         self._roles: dict[str, list[str]] = {}
         self._stopping = {name}

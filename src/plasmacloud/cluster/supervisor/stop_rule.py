@@ -10,16 +10,20 @@ A machine relies only on those that are not stopping or come after it, and all o
 
 Machines that stop together also keep the order of their roles: storage outlasts all their guests, so that the replicas
 stay in sync, and the quorum outlasts all their storage.
+
+Each look classifies every guest as a `Need`, and `_ACTIONS` says what the machine does about it. Apart from that, the
+machine waits for the resyncs that will end a need (`vmc.model.last_replicas`).
 """
 
 from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from plasmacloud.cluster.supervisor.halt import STORAGE_ROLES
 from plasmacloud.cluster.supervisor.machine_state import MachineState
+from plasmacloud.vmc.model.last_replicas import CATCHING_UP, DiskState, ReplicaMachines, disk_states
 
 EVERYTHING: Final = STORAGE_ROLES | {"store"}
 FOR_SLOW_GUESTS: Final = EVERYTHING | {"slow guests"}
@@ -51,8 +55,7 @@ class Guest(msgspec.Struct, frozen=True, kw_only=True):
     may_resume: bool = False  # Its host is absent, and still has its memory if it returns.
     is_stopping: bool = False
     is_migrating: bool = False
-    replicas: frozenset[str] = frozenset()  # the machines that can serve its disk
-    resync_target: str = ""  # the machine whose replica is catching up
+    replicas: ReplicaMachines = ReplicaMachines()
     is_replicated: bool = True  # whether a second server has a replica, even an outdated one
 
 
@@ -77,6 +80,33 @@ class Decision(msgspec.Struct, frozen=True):
     awaited: frozenset[str] = frozenset()  # the machines whose replicas must stay in place until they are back
 
 
+class Need(Enum):
+    """The state of a guest that would lose its disk or the store's quorum with this machine."""
+
+    RECENT = "recent"  # It is live, and its need may still pass.
+    STOPPING = "stopping"  # It is live, and has begun to shut down within the patience.
+    OVERDUE = "overdue"  # It is live, and its need has outlasted the patience.
+    STUCK = "stuck"  # It is overdue, and no shutdown or migration has made progress for another patience.
+    PAUSED = "paused"  # Its host is absent, and may return with its memory.
+    DOWN = "down"  # It does not run, and must not boot just to be stopped.
+
+
+class _Action(NamedTuple):
+    waits: bool = False
+    shuts_down: bool = False
+
+
+_ACTIONS: Final[Mapping[Need, tuple[_Action, _Action]]] = {
+    # need: (if the machine returns, if it stays away)
+    Need.RECENT: (_Action(waits=True), _Action(waits=True)),
+    Need.STOPPING: (_Action(waits=True), _Action(waits=True, shuts_down=True)),
+    Need.OVERDUE: (_Action(), _Action(waits=True, shuts_down=True)),
+    Need.STUCK: (_Action(), _Action(shuts_down=True)),
+    Need.PAUSED: (_Action(), _Action()),
+    Need.DOWN: (_Action(), _Action(shuts_down=True)),
+}
+
+
 class StopRule:
     """The decisions of one stop of the machine ``name``. Times are seconds on a monotonic clock."""
 
@@ -96,64 +126,104 @@ class StopRule:
     def _with_quorum(self, now: Situation, now_s: float) -> Decision:
         self._quorum_s = now_s
         gone = (now.stopping - now.successors) | {self._name}
-        votes = sum(works for name, works in now.voters.items() if name not in gone)
-        ends_quorum = self._name in now.voters and 2 * votes <= len(now.voters)
-        if self._intent is Intent.REBOOT and len(now.voters) < _FEWEST_REDUNDANT_VOTERS:
-            ends_quorum = False  # No other machine's return would replace this vote.
-        stranded = [it for it in now.guests if self._name in it.replicas and it.replicas <= gone]
-        may_resync = now_s < self._began_s + _LONGEST_RESYNC_S
-        resyncing = {it for it in stranded if may_resync and it.resync_target and it.resync_target not in gone}
-        exposed = list(now.guests) if ends_quorum else [it for it in stranded if it not in resyncing]
+        ends_quorum = self._ends_quorum(now, gone)
+        resyncing, stranded = self._last_replicas(now, gone, now_s)
+        dependents = now.guests if ends_quorum else stranded
+        needs = self._needs(dependents, now_s)
+        returns = self._returns(now, dependents, ends_quorum=ends_quorum)
+        actions = {guest: _ACTIONS[need][0 if returns else 1] for guest, need in needs.items()}
 
-        # A machine that stops alone is presumed to return. The guests whose only replica it has ever had wait for that.
-        is_routine = len(now.stopping) == 1 and not ends_quorum and not any(it.is_replicated for it in exposed)
-        returns = self._intent in (Intent.REBOOT, Intent.SERVICE_STOP) or (
-            self._intent is Intent.UNKNOWN and is_routine
+        waiting = [guest for guest, action in actions.items() if action.waits]
+        waiting += [guest for guest in resyncing if guest.is_live or "host" not in now.roles.get(self._name, ())]
+        ending = [guest.uuid for guest, action in actions.items() if action.shuts_down]
+        shut_down = tuple(sorted(ending)) if _has_running_host(now) else ()  # Stopping hosts end their guests anyway.
+        return Decision(
+            FOR_SLOW_GUESTS if waiting else _roles_for_others(now, ends_quorum=ends_quorum),
+            tuple(sorted({guest.name for guest in waiting})),
+            shut_down,
+            _awaited_machines(now, ends_all_guests=ends_quorum and bool(self._overdue and shut_down)),
         )
-        if self._intent is Intent.REBOOT and not ends_quorum:
-            exposed = [it for it in exposed if it.is_replicated]
-        waiting = self._waiting_guests(exposed, now_s)
-        if returns:
-            waiting = [it for it in waiting if it.uuid not in self._overdue]
-        waiting += [it for it in resyncing if it.is_live or "host" not in now.roles.get(self._name, ())]
 
-        # Stopping hosts shut their guests down anyway. A guest that is down already must not boot just to be stopped.
-        has_running_host = any("host" in roles and name not in now.stopping for name, roles in now.roles.items())
-        ending = [
-            it for it in exposed if it.uuid in self._overdue or it.is_stopping or not (it.is_live or it.may_resume)
-        ]
-        shut_down = tuple(sorted(it.uuid for it in ending)) if has_running_host and not returns else ()
+    def _ends_quorum(self, now: Situation, gone: Collection[str]) -> bool:
+        """Return whether the store would lose its quorum without this machine's vote."""
+        if self._intent is Intent.REBOOT and len(now.voters) < _FEWEST_REDUNDANT_VOTERS:
+            return False  # No other machine's return would replace this vote.
+        votes = sum(works for name, works in now.voters.items() if name not in gone)
+        return self._name in now.voters and 2 * votes <= len(now.voters)
 
-        is_whole = is_cluster_stop(now.roles, now.stopping)
-        needed = FOR_SLOW_GUESTS if waiting else needed_roles(now.others)
-        if needed == {"store"} and not (is_whole or ends_quorum):
-            needed = frozenset()  # Their storage may be waiting for this machine to return.
-        awaited: Collection[str] = ()
-        if not any(it.is_live for it in now.guests):  # The hold prevents takeovers, which a running guest may need.
-            awaited = now.roles if ends_quorum and self._overdue and shut_down else now.stopping if is_whole else ()
-        return Decision(needed, tuple(sorted({it.name for it in waiting})), shut_down, frozenset(awaited))
+    def _last_replicas(self, now: Situation, gone: frozenset[str], now_s: float) -> tuple[list[Guest], list[Guest]]:
+        """Return the guests whose last complete replica is here: those whose resync is awaited, and the others."""
+        states = disk_states(self._name, gone, {guest.uuid: guest.replicas for guest in now.guests})
+        awaited = CATCHING_UP if now_s < self._began_s + _LONGEST_RESYNC_S else ()
+        resyncing, stranded = [], []
+        for guest in now.guests:
+            if states[guest.uuid] in awaited:
+                resyncing.append(guest)
+            elif states[guest.uuid] is DiskState.UNAFFECTED:
+                continue
+            elif guest.is_replicated or self._intent is not Intent.REBOOT:  # Otherwise, no wait can end its need.
+                stranded.append(guest)
+        return resyncing, stranded
 
-    def _waiting_guests(self, exposed: Collection[Guest], now_s: float) -> list[Guest]:
-        """Return the live guests to wait for: during the patience, and then while their shutdowns make progress.
+    def _returns(self, now: Situation, dependents: Iterable[Guest], *, ends_quorum: bool) -> bool:
+        """Return whether this machine is expected back, so that its guests are paused and not shut down.
+
+        A machine that stops alone is presumed to return. The guests whose only replica it has ever had wait for that.
+        """
+        if self._intent is Intent.UNKNOWN:
+            return len(now.stopping) == 1 and not ends_quorum and not any(it.is_replicated for it in dependents)
+        return self._intent is not Intent.POWER_OFF
+
+    def _needs(self, dependents: Collection[Guest], now_s: float) -> dict[Guest, Need]:
+        """Advance the timers, and classify the guests that depend on this machine.
 
         Each guest has its own patience, so that a voter's brief absence does not end all guests when one is overdue.
         """
-        live = [it for it in exposed if it.is_live]
-        needy = (it.uuid for it in exposed if it.is_live or it.uuid in self._overdue)
-        self._needs_s = {uuid: self._needs_s.get(uuid, now_s) for uuid in needy}
+        timed = (it.uuid for it in dependents if it.is_live or it.uuid in self._overdue)
+        self._needs_s = {uuid: self._needs_s.get(uuid, now_s) for uuid in timed}
         patience_s = REBOOT_PATIENCE_S if self._intent is Intent.REBOOT else PATIENCE_S
         self._overdue = {uuid for uuid, since_s in self._needs_s.items() if now_s >= since_s + patience_s}
+        live = [it for it in dependents if it.is_live]
         if not live or any(it.uuid not in self._overdue or it.is_stopping or it.is_migrating for it in live):
             self._progress_s = now_s
-        return live if now_s < self._progress_s + PATIENCE_S else []
+        return {guest: self._need_of(guest, now_s) for guest in dependents}
+
+    def _need_of(self, guest: Guest, now_s: float) -> Need:
+        is_overdue = guest.uuid in self._overdue
+        if not guest.is_live:
+            return Need.PAUSED if guest.may_resume and not is_overdue else Need.DOWN
+        if is_overdue:
+            return Need.OVERDUE if now_s < self._progress_s + PATIENCE_S else Need.STUCK
+        return Need.STOPPING if guest.is_stopping else Need.RECENT
 
     def _without_quorum(self, now: Situation, now_s: float) -> Decision:
         """Outlast an election. In a longer outage, a guest runs on grants, for which it needs all its replicas."""
         is_voter = self._name in now.voters
-        names = sorted(it.name for it in now.guests if it.is_live and (is_voter or self._name in it.replicas))
+        names = sorted(it.name for it in now.guests if it.is_live and (is_voter or self._name in it.replicas.complete))
         if names and now_s < self._quorum_s + PATIENCE_S:
             return Decision(FOR_SLOW_GUESTS, tuple(names), self._last.shut_down)
         return Decision(needed_roles(now.others), (), self._last.shut_down)
+
+
+def _has_running_host(now: Situation) -> bool:
+    return any("host" in roles and name not in now.stopping for name, roles in now.roles.items())
+
+
+def _roles_for_others(now: Situation, *, ends_quorum: bool) -> frozenset[str]:
+    """Return the roles to keep once no guest needs this machine."""
+    needed = needed_roles(now.others)
+    if needed == {"store"} and not (ends_quorum or is_cluster_stop(now.roles, now.stopping)):
+        return frozenset()  # The storage of the others may be waiting for this machine to return.
+    return needed
+
+
+def _awaited_machines(now: Situation, *, ends_all_guests: bool) -> frozenset[str]:
+    """Return the machines whose replicas must stay in place until they are back."""
+    if any(guest.is_live for guest in now.guests):
+        return frozenset()  # The hold prevents takeovers, which a running guest may need.
+    if ends_all_guests:
+        return frozenset(now.roles)
+    return now.stopping if is_cluster_stop(now.roles, now.stopping) else frozenset()
 
 
 def needed_roles(others: Iterable[MachineState]) -> frozenset[str]:

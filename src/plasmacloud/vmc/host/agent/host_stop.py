@@ -10,6 +10,7 @@ from plasmacloud.vmc.host import protocol
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient
 from plasmacloud.vmc.host.agent.registration import Registration
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
+from plasmacloud.vmc.model.last_replicas import CATCHING_UP, DiskState, disk_states, replica_machines
 from plasmacloud.vmc.model.records import COPIES, HOSTS, OWNERS, SERVERS, Phase
 from plasmacloud.vmc.model.replica_status import ReplicaStatus, replica_status_in
 
@@ -44,16 +45,12 @@ def remaining_work(
         or (name in earlier and owner.phase in (Phase.FENCING, Phase.STARTING))
     ]
     stopping = {host, *(name for name, each in inventory.hosts.items() if each.stopping)}
-    staying = {name for name, server in replicas.servers.items() if server.host not in stopping}
     local = {name for name, server in replicas.servers.items() if server.host == host}
-    disks = [
-        copies
-        for copies in replicas.copies.values()
-        if copies.vm in owners and copies.server in local and not (copies.backend or copies.deleted)
-        if staying.isdisjoint(copies.complete) and not staying.isdisjoint(copies.holders)
-    ]
+    states = disk_states(host, stopping, replica_machines(replicas.copies.values(), replicas.servers.values()))
+    in_use = (it for it in replicas.copies.values() if it.vm in owners and it.server in local)
+    disks = {it.vm: states[it.uuid] for it in in_use if states.get(it.uuid) in (*CATCHING_UP, DiskState.OUTDATED)}
     is_busy = any(owners[name].phase in (Phase.MIGRATING, Phase.STOPPING) for name in guests if name not in exited)
-    return Remaining(guests, [it.vm for it in disks], is_busy or any(it.joining in staying for it in disks))
+    return Remaining(guests, list(disks), is_busy or any(state in CATCHING_UP for state in disks.values()))
 
 
 async def follow_stop(host: str, client: Client, keeper: KeeperClient, registration: Registration) -> None:
