@@ -7,6 +7,6 @@ import sys
 
 from plasmacloud.moved_modules import MovedModules
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 sys.meta_path.insert(0, MovedModules())

@@ -17,7 +17,6 @@ from plasmacloud.backup.services import feeder
 from plasmacloud.backup.services.live_restore import LiveSource
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.release_levels import encode_registration
-from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.guests import ticker
 from plasmacloud.sandbox.cloud.plan import roles
 from plasmacloud.vmc.model.live_restores import ARRIVALS, LiveRestore
@@ -42,20 +41,18 @@ DURING = Copies(
 
 
 @pytest.mark.parametrize(
-    ("level", "server", "offer", "manifest", "problem"),
+    ("server", "offer", "manifest", "problem"),
     [
-        (6, SERVER, '["nas"]', MANIFEST, "needs release level 7"),
-        (7, replace(SERVER, backend="Ceph"), '["nas"]', MANIFEST, "in Ceph, which cannot restore them live"),
-        (7, SERVER, '[""]', MANIFEST, "no backup scheduler can read"),
-        (7, SERVER, '["nas"]', replace(MANIFEST, bad_ranges={"": [(0, 4096)]}), "the backup is incomplete"),
-        (7, replace(SERVER, free_bytes=MIB // 2), '["nas"]', MANIFEST, "has only 512.0 KiB free"),
+        (replace(SERVER, backend="Ceph"), '["nas"]', MANIFEST, "in Ceph, which cannot restore them live"),
+        (SERVER, '[""]', MANIFEST, "no backup scheduler can read"),
+        (SERVER, '["nas"]', replace(MANIFEST, bad_ranges={"": [(0, 4096)]}), "the backup is incomplete"),
+        (replace(SERVER, free_bytes=MIB // 2), '["nas"]', MANIFEST, "has only 512.0 KiB free"),
     ],
 )
 @asynchronous
-async def test_restore_that_cannot_finish_is_refused(level, server, offer, manifest, problem):
+async def test_restore_that_cannot_finish_is_refused(server, offer, manifest, problem):
     client = MemoryClient()
-    await client.put(LEVEL_KEY, str(level))
-    await client.put(f"{SERVERS}default/s1", encode_registration(server, level))
+    await client.put(f"{SERVERS}default/s1", encode_registration(server))
     await client.put(DESTINATIONS + "n1", offer)
     source = LiveSource(client, Mock(sha256="0" * 64), "nas")
     with pytest.raises(PlasmaError, match=problem):
@@ -177,7 +174,6 @@ async def test_destination_keeps_its_key_while_a_vm_depends_on_it(key, during, a
 @asynchronous
 async def test_request_for_firmware_variables_that_are_gone_does_not_overwrite_the_root_disk():
     client, manifest = MemoryClient(), Manifest(source="vms/db", files={"uefi-vars": StoredFile(MIB, [])})
-    await client.put(LEVEL_KEY, "7")
     await client.put(DESTINATIONS + "n1", '["nas"]')
     await client.put(VMS + "db", encode_record(spec := replace(SPEC, running=False)))
     await client.put(COPIES + spec.disk, encode_record(replace(DURING, volumes={})))

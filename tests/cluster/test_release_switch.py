@@ -47,8 +47,8 @@ def release(path, version):
         ("0.4.0", 4, "0.6.0", "cannot go back to release 0.4.0"),
         ("0.6.0", 5, "0.7.0", "cannot go back to release 0.6.0"),
         ("0.6.0", 6, "0.7.0", ""),
-        ("1.0.0", 7, "0.7.0", ""),
-        ("1.7.0", 7, "0.7.0", "cannot run beside"),
+        ("1.0.0", 8, "0.8.0", ""),
+        ("1.8.0", 8, "0.8.0", "cannot run beside"),
     ],
 )
 def test_a_machine_switches_only_to_an_adjacent_release_at_or_above_the_level(target, level, running, reason):

@@ -70,7 +70,7 @@ def test_an_image_is_imported_replaced_and_deleted_atomically(crashes, images):
         for version, data in (("v2", FIRST), ("v1", SECOND)):
             import_image(catalog, version, data)
             crashes.acknowledge(data)
-        old_layout.keep(images)
+        os.link(files_of(images, "debian")[0], images / "debian.raw")  # The old layout has not been dropped yet.
         asyncio.run(catalog.delete("debian"))
         crashes.acknowledge(None)
     crashes.verify(lambda: read_image(images))
@@ -108,31 +108,3 @@ def test_an_old_image_keeps_its_checksums_throughout_its_conversion(crashes, ima
         old_layout.convert(images)
         old_layout.drop(images)
     crashes.verify(lambda: (read_image(images), [it.version for it in map(image_at, files_of(images, "debian")) if it]))
-
-
-@pytest.mark.parametrize("can_link", [True, False], ids=["one file system", "two file systems"])
-def test_the_old_layout_lists_an_image_only_with_its_data_and_its_checksums(crashes, images, monkeypatch, can_link):
-    def link(source, target, link=os.link):
-        if not can_link and ".stored" in str(source) and "image-checksums" in str(target):
-            raise OSError(errno.EXDEV, "injected")
-        link(source, target)
-
-    def read_as_old_release():
-        if not (records := crashes.root / "image-versions.json").exists():
-            return None
-        files = images / "debian.raw", crashes.root / "image-checksums" / "debian.raw.crc"
-        return json.loads(records.read_text())["debian"]["version"], *(file.read_bytes() for file in files)
-
-    def recover():
-        found = read_as_old_release()
-        old_layout.keep(images)
-        assert read_as_old_release() == complete
-        return found
-
-    monkeypatch.setattr(os, "link", link)
-    import_image(ImageCatalog(None, "pool", images, None), "v1", FIRST)
-    complete = "v1", FIRST, crc_path(files_of(images, "debian")[0]).read_bytes()
-    with crashes.recording(None):
-        old_layout.keep(images)
-        crashes.acknowledge(complete)
-    crashes.verify(recover)

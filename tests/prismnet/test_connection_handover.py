@@ -86,15 +86,11 @@ class Zone:
 async def migration(source, target, monkeypatch):
     """Yield a function that changes the owner record, lets time pass, and returns the handover's records."""
 
-    async def allows(*_):
-        return True
-
     async def step(owner, seconds):
         await client.put(OWNERS + "vm", msgspec.json.encode(owner))
         await asyncio.sleep(seconds)
         return [kv.key.decode() for prefix in (MOVING, CONNECTIONS) for kv in await client.get(prefix, prefix=True)]
 
-    monkeypatch.setattr(handover, "allows", allows)
     client = VirtualClient()
     async with running(
         handover.Handover(client, "h1", source).send(), handover.Handover(client, "h2", target).receive()

@@ -11,7 +11,7 @@ import pytest
 from plasmacloud.base.release_levels import PREVIOUS_LEVEL, release_of
 from support.wait import DEADLINE_S
 
-COMMITS = {"0.2.0": "efec9cf", "0.3.0": "147f9a1", "0.4.0": "e6c3f331", "0.5.0": "3e519a2d", "0.6.0": "d5303b03"}
+COMMITS = {"0.4.0": "e6c3f331", "0.7.0": "9ef70c68"}
 PREVIOUS = release_of(PREVIOUS_LEVEL)
 
 

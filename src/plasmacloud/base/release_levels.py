@@ -12,7 +12,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 
-LEVEL: Final = 7
+LEVEL: Final = 8
 """The level of this release."""
 PREVIOUS_LEVEL: Final = LEVEL - 1
 """The level of the oldest release that may run beside this one."""
@@ -21,15 +21,8 @@ _FIRST_LEVELS: Final = (0,)
 
 FEATURE_LEVELS: Final[Mapping[str, int]] = {
     # An entry and its checks are deleted once its level is `PREVIOUS_LEVEL`.
-    "backup-holds": 7,
     "cluster-defaults": 7,
-    "connection-handover": 7,
-    "jumbo-frames": 7,
-    "icmp-type-and-esp-rules": 7,
-    "isolated-shutdown": 7,
-    "live-restores": 7,
     "restart-delay": 7,
-    "stored-images": 7,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

@@ -25,7 +25,6 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, KeyValue, Mirror, Txn, delete, mod_revision
 from plasmacloud.common.network_model import nics
 from plasmacloud.common.network_model.records import CONNECTIONS, MOVING, OWNERS, VmSummary
-from plasmacloud.control.cluster_level import allows
 from plasmacloud.control.duties import TTL_S
 from plasmacloud.prismnet.conntrack import Tracked, open_connections
 from plasmacloud.prismnet.port_zones import PortZones
@@ -92,9 +91,8 @@ class Handover:
 
         while is_under_way():
             try:
-                if await allows(self._client, "connection-handover"):
-                    async with self._client.lease(failure_timeout_s(TTL_S)) as lease:
-                        await lease.during(self._send(migration, owners, is_under_way, lease.id))
+                async with self._client.lease(failure_timeout_s(TTL_S)) as lease:
+                    await lease.during(self._send(migration, owners, is_under_way, lease.id))
             except (PlasmaError, TimeoutError) as error:
                 vm = migration.key.removeprefix(OWNERS)
                 log.warning("cannot hand over tracked connections", vm=vm, problem=str(error) or "no answer")

@@ -74,7 +74,6 @@ async def add(catalog, version, *, replace=True):
 @pytest.fixture
 def images(tmp_path, monkeypatch):
     monkeypatch.setattr(inbox, "_SETTLED_S", 0)
-    monkeypatch.setattr(catalog_module, "allows", AsyncMock(return_value=True))
     (directory := tmp_path / "images").mkdir()
     return directory
 
@@ -256,29 +255,6 @@ async def test_an_old_pool_that_was_copied_without_its_times_keeps_its_images(im
     catalog = new_catalog(images, cloud := VirtualCloud())
     assert await settle(catalog)
     assert (await content(catalog), await version_in(cloud)) == (DATA, "v1")
-
-
-@in_virtual_time
-async def test_the_previous_release_finds_every_image_until_the_level_rises(images):
-    def old_view():
-        records = json.loads((images.parent / "image-versions.json").read_text())
-        for file in inbox_files(images):
-            assert records["debian"]["mtime_ns"] == file.stat().st_mtime_ns
-            checksums = images.parent / "image-checksums" / f"{file.name}.crc"
-            assert checksums.samefile(crc_path(files_of(images, "debian")[0]))
-        return [it["version"] for it in records.values()], [it.read_bytes() for it in inbox_files(images)]
-
-    catalog_module.allows.return_value = False
-    old_image(images, "crc")
-    catalog = new_catalog(images)
-    assert await settle(catalog)
-    assert old_view() == (["v1"], [DATA])
-    await add(catalog, "second")
-    assert await settle(catalog)
-    assert old_view() == (["second"], [b"second"])
-    await catalog.delete("debian")
-    assert await settle(catalog)
-    assert (old_view(), stored_images(images)) == (([], []), [])
 
 
 @in_virtual_time

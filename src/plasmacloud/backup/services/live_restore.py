@@ -14,7 +14,6 @@ from plasmacloud.backup.services.vms import checkpoint_of
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client, Txn
-from plasmacloud.control import cluster_level
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.live_restores import ARRIVALS, STILL_RESTORING, LiveRestore, parse_live_restore
@@ -44,7 +43,6 @@ class LiveSource:
         self, spec: VmSpec, manifest: Manifest, volumes: Iterable[str], checkpoint: str = ""
     ) -> tuple[LiveRestore, Txn]:
         """Return the source for the VM's rollback, and the transaction that must be committed together with it."""
-        await cluster_level.require(self._client, "live-restores")
         servers = (await read_allocator(self._client, spec.project)).placement.places.active(spec.pool)
         if any(server.backend for server in servers.values()):
             problem = f"the pool {spec.pool!r} keeps its disks in Ceph, which cannot restore them live"

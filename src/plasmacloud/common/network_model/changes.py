@@ -33,9 +33,8 @@ from plasmacloud.common.network_model.lockout import lockouts
 from plasmacloud.common.network_model.projects import check_share, check_size, uplink_addresses, with_full_references
 from plasmacloud.common.network_model.references import without_members
 from plasmacloud.common.network_model.state import NetworkState, read_state, trial_key
-from plasmacloud.common.network_model.topology import ETHERNET_MTU, KINDS, Topology, differences
+from plasmacloud.common.network_model.topology import KINDS, Topology, differences
 from plasmacloud.common.network_model.validation import checked, members_named
-from plasmacloud.control.cluster_level import require
 from plasmacloud.control.record_rewrite import rewrite
 
 TRIAL_S: Final = 60
@@ -78,10 +77,6 @@ async def change(
         if set(projects) & set(state.trials):
             raise NetworkError("the last change is unconfirmed", hint="run `plasma network confirm` or `revert`")
         wanted, made = await asyncio.to_thread(_evaluate, state, wanted)
-        if _has_typed_rules(wanted) and not _has_typed_rules(state.topology):
-            await require(client, "icmp-type-and-esp-rules")
-        if _has_jumbo_frames(wanted) and not _has_jumbo_frames(state.topology):
-            await require(client, "jumbo-frames")
         txn, tried = unchanged(state), bool(made.lockouts and trial_s)
         incarnations, recording = await _incarnations(client, state.topology, wanted, projects, on_trial=tried)
         extra = also(incarnations) if callable(also) else also or Txn()
@@ -113,15 +108,6 @@ def _evaluate(state: NetworkState, wanted: Topology) -> tuple[Topology, Change]:
     return wanted, Change(
         differences(state.topology, wanted), lockouts(state, after), [*_remarks(state.topology, after)]
     )
-
-
-def _has_jumbo_frames(topology: Topology) -> bool:
-    return any(network.mtu > ETHERNET_MTU for network in topology.network.values())
-
-
-def _has_typed_rules(topology: Topology) -> bool:
-    """Return whether a group has a rule that release 0.6.0 cannot parse."""
-    return any(rule.startswith(("icmp/", "esp")) for it in topology.group.values() for rule in it.allow + it.allow_out)
 
 
 def check_total_size(topology: Topology) -> None:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.control import cluster_level
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.failover_settings import (
     FAILOVER,
@@ -51,10 +50,9 @@ def lease_setting(lease_s: float) -> LeaseSetting:
 
 
 async def set_restart_delay(client: "Client", delay_s: float) -> None:
-    """Set how long the VMs of a silent host wait for it. Raises `ConfigError`, or `LevelError` during an upgrade."""
+    """Set how long the VMs of a silent host wait for it. Raises `ConfigError`."""
     if not 0 <= delay_s <= MAX_RESTART_DELAY_S or delay_s != int(delay_s):
         raise ConfigError("the restart delay must be a whole number of seconds between 0s and 1h")
-    await cluster_level.require(client, "restart-delay")
     stored = (await client.get(RESTART_DELAY_KEY)).first
     await client.put(RESTART_DELAY_KEY, rewrite(stored, RestartDelay(delay_s=int(delay_s))))
 

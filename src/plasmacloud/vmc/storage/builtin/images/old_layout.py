@@ -1,4 +1,4 @@
-"""Converts the images of releases up to 0.6.0, and keeps them usable for 0.6.0 until the release level has risen.
+"""Converts the images of releases up to 0.6.0.
 
 Those releases keep each image directly in ``images``, its version in ``image-versions.json``, and its checksums in
 ``image-checksums``. Both layouts share their files through hard links, so the conversion needs neither time nor space.
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory, write_durably
+from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory
 from plasmacloud.base.files.sparse_files import copy_sparse
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums, old_checksum_path
@@ -84,23 +84,10 @@ def _share(source: Path, target: Path) -> None:
         draft.rename(target)
 
 
-def keep(images: Path) -> None:
-    """Give each stored image its old name, record and checksums, unless a file in the inbox has that name."""
-    records, folder = {}, images.parent / "image-checksums"
-    create_directory_durably(folder)
-    for image in (it for it in stored_images(images) if it.is_whole):
-        file, crcs = images / image.path.name, folder / f"{image.path.name}.crc"
-        if not os.path.lexists(file):
-            crcs.unlink(missing_ok=True)
-            os.link(image.path, file)
-        if is_link(file, image.path):
-            if crc_path(image.path).exists() and not crcs.exists():
-                _share(crc_path(image.path), crcs)
-            records[image.name] = _Record(image.version, image.version, image.size_bytes, file.stat().st_mtime_ns)
-    if records != _read_records(images):
-        for directory in (images, folder):
-            sync_directory(directory)
-        write_durably(images.parent / "image-versions.json", msgspec.json.encode(records))
+def drop_drafts(images: Path) -> None:
+    """Delete the unfinished imports of the old layout."""
+    for unfinished in images.glob(".*.part*"):
+        unfinished.unlink()
 
 
 def drop(images: Path) -> None:

@@ -5,9 +5,6 @@ import contextlib
 from collections.abc import Mapping
 from typing import Final
 
-from plasmacloud.base.release_levels import FEATURE_LEVELS
-from plasmacloud.client import Client, ClientError
-from plasmacloud.control.cluster_level import RAISE_EVERY_S, read_level
 from plasmacloud.vmc.model.grants import Ending, GrantRequest, Instance
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
@@ -18,27 +15,14 @@ _REPLY_WITHIN_S: Final = 0.4
 class IsolatedGuests:
     """Serves the guests of these ``disks`` that their keepers shut down while the network is gone."""
 
-    def __init__(self, client: Client, disks: Mapping[str, DiskHandle]) -> None:
-        self._client, self._disks = client, disks
-        self._is_allowed = False
+    def __init__(self, disks: Mapping[str, DiskHandle]) -> None:
+        self._disks = disks
         self._tasks: dict[tuple[Instance, Ending], asyncio.Task[bool]] = {}
-
-    async def await_level(self) -> None:
-        """Wait for the release level from which no downgrade can erase `DiskMetadata.ahead`.
-
-        The level is read in advance, because the store is unreachable during an isolated shutdown.
-        """
-        while True:
-            with contextlib.suppress(ClientError):
-                if await read_level(self._client) >= FEATURE_LEVELS["isolated-shutdown"]:
-                    self._is_allowed = True
-                    return
-            await asyncio.sleep(RAISE_EVERY_S)
 
     async def serve(self, request: GrantRequest) -> dict[str, Ending]:
         """Apply each requested `Ending`, and return those in effect. Slow ones are confirmed at the next request."""
         disks = {disk.file_status().metadata.uuid: disk for disk in self._disks.values() if disk.state().open}
-        served = (it for it in request.instances if self._is_allowed and it.vm in request.endings and it.uuid in disks)
+        served = (it for it in request.instances if it.vm in request.endings and it.uuid in disks)
         asked = [(instance, request.endings[instance.vm]) for instance in served]
         for instance, ending in asked:
             if (instance, ending) not in self._tasks:

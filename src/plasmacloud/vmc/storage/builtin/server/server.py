@@ -143,7 +143,7 @@ class PoolServer:
         self._pool.term_of = self._read_term
         self._pool.captured, self._pool.snapshot_source = self.snapshots.keep, self.snapshots.source
         self._isolated, marker = (
-            IsolatedGuests(client, self.disks),
+            IsolatedGuests(self.disks),
             None if files.shared else files.directory / "grants",
         )
         self._grants = GrantServer(client, self._server, marker, self._isolated)
@@ -202,7 +202,6 @@ class PoolServer:
                 tasks.create_task(convert_pool(self._pool))
                 tasks.create_task(self.scrubber.offers.run())
                 tasks.create_task(self._serials.run())
-                tasks.create_task(self._isolated.await_level())
                 tasks.create_task(self._drives.run())
                 tasks.create_task(self._usage.run())
                 tasks.create_task(self._rate.run())
