@@ -131,8 +131,9 @@ def test_quotas_apply_and_a_launch_below_its_minimum_leaves_nothing(cloud, proje
 
 
 def test_tags_filters_and_pages_also_cover_vms_that_were_launched_in_other_ways(cloud, project, ec2):
-    tags = Configuration(tags=("tier=db",))
+    tags = Configuration(tags=("hidden",))
     cloud.do(lambda client: vms.launch(client, "ticker", f"db@{project}", configuration=tags))
+    ec2.create_tags(Resources=[it["InstanceId"] for it in instances(ec2)], Tags=[{"Key": "tier", "Value": "db"}])
     web = run(ec2, "web")
     ec2.create_tags(Resources=[web], Tags=[{"Key": "tier", "Value": "<web> [1] & é"}, {"Key": "empty", "Value": ""}])
 

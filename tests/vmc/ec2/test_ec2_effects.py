@@ -15,7 +15,6 @@ from plasmacloud.vmc.controller.termination import TERMINATIONS
 from plasmacloud.vmc.ec2 import termination
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.ec2_keys import prefix_of
-from plasmacloud.vmc.model.records import CloudInit
 from plasmacloud.vmc.service import vms
 from support.wait import wait_until
 
@@ -54,13 +53,14 @@ def finish_shutdowns(cloud):
     wait_until(lambda: not cloud.do(lambda client: client.get(TERMINATIONS, prefix=True)).kvs, "no wish is left")
 
 
-def test_edited_user_data_is_not_run_unless_it_is_set_through_the_vm_api(cloud, project, ec2):
+def test_edited_user_data_is_not_run(cloud, project, ec2):
     db, bare = run(ec2, "db", UserData="mkfs"), run(ec2, "bare")
     for instance in (db, bare):
         reach(ec2, "running", instance)
         ec2.stop_instances(InstanceIds=[instance], Force=True)
         reach(ec2, "stopped", instance)
     before = specs(cloud, project)["db"]
+    assert before.power_off_late
     assert not before.force, "Force still lets the guest shut down"
     ec2.modify_instance_attribute(InstanceId=db, UserData={"Value": b"mkfs # a comment"})
     after = specs(cloud, project)["db"]
@@ -68,9 +68,9 @@ def test_edited_user_data_is_not_run_unless_it_is_set_through_the_vm_api(cloud, 
     with refused("OperationNotPermitted", "first boot"):
         ec2.modify_instance_attribute(InstanceId=bare, UserData={"Value": b"mkfs"})
     with refused("InvalidParameterValue", "first boot"):
-        set_tags(ec2, db, {"plasma:dns": "192.0.2.53"})
-    changed = cloud.do(lambda client: vms.change(client, after.name, cloud_init=CloudInit(user_data="new")))
-    assert changed.instance_id != before.instance_id
+        set_tags(ec2, bare, {"plasma:dns": "192.0.2.53"})
+    set_tags(ec2, db, {"plasma:dns": "192.0.2.53"})
+    assert specs(cloud, project)["db"].instance_id == before.instance_id
 
 
 def test_a_guest_shuts_down_within_its_groups_and_its_replacement_gets_its_name(cloud, project, ec2, monkeypatch):
@@ -173,7 +173,7 @@ def test_allowed_bridges_and_vlans_are_subnets(cloud, project, ec2):
         set_tags(ec2, db, {"plasma:network": "bridge:vmbr0"})
 
 
-def test_tags_are_the_tags_and_settings_of_the_vm_in_both_directions(cloud, project, ec2):
+def test_tags_are_the_tags_and_settings_of_the_vm_whose_other_tags_are_out_of_reach(cloud, project, ec2):
     cloud.set_limits(project, max_priority=10)
     tags = {"Name": "db", "backup": "daily", "prod": "", "Owner": "Ann Lee", "plasma:priority": "010"}
     tags |= {"plasma:stop-timeout": "300s", "plasma:hosts": "h2, h1", "plasma:nics": "{nic1: {network: user}}"}
@@ -183,14 +183,17 @@ def test_tags_are_the_tags_and_settings_of_the_vm_in_both_directions(cloud, proj
     assert ({*spec.hosts}, [nic.network for nic in spec.devices.nics]) == ({"h1", "h2"}, ["user"])
     assert tags_of(ec2, db) == tags
 
-    cloud.do(lambda client: vms.change(client, spec.name, priority=3, add_tags=("a=b",), remove_tags=("prod",)))
+    cloud.do(lambda client: vms.change(client, spec.name, priority=3, add_tags=("a=b", "job"), remove_tags=("prod",)))
     del tags["prod"]
-    assert tags_of(ec2, db) == tags | {"plasma:priority": "3", "a": "b"}
+    assert tags_of(ec2, db) == tags | {"plasma:priority": "3"}
     set_tags(ec2, db, {"backup": "weekly", "a": "no longer valid", "plasma:replicas": "3"})
     ec2.delete_tags(Resources=[db], Tags=[{"Key": "plasma:hosts"}, {"Key": "plasma:priority"}])
     spec = specs(cloud, project)["db"]
-    assert (spec.tags, spec.replicas, spec.hosts, spec.priority) == (("backup=weekly",), 3, (), 0)
+    assert (spec.tags, spec.replicas, spec.hosts, spec.priority) == (("backup=weekly", "job"), 3, (), 0)
     assert tags_of(ec2, db)["a"] == "no longer valid"
+    ec2.delete_tags(Resources=[db], Tags=[{"Key": "job"}])
+    ec2.delete_tags(Resources=[db])
+    assert specs(cloud, project)["db"].tags == ("job",)
 
 
 def test_a_mistake_in_a_setting_is_refused_with_its_reason(cloud, project, ec2):

@@ -373,7 +373,7 @@ REQUESTS |= {
     "EC2: terminate": Guarded(
         terminate,
         has_lost_volume,
-        setup=(attach,),
+        setup=(attach, write(VOLUME_KEY, Record(vm=UUID, disk="data", device="/dev/sdb"))),
         before={"a snapshot": take_snapshot, "a retained volume": keep_volume, **GUESTS, **READ_ONLY},
         until_commit={"a detachment": edit(SPEC_KEY, devices={}), "protection": protect},
     ),

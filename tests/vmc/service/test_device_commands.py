@@ -147,9 +147,10 @@ def test_ssh_keys_and_user_data_change_independently(upgraded: RunningPlane, pla
     ok(plasma, "set web --cloud-init", str(tmp_path / "web.yaml"))
     second, _ = seen_by_the_guest()
     assert first["public-keys"] == second["public-keys"] == [KEY]
-    assert first["instance-id"] != second["instance-id"], "cloud-init ignores new data otherwise"
-    ok(plasma, "set web --ssh-key", KEY.replace("ann", "bob"))
+    assert first["instance-id"] == second["instance-id"]
+    ok(plasma, "set web --repeat-first-boot --ssh-key", KEY.replace("ann", "bob"))
     third, user_data = seen_by_the_guest()
+    assert third["instance-id"] != second["instance-id"]
     assert (third["public-keys"], user_data) == ([KEY.replace("ann", "bob")], b"#cloud-config\n")
 
 

@@ -14,6 +14,7 @@ from plasmacloud.vmc.model.records import POOLS, CloudInit, LoginChanges, PoolRe
 from plasmacloud.vmc.model.spec import WantedVm
 from plasmacloud.vmc.model.vendor_data import vendor_data_of
 from plasmacloud.vmc.service import apply, vms
+from plasmacloud.vmc.service.spec_file import read_descriptions
 from support.virtual_time import in_virtual_time
 
 PREFIX = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI" + "A" * 42
@@ -25,7 +26,7 @@ async def change(cloud, **patch):
     """Return whether the first boot is repeated, after checking that the user is told so."""
     before, warnings = cloud.spec, []
     repeats = (await vms.change(cloud, "web", warn=warnings.append, **patch)).instance_id != before.instance_id
-    assert repeats == any("host keys" in each for each in warnings)
+    assert repeats == any("will repeat the first boot" in each for each in warnings)
     return repeats
 
 
@@ -33,21 +34,70 @@ async def change(cloud, **patch):
     ("patch", "repeats", "keys", "removed"),
     [
         ({"add_ssh_keys": (BOB, ANN)}, False, (ANN, BOB), 0),
-        ({"ssh_keys": (BOB,)}, False, (BOB,), 0),
+        ({"ssh_keys": (BOB,)}, False, (BOB,), 1),
         *(({"remove_ssh_keys": (it,)}, False, (), 1) for it in ("ann", ANN, describe_key(ANN).fingerprint)),
         ({"guest_password": HASH}, False, (ANN,), 0),
-        ({"guest_user": "root"}, True, (ANN,), 0),
-        ({"user_data": "#cloud-config\n"}, True, (ANN,), 0),
+        ({"guest_user": "root", "repeat_first_boot": True}, True, (ANN,), 0),
+        ({"user_data": "#cloud-config\n", "repeat_first_boot": True}, True, (ANN,), 0),
+        ({"repeat_first_boot": True}, True, (ANN,), 0),
     ],
 )
 @in_virtual_time
-async def test_only_a_new_user_or_file_repeats_the_first_boot(patch, repeats, keys, removed):
+async def test_a_login_changes_without_a_first_boot(patch, repeats, keys, removed):
     await change(cloud := VirtualCloud(), ssh_keys=(ANN,))
     assert await change(cloud, **patch) == repeats
     seed = await stored_seed(cloud, cloud.spec)
     assert (seed.ssh_keys or (), len((cloud.spec.login or LoginChanges()).removed_keys)) == (keys, removed)
     assert (b"plasma-login" in vendor_data_of(cloud.spec, seed)) != repeats
     assert (b"disable_root" in vendor_data_of(cloud.spec, seed)) == ("guest_user" in patch)
+
+
+@pytest.mark.parametrize(
+    "patch", [{"user_data": "mkfs # a comment"}, {"cloud_init": CloudInit(user_data="")}, {"dns": ("192.0.2.53",)}]
+)
+@in_virtual_time
+async def test_new_files_and_network_settings_keep_the_instance_id(patch):
+    await change(cloud := VirtualCloud(), user_data="mkfs", network="user")
+    assert not await change(cloud, **patch)
+
+
+OWN_ID = CloudInit(user_data="mkfs", meta_data="instance-id: one\n")
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ({"user_data": "mkfs"}, {"guest_user": "ann"}),
+        ({"user_data": "#cloud-config\nvendor_data: {enabled: false}\n"}, {"add_ssh_keys": (ANN,)}),
+        ({"user_data": "mkfs"}, {"cloud_init": CloudInit(user_data="mkfs", meta_data="region: eu\n")}),
+        ({"cloud_init": OWN_ID}, {"cloud_init": CloudInit(user_data="mkfs")}),
+        ({"cloud_init": OWN_ID}, {"cloud_init": CloudInit(user_data="mkfs", meta_data="instance-id: two\n")}),
+    ],
+)
+@in_virtual_time
+async def test_a_change_that_needs_or_causes_a_first_boot_is_refused_unless_that_is_requested(first, second):
+    await change(cloud := VirtualCloud(), **first)
+    with pytest.raises(PlasmaError, match=r"user data (would run )?again"):
+        await change(cloud, **second)
+    assert await change(cloud, **second, repeat_first_boot=True)
+
+
+@in_virtual_time
+async def test_a_first_boot_that_the_meta_data_prevents_is_refused():
+    await change(cloud := VirtualCloud(), cloud_init=OWN_ID)
+    with pytest.raises(PlasmaError, match="sets its instance ID"):
+        await change(cloud, repeat_first_boot=True)
+
+
+@pytest.mark.parametrize("left", [[OWN], []])
+@in_virtual_time
+async def test_a_key_that_leaves_a_spec_file_leaves_the_guest(left):
+    await change(cloud := VirtualCloud(), ssh_keys=(ANN, *left))
+    described = read_descriptions(f'[vm.web]\nimage = "ticker"\nssh-keys = {left}\n', "vms.toml")
+    (step,) = apply.plan(described, await vms.read_inventory(cloud))
+    await vms.change(cloud, "web", cloud_init=step.wanted.cloud_init)
+    assert "cloud_init" in step.changes
+    assert (cloud.spec.login.removed_keys, cloud.spec.instance_id) == ((describe_key(ANN).fingerprint,), "")
 
 
 @in_virtual_time

@@ -11,7 +11,7 @@ from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.common.http_api.problems import Problem
 from plasmacloud.vmc.controller.termination import TERMINATIONS, complete
 from plasmacloud.vmc.ec2.call import Call
-from plasmacloud.vmc.ec2.records import Record
+from plasmacloud.vmc.ec2.records import Record, derived_id
 from plasmacloud.vmc.ec2.termination import TerminateInstances, terminate_instances, wait_for_name
 from plasmacloud.vmc.ec2.view import read_view
 from plasmacloud.vmc.model.devices import Devices, Disk
@@ -21,9 +21,16 @@ from plasmacloud.vmc.service.vms.checks import check_name
 from support.virtual_time import in_virtual_time
 
 INSTANCE = instance_id(UUID)
-attach = edit(SPEC_KEY, devices=Devices(disks=(Disk(volume="data", slot=1),)))
+VOLUME_KEY = prefix_of("default") + derived_id("vol", UUID, "data")
+add_disk = edit(SPEC_KEY, devices=Devices(disks=(Disk(volume="data", slot=1),)))
 run_guest = edit(OWNER_KEY, phase="running", host="h1")
 end_guest = write(OWNER_KEY, OWNER)
+
+
+def attach(cloud):
+    """Give the VM a volume as a launch does."""
+    add_disk(cloud)
+    cloud.write(VOLUME_KEY, Record(vm=UUID, disk="data", device="/dev/sdb"))
 
 
 def user(is_allowed):
@@ -53,6 +60,15 @@ async def test_a_restored_store_completes_no_termination_since_it_may_have_been_
     end_guest(cloud)
     await complete(cloud, "web")
     assert (cloud.spec.deleted, cloud.keys(TERMINATIONS)) == (not is_restored, [])
+
+
+@pytest.mark.parametrize("is_tagged", [False, True])
+@in_virtual_time
+async def test_a_disk_that_another_interface_has_added_outlives_its_instance(is_tagged):
+    cloud = VirtualCloud(add_disk, *[write(VOLUME_KEY, Record(vm=UUID, disk="data", tags={"a": "b"}))] * is_tagged)
+    await terminate(cloud)
+    holder = only_vm(cloud)
+    assert (holder.name[:11], holder.deleted, holder.volumes) == ("web-volumes", False, SPEC.volumes)
 
 
 @in_virtual_time

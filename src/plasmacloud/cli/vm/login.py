@@ -13,7 +13,7 @@ from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import emit, print_result, safe, table
-from plasmacloud.cli.vm.options import vm_argument, wait_options
+from plasmacloud.cli.vm.options import first_boot_option, vm_argument, wait_options
 from plasmacloud.cli.vm.progress import follow
 from plasmacloud.cli.vm.setting_options import read_guest_password
 from plasmacloud.common.authorization.api_paths import at
@@ -115,10 +115,12 @@ def show_user_data(settings: CloudSettings, vm: str) -> None:
 @user_data.command("set", epilog=examples("plasma vm user-data set web1 --file web.yaml"))
 @vm_argument
 @option("--file", type=FILE, help="The new user data.  [default: standard input]")
+@first_boot_option
 @project_command("vm")
-def set_user_data(settings: CloudSettings, vm: str, file: Path | None) -> None:
-    """Replace only the user data. The guest repeats its first boot at its next start."""
-    _change(settings, vm, user_data=read_seed(file or Path("/dev/stdin")).user_data, wait=False, within=0)
+def set_user_data(settings: CloudSettings, vm: str, file: Path | None, repeat_first_boot: bool) -> None:
+    """Replace only the user data. A guest that has booted runs it only with --repeat-first-boot."""
+    text = read_seed(file or Path("/dev/stdin")).user_data
+    _change(settings, vm, user_data=text, repeat_first_boot=repeat_first_boot or None, wait=False, within=0)
 
 
 def _change(settings: CloudSettings, vm: str, *, wait: bool, within: float, **fields: Any) -> None:

@@ -15,6 +15,12 @@ _wait_option = option("--wait/--no-wait", default=True, help="Wait for completio
 _within_option = partial(duration_option, "--within", default=f"{DEFAULT_WITHIN_S}s")
 
 vm_argument = click.argument("vm", shell_complete=completion.vms)
+first_boot_option = click.option(
+    "--repeat-first-boot",
+    is_flag=True,
+    allow_from_autoenv=False,
+    help="Let cloud-init run the user data again at the next start, on the existing disks.",
+)
 wait_options = options(_wait_option, _within_option(help="How long to wait."))
 shutdown_wait_options = options(
     _wait_option,

@@ -12,6 +12,7 @@ from plasmacloud.cli.common.output import emit, safe
 from plasmacloud.cli.vm.device_options import GivenNic
 from plasmacloud.cli.vm.login import follow_login
 from plasmacloud.cli.vm.options import (
+    first_boot_option,
     wait_options,
 )
 from plasmacloud.cli.vm.progress import change_devices, follow, warn_of_risk
@@ -51,12 +52,11 @@ class _SetCommand(SettingsCommand, RepeatedCommand):
     cpus={"help": "More vCPUs are hot-plugged up to --max-cpus. Any other change needs a restart."},
     memory_mib={"help": "More memory is hot-plugged up to --max-memory. Any other change needs a restart."},
     tags={"help": "Adds a tag. Repeatable."},
-    ssh_keys={
-        "help": "Repeatable. Replaces the stored keys, but only `plasma vm key remove` takes one from the guest."
-    },
+    ssh_keys={"help": "Repeatable. Replaces the stored keys, also in the guest."},
 )
 @click.option("--untag", multiple=True, metavar="TAG", help="Remove a tag. Repeatable.")
 @click.option("--no-after", is_flag=True, help="Remove all start dependencies.")
+@first_boot_option
 @confirmation.yes_option
 @wait_options
 @project_command("name")
@@ -66,6 +66,7 @@ def set_vm(
     network: GivenNic | None,
     untag: tuple[str, ...],
     no_after: bool,
+    repeat_first_boot: bool,
     yes: bool,
     wait: bool,
     within: float,
@@ -75,8 +76,8 @@ def set_vm(
 
     A running VM gets a larger disk, a CD, replicas and a health check at once, and also more vCPUs and memory
     if it was started with --max-cpus and --max-memory. Other hardware takes effect at the next
-    start, for example after `plasma vm restart`. So do new user data and a new guest user, for which the guest repeats
-    its first boot; by default that renews its SSH host keys.
+    start, for example after `plasma vm restart`. New user data runs only with --repeat-first-boot, which a new guest
+    user needs too; by default that renews the SSH host keys.
     """
     from plasmacloud.vmc.service.requests.vm_requests import VmPatch
     from plasmacloud.vmc.service.vms.logins import APPLIED
@@ -86,10 +87,10 @@ def set_vm(
         given = with_first_nic(given, network)
     if no_after and given.setdefault("after", ()):
         raise click.UsageError("--after and --no-after cannot be used together")
-    if not given and not untag:
+    if not (given or untag or repeat_first_boot):
         raise click.UsageError("nothing to change; pass an option such as --memory 4GiB")
     add_tags = given.pop("tags", ())
-    patch = VmPatch(**given, add_tags=add_tags, remove_tags=untag)
+    patch = VmPatch(**given, add_tags=add_tags, remove_tags=untag, repeat_first_boot=repeat_first_boot or None)
     # The host reports the devices that wait for a restart, but not these settings.
     later = [
         _REPORTED_AS.get(setting.name, setting.key)

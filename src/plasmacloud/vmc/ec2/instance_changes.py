@@ -169,7 +169,7 @@ async def _set_user_data(call: Call, instance: Instance, text: str) -> None:
             return
         problem = f"{instance.id} has booted without cloud-init data, so its guest would run this as a first boot"
         raise Ec2Error("OperationNotPermitted", f"{problem}; if that is intended, use `plasma vm set --cloud-init`")
-    await vms.change(call.client, instance.name, user_data=text, keep_instance_id=True)
+    await vms.change(call.client, instance.name, user_data=text)
 
 
 async def _set_retention(call: Call, instance: Instance, changes: Sequence[DeviceChange]) -> None:
@@ -183,6 +183,7 @@ async def _set_retention(call: Call, instance: Instance, changes: Sequence[Devic
             raise invalid(f"{instance.id} has no such volume at {change.device_name}")
         if change.device_name == ROOT_DEVICE and not change.ebs.delete_on_termination:
             raise invalid("DeleteOnTermination must be true for the root volume")
-        records[name] = replace(call.view.record(name), keep=not change.ebs.delete_on_termination)
+        keep = not change.ebs.delete_on_termination
+        records[name] = replace(call.view.record(name), device=change.device_name, keep=keep)
     if not (await call.client.txn(call.replacing(records))).succeeded:
         raise vms.Busy(f"a volume of {instance.id} was changed by another request", hint="try again")

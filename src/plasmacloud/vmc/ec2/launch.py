@@ -310,7 +310,6 @@ class _Launch:
         records = {
             instance_id(spec.uuid): Record(
                 tags=self._tags,
-                shares_tags=True,
                 shared_keys=tuple(self._vm_tags),
                 created_s=time.time(),
                 vm=spec.uuid,

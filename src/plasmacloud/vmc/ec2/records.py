@@ -39,12 +39,11 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     termination_only: bool = False  # likewise
     metadata_options: dict[str, str] = {}
     forwards: bool = False  # the opposite of SourceDestCheck
-    shares_tags: bool = False  # see `instance_tags`
-    shared_keys: tuple[str, ...] = ()  # likewise
+    shared_keys: tuple[str, ...] = ()  # see `instance_tags`
     subnet: str = ""  # where a terminated instance was; its VM's name is in ``name``
 
     device: str = ""  # the device name with which a volume was attached
-    keep: bool = False  # the opposite of DeleteOnTermination
+    keep: bool = False  # the opposite of DeleteOnTermination; see `ProjectView.ends_with_instance`
     size_bytes: int = 0  # of a volume that was never attached
     snapshot: str = ""  # the ID of the snapshot that a volume is created from
     volume_type: str = "standard"

@@ -95,7 +95,7 @@ def _wish(call: Call, instance: Instance) -> Termination:
     view, spec, key = call.view, instance.spec, call.key(instance.id)
     record = view.record(instance.id)
     is_holder = instance.id in view.holders
-    discard = [disk.name for name, disk in view.disks_of(instance).items() if not view.record(name).keep]
+    discard = [disk.name for name, disk in view.disks_of(instance).items() if view.ends_with_instance(name)]
     if not is_holder:
         record = replace(
             record,

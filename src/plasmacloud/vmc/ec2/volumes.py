@@ -109,7 +109,7 @@ def attachment_of(call: Call, name: str) -> Document | None:
         "device": ROOT_DEVICE if disk.name == ROOT_DISK else record.device or f"/dev/disk/by-id/virtio-{disk.name}",
         "status": disk.state,
         "attachTime": timestamp(record.created_s or instance.spec.created_ns / 1e9),
-        "deleteOnTermination": not record.keep,
+        "deleteOnTermination": call.view.ends_with_instance(name),
     }
 
 

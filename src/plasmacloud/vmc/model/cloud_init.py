@@ -41,13 +41,13 @@ def digest(seed: CloudInit) -> str:
     return hashlib.sha256(msgspec.json.encode(seed)).hexdigest()[:16]
 
 
-def needs_first_boot(seed: CloudInit, before: CloudInit | None) -> bool:
-    """Return whether more than the keys and the password differ, apart from line endings and byte-order marks."""
+def has_other_files(seed: CloudInit, before: CloudInit) -> bool:
+    """Return whether the files differ, apart from line endings and byte-order marks."""
 
     def plain(each: CloudInit) -> list[str]:
-        return [each.user or "", *(decode_text(getattr(each, field).encode()) for field in _FILES.values())]
+        return [decode_text(getattr(each, field).encode()) for field in _FILES.values()]
 
-    return before is None or plain(seed) != plain(before)
+    return plain(seed) != plain(before)
 
 
 def check_size(seed: CloudInit) -> CloudInit:

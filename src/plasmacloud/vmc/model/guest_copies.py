@@ -34,6 +34,14 @@ def with_instance_id(seed: CloudInit, instance_id: str) -> CloudInit:
     return replace(seed, meta_data=yaml.safe_dump(document | {"instance-id": instance_id}, sort_keys=False))
 
 
+def instance_id_of(spec: VmSpec, seed: CloudInit) -> str:
+    """Return the instance ID that the guest sees. cloud-init has a constant one for meta-data that names none."""
+    if not seed.meta_data:
+        return spec.instance_id or spec.uuid
+    document = _load(seed.meta_data)
+    return str(document.get("instance-id", "nocloud")) if isinstance(document, dict) else "nocloud"
+
+
 def is_bound_to_one_vm(network_config: str) -> bool:
     """Return whether a network-config of either version has a MAC address or a static address."""
     text = re.sub(r"(?m)(^|\s)#.*", "", network_config)

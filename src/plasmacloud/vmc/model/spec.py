@@ -42,6 +42,8 @@ class WantedVm(VmSettings, frozen=True, kw_only=True, forbid_unknown_fields=True
                 continue
             if wanted is None or (field == "disk_bytes" and (not wanted or 0 <= before - wanted < _SECTOR)):
                 continue
+            if field == "cloud_init" and not before and wanted == CloudInit(user_data=""):
+                continue
             if field == "cpu_model" and names_model(wanted, before):
                 continue
             if before != (wanted := digest(wanted) if isinstance(wanted, CloudInit) else wanted):

@@ -284,6 +284,8 @@ def _wanted(name: str, described: msgspec.Struct, text: str, file: str) -> Wante
     options = CloudInitOptions(**{option: values.pop(option) for option in CLOUD_INIT_OPTIONS if option in values})
     with located():
         seed = with_options(values.pop("cloud_init", None), options)
+        if seed is None and options.ssh_keys == ():  # The file has lost its last key.
+            seed = CloudInit(user_data="")
         return WantedVm(**values, cloud_init=None if seed is None else check_size(seed))
 
 

@@ -34,6 +34,7 @@ from plasmacloud.vmc.service.vms.checks import (
     stored_network,
 )
 from plasmacloud.vmc.service.vms.errors import NotAllowedInProject, VmRuns
+from plasmacloud.vmc.service.vms.first_boot import check_without_first_boot, may_have_booted, with_first_boot
 from plasmacloud.vmc.service.vms.logins import LoginEdit, with_seed
 from plasmacloud.vmc.service.vms.reads import read_allocator
 from plasmacloud.vmc.service.vms.writes import Also, join_transactions, write_spec
@@ -56,9 +57,10 @@ class VmPatch(_OptionalSettings, frozen=True, kw_only=True, forbid_unknown_field
     """Changes to a VM. Omitted settings are unchanged.
 
     ``tags`` replaces all tags, whereas ``add_tags`` and ``remove_tags`` keep the others. ``cloud_init`` keeps the
-    stored SSH keys unless it has keys of its own, and ``ssh_keys`` replaces only the keys. Replaced keys stay
-    in the guest. ``remove_ssh_keys``, which takes keys, fingerprints or comments, also removes them there.
+    stored SSH keys unless it has keys of its own, and ``ssh_keys`` replaces only the keys. Replaced keys leave
+    the guest, as do ``remove_ssh_keys``, which are keys, fingerprints or comments.
     An unchanged ``guest_password`` is set again only with ``reapply_guest_password``. ``user_data`` replaces that file.
+    New user data runs only with ``repeat_first_boot``, which gives the guest a new instance ID.
     """
 
     add_tags: tuple[str, ...] = ()
@@ -68,6 +70,7 @@ class VmPatch(_OptionalSettings, frozen=True, kw_only=True, forbid_unknown_field
     reapply_guest_password: bool | None = None
     remove_guest_password: bool | None = None
     user_data: str | None = None
+    repeat_first_boot: bool | None = None
 
     @property
     def login_edit(self) -> LoginEdit:
@@ -108,13 +111,12 @@ async def change(
     warn: Warn = None,
     dry_run: bool = False,
     also: Also = None,
-    keep_instance_id: bool = False,
     **fields: Any,
 ) -> VmSpec:
     """Apply ``patch``, whose fields may also be keyword arguments. Raises `VmError` or `ConfigError`.
 
     ``cloud_init`` and ``configuration`` replace those parts of the patch. They may be functions of the stored state,
-    which are called again after a conflict. With ``keep_instance_id``, cloud-init stores new data without running it.
+    which are called again after a conflict.
 
     A running guest gets new disk sizes and hot-pluggable devices at once, and other hardware at its next start.
     """
@@ -152,21 +154,22 @@ async def change(
         for refusal in image_refusals(before, spec, await snapshot_projects(client, before, spec)):
             raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
         spec = now.sized(before, spec)
-        old = await stored_seed(client, before) if cloud_init else None
+        reads_seed = cloud_init or patch.repeat_first_boot or has_network_settings(spec)
+        old = await stored_seed(client, before) if reads_seed else None
         spec, seed = _with_managed_network(before, spec, cloud_init(old) if callable(cloud_init) else cloud_init)
         if seed is not None:
             if not before.cloud_init and owner is not None and may_run(owner):
                 raise VmRuns(f"{name} runs without a cloud-init disk", hint=f"stop {name} first")
             spec = with_seed(spec, old, check_size(seed), patch.login_edit, say)
-            spec = msgspec.structs.replace(spec, instance_id=before.instance_id) if keep_instance_id else spec
             for warning in seed_warnings(seed, name):
                 say(warning)
             txn = txn.then(put(records.SEEDS + name, rewrite((await client.get(records.SEEDS + name)).first, seed)))
-        if spec.instance_id != before.instance_id:
-            say(
-                f"cloud-init will repeat the first boot of {name} at its next start, which can be a failover; "
-                "that runs the user data again, and by default renews the SSH host keys"
-            )
+        if patch.repeat_first_boot:
+            spec = with_first_boot(spec, old, seed or old, say)
+        elif old is not None and may_have_booted(before, owner):
+            check_without_first_boot(before, spec, old, seed or old, say)
+        elif seed is not None and may_have_booted(before, owner):
+            say(f"{name} gets its first cloud-init data, which runs at its next start and may renew its SSH host keys")
         await admit(client, now, before, spec, warn)
         if seed is not None or spec.managed_network:
             check_cloud_init(now, before, spec, seed or await stored_seed(client, before))
@@ -179,7 +182,6 @@ async def change(
 def _with_managed_network(before: VmSpec, spec: VmSpec, seed: CloudInit | None) -> tuple[VmSpec, CloudInit | None]:
     """Return the spec and the new cloud-init data, adjusted if the VM gets its first network settings."""
     if has_network_settings(spec) and not before.managed_network:
-        # Until the guest has the new vendor data, it reads a network-config only as a new instance.
-        spec = msgspec.structs.replace(spec, managed_network=True, instance_id=f"{spec.uuid}-network")
+        spec = msgspec.structs.replace(spec, managed_network=True)
         seed = seed or (None if before.cloud_init else CloudInit(user_data=""))
     return spec, seed

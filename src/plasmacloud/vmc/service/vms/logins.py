@@ -3,20 +3,17 @@
 import re
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.controller.migration import was_booted
-from plasmacloud.vmc.model.cloud_init import SshKey, describe_key, digest, needs_first_boot, with_ssh_keys
+from plasmacloud.vmc.model.cloud_init import SshKey, describe_key, digest, with_ssh_keys
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import CloudInit, LoginChanges, RunState, VmSpec, next_serial
 from plasmacloud.vmc.model.user_data import login_user, parse_user_data
-
-if TYPE_CHECKING:
-    pass
 
 APPLYING: Final = "the guest agent is applying the change"
 APPLIED: Final = "the guest has applied the change"
@@ -63,7 +60,7 @@ def login_state(vm: Vm) -> str:
 
 
 class LoginEdit(NamedTuple):
-    """Explicit requests about a guest's login. Only these take a key or a password away from the guest."""
+    """Explicit requests about a guest's login. Only these take a password away from the guest."""
 
     add_keys: tuple[str, ...] = ()
     remove_keys: tuple[str, ...] = ()
@@ -100,31 +97,44 @@ class LoginEdit(NamedTuple):
 def with_seed(
     spec: VmSpec, old: CloudInit | None, new: CloudInit, edit: LoginEdit, warn: Callable[[str], None]
 ) -> VmSpec:
-    """Return the spec for new data. It keeps its instance ID if `login_script` can make the whole change."""
+    """Return the spec for new data. `login_script` gives the guest new keys, and removes those that the data drops."""
     had, keys, removed = _keys_of(old), _keys_of(new), edit.removed_from(old)
-    for key in sorted(had.keys() - keys.keys() - {*removed}):
-        warn(f"a replaced key stays in the guest until you run `plasma vm key remove {spec.name} {key}`")
+    dropped = sorted(had.keys() - keys.keys())
     for key in sorted({*removed} - had.keys()):
         warn(f"{key} is not a stored key of {spec.name}; it is removed from the guest if it is there")
-    is_new_password = bool(new.password_hash) and (old is None or new.password_hash != old.password_hash)
-    adds, repeats = is_new_password or bool(keys.keys() - had.keys()), needs_first_boot(new, old)
     login = spec.login
     if login and old and old.password_hash and not new.password_hash:  # A password that is merely omitted stays.
         login = replace(login, password_serial=0)
-    if old is not None and (adds or any(edit)):
+    if old is not None and (dropped or _adds_login(old, new) or any(edit)):
         if not (obstacle := _script_obstacle(spec, new)):
             login = login or LoginChanges()
             serial = next_serial(login.serial, time.time_ns())
-            gone = tuple(key for key in dict.fromkeys([*login.removed_keys, *removed]) if key not in keys)
+            gone = tuple(key for key in dict.fromkeys([*login.removed_keys, *removed, *dropped]) if key not in keys)
             login = replace(login, serial=serial, removed_keys=gone[-_MAX_REMOVED_KEYS:])
-            if is_new_password or edit.sets_password or edit.removes_password:
+            if _has_new_password(old, new) or edit.sets_password or edit.removes_password:
                 login = replace(login, password_serial=serial)
         elif removed or edit.removes_password:
             raise ConfigError(f"nothing can be removed from the guest of {spec.name}: {obstacle}")
-        else:
-            repeats |= adds
-    instance_id = f"{spec.uuid}-{digest(new)}" if repeats else spec.instance_id
-    return replace(spec, cloud_init=digest(new), login=login, instance_id=instance_id)
+        elif dropped:
+            warn(f"the guest of {spec.name} keeps the keys {', '.join(dropped)}, because {obstacle}; remove them there")
+    return replace(spec, cloud_init=digest(new), login=login)
+
+
+def what_needs_first_boot(spec: VmSpec, old: CloudInit, new: CloudInit) -> str:
+    """Describe the part of a change that only a first boot can make, or return an empty string."""
+    if (new.user or "") != (old.user or ""):
+        return "a new guest user"
+    if _adds_login(old, new) and (obstacle := _script_obstacle(spec, new)):
+        return f"a new key or password ({obstacle})"
+    return ""
+
+
+def _has_new_password(old: CloudInit, new: CloudInit) -> bool:
+    return bool(new.password_hash) and new.password_hash != old.password_hash
+
+
+def _adds_login(old: CloudInit, new: CloudInit) -> bool:
+    return _has_new_password(old, new) or bool(_keys_of(new).keys() - _keys_of(old).keys())
 
 
 def _script_obstacle(spec: VmSpec, seed: CloudInit) -> str:
