@@ -26,13 +26,13 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from bench.harness import BenchError, busy_machine, chainfire_cluster, memory_of, percentile, process_cpu_s, tail
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import KeyValue
-from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.access_tokens import AUDIENCE, LIFETIME_S, Claims, sign, thumbprint
-from plasmacloud.common.authorization.decisions import NEEDED, decide
-from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.records import Binding, Group, Policy, PublicKey, Realm, Role, Served, User
-from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.http_client import HttpFailed, fetch, parse_url
+from plasmacloud.identity import records
+from plasmacloud.identity.access_tokens import AUDIENCE, LIFETIME_S, Claims, sign, thumbprint
+from plasmacloud.identity.decisions import NEEDED, decide
+from plasmacloud.identity.directory import Directory
+from plasmacloud.identity.records import Binding, Group, Policy, PublicKey, Realm, Role, Served, User
+from plasmacloud.identity.verifier import Verifier
 
 ROOT = Path(__file__).parents[1]
 SEEN, NEW, PAIR = "IAM", "IAM, new tokens", "PyJWT + casbin"

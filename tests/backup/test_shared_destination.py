@@ -15,7 +15,7 @@ from plasmacloud.backup.pruning import prune_destination
 from plasmacloud.backup.records import BY_USER, EXCLUDED, Trial, read_report
 from plasmacloud.backup.schedule import Schedule, log_backup
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.records import PROJECTS
+from plasmacloud.identity.records import PROJECTS
 from plasmacloud.operations.api.backup_routes import Backups, BackupTarget
 from support.cli import Cli
 from support.store import ChainFire

@@ -14,19 +14,19 @@ from litestar import Litestar, Request
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError, ExitCode
+from plasmacloud.base.problems import Problem
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.cli.common.auditing import run_audited
 from plasmacloud.cli.common.cloud.api_target import ApiTarget
 from plasmacloud.client import Client, OutcomeUnknown, RequestRefused, SyncClient
 from plasmacloud.client.calls import NO_SPACE
 from plasmacloud.common.audit.entries import ENTRIES, HEAD, INTENTS, PREFIX, Entry
-from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.decisions import Decision
-from plasmacloud.common.authorization.guard import needs
 from plasmacloud.common.http_api.access import Access, make_access
 from plasmacloud.common.http_api.authentication import PEER_SCOPE_KEY
-from plasmacloud.common.http_api.problems import Problem
+from plasmacloud.common.http_api.guard import needs
 from plasmacloud.control.cluster_level import LEVEL_KEY
+from plasmacloud.identity.actor import Actor
+from plasmacloud.identity.decisions import Decision
 from plasmacloud.operations.api.app import make_app
 from plasmacloud.operations.api.local import find_route
 from plasmacloud.rpc.status import StatusCode
@@ -247,11 +247,11 @@ def test_forbidding_an_action_of_a_service_restricts_its_administrative_routes(k
         *((f"flaredb tenant rules bank {rules}", action, "bank", "") for action in ("metrics.read", "metrics.write")),
     ):
         actor = Actor("ann", lambda *asked, forbidden=forbidden: Decision(allowed=[*asked] != forbidden, why="policy"))
-        with patch("plasmacloud.common.authorization.guard.UNRESTRICTED", actor):
+        with patch("plasmacloud.common.http_api.guard.UNRESTRICTED", actor):
             assert "error: policy" in root(*command.split()).stderr, command
     root.ok("s3", "bucket", "delete", "kept")
     actor = Actor("ann", lambda _, project, __: Decision(allowed=project != "bank", why=""), lambda: ["bank"])
-    with patch("plasmacloud.common.authorization.guard.UNRESTRICTED", actor):
+    with patch("plasmacloud.common.http_api.guard.UNRESTRICTED", actor):
         assert "in every project" in root("backup", "restore-bucket", "cluster://default", "kept").stderr
 
 

@@ -17,10 +17,10 @@ from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.members import merge
 from plasmacloud.cluster.openings import Openness, describe_openings, plan_closing
 from plasmacloud.cluster.records import MachineStatus, TokenRecord
-from plasmacloud.common.authorization.access_tokens import TokenRefused
-from plasmacloud.common.authorization.certificate_callers import user_of
-from plasmacloud.common.authorization.directory import read_directory
-from plasmacloud.common.authorization.records import User
+from plasmacloud.identity.access_tokens import TokenRefused
+from plasmacloud.identity.certificate_callers import user_of
+from plasmacloud.identity.directory import read_directory
+from plasmacloud.identity.records import User
 
 
 @pytest.fixture

@@ -21,10 +21,10 @@ from plasmacloud.cluster.join.token import name_of
 from plasmacloud.cluster.leave import forget, give_up_authority
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.registration import Machine
-from plasmacloud.common.authorization.records import Role
 from plasmacloud.common.http_api.access import make_access
 from plasmacloud.common.http_api.authentication import CLIENT_CERTIFICATE_SCOPE_KEY, PEER_SCOPE_KEY
 from plasmacloud.control.cluster_level import advance
+from plasmacloud.identity.records import Role
 from support.memory_store import MemoryClient, asynchronous
 from support.races import each_race
 

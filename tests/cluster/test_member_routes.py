@@ -22,9 +22,9 @@ from plasmacloud.cluster.member_routes import MEMBER_ROUTES
 from plasmacloud.cluster.registration import Machine
 from plasmacloud.cluster.supervisor.supervisor_locks import DOWN, hold
 from plasmacloud.common.audit.entries import ENTRIES
-from plasmacloud.common.authorization.redaction import redact
 from plasmacloud.common.http_api.access import make_access
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
+from plasmacloud.identity.redaction import redact
 from plasmacloud.operations.health.bundle import Bundle
 from plasmacloud.vmc.model.records import SEEDS
 from support.store import ChainFire

@@ -10,9 +10,9 @@ import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from plasmacloud.common.authorization.projects import project_of, qualify, relative_name, short_name
 from plasmacloud.common.network_model.nics import Nic, parse_nic
 from plasmacloud.flaredb.labels import label_value, make_key, read_key
+from plasmacloud.identity.projects import project_of, qualify, relative_name, short_name
 from plasmacloud.lightningstor import records as objects
 from plasmacloud.lightningstor.metadata import entries
 from plasmacloud.prismnet.acls import _spelled

@@ -13,15 +13,15 @@ from hypothesis import strategies as st
 from plasmacloud.backup.coverage import Coverage
 from plasmacloud.backup.records import EXCLUDED, FOLDERS, LOST, REPORTS
 from plasmacloud.backup.selection import Selection
-from plasmacloud.common.authorization.actor import UNRESTRICTED
-from plasmacloud.common.authorization.directory import read_directory
-from plasmacloud.common.authorization.projects import qualify
-from plasmacloud.common.authorization.records import GROUP, Role
 from plasmacloud.control.directory_identity import identity_key
 from plasmacloud.election.etcd_keys import child_name, child_prefix, epoch_name, lock_name
 from plasmacloud.election.server.quorum_etcd import _heartbeats, _Row
 from plasmacloud.election.session_names import session_name, session_names
 from plasmacloud.iam import plans
+from plasmacloud.identity.actor import UNRESTRICTED
+from plasmacloud.identity.directory import read_directory
+from plasmacloud.identity.projects import qualify
+from plasmacloud.identity.records import GROUP, Role
 from plasmacloud.operations.maintenance.departure import forget_directories_of
 from plasmacloud.vmc.ec2.key_pairs import key_id
 from plasmacloud.vmc.ec2.listing import Listing, select

@@ -5,10 +5,6 @@ from stories import Story
 
 from plasmacloud.backup.catalog.registry import PLACES, Destination
 from plasmacloud.backup.records import REPORTS, Report
-from plasmacloud.common.authorization import records as iam
-from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.directory import Directory, read_directory
-from plasmacloud.common.authorization.project_limits import LIMITS, ProjectLimits
 from plasmacloud.common.network_model.records import TOPOLOGY
 from plasmacloud.common.network_model.topology import (
     FloatingAddress,
@@ -20,6 +16,10 @@ from plasmacloud.common.network_model.topology import (
 )
 from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.console.web.visible_context import visible_context
+from plasmacloud.identity import records as iam
+from plasmacloud.identity.actor import Actor
+from plasmacloud.identity.directory import Directory, read_directory
+from plasmacloud.identity.project_limits import LIMITS, ProjectLimits
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.vmc.model.snapshots import Snapshot
 

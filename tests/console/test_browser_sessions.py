@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from plasmacloud.common.http_api.problems import Problem
+from plasmacloud.base.problems import Problem
 from plasmacloud.console.server.browser_sessions import Tokens, login_cookies, wall_cookie, with_identity
 from plasmacloud.console.server.session_routes import renew_session, sign_in, sign_in_by_link, sign_out, sign_wall_in
 from plasmacloud.console.server.sign_in import own_path

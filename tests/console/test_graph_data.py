@@ -11,13 +11,13 @@ from prometheus_client.parser import text_string_to_metric_families
 from stories import Story
 
 from plasmacloud.backup.coverage import sources_of
-from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
-from plasmacloud.common.authorization.decisions import Decision
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
 from plasmacloud.console.server.viewers.charts import growth, pool_chart
 from plasmacloud.console.server.viewers.flaredb_client import times_of
 from plasmacloud.console.server.viewers.object_store import attachment, presign
 from plasmacloud.flaredb.records import USAGE_TENANT
+from plasmacloud.identity.actor import UNRESTRICTED, Actor
+from plasmacloud.identity.decisions import Decision
 from plasmacloud.vmc.api.usage import render_usage
 from plasmacloud.vmc.host.usage.samples import HOST, Sample, UsageReport
 

@@ -8,9 +8,7 @@ import pytest
 from msgspec.structs import replace
 from project_scenes import DIRECTORY, seen_by, two_projects
 
-from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.records import ApiToken
-from plasmacloud.common.http_api.problems import Problem
+from plasmacloud.base.problems import Problem
 from plasmacloud.common.network_model.state import trial_key
 from plasmacloud.common.tasks.records import TaskRecord
 from plasmacloud.console.server import audience
@@ -22,6 +20,8 @@ from plasmacloud.console.web.forms.dialog import render_dialog
 from plasmacloud.console.web.layout import document
 from plasmacloud.console.web.pages import draw
 from plasmacloud.console.web.visible_context import visible_context
+from plasmacloud.identity.actor import Actor
+from plasmacloud.identity.records import ApiToken
 from plasmacloud.vmc.model.records import POOLS, Move
 from plasmacloud.vmc.service.tasks import Task
 from support.permissions import denied

@@ -10,12 +10,12 @@ from shown_pages import page_file
 from stories import Story, store
 
 from plasmacloud.cluster.records import DRILLS, DrilledVm, DrillRecord
-from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.common.network_model.records import TOPOLOGY
 from plasmacloud.common.network_model.topology import Network, Topology
 from plasmacloud.console.web.layout import document
 from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.console.web.pages import draw
+from plasmacloud.identity.actor import Actor
 from plasmacloud.operations.health.overview import build_overview
 
 HOSTILE = "</script><img src=x onerror=\"document.title='owned'\">\x1b[2J"

@@ -10,7 +10,6 @@ from stories import Story
 
 from plasmacloud.backup.jobs.model import JOBS, BackupJob, JobSettings
 from plasmacloud.backup.records import REPORTS, Report
-from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.console.web.forms.catalog import FORMS
 from plasmacloud.console.web.forms.dialog import render_dialog
 from plasmacloud.console.web.forms.model import Kind
@@ -19,6 +18,7 @@ from plasmacloud.console.web.navigation import refusal
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.pages import draw
 from plasmacloud.console.web.visible_context import visible_context
+from plasmacloud.identity.actor import Actor
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.vmc.model.records import COPIES
 from support.permissions import denied

@@ -10,13 +10,13 @@ from stories import Story
 
 from plasmacloud.backup import inventory as backup_inventory
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.console.server import site_polling
 from plasmacloud.console.server.audience import Audience
 from plasmacloud.console.server.live import LivePages
 from plasmacloud.console.web.layout import document
 from plasmacloud.console.web.pages import draw
 from plasmacloud.console.web.visible_context import visible_context
+from plasmacloud.identity.actor import UNRESTRICTED, Actor
 from plasmacloud.operations.api import site_routes, site_services
 from plasmacloud.vmc.model.records import VMS, Phase
 from plasmacloud.vmc.model.site_roles import AWAITS_PEER

@@ -16,7 +16,7 @@ from vi_step import expect_line, run, wait_for_shell
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 from websockets.sync.client import ClientConnection, connect
 
-from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.identity.projects import project_of
 from served_cluster import http
 from support.wait import wait_until
 

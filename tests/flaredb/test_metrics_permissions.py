@@ -11,10 +11,10 @@ from plasmacloud.base import pki
 from plasmacloud.base.address import Address
 from plasmacloud.base.files.machine_roster import write_roster
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.common.authorization.records import Role
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.flaredb.api import gateway
 from plasmacloud.flaredb.errors import RegionUnavailable
+from plasmacloud.identity.records import Role
 from support.memory_store import asynchronous
 
 ADMITTED = 503

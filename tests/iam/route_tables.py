@@ -10,12 +10,12 @@ from unittest.mock import MagicMock
 from litestar import Litestar
 from litestar.exceptions import LitestarDeprecationWarning
 
-from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import make_access
 from plasmacloud.common.http_api.openapi import Operation, operations_of
 from plasmacloud.console.server import app as console
 from plasmacloud.election.server import http_app as election
 from plasmacloud.iam.api import app as iam
+from plasmacloud.identity.verifier import Verifier
 from plasmacloud.operations.api import app as api
 
 MAKERS: dict[str, Callable[..., Any]] = {

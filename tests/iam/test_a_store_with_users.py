@@ -8,8 +8,8 @@ import pytest
 from iam_server import IamServer, User
 
 from plasmacloud.client import Client, RequestRefused
-from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.verifier import open_verifier
+from plasmacloud.identity import records
+from plasmacloud.identity.verifier import open_verifier
 from support.store import ChainFire, Etcd, Store
 from support.wait import DEADLINE_S, wait_until_async
 

@@ -9,14 +9,14 @@ from realm import Installation
 from plasmacloud.base import pki
 from plasmacloud.base.address import Address
 from plasmacloud.base.files.machine_roster import write_roster
+from plasmacloud.base.problems import Problem
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.common.authorization.guard import GRANTS_ACCESS, OPEN_UNLESS_CLOSED, lists, needs
-from plasmacloud.common.authorization.records import Role
-from plasmacloud.common.authorization.verifier import MAX_STALE_S
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.authentication import CLIENT_CERTIFICATE_SCOPE_KEY
-from plasmacloud.common.http_api.problems import Problem
+from plasmacloud.common.http_api.guard import GRANTS_ACCESS, OPEN_UNLESS_CLOSED, lists, needs
 from plasmacloud.console.server.app import follow_page
+from plasmacloud.identity.records import Role
+from plasmacloud.identity.verifier import MAX_STALE_S
 from plasmacloud.operations.api.state_routes import follow_state
 from plasmacloud.vmc.api.auth import SECRET, Callers
 from plasmacloud.vmc.api.events import list_events

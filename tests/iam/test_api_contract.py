@@ -19,7 +19,7 @@ from running_plane import RunningPlane
 from team_site import TeamSite
 
 from plasmacloud.client import SyncClient
-from plasmacloud.common.authorization.guard import requirement_of
+from plasmacloud.common.http_api.guard import requirement_of
 from plasmacloud.vmc.model.devices import BASE_FEATURE
 from support.wait import wait_until
 

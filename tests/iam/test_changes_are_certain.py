@@ -8,8 +8,8 @@ import pytest
 from plasmacloud.client import KeyValue, OutcomeUnknown, Txn
 from plasmacloud.client.errors import ClientError, Unavailable
 from plasmacloud.client.types import Header, RangeResult, TxnResult
-from plasmacloud.common.authorization.records import Change
 from plasmacloud.iam.changes import write_once
+from plasmacloud.identity.records import Change
 
 OURS = Change(id="ours", number=7, by="ann", what="put project shop", at_s=0.0)
 THEIRS = Change(id="theirs", number=7, by="bob", what="put project bank", at_s=0.0)

@@ -8,9 +8,9 @@ from unittest import mock
 
 import pytest
 
+from plasmacloud.base.problems import Problem
 from plasmacloud.common.http_api.circuit_breaker import OPEN_S, CircuitBreaker
 from plasmacloud.common.http_api.http_client import fetch, parse_url
-from plasmacloud.common.http_api.problems import Problem
 from plasmacloud.console.server.sign_in import IdentityService
 from plasmacloud.iam.client.errors import Refused
 from plasmacloud.iam.client.session import ask

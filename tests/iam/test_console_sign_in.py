@@ -15,7 +15,7 @@ from openid_provider import CLIENT, SECRET, OpenIdProvider
 from team_site import PASSWORD, TeamSite
 
 from plasmacloud.client import SyncClient
-from plasmacloud.common.authorization import records
+from plasmacloud.identity import records
 from support.wait import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.extended

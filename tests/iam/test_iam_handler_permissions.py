@@ -8,14 +8,14 @@ import pytest
 from realm import NOW_S, Installation
 
 from plasmacloud.client import Client
-from plasmacloud.common.authorization import records, secret_tokens
-from plasmacloud.common.authorization.certificate_callers import NotAllowed, admit_monitor
-from plasmacloud.common.authorization.records import ApiToken, Group, Policy, Project, Role, User
 from plasmacloud.common.http_api.access import make_access
 from plasmacloud.flaredb.api import auth as flaredb
 from plasmacloud.iam.api import project_routes, token_routes, user_routes
 from plasmacloud.iam.api.app import make_app
 from plasmacloud.iam.passwords import Passwords
+from plasmacloud.identity import records, secret_tokens
+from plasmacloud.identity.certificate_callers import NotAllowed, admit_monitor
+from plasmacloud.identity.records import ApiToken, Group, Policy, Project, Role, User
 
 pytestmark = pytest.mark.filterwarnings("ignore::litestar.exceptions.LitestarDeprecationWarning")
 

@@ -16,10 +16,6 @@ from openid_provider import CLIENT, SECRET, OpenIdProvider
 
 from plasmacloud.chainfire.services.iam_tokens import IamTokens
 from plasmacloud.client.errors import Unavailable
-from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.records import Role
-from plasmacloud.common.authorization.secret_tokens import LINK, REFRESH, make_token, parse_token
-from plasmacloud.common.authorization.verifier import RECENT_LOGIN_S, Verifier
 from plasmacloud.common.http_api.access import make_access
 from plasmacloud.iam import plans
 from plasmacloud.iam.api.app import make_app
@@ -30,6 +26,10 @@ from plasmacloud.iam.plans import IamError, LoginRefused
 from plasmacloud.iam.sessions import LOST_ANSWER_S, Sessions
 from plasmacloud.iam.sign_in_links import LIFETIME_S, create_sign_in_link
 from plasmacloud.iam.signing import new_key
+from plasmacloud.identity import records
+from plasmacloud.identity.records import Role
+from plasmacloud.identity.secret_tokens import LINK, REFRESH, make_token, parse_token
+from plasmacloud.identity.verifier import RECENT_LOGIN_S, Verifier
 from support.memory_store import MemoryClient, asynchronous
 
 pytestmark = pytest.mark.filterwarnings("ignore::litestar.exceptions.LitestarDeprecationWarning")

@@ -3,9 +3,9 @@
 import pytest
 from realm import Installation
 
-from plasmacloud.common.authorization.decisions import decide
-from plasmacloud.common.authorization.records import EVERYWHERE, Role
 from plasmacloud.iam import plans
+from plasmacloud.identity.decisions import decide
+from plasmacloud.identity.records import EVERYWHERE, Role
 
 CREATE = {
     "user": lambda directory: plans.add_user(directory, "ops", hashed="x", machine=False, now_s=1.0),

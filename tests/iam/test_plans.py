@@ -4,13 +4,13 @@ import msgspec
 import pytest
 from realm import NOW_S, Installation
 
-from plasmacloud.common.authorization import records, secret_tokens
-from plasmacloud.common.authorization.records import EVERYWHERE, BadName, Role, Session
 from plasmacloud.iam import plans
 from plasmacloud.iam.changes import check_administrators
 from plasmacloud.iam.plans import IamError, Plan
 from plasmacloud.iam.sessions import LOST_ANSWER_S, rotated
 from plasmacloud.iam.signing import KEPT_FOR_S, KNOWN_BEFORE_S, SIGNS_FOR_S, rotate, signing_now
+from plasmacloud.identity import records, secret_tokens
+from plasmacloud.identity.records import EVERYWHERE, BadName, Role, Session
 from plasmacloud.lightningstor.rules.bucket_projects import choose_project
 
 

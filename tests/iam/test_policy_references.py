@@ -3,10 +3,10 @@
 import pytest
 from realm import NOW_S, Installation
 
-from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.decisions import decide
 from plasmacloud.iam import plans
 from plasmacloud.iam.policy_references import without_entity
+from plasmacloud.identity import records
+from plasmacloud.identity.decisions import decide
 
 
 def create_all(realm):

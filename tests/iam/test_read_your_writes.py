@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from plasmacloud.common.authorization import guard
-from plasmacloud.common.authorization.verifier import Caller
+from plasmacloud.common.http_api import guard
 from plasmacloud.iam.api.read_your_writes import ReadYourWrites
+from plasmacloud.identity.verifier import Caller
 
 
 @pytest.mark.parametrize(("method", "status", "revision"), [("PUT", 200, 7), ("PUT", 403, 6), ("GET", 200, 6)])

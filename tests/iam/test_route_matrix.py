@@ -16,12 +16,12 @@ from realm import NOW_S, Installation
 from route_tables import MAKERS, applications, operations
 
 import plasmacloud
-from plasmacloud.common.authorization import records, secret_tokens
-from plasmacloud.common.authorization.decisions import NEEDED
-from plasmacloud.common.authorization.guard import actor_of, require_no_gain, requirement_of, still_admitted
-from plasmacloud.common.authorization.records import ApiToken, Policy, Project, Role, User
+from plasmacloud.base.problems import Problem
+from plasmacloud.common.http_api.guard import actor_of, require_no_gain, requirement_of, still_admitted
 from plasmacloud.common.http_api.openapi import Operation
-from plasmacloud.common.http_api.problems import Problem
+from plasmacloud.identity import records, secret_tokens
+from plasmacloud.identity.decisions import NEEDED
+from plasmacloud.identity.records import ApiToken, Policy, Project, Role, User
 from support.permissions import denied
 
 PEOPLE = {

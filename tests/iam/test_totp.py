@@ -9,10 +9,10 @@ import pyotp
 import pytest
 from vm_cluster import MemoryStore
 
-from plasmacloud.common.authorization.records import SECOND_FACTORS, SecondFactor, check_name, user_name
 from plasmacloud.iam.password_strength import WeakPassword, check_new_password, generate_password
 from plasmacloud.iam.second_factors import SecondFactors, WrongCode
 from plasmacloud.iam.totp import Outcome, attempt, with_recovery_codes
+from plasmacloud.identity.records import SECOND_FACTORS, SecondFactor, check_name, user_name
 
 FACTOR = SecondFactor(secret=b32encode(b"12345678901234567890").decode(), confirmed=True)
 NOW_S = 1_800_000_000

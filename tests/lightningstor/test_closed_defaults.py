@@ -6,7 +6,7 @@ import pytest
 from memory_objects import ROOT, Objects, enable_versioning
 from msgspec.structs import replace
 
-from plasmacloud.common.authorization import records as iam
+from plasmacloud.identity import records as iam
 from plasmacloud.lightningstor.api import routes
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.records import now_ms

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from virtual_sites import TwoSites
 
-from plasmacloud.common.authorization.project_limits import LIMITS, ProjectLimits
+from plasmacloud.identity.project_limits import LIMITS, ProjectLimits
 from plasmacloud.lightningstor.records import now_ms
 from plasmacloud.lightningstor.sites import administration
 from plasmacloud.lightningstor.sites.roles import Mode, SourceReport

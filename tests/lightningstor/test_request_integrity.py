@@ -12,8 +12,8 @@ import pytest
 from memory_objects import ROOT, Objects, begin_upload, enable_versioning, signed, signer_of
 from msgspec.structs import replace
 
-from plasmacloud.common.authorization import records as iam
 from plasmacloud.common.s3_protocol.signing import ALGORITHM, UNSIGNED, canonical_request
+from plasmacloud.identity import records as iam
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api import gateway
 from plasmacloud.lightningstor.api.authentication import sign_version_2

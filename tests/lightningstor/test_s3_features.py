@@ -16,8 +16,8 @@ from botocore.exceptions import ClientError
 from s3_cluster import MIB, ROOT, S3Cluster, keys, open_up, read, refused
 
 from plasmacloud.client import Client
-from plasmacloud.common.authorization import secret_tokens
-from plasmacloud.common.authorization.records import API_TOKENS, CHANGES
+from plasmacloud.identity import secret_tokens
+from plasmacloud.identity.records import API_TOKENS, CHANGES
 from plasmacloud.lightningstor import sessions
 from plasmacloud.lightningstor.api.proxies import TrustedProxies
 from plasmacloud.lightningstor.encryption import Keyring

@@ -12,8 +12,8 @@ import pytest
 from msgspec.structs import replace
 from realm import Installation
 
-from plasmacloud.common.authorization import records as iam
-from plasmacloud.common.authorization import secret_tokens
+from plasmacloud.identity import records as iam
+from plasmacloud.identity import secret_tokens
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api import admission, post_form, routes
 from plasmacloud.lightningstor.api.authorization import may, project_for_new

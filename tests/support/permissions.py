@@ -4,7 +4,7 @@ import contextlib
 from fnmatch import fnmatch
 from unittest import mock
 
-from plasmacloud.common.authorization import decisions, verifier
+from plasmacloud.identity import decisions, verifier
 
 DENIAL = "the test denies this permission"
 """A refusal that contains this text was caused by `denied`, and not by another check."""

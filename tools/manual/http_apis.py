@@ -5,11 +5,11 @@ from unittest.mock import MagicMock, patch
 
 from litestar import Litestar
 
-from plasmacloud.common.authorization.decisions import NEEDED
 from plasmacloud.common.http_api.access import make_access
 from plasmacloud.common.http_api.openapi import ACTION_OPT, NO_ACTION, operations_of
 from plasmacloud.election.server import http_app as election
 from plasmacloud.iam.api import app as identity
+from plasmacloud.identity.decisions import NEEDED
 from plasmacloud.operations.api import app as cloud
 
 from .tables import prose, table

@@ -9,11 +9,11 @@ from prometheus_client.metrics_core import Metric
 from plasmacloud.chainfire.services import grpc_metrics as store_calls
 from plasmacloud.chainfire.services import metrics as store
 from plasmacloud.cluster import machine_metrics
-from plasmacloud.common.authorization import metrics as identities
-from plasmacloud.common.authorization.actor import UNRESTRICTED
 from plasmacloud.election.server import http_metrics as election
 from plasmacloud.flaredb import server as flaredb
 from plasmacloud.flaredb.rules import runner as rules
+from plasmacloud.identity import metrics as identities
+from plasmacloud.identity.actor import UNRESTRICTED
 from plasmacloud.lightningstor import metrics as objects
 from plasmacloud.vmc.api import metrics as vms
 from plasmacloud.vmc.api import usage

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from plasmacloud import __version__
 from plasmacloud.cluster.members import ListedMachine
-from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.identity.projects import project_of
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.targets.chainfire.target import ChainFire
 from plasmacloud.lab.targets.cluster.acceptance.observations import STEPS_OPTION, Step

@@ -17,10 +17,10 @@ from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.cluster.records import ACCEPTANCE
-from plasmacloud.common.authorization.records import PROJECTS
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.guests.linux import MEMORY_MIB
 from plasmacloud.guests.linux.data_volume import VOLUME_NAME
+from plasmacloud.identity.records import PROJECTS
 from plasmacloud.vmc.model.records import VMS
 from plasmacloud.vmc.service.requests.image_requests import delete_image, list_images
 

@@ -37,8 +37,8 @@ from plasmacloud.base.errors import PlasmaError, StorageError, reported_as
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.common.tasks.recorder import recording
+from plasmacloud.identity.projects import project_of
 
 _READ_BYTES: Final = 1 << 20
 _BASES: Final = 3

@@ -10,8 +10,8 @@ from plasmacloud.backup.coverage import Coverage, sources_of
 from plasmacloud.backup.records import EXCLUDED, LOST, REPORTS, Backup, read_report
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client, ClientError, Txn, delete, mod_revision
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, PROJECTS
 from plasmacloud.flaredb.records import TENANTS
+from plasmacloud.identity.records import DEFAULT_PROJECT, PROJECTS
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.recovery.store_link import metadata_store
 from plasmacloud.vmc.service.vms import read_inventory

@@ -12,8 +12,8 @@ from plasmacloud.backup.records import BY_USER, Backup
 from plasmacloud.base import store_keys
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.project_limits import LIMITS, keys_of, limits_in
-from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.identity.project_limits import LIMITS, keys_of, limits_in
+from plasmacloud.identity.projects import project_of
 from plasmacloud.vmc.service.vms import QuotaExceeded
 from plasmacloud.vmc.service.vms.reads import read_keys
 

@@ -17,7 +17,7 @@ from plasmacloud.base.process_info import command_line
 from plasmacloud.base.system_tools import environment
 from plasmacloud.cluster.supervisor.machine_state import FILE, read_state, running_supervisor
 from plasmacloud.cluster.systemd import UNIT
-from plasmacloud.common.authorization.redaction import redact
+from plasmacloud.identity.redaction import redact
 
 _LOG_BYTES: Final = 1 << 20
 _OUTPUT_BYTES: Final = 8 << 20

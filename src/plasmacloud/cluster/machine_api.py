@@ -20,6 +20,7 @@ from plasmacloud.base.address import is_loopback
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import CONTENT_TYPE
+from plasmacloud.base.problems import CONFLICT, FORBIDDEN, NOT_FOUND, OUTCOME_UNKNOWN, UNAUTHENTICATED, Problem
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster.acceptance.messages import FLUSH_ROUTE
@@ -43,26 +44,17 @@ from plasmacloud.cluster.registration import (
 )
 from plasmacloud.cluster.supervisor.halt import Halt, read_halt, write_halt
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state
-from plasmacloud.common.authorization.access_tokens import TokenRefused
-from plasmacloud.common.authorization.certificate_callers import NotAllowed, admit_monitor
-from plasmacloud.common.authorization.guard import OPEN, STALE
-from plasmacloud.common.authorization.verifier import Stale, Verifier, open_verifier_at_once
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.application import make_application, name_of_handler
 from plasmacloud.common.http_api.authentication import PEER_SCOPE_KEY, client_certificate, subject_of
 from plasmacloud.common.http_api.cross_origin import Connection, refuse_web_pages
-from plasmacloud.common.http_api.problems import (
-    CONFLICT,
-    FORBIDDEN,
-    NOT_FOUND,
-    OUTCOME_UNKNOWN,
-    UNAUTHENTICATED,
-    Problem,
-    answer_refusals,
-    answer_store_problem,
-)
+from plasmacloud.common.http_api.guard import OPEN, STALE
+from plasmacloud.common.http_api.problems import answer_refusals, answer_store_problem
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
+from plasmacloud.identity.access_tokens import TokenRefused
+from plasmacloud.identity.certificate_callers import NotAllowed, admit_monitor
+from plasmacloud.identity.verifier import Stale, Verifier, open_verifier_at_once
 
 _MAX_BODY_BYTES = 64 * 1024
 

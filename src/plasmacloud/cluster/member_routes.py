@@ -16,6 +16,7 @@ from litestar.types import Scope
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.problems import FORBIDDEN, Problem
 from plasmacloud.client import Client
 from plasmacloud.cluster.acceptance.messages import (
     FLUSH_ROUTE,
@@ -28,7 +29,6 @@ from plasmacloud.cluster.acceptance.messages import (
 from plasmacloud.cluster.checks import self_report
 from plasmacloud.cluster.registration import Machine
 from plasmacloud.common.http_api.authentication import client_certificate
-from plasmacloud.common.http_api.problems import FORBIDDEN, Problem
 
 if TYPE_CHECKING:
     from plasmacloud.cluster.acceptance.service import AcceptanceService

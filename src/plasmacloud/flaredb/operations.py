@@ -6,12 +6,12 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, Txn, delete, missing, mod_revision, put
-from plasmacloud.common.authorization.records import check_name
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.flaredb import records
 from plasmacloud.flaredb.errors import NoSuchTenant, RegionUnavailable
 from plasmacloud.flaredb.records import TENANTS, RegionMap, Tenant
 from plasmacloud.flaredb.rollup_state import done_key, read_state, read_time
+from plasmacloud.identity.records import check_name
 
 
 async def read_map(client: Client) -> RegionMap:

@@ -20,7 +20,6 @@ from plasmacloud.base.release_levels import encode_registration
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Client, Leadership, Txn, missing, put
-from plasmacloud.common.authorization.verifier import open_verifier_at_once
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.http_client import Url
 from plasmacloud.common.http_api.listener import bind
@@ -58,6 +57,7 @@ from plasmacloud.flaredb.rules.rule_file import read_rules
 from plasmacloud.flaredb.rules.runner import RuleRunner
 from plasmacloud.flaredb.sites.write_gate import WriteGate
 from plasmacloud.flaredb.storage.native import load_kernels
+from plasmacloud.identity.verifier import open_verifier_at_once
 from plasmacloud.rpc.bulk import serve_bulk
 
 log = get_logger("flaredb")

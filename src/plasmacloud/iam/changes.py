@@ -18,11 +18,11 @@ from plasmacloud.client import Client, Op, Order, OutcomeUnknown, SortBy, Txn, d
 from plasmacloud.common.audit.entries import AuditOutcome, Event
 from plasmacloud.common.audit.requests import mark_recorded, with_origin
 from plasmacloud.common.audit.store import prepare
-from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.directory import Directory, read_directory
-from plasmacloud.common.authorization.records import Change
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.iam.plans import IamError, Plan
+from plasmacloud.identity import records
+from plasmacloud.identity.directory import Directory, read_directory
+from plasmacloud.identity.records import Change
 
 _ATTEMPTS: Final = 20
 _PAUSE_S: Final = 0.005

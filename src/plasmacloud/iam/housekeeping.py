@@ -10,11 +10,11 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
 from plasmacloud.common.audit.store import adopt_intent, forget
-from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.records import Served
-from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.iam.changes import change
 from plasmacloud.iam.signing import rotate
+from plasmacloud.identity import records
+from plasmacloud.identity.records import Served
+from plasmacloud.identity.verifier import Verifier
 
 EVERY_S: Final = 10.0
 AUDIT_DAYS: Final = 90

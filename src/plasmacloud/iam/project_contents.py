@@ -9,14 +9,14 @@ from plasmacloud.base.store_keys import BUCKETS, EC2, IMAGES, TENANTS
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Client, KeyValue, Txn, delete, mod_revision
 from plasmacloud.client.mirror import read_prefixes
-from plasmacloud.common.authorization.project_limits import ALLOCATIONS, LIMITS, withdraw_networks
-from plasmacloud.common.authorization.projects import project_of, short_name
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model import records as networks
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import KINDS
 from plasmacloud.iam.plans import IamError
+from plasmacloud.identity.project_limits import ALLOCATIONS, LIMITS, withdraw_networks
+from plasmacloud.identity.projects import project_of, short_name
+from plasmacloud.identity.records import DEFAULT_PROJECT
 
 _NAMED: Final = 5
 

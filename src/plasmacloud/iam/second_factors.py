@@ -14,13 +14,13 @@ from typing import Final
 import msgspec
 
 from plasmacloud.client import Client, Txn, mod_revision, put
-from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.records import Password, SecondFactor, User
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.iam import totp
 from plasmacloud.iam.changes import change, read_now
 from plasmacloud.iam.plans import IamError, LoginRefused, NotFound, Plan
+from plasmacloud.identity import records
+from plasmacloud.identity.directory import Directory
+from plasmacloud.identity.records import Password, SecondFactor, User
 
 GUARDED: Final = "totp:"
 _ATTEMPTS: Final = 5

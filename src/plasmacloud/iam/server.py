@@ -9,10 +9,6 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.client import Client
 from plasmacloud.common.audit.writer import open_audit
-from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.records import Realm
-from plasmacloud.common.authorization.verifier import open_verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.discovery import IDENTITY, announced
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
@@ -24,6 +20,10 @@ from plasmacloud.iam.housekeeping import AUDIT_DAYS, run_housekeeping
 from plasmacloud.iam.password_strength import generate_password
 from plasmacloud.iam.passwords import Passwords
 from plasmacloud.iam.signing import rotate
+from plasmacloud.identity import records
+from plasmacloud.identity.directory import Directory
+from plasmacloud.identity.records import Realm
+from plasmacloud.identity.verifier import open_verifier
 
 log = get_logger("iam")
 

@@ -16,17 +16,17 @@ import msgspec
 
 from plasmacloud.client import Client, KeyValue, RangeResult, Txn, get, put, value
 from plasmacloud.common.audit.requests import describe
-from plasmacloud.common.authorization import records, secret_tokens
-from plasmacloud.common.authorization.access_tokens import AUDIENCE, LIFETIME_S, Claims, Confirmation, confirm
-from plasmacloud.common.authorization.directory import Directory, read_directory
-from plasmacloud.common.authorization.records import Password, Session, User
-from plasmacloud.common.authorization.secret_tokens import SecretToken, make_token, parse_token
-from plasmacloud.common.authorization.verifier import MAX_STALE_S
 from plasmacloud.iam.passwords import Passwords
 from plasmacloud.iam.plans import LoginRefused
 from plasmacloud.iam.second_factors import GUARDED, CodeRequired, SecondFactors
 from plasmacloud.iam.sign_in_links import redeem
 from plasmacloud.iam.signing import Signer
+from plasmacloud.identity import records, secret_tokens
+from plasmacloud.identity.access_tokens import AUDIENCE, LIFETIME_S, Claims, Confirmation, confirm
+from plasmacloud.identity.directory import Directory, read_directory
+from plasmacloud.identity.records import Password, Session, User
+from plasmacloud.identity.secret_tokens import SecretToken, make_token, parse_token
+from plasmacloud.identity.verifier import MAX_STALE_S
 
 __all__ = ["LOST_ANSWER_S", "SESSION_S", "BoundToken", "LoginRefused", "Sessions", "Tokens", "rotated"]
 

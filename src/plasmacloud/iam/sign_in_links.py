@@ -10,10 +10,10 @@ from typing import Final
 import msgspec
 
 from plasmacloud.client import Client, Txn, delete, value
-from plasmacloud.common.authorization import records, secret_tokens
-from plasmacloud.common.authorization.records import SignInLink, User
 from plasmacloud.iam.changes import change, read_now
 from plasmacloud.iam.plans import IamError, LoginRefused, NotFound
+from plasmacloud.identity import records, secret_tokens
+from plasmacloud.identity.records import SignInLink, User
 
 LIFETIME_S: Final = 3600.0
 

@@ -14,10 +14,10 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from plasmacloud.client import Client
-from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.access_tokens import Claims, sign, thumbprint
-from plasmacloud.common.authorization.records import PublicKey, SigningKey
 from plasmacloud.iam.plans import IamError, Plan
+from plasmacloud.identity import records
+from plasmacloud.identity.access_tokens import Claims, sign, thumbprint
+from plasmacloud.identity.records import PublicKey, SigningKey
 
 _DAY_S: Final = 24 * 3600.0
 SIGNS_FOR_S: Final = 30 * _DAY_S

@@ -14,8 +14,8 @@ from typing import Final
 import pyotp
 from msgspec.structs import replace
 
-from plasmacloud.common.authorization.records import SecondFactor
 from plasmacloud.iam.password_strength import random_groups
+from plasmacloud.identity.records import SecondFactor
 
 STEP_S: Final = 30
 FREE_GUESSES: Final = 5

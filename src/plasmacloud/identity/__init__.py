@@ -1,1 +1,5 @@
-"""The documented Python API for services that check IAM tokens. `common.authorization` implements it."""
+"""Authentication and authorisation, performed locally by every service.
+
+The identity service (`plasmacloud.iam`) writes the records. Each service mirrors the public ones and decides without a
+network call (`verifier`), so it keeps working while the identity service or the store is down.
+"""

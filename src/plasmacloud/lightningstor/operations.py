@@ -10,10 +10,10 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.client import Client, Mirror, Txn, delete, exists, missing, mod_revision, put
-from plasmacloud.common.authorization.records import USERS, User, check_name
 from plasmacloud.common.http_api.service_reports import ObjectsReport
 from plasmacloud.common.s3_protocol.access_keys import SERVICES
 from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.identity.records import USERS, User, check_name
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.stripes import SHARDS
 from plasmacloud.lightningstor.health import describe_healing, disk_rows, disk_state, object_health

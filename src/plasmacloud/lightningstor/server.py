@@ -17,7 +17,6 @@ from plasmacloud.base.release_levels import encode_registration
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.client import Client, Leadership, Txn, mod_revision, put
 from plasmacloud.common.audit.writer import open_audit
-from plasmacloud.common.authorization.verifier import open_verifier_at_once
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.listener import bind
 from plasmacloud.common.http_api.peer_access import PeerAccess
@@ -25,6 +24,7 @@ from plasmacloud.control.cluster_level import check_release, keep_level
 from plasmacloud.control.duties import announce, repeat, run_as_leader, this_hour, wait_for_store
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.control.zone_records import REFRESH_S, read_zone
+from plasmacloud.identity.verifier import open_verifier_at_once
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api.gateway import S3Gateway, refuse_head
 from plasmacloud.lightningstor.api.proxies import TrustedProxies

@@ -12,8 +12,6 @@ from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final, NamedTuple
 
-from plasmacloud.common.authorization.projects import qualify
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model.dual_stack import UNICAST
 from plasmacloud.common.network_model.rules import (
     ALL_PORTS,
@@ -26,6 +24,8 @@ from plasmacloud.common.network_model.rules import (
 )
 from plasmacloud.common.network_model.state import Member, NetworkState
 from plasmacloud.common.network_model.topology import SecurityGroup
+from plasmacloud.identity.projects import qualify
+from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.prismnet.rows import Ref, Rows
 
 NUMBERED_PROTOCOLS: Final = {"vrrp": "ip.proto == 112", "esp": "ip.proto == 50"}

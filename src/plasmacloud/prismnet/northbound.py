@@ -8,12 +8,12 @@ from ipaddress import IPv6Address, ip_address
 from typing import Any, Final
 
 from plasmacloud.base.zones import spread_over_zones
-from plasmacloud.common.authorization.projects import project_of, qualify, short_name
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model.nics import derived_mac
 from plasmacloud.common.network_model.rules import LINK_LOCAL
 from plasmacloud.common.network_model.state import Member, NetworkState
 from plasmacloud.common.network_model.topology import ETHERNET_MTU, LoadBalancer, Network, Router
+from plasmacloud.identity.projects import project_of, qualify, short_name
+from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.prismnet.acls import dual_stack_group, group_rows, one_of
 from plasmacloud.prismnet.router_guard import marking_rule
 from plasmacloud.prismnet.rows import Ref, Rows

@@ -8,8 +8,8 @@ import pytest
 from plasmacloud.client import Client
 from plasmacloud.common.audit import chain, entries, store, writer
 from plasmacloud.common.audit.requests import AuditedRequests, describe
-from plasmacloud.common.authorization.actor import UNRESTRICTED
-from plasmacloud.common.authorization.request_notes import current_notes
+from plasmacloud.identity.actor import UNRESTRICTED
+from plasmacloud.identity.request_notes import current_notes
 from support.store import ChainFire
 from support.wait import DEADLINE_S
 

@@ -5,7 +5,6 @@ import pytest
 from msgspec.structs import replace
 
 from plasmacloud.client import KeyValue
-from plasmacloud.common.authorization.actor import UNRESTRICTED
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.health import balancer_health, judge_networks
@@ -15,6 +14,7 @@ from plasmacloud.common.network_model.topology import LoadBalancer, Network, Por
 from plasmacloud.common.network_model.trace import make_packet, trace
 from plasmacloud.common.network_model.validation import checked
 from plasmacloud.common.network_model.visibility import visible_network_record
+from plasmacloud.identity.actor import UNRESTRICTED
 from plasmacloud.vmc.api.metrics import _network_metrics
 
 LAN = Network("10.0.0.0/24", "ovn")

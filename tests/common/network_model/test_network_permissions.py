@@ -6,13 +6,13 @@ from unittest import mock
 import msgspec
 import pytest
 
+from plasmacloud.base.problems import Problem
 from plasmacloud.client import KeyValue
-from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.decisions import Decision
-from plasmacloud.common.http_api.problems import Problem
 from plasmacloud.common.network_model import changes, records
 from plasmacloud.common.network_model.state import NetworkState, trial_key
 from plasmacloud.common.network_model.topology import Network, Port, Router, Topology
+from plasmacloud.identity.actor import Actor
+from plasmacloud.identity.decisions import Decision
 
 SHOP_ADMIN = Actor("ann", lambda _action, project, _name: Decision(allowed=project == "shop", why=""))
 TOPOLOGY = Topology(network=dict.fromkeys(("lan@shop", "lan@rival"), Network("10.0.0.0/24")))

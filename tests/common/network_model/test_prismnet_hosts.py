@@ -12,13 +12,13 @@ import pytest
 from ovn_hosts import Hosts, arrives, count_packets
 
 from plasmacloud.client import LeaseNotFound, SyncClient
-from plasmacloud.common.authorization.project_limits import LIMITS
-from plasmacloud.common.authorization.records import PROJECTS
 from plasmacloud.common.network_model.health import gateways, judge_networks
 from plasmacloud.common.network_model.records import STATUS
 from plasmacloud.common.network_model.state import NetworkState, trial_key
 from plasmacloud.common.network_model.topology import Topology
 from plasmacloud.control.conditions import CONDITIONS, decode_reports
+from plasmacloud.identity.project_limits import LIMITS
+from plasmacloud.identity.records import PROJECTS
 from plasmacloud.lab.targets.prismnet.machines import GUESTS, OUTSIDE, site_problem
 from plasmacloud.prismnet.config import name_servers
 from plasmacloud.prismnet.controller import EPOCH, read_northbound

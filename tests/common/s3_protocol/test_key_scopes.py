@@ -5,9 +5,9 @@ import asyncio
 import msgspec
 
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.project_limits import ALLOCATIONS
 from plasmacloud.common.s3_protocol.access_keys import ACCESS_KEYS
 from plasmacloud.common.s3_protocol.key_scopes import keys_of_unknown_origin
+from plasmacloud.identity.project_limits import ALLOCATIONS
 from plasmacloud.lightningstor.operations import set_services
 from plasmacloud.lightningstor.records import REBUILD
 from plasmacloud.vmc.ec2.authentication import read_key

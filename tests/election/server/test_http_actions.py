@@ -12,8 +12,8 @@ from contest import new_server
 from server_rig import new_name, running_rig
 
 from plasmacloud.base.address import is_loopback
+from plasmacloud.base.problems import Problem, ProblemOutcome
 from plasmacloud.common.http_api.idempotency import IdempotencyCache
-from plasmacloud.common.http_api.problems import Problem, ProblemOutcome
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.participants import Participant
 from plasmacloud.election.server import manual_failover

@@ -6,12 +6,12 @@ import msgspec
 import pytest
 from realm import NOW_S, Installation
 
-from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.records import EVERYWHERE, Provider, ProviderSecret, Role
 from plasmacloud.iam import plans
 from plasmacloud.iam.changes import check_administrators
 from plasmacloud.iam.openid.users import plan_login, read_external_user
 from plasmacloud.iam.plans import IamError, LoginRefused
+from plasmacloud.identity import records
+from plasmacloud.identity.records import EVERYWHERE, Provider, ProviderSecret, Role
 
 CORP = Provider(name="corp", issuer="https://login.example", client_id="plasma", make_users=True)
 CAROL = {"sub": "u1", "preferred_username": "Carol"}

@@ -10,12 +10,12 @@ import pytest
 from openid_provider import ANSWERS, CLIENT, SECRET, OpenIdProvider
 
 from plasmacloud.base.pki import init_authority, issue
-from plasmacloud.common.authorization.records import Provider
 from plasmacloud.iam.openid import provider_client
 from plasmacloud.iam.openid.cached import COOLDOWN_S, FAILURE_S, MAX_AGE_S, Cached
 from plasmacloud.iam.openid.metadata import ProviderFailed, check_issuer, read_metadata
 from plasmacloud.iam.openid.provider_client import DEVICE_GRANT, MAX_ANSWER_BYTES, ProviderClient
 from plasmacloud.iam.plans import IamError
+from plasmacloud.identity.records import Provider
 from support.wait import DEADLINE_S
 
 

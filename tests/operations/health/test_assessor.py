@@ -11,10 +11,10 @@ from bench._recorded_cluster import recorded_cluster
 
 from plasmacloud.cli.common.cloud.direct import DirectCloud
 from plasmacloud.client import RangeResult, get
-from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.decisions import Decision
 from plasmacloud.console.server.live import LivePages
 from plasmacloud.control.cluster_defaults import DEFAULTS_KEY, RECOMMENDED
+from plasmacloud.identity.actor import Actor
+from plasmacloud.identity.decisions import Decision
 from plasmacloud.operations.health import assessor, snapshot_watcher
 from plasmacloud.operations.health.published import read_published
 from plasmacloud.operations.health.snapshot import Member, StoreHealth

@@ -8,7 +8,7 @@ from client_calls import repeat_until_known
 
 from plasmacloud.base.waiting import wait_until
 from plasmacloud.client import Client, ClientError, KeyValue
-from plasmacloud.common.authorization.actor import UNRESTRICTED
+from plasmacloud.identity.actor import UNRESTRICTED
 from plasmacloud.operations.api.state_reader import read_state
 from plasmacloud.operations.health import snapshot_watcher
 from plasmacloud.operations.health.snapshot_watcher import follow, read_snapshot

@@ -13,9 +13,9 @@ from stories import Story
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.console.server.audience import Audience
 from plasmacloud.console.server.live import LivePages
+from plasmacloud.identity.actor import Actor
 from plasmacloud.operations.health.snapshot import Snapshot
 from support.cli import PLASMA, invoke
 from support.store import ChainFire

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from vm_cluster import Cluster
 
-from plasmacloud.common.authorization.project_limits import ProjectLimits
+from plasmacloud.identity.project_limits import ProjectLimits
 from plasmacloud.vmc.controller.placement import Demand, HostCapacity, place
 from plasmacloud.vmc.model import quotas, records
 from plasmacloud.vmc.model.board import DIMM_SLOTS, Board, Size, Uptake

@@ -17,13 +17,13 @@ from plasmacloud.base.logging import kept_events
 from plasmacloud.base.process import free_ports
 from plasmacloud.base.release_levels import LEVEL
 from plasmacloud.common.audit.writer import open_audit
-from plasmacloud.common.authorization import records as iam
-from plasmacloud.common.authorization.project_limits import LIMITS, ProjectLimits
-from plasmacloud.common.authorization.verifier import open_verifier
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.common.network_model import records as network
 from plasmacloud.common.s3_protocol.access_keys import ACCESS_KEYS, AccessKey
 from plasmacloud.control.cluster_level import LEVEL_KEY
+from plasmacloud.identity import records as iam
+from plasmacloud.identity.project_limits import LIMITS, ProjectLimits
+from plasmacloud.identity.verifier import open_verifier
 from plasmacloud.vmc.ec2.app import Ec2Api
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import BASE_FEATURE

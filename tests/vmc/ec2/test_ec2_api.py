@@ -29,14 +29,14 @@ from plasmacloud.backup.services import vm_restore
 from plasmacloud.backup.services.vms import VmSource
 from plasmacloud.client import Client, Txn
 from plasmacloud.common.audit.entries import ENTRIES
-from plasmacloud.common.authorization import records as iam
-from plasmacloud.common.authorization.project_limits import LIMITS, ProjectLimits
 from plasmacloud.common.network_model import records as network
 from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.references import references_to
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.common.s3_protocol.access_keys import STORE_LINK
+from plasmacloud.identity import records as iam
+from plasmacloud.identity.project_limits import LIMITS, ProjectLimits
 from plasmacloud.vmc.ec2 import call as calls
 from plasmacloud.vmc.ec2 import images, jobs, termination, termination_protection
 from plasmacloud.vmc.ec2.authentication import read_key

@@ -9,11 +9,11 @@ import pytest
 from botocore.exceptions import ClientError
 from ec2_requests import KEY, SMALL, SSH, add_router, add_snapshot, instances, reach, refused, run, specs, subnet
 
-from plasmacloud.common.authorization import records as iam
-from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.decisions import NEEDED, Decision
-from plasmacloud.common.http_api.problems import Problem
+from plasmacloud.base.problems import Problem
 from plasmacloud.common.network_model import records as network
+from plasmacloud.identity import records as iam
+from plasmacloud.identity.actor import Actor
+from plasmacloud.identity.decisions import NEEDED, Decision
 from plasmacloud.vmc.ec2 import launch, termination
 from plasmacloud.vmc.ec2.actions import ACTIONS, is_read_only
 from plasmacloud.vmc.ec2.records import Record

@@ -13,8 +13,8 @@ from botocore.credentials import Credentials
 from hypothesis import given
 from hypothesis import strategies as st
 
-from plasmacloud.common.authorization.decisions import NEEDED
 from plasmacloud.common.s3_protocol.signing import Signer
+from plasmacloud.identity.decisions import NEEDED
 from plasmacloud.vmc.ec2.actions import ACTIONS
 from plasmacloud.vmc.ec2.authentication import read_claim
 from plasmacloud.vmc.ec2.errors import Ec2Error

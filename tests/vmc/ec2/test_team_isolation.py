@@ -7,7 +7,6 @@ from botocore.exceptions import ClientError
 
 from plasmacloud.backup.quota import admit_backup
 from plasmacloud.backup.records import BY_SCHEDULE, BY_USER, Backup
-from plasmacloud.common.authorization.records import API_TOKENS, CHANGES, PROJECTS, ApiToken, Change, Project
 from plasmacloud.common.network_model.changes import change, end_trial
 from plasmacloud.common.network_model.incarnations import Incarnations
 from plasmacloud.common.network_model.references import references_to, unassigned
@@ -24,6 +23,7 @@ from plasmacloud.common.network_model.topology import (
 from plasmacloud.iam import changes as iam_changes
 from plasmacloud.iam import plans
 from plasmacloud.iam.project_contents import release_project
+from plasmacloud.identity.records import API_TOKENS, CHANGES, PROJECTS, ApiToken, Change, Project
 from plasmacloud.lightningstor import records as objects
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.metadata.catalog import Catalog

@@ -8,10 +8,10 @@ import pytest
 from host_rig import HostCluster
 
 from plasmacloud.client import Client, SyncClient
-from plasmacloud.common.authorization.records import PROJECTS
 from plasmacloud.guests import caller
 from plasmacloud.iam.plans import IamError
 from plasmacloud.iam.project_contents import release_project
+from plasmacloud.identity.records import PROJECTS
 from support.caller_output import read_calls
 from support.store import Store
 from support.wait import DEADLINE_S, wait_until

@@ -4,12 +4,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from plasmacloud.common.authorization.project_limits import ProjectLimits
-from plasmacloud.common.authorization.projects import project_of, qualify, relative_name, short_name
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Network, Port, Router, SecurityGroup, Topology
 from plasmacloud.common.network_model.topology_file import format_topology, read_topology
 from plasmacloud.common.network_model.validation import checked
+from plasmacloud.identity.project_limits import ProjectLimits
+from plasmacloud.identity.projects import project_of, qualify, relative_name, short_name
 from plasmacloud.prismnet.northbound import desired_rows
 from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.quotas import allowance_refusals, image_refusals

@@ -12,11 +12,11 @@ from scripted_plane import ScriptedPlane
 
 from plasmacloud.base.address import Address
 from plasmacloud.client import Client
-from plasmacloud.common.authorization import records as iam
-from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.secret_tokens import API, make_token
-from plasmacloud.common.authorization.verifier import open_verifier
 from plasmacloud.common.http_api.access import Access
+from plasmacloud.identity import records as iam
+from plasmacloud.identity.actor import Actor
+from plasmacloud.identity.secret_tokens import API, make_token
+from plasmacloud.identity.verifier import open_verifier
 from plasmacloud.operations.api.app import make_app
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.controller.task import run_controller

@@ -27,7 +27,7 @@ from virtual_cloud import (
 )
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.common.authorization.actor import UNRESTRICTED
+from plasmacloud.identity.actor import UNRESTRICTED
 from plasmacloud.sim.cloud.store import STORE_ID
 from plasmacloud.vmc.ec2 import retained_volumes, snapshots, termination, volumes
 from plasmacloud.vmc.ec2.call import Call

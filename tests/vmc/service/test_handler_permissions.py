@@ -13,9 +13,9 @@ import msgspec
 import pytest
 from team_cloud import IMAGES, LAN, VM, populate, with_cloud
 
-from plasmacloud.common.authorization import records as iam
 from plasmacloud.common.network_model import records as network
 from plasmacloud.common.tasks.records import TaskRecord
+from plasmacloud.identity import records as iam
 from plasmacloud.operations.api import state_routes
 from plasmacloud.operations.api.state import Part
 from plasmacloud.vmc.api import host_routes

@@ -12,8 +12,6 @@ from vm_cluster import Cluster
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.client import OutcomeUnknown
 from plasmacloud.cluster.records import MACHINES
-from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.records import PROJECTS, Project
 from plasmacloud.common.tasks import store
 from plasmacloud.common.tasks.origin import Origin, set_origin
 from plasmacloud.common.tasks.recorder import recording
@@ -29,6 +27,8 @@ from plasmacloud.common.tasks.records import (
     sanitize,
 )
 from plasmacloud.console.web.task_pages import tasks_panel
+from plasmacloud.identity.actor import Actor
+from plasmacloud.identity.records import PROJECTS, Project
 from plasmacloud.operations.task_recording import recording_in_cloud
 from plasmacloud.vmc.controller.drain import lapse_s
 from plasmacloud.vmc.model import records

@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 from virtual_cloud import OWNER, OWNER_KEY, SNAPSHOT, SPEC, SPEC_KEY, UUID, VirtualCloud, edit, erase, write
 
-from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
-from plasmacloud.common.authorization.projects import project_of
-from plasmacloud.common.http_api.problems import Problem
+from plasmacloud.base.problems import Problem
+from plasmacloud.identity.actor import UNRESTRICTED, Actor
+from plasmacloud.identity.projects import project_of
 from plasmacloud.vmc.controller.termination import TERMINATIONS, complete
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.records import Record, derived_id

@@ -18,10 +18,10 @@ from team_cloud import GIB, LAN, ROLES, VM, Cloud, populate, with_cloud
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.client import Client
-from plasmacloud.common.authorization import records as iam
 from plasmacloud.iam import plans
 from plasmacloud.iam.changes import change as change_iam
 from plasmacloud.iam.project_contents import release_project
+from plasmacloud.identity import records as iam
 from plasmacloud.operations.api.state import Part
 from plasmacloud.vmc.api.events import _events
 from plasmacloud.vmc.api.waits import Waits

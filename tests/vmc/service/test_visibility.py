@@ -10,14 +10,14 @@ import pytest
 from vm_cluster import Cluster
 
 from plasmacloud.client import KeyValue
-from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.decisions import Decision
-from plasmacloud.common.authorization.records import PROJECTS, Project
 from plasmacloud.common.network_model import records as network
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Network, Topology
 from plasmacloud.common.network_model.visibility import visible_state
 from plasmacloud.common.tasks.records import TaskRecord
+from plasmacloud.identity.actor import Actor
+from plasmacloud.identity.decisions import Decision
+from plasmacloud.identity.records import PROJECTS, Project
 from plasmacloud.operations.api import examination, status_routes
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.doctor_checks import DoctorInputs

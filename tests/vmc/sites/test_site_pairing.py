@@ -8,8 +8,8 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import pytest
 from litestar.handlers import HTTPRouteHandler
 
+from plasmacloud.base.problems import UNAUTHENTICATED, Problem
 from plasmacloud.client import Client
-from plasmacloud.common.http_api.problems import UNAUTHENTICATED, Problem
 from plasmacloud.control import silence
 from plasmacloud.operations.api import site_peer_routes as routes
 from plasmacloud.vmc.sites import pairing

@@ -26,10 +26,10 @@ from vm_cluster import Cluster
 
 from plasmacloud.backup.jobs.model import JOBS, BackupJob, JobSettings
 from plasmacloud.client import missing
-from plasmacloud.common.authorization.records import Binding
 from plasmacloud.common.network_model.nics import Nic as Address
 from plasmacloud.common.network_model.records import TOPOLOGY
 from plasmacloud.control.conditions import encode_report, report_key
+from plasmacloud.identity.records import Binding
 from plasmacloud.operations.api.site_provisions import read_provisions
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import Devices, Nic

@@ -7,7 +7,7 @@ from pathlib import Path
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from plasmacloud.common.authorization.projects import qualify
+from plasmacloud.identity.projects import qualify
 from plasmacloud.vmc.model.records import disk_name
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
 

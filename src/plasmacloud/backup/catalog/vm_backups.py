@@ -19,7 +19,7 @@ from plasmacloud.backup.records import Backup
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.identity.projects import project_of
 from plasmacloud.vmc.model.origins import is_same_vm
 from plasmacloud.vmc.model.records import VMS, VmSpec
 from plasmacloud.vmc.service.vms import check_name

@@ -18,10 +18,10 @@ from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, Txn, delete, exists, mod_revision, put
 from plasmacloud.client.ops import Op
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, PROJECTS
 from plasmacloud.common.tasks.origin import SCHEDULE, Origin, current_origin
 from plasmacloud.control.cluster_level import require_settings
 from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.identity.records import DEFAULT_PROJECT, PROJECTS
 from plasmacloud.vmc.service.vms import read_inventory
 
 DESTINATIONS: Final = store_keys.BACKUP + "destinations/"

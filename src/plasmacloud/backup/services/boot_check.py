@@ -20,7 +20,7 @@ from plasmacloud.base import store_keys
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.projects import project_of, qualify
+from plasmacloud.identity.projects import project_of, qualify
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.console_location import locate_vm

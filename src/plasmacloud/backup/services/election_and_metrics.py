@@ -15,10 +15,10 @@ from plasmacloud.base.extras import need_flaredb
 from plasmacloud.base.process import free_ports
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.records import check_name
 from plasmacloud.election.postgres_connect import connect
 from plasmacloud.election.postgres_errors import describe_url, diagnose
 from plasmacloud.election.server import backup as tables
+from plasmacloud.identity.records import check_name
 from plasmacloud.postgres import PostgresServer, find_usable
 from plasmacloud.postgres.sessions import SESSION_FAILURES
 

@@ -16,7 +16,7 @@ import msgspec
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.projects import project_of, qualify, short_name
+from plasmacloud.identity.projects import project_of, qualify, short_name
 from plasmacloud.vmc.model.origins import RESTORE_PREFIX
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.qemu_programs import find_qemu

@@ -9,7 +9,7 @@ import msgspec
 from plasmacloud.backup.catalog.vm_backups import Located, VmBackups
 from plasmacloud.backup.restore import by_preference
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.common.authorization.projects import project_of, qualify
+from plasmacloud.identity.projects import project_of, qualify
 from plasmacloud.vmc.model.configuration import disks_of
 from plasmacloud.vmc.model.devices import CD_PREFIX, ROOT_DISK
 from plasmacloud.vmc.model.storage_records import ROOT

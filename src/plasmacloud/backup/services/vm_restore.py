@@ -21,12 +21,12 @@ from plasmacloud.backup.waiting import wait_for
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, Txn
-from plasmacloud.common.authorization.projects import project_of, qualify, short_name
 from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.references import Reference, unassigned
 from plasmacloud.common.network_model.topology import SecurityGroup, Topology
 from plasmacloud.common.tasks.recorder import recording
+from plasmacloud.identity.projects import project_of, qualify, short_name
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.associations import begin_associations
 from plasmacloud.vmc.model.devices import for_clone

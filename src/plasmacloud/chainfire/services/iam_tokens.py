@@ -1,4 +1,4 @@
-"""Authentication with tokens of the identity service (`plasmacloud.common.authorization`), enabled by ``--iam``.
+"""Authentication with tokens of the identity service (`plasmacloud.identity`), enabled by ``--iam``.
 
 The records needed to verify a token are in the member's own data, so a member depends on no other process to start or
 serve. Passwords and certificates still work; the identity servers themselves need one to write those records.
@@ -10,10 +10,10 @@ from plasmacloud.base.keys import key_range
 from plasmacloud.chainfire.auth.records import ROOT
 from plasmacloud.chainfire.mvcc.store import MvccStore
 from plasmacloud.client.types import KeyValue, key_value
-from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.access_tokens import TokenRefused
-from plasmacloud.common.authorization.records import GROUP
-from plasmacloud.common.authorization.verifier import Verifier
+from plasmacloud.identity import records
+from plasmacloud.identity.access_tokens import TokenRefused
+from plasmacloud.identity.records import GROUP
+from plasmacloud.identity.verifier import Verifier
 from plasmacloud.rpc.proto import rpc_pb2
 
 _CHANGES = records.CHANGES.encode()
@@ -33,7 +33,7 @@ def store_user(name: str, groups: Iterable[str], users: Container[str]) -> str:
 
 
 class OwnRecords:
-    """The public IAM records in the local store, as a `common.authorization.verifier.Copy` that reloads on change."""
+    """The public IAM records in the local store, as a `identity.verifier.Copy` that reloads on change."""
 
     age_s = 0.0
     """Always 0, because the records are as fresh as everything else that this member serves."""

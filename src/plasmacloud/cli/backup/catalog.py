@@ -11,7 +11,7 @@ from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import emit, format_time, print_listing, print_result, safe, table
 from plasmacloud.cli.common.password_input import ask_password, read_password
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 
 T = TypeVar("T")
 

@@ -100,6 +100,6 @@ def delete(settings: CloudSettings, name: str) -> None:
 
 
 def _call(settings: CloudSettings, method: str, *below: str, body: object = None) -> Any:
-    from plasmacloud.common.authorization.api_paths import at
+    from plasmacloud.identity.api_paths import at
 
     return settings.call(method, at("backup-jobs", *below), object, body)

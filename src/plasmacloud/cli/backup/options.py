@@ -14,7 +14,7 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.auditing import IN_CLUSTER
 from plasmacloud.cli.common.options import FILE, option, options
 from plasmacloud.cli.common.settings import Settings, cluster_command, duration_option
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.backup.destinations import BackupDestination

@@ -93,7 +93,7 @@ def restore_vm(
 def attach_disk(settings: Settings, *, disk: str, target: str, disk_name: str, **given: Any) -> int:
     """Add a copy of one disk of BACKUP, or of the newest verified backup, to a VM, to fetch single files from it."""
     from plasmacloud.backup.services.restore_plan import RestoreRequest
-    from plasmacloud.common.authorization.projects import project_of, relative_name
+    from plasmacloud.identity.projects import project_of, relative_name
 
     name = relative_name(target, project_of(given["vm"]))
     request = RestoreRequest(name=name, disk=disk or "root", disk_name=disk_name)
@@ -141,7 +141,7 @@ def _restore(
 
 async def _check_project(client: "Client", backup: "Backup", vm: str) -> None:
     from plasmacloud.backup.inventory import project_created_ns
-    from plasmacloud.common.authorization.projects import project_of
+    from plasmacloud.identity.projects import project_of
 
     if not backup.is_of_project(await project_created_ns(client, project_of(vm))):
         raise ConfigError(

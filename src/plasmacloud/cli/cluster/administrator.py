@@ -30,8 +30,8 @@ class FirstAdministrator:
 
     def __init__(self, name: str, password_file: Path | None) -> None:
         from plasmacloud.cli.common.user_options import new_password
-        from plasmacloud.common.authorization.records import check_name
         from plasmacloud.iam.password_strength import check_new_password
+        from plasmacloud.identity.records import check_name
 
         check_name(name, "user")
         self.name = name

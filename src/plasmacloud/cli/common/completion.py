@@ -43,7 +43,7 @@ def hosts(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[
 def _names(ctx: click.Context) -> tuple[list[str], list[str]]:
     """Return the names of the VMs, as they are typed in the chosen project, and those of the hosts."""
     from plasmacloud.cli.common.cloud.command import CloudSettings
-    from plasmacloud.common.authorization.projects import relative_name
+    from plasmacloud.identity.projects import relative_name
 
     said = ctx.find_root().params
     shared = ("cacert", "cert", "key", "api", "api_token_file", "project")

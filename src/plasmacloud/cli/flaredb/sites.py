@@ -13,7 +13,7 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import FILE, RenamedOption, option
 from plasmacloud.cli.common.output import emit, format_time, print_result, printable, table
 from plasmacloud.cli.common.settings import duration_option
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 
 _match = option("--match", multiple=True, metavar="SELECTOR", help="Compare only the series that match.")
 _token_file = option("--token-file", type=FILE, help="Without --api: file with this site's bearer token.")

@@ -14,8 +14,8 @@ from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.options import EXISTING_FILE, option
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.common.authorization.api_paths import at
 from plasmacloud.common.http_api.service_reports import MetricsReport
+from plasmacloud.identity.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

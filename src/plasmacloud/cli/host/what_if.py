@@ -10,7 +10,7 @@ from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, safe, table
 from plasmacloud.cli.host.zone_loss import show_zone_loss
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.service.what_if import Outlook

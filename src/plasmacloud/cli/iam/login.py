@@ -19,7 +19,6 @@ from plasmacloud.cli.common.options import FILE, PORT, RenamedOption, option
 from plasmacloud.cli.common.output import format_time
 from plasmacloud.cli.common.password_input import ask_password
 from plasmacloud.cli.common.settings import Settings, duration_option
-from plasmacloud.common.authorization.projects import PROJECT_PATTERN, check_project
 from plasmacloud.common.http_api.http_client import parse_url
 from plasmacloud.iam.client.discovery import refresh_servers
 from plasmacloud.iam.client.errors import Refused
@@ -34,6 +33,7 @@ from plasmacloud.iam.client.session import (
     read_credentials,
     write_credentials,
 )
+from plasmacloud.identity.projects import PROJECT_PATTERN, check_project
 
 _PROVIDER_S: Final = 20.0
 """The minimum timeout for requests that make the identity server call an OpenID provider, possibly several times."""

@@ -26,9 +26,9 @@ _WAIT_S = 10.0
 
 def read_networks(settings: CloudSettings) -> "NetworkState":
     """Read the networks that the user may see, of the chosen project or else of all."""
-    from plasmacloud.common.authorization.actor import UNRESTRICTED
     from plasmacloud.common.network_model.state import NetworkState
     from plasmacloud.common.network_model.visibility import visible_state
+    from plasmacloud.identity.actor import UNRESTRICTED
 
     state = settings.run(lambda cloud: cloud.state("networks"))
     return visible_state(NetworkState(state.view), UNRESTRICTED, settings.project)

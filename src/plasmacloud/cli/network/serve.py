@@ -13,7 +13,7 @@ from plasmacloud.cli.common.log_options import log_options
 from plasmacloud.cli.common.options import FOLDER, option
 from plasmacloud.cli.common.server_options import run_service
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 
 
 @click.command(

@@ -14,8 +14,8 @@ from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, Size, cluster_command
 from plasmacloud.cli.s3.ceph import ceph_account, not_for_ceph, on_ceph
 from plasmacloud.cli.s3.store import on_metadata
-from plasmacloud.common.authorization.api_paths import at
 from plasmacloud.common.http_api.service_reports import BucketRow
+from plasmacloud.identity.api_paths import at
 
 _SITES = "plasmacloud.cli.s3.sites"
 _OWNER = "User who owns the bucket, for the `own` policy."
@@ -155,7 +155,7 @@ def replicate(
 
 
 def _check(given: dict[str, Any]) -> None:
-    from plasmacloud.common.authorization.records import check_name
+    from plasmacloud.identity.records import check_name
 
     if given.get("quota_objects"):
         not_for_ceph("--max-objects", "radosgw-admin quota set")

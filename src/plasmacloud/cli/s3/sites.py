@@ -15,8 +15,8 @@ from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit, print_listing, readable, table
 from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.cli.s3.ceph import not_for_ceph
-from plasmacloud.common.authorization.api_paths import at
 from plasmacloud.common.http_api.service_reports import ReplicationRow
+from plasmacloud.identity.api_paths import at
 
 _NAMES = click.argument("names", nargs=-1, required=True, metavar="NAME...")
 _LIMIT = option("--limit", type=click.IntRange(1), default=100, metavar="N", help="List at most N keys.")

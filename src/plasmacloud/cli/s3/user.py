@@ -16,8 +16,8 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.common.user_options import new_password
 from plasmacloud.cli.s3.ceph import ceph_account, not_for_ceph, on_ceph
 from plasmacloud.cli.s3.store import connector, on_metadata
-from plasmacloud.common.authorization.api_paths import at
 from plasmacloud.common.http_api.service_reports import AccessKeyRow
+from plasmacloud.identity.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

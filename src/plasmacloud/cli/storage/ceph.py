@@ -11,7 +11,7 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import PORT, option
 from plasmacloud.cli.common.output import print_result
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 
 _FILE = click.File(errors="replace")
 

@@ -23,7 +23,7 @@ from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import Columns, emit, print_listing, print_result, safe
 from plasmacloud.cli.common.settings import Size
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud

@@ -20,7 +20,7 @@ from plasmacloud.cli.storage.drive import drive
 from plasmacloud.cli.storage.promote import cancel_rollback, end_roll_call, promote
 from plasmacloud.cli.storage.resync_rate import resync_rate_command
 from plasmacloud.cli.storage.scrub import scrub
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud

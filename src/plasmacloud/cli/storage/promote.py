@@ -8,7 +8,7 @@ from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command, project_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.model.records import Copies

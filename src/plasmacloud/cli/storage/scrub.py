@@ -8,7 +8,7 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import RenamedOption
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import duration_option
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 
 
 @click.command(

@@ -160,7 +160,7 @@ def _call(
     settings: CloudSettings, method: str, kind: type[T], vm: str, *below: str, body: object = None, query: object = None
 ) -> T:
     from plasmacloud.cli.common.cloud.transport import COPY_S
-    from plasmacloud.common.authorization.api_paths import at
+    from plasmacloud.identity.api_paths import at
 
     path = at("vms", vm, "backups", *below)
     return settings.call(method, path, kind, body, query=query, within_s=COPY_S, on_server=True)

@@ -272,7 +272,7 @@ def migrate(settings: CloudSettings, name: str, to: str, with_disk: bool, cancel
 @project_command("name")
 def rename(settings: CloudSettings, name: str, new_name: str) -> None:
     """Rename a stopped VM. It keeps its disks, snapshots and addresses."""
-    from plasmacloud.common.authorization.projects import project_of, qualify
+    from plasmacloud.identity.projects import project_of, qualify
 
     new_name = qualify(new_name, project_of(name))
     settings.run(lambda cloud: cloud.rename(name, new_name))

@@ -17,7 +17,7 @@ from plasmacloud.cli.vm import losses
 from plasmacloud.cli.vm.device_options import BUS, BUS_HELP, NIC, NIC_MODEL, VLAN, GivenNic
 from plasmacloud.cli.vm.options import vm_argument, wait_options
 from plasmacloud.cli.vm.progress import Order, change_devices
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud

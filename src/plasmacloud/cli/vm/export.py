@@ -25,8 +25,8 @@ def export(settings: CloudSettings, names: tuple[str, ...], cloud_init_dir: Path
     Applying the unedited output changes nothing. Default values are omitted, and so is cloud-init data, which may
     contain secrets, unless you pass --cloud-init-dir. The hardware version is always included.
     """
-    from plasmacloud.common.authorization.api_paths import at
-    from plasmacloud.common.authorization.projects import relative_name
+    from plasmacloud.identity.api_paths import at
+    from plasmacloud.identity.projects import relative_name
     from plasmacloud.vmc.model.cloud_init import write_seed
     from plasmacloud.vmc.model.records import CloudInit
     from plasmacloud.vmc.model.spec import WantedVm

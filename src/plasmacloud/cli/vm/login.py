@@ -16,7 +16,7 @@ from plasmacloud.cli.common.output import emit, print_result, safe, table
 from plasmacloud.cli.vm.options import first_boot_option, vm_argument, wait_options
 from plasmacloud.cli.vm.progress import follow
 from plasmacloud.cli.vm.setting_options import read_guest_password
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 from plasmacloud.vmc.model.cloud_init import read_seed, read_ssh_keys
 from plasmacloud.vmc.model.records import CloudInit, VmSpec
 

@@ -12,7 +12,7 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import print_result, safe
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm.options import vm_argument
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 
 
 @click.command(epilog=examples("plasma vm stop db1 && plasma vm move db1 --pool ceph && plasma vm start db1"))

@@ -9,7 +9,7 @@ from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.param_type import ParamType
 from plasmacloud.cli.common.settings import Size
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.service.projects.limits import ProjectQuota
@@ -130,7 +130,7 @@ def set_limits(settings: CloudSettings, name: str, **flags: Any) -> None:
 
 
 def _print(quotas: "list[ProjectQuota]", output: str, *, many: bool) -> None:
-    from plasmacloud.common.authorization.records import DEFAULT_PROJECT
+    from plasmacloud.identity.records import DEFAULT_PROJECT
     from plasmacloud.vmc.model.quotas import format_amount
 
     def cell(each: "ProjectQuota", field: str) -> str:

@@ -21,7 +21,7 @@ from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm import losses
 from plasmacloud.cli.vm.options import vm_argument
 from plasmacloud.cli.vm.progress import follow
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud

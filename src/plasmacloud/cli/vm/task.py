@@ -14,7 +14,7 @@ from plasmacloud.cli.common.options import RenamedOption, option
 from plasmacloud.cli.common.output import Columns, emit, format_time, print_listing, print_result, safe, table
 from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.cli.vm.progress import WaitTimeout
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud

@@ -8,6 +8,7 @@ from typing import Final
 from plasmacloud.base.address import parse_address
 from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.problems import CONFLICT, Problem
 from plasmacloud.client import Client
 from plasmacloud.cluster.acceptance.audit import audit
 from plasmacloud.cluster.acceptance.drives import data_directories, measure_drive
@@ -29,7 +30,6 @@ from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.records import MAINTENANCE
 from plasmacloud.cluster.registration import Machine
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state, running_supervisor
-from plasmacloud.common.http_api.problems import CONFLICT, Problem
 
 _TRANSFER_S: Final = 1.0
 _CONNECTS: Final = 5

@@ -5,8 +5,8 @@ from typing import Final
 import msgspec
 
 from plasmacloud.common.audit.entries import Event
-from plasmacloud.common.authorization.request_notes import RequestNotes
-from plasmacloud.common.authorization.secret_tokens import without_secrets
+from plasmacloud.identity.request_notes import RequestNotes
+from plasmacloud.identity.secret_tokens import without_secrets
 
 _MOST_CHARS: Final = 200
 _MOST_CHECKS: Final = 50

@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.common.authorization.records import PREFIX as IDENTITIES
+from plasmacloud.identity.records import PREFIX as IDENTITIES
 
 PREFIX: Final = IDENTITIES + "audit/"
 """The log's key prefix. It is under the IAM prefix because identity servers need access to it."""

@@ -12,13 +12,14 @@ import msgspec
 from litestar.enums import ScopeType
 from litestar.types import ASGIApp, HTTPScope, Message, Receive, Scope, Send
 
+from plasmacloud.base.problems import OUTCOME_UNKNOWN, STORE, Problem, ProblemOutcome
 from plasmacloud.client import ClientError
 from plasmacloud.common.audit.details import shortened, with_notes
 from plasmacloud.common.audit.entries import AuditOutcome, Event
 from plasmacloud.common.audit.writer import UNRECORDED, Audit
-from plasmacloud.common.authorization.guard import about_of, caller_of
-from plasmacloud.common.authorization.request_notes import RequestNotes, taking_notes
-from plasmacloud.common.http_api.problems import MEDIA_TYPE, OUTCOME_UNKNOWN, STORE, Problem, ProblemOutcome, problem_of
+from plasmacloud.common.http_api.guard import about_of, caller_of
+from plasmacloud.common.http_api.problems import MEDIA_TYPE, problem_of
+from plasmacloud.identity.request_notes import RequestNotes, taking_notes
 
 _READS: Final = ("GET", "HEAD")
 _DISCLOSING: Final = ("vm.export", "vm.read-cloud-init")

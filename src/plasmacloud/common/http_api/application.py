@@ -11,8 +11,9 @@ from litestar.openapi.config import OpenAPIConfig
 from litestar.types import ControllerRouterHandler, Guard, Method
 
 from plasmacloud import __version__
+from plasmacloud.base.problems import Problem
 from plasmacloud.common.http_api.openapi import ExactJson, ExactYaml
-from plasmacloud.common.http_api.problems import Problem, answer_defect, answer_http_exception, answer_problem
+from plasmacloud.common.http_api.problems import answer_defect, answer_http_exception, answer_problem
 
 
 def make_application(

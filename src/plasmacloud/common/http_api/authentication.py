@@ -9,7 +9,7 @@ import hmac
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from plasmacloud.common.http_api.problems import FORBIDDEN, INVALID, UNAUTHENTICATED, Problem
+from plasmacloud.base.problems import FORBIDDEN, INVALID, UNAUTHENTICATED, Problem
 
 MAX_NAME_CHARS = 128
 MAX_REASON_CHARS = 1024

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 
 from litestar.params import QueryParameter
 
-from plasmacloud.common.http_api.problems import Problem, ProblemKind
+from plasmacloud.base.problems import Problem, ProblemKind
 
 CONFIRMATION_REQUIRED: Final = ProblemKind("confirmation-required", 409, "The request would delete stored data")
 Yes = Annotated[bool, QueryParameter(name="yes", description="Confirm a change that deletes stored data.")]

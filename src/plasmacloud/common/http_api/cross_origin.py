@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 from litestar.connection import ASGIConnection
 
-from plasmacloud.common.http_api.problems import FORBIDDEN, Problem
+from plasmacloud.base.problems import FORBIDDEN, Problem
 
 Connection = ASGIConnection[Any, Any, Any, Any]
 PROXIED = "plasma.proxied"

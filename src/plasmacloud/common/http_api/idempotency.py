@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from plasmacloud.common.http_api.problems import INVALID, KEY_REUSED, Problem, ProblemOutcome
+from plasmacloud.base.problems import INVALID, KEY_REUSED, Problem, ProblemOutcome
 
 _KEPT = 256
 _MAX_KEY_CHARS = 128

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from litestar.types import ASGIApp
 
-from plasmacloud.common.http_api.problems import Problem, ProblemKind
+from plasmacloud.base.problems import Problem, ProblemKind
 
 SWITCHING_PROTOCOLS: Final = 101
 UPGRADE_REQUIRED: Final = ProblemKind("upgrade-required", 426, "This resource is a WebSocket")

@@ -7,12 +7,12 @@ from collections.abc import Container, Iterator
 from typing import Final, NamedTuple
 
 from plasmacloud.client import Txn, mod_revision, put
-from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.nics import Nic, parse_nic
 from plasmacloud.common.network_model.state import NetworkState, trial_key
 from plasmacloud.common.network_model.topology import Network, Topology
+from plasmacloud.identity.projects import project_of
 
 ATTEMPTS: Final = 30
 

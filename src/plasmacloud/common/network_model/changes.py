@@ -12,18 +12,6 @@ from typing import Final
 import msgspec
 
 from plasmacloud.client import Client, ClientError, OutcomeUnknown, Txn, delete, mod_revision, put, still_unknown
-from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
-from plasmacloud.common.authorization.project_limits import (
-    LIMITS,
-    ProjectError,
-    claim,
-    keys_of,
-    limits_in,
-    withdraw_networks,
-)
-from plasmacloud.common.authorization.projects import project_of, qualify
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
-from plasmacloud.common.authorization.request_notes import current_notes
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off, unchanged
 from plasmacloud.common.network_model.dual_stack import routed_prefixes
@@ -36,6 +24,18 @@ from plasmacloud.common.network_model.state import NetworkState, read_state, tri
 from plasmacloud.common.network_model.topology import KINDS, Topology, differences
 from plasmacloud.common.network_model.validation import checked, members_named
 from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.identity.actor import UNRESTRICTED, Actor
+from plasmacloud.identity.project_limits import (
+    LIMITS,
+    ProjectError,
+    claim,
+    keys_of,
+    limits_in,
+    withdraw_networks,
+)
+from plasmacloud.identity.projects import project_of, qualify
+from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
+from plasmacloud.identity.request_notes import current_notes
 
 TRIAL_S: Final = 60
 MAX_BYTES: Final = 1 << 20

@@ -4,7 +4,7 @@ import difflib
 from collections.abc import Iterable
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
-from plasmacloud.common.authorization.projects import project_of, short_name
+from plasmacloud.identity.projects import project_of, short_name
 
 
 class NetworkError(PlasmaError):

@@ -7,12 +7,12 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.records import DATABASES, TUNNELS, VOTERS
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import LoadBalancer
 from plasmacloud.common.network_model.validation import hosts_below_mtu, out_of_reach
+from plasmacloud.identity.projects import project_of
 
 PROCESSES: Final = ("nb", "sb", "northd", "conf", "vswitchd", "controller")
 HOST_COLUMNS: Final = ("host", *PROCESSES, "lag", "uplinks")

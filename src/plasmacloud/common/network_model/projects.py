@@ -11,11 +11,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.common.authorization.project_limits import ProjectLimits, parse_uplink_range
-from plasmacloud.common.authorization.projects import project_of, qualify
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError
 from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.identity.project_limits import ProjectLimits, parse_uplink_range
+from plasmacloud.identity.projects import project_of, qualify
+from plasmacloud.identity.records import DEFAULT_PROJECT
 
 MAX_PROJECT_BYTES: Final = 64 << 10
 """The share of the topology's record that a project other than ``default`` may fill."""

@@ -8,10 +8,10 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.client import Txn, mod_revision, put
-from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.state import NetworkState, trial_key
 from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.identity.projects import project_of, qualify
 
 _TITLES: Final = {
     "group": "security group",

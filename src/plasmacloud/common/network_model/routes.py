@@ -7,11 +7,19 @@ from litestar import Controller, Router, delete, get, post, put
 from litestar.params import HeaderParameter, QueryParameter
 from litestar.types import Scope
 
+from plasmacloud.base.problems import (
+    CONFLICT,
+    FORBIDDEN,
+    INVALID,
+    NOT_FOUND,
+    OUTCOME_UNKNOWN,
+    STORE,
+    UNAUTHENTICATED,
+    Problem,
+)
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import actor_of, lists, needs
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
-from plasmacloud.common.http_api import problems
-from plasmacloud.common.http_api.problems import Problem, answer_refusals, refusals
+from plasmacloud.common.http_api.guard import actor_of, lists, needs
+from plasmacloud.common.http_api.problems import answer_refusals, refusals
 from plasmacloud.common.network_model.changes import TRIAL_S, Change, change, end_trial
 from plasmacloud.common.network_model.errors import InvalidNetwork, UnknownName
 from plasmacloud.common.network_model.health import MemberHealth, NetworkHealth, balancer_health, judge_networks
@@ -20,8 +28,9 @@ from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import KINDS, Topology
 from plasmacloud.common.network_model.trace import Step, make_packet, trace
 from plasmacloud.common.network_model.visibility import visible_state
+from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
 
-answer_network_refusal = answer_refusals({InvalidNetwork: problems.INVALID, UnknownName: problems.NOT_FOUND})
+answer_network_refusal = answer_refusals({InvalidNetwork: INVALID, UnknownName: NOT_FOUND})
 
 Trial = Annotated[
     int,
@@ -39,10 +48,10 @@ OnlyNew = Annotated[
     HeaderParameter(name="If-None-Match", required=False, description="With *, an existing resource is not changed."),
 ]
 
-_KNOWN: Final = (problems.UNAUTHENTICATED, problems.FORBIDDEN, problems.NOT_FOUND, problems.CONFLICT, problems.STORE)
+_KNOWN: Final = (UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, STORE)
 _READ: Final[dict[str, Any]] = {"responses": refusals(*_KNOWN), "opt": needs("network.read"), "tags": ["networks"]}
 _WRITE: Final = _READ | {
-    "responses": refusals(*_KNOWN, problems.OUTCOME_UNKNOWN),
+    "responses": refusals(*_KNOWN, OUTCOME_UNKNOWN),
     "opt": needs("network.change"),
     "status_code": 200,
 }
@@ -155,7 +164,7 @@ def _routes_of(kind: str, described: Any) -> Router:
 
         def edit(now: Topology) -> Topology:
             if only_new == "*" and name in now.of(kind):
-                raise Problem(problems.CONFLICT, f"the {kind} {name} already exists")
+                raise Problem(CONFLICT, f"the {kind} {name} already exists")
             return now.with_one(kind, name, data)
 
         return await change(client, edit, trial_s=trial, dry_run=dry_run, actor=actor_of(scope))

@@ -10,13 +10,13 @@ import msgspec
 
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Client, KeyValue, RangeResult, Txn, get
-from plasmacloud.common.authorization.projects import project_of, qualify
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model import nics, records
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.records import Central, Host, HostStatus, PathReport, VmSummary
 from plasmacloud.common.network_model.rules import ANYWHERE, ANYWHERE6, LINK_LOCAL, Direction, Rule
 from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.identity.projects import project_of, qualify
+from plasmacloud.identity.records import DEFAULT_PROJECT
 
 T = TypeVar("T")
 WANTED: Final = (records.TOPOLOGY, records.TRIAL, records.HOSTS, records.MOVING, records.VMS, records.OWNERS)

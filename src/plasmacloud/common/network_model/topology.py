@@ -10,9 +10,9 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.network_model.errors import UnknownName
 from plasmacloud.common.network_model.subnet_index import SubnetIndex
+from plasmacloud.identity.projects import project_of, qualify
 
 ETHERNET_MTU: Final = 1500
 MAX_MTU: Final = 9000

@@ -6,12 +6,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from plasmacloud.common.authorization.projects import project_of, qualify
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model.errors import InvalidNetwork, UnknownName
 from plasmacloud.common.network_model.health import member_health, problems_of_host
 from plasmacloud.common.network_model.rules import ANYWHERE, Direction, parse_rule
 from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.identity.projects import project_of, qualify
+from plasmacloud.identity.records import DEFAULT_PROJECT
 
 _PORTLESS: Final = ("icmp", "vrrp", "esp")
 

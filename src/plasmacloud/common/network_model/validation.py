@@ -11,7 +11,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from plasmacloud.common.authorization.projects import is_full_name, project_of, short_name
 from plasmacloud.common.network_model.addresses import free_address, holders
 from plasmacloud.common.network_model.dual_stack import (
     check_address6,
@@ -37,6 +36,7 @@ from plasmacloud.common.network_model.topology import (
     SecurityGroup,
     Topology,
 )
+from plasmacloud.identity.projects import is_full_name, project_of, short_name
 
 MAX_PER_KIND: Final = 1000
 HOST_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")

@@ -4,13 +4,13 @@ from collections.abc import Callable
 
 import msgspec
 
-from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.projects import project_of
-from plasmacloud.common.authorization.records import EVERYWHERE
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.records import HostStatus, PathReport
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.identity.actor import Actor
+from plasmacloud.identity.projects import project_of
+from plasmacloud.identity.records import EVERYWHERE
 
 
 def only(topology: Topology, keep: Callable[[str], bool]) -> Topology:

@@ -21,8 +21,8 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.base import store_keys
-from plasmacloud.common.authorization.secret_tokens import without_secrets
 from plasmacloud.common.tasks.origin import Origin, current_origin
+from plasmacloud.identity.secret_tokens import without_secrets
 
 PREFIX: Final = store_keys.TASKS
 OPEN: Final = PREFIX + "open/"

@@ -10,9 +10,9 @@ import msgspec
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import ClientError, KeyValue, Txn, missing, ops
 from plasmacloud.client.types import RangeResult
-from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.common.tasks.records import ALIVE, DONE, LOGS, OPEN, OpenTask, TaskRecord, TaskState
 from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.identity.projects import project_of
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

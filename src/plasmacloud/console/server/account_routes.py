@@ -5,9 +5,9 @@ from urllib.parse import parse_qsl, quote
 
 from litestar import Response, get, post
 
+from plasmacloud.base.problems import INVALID, NOT_FOUND, Problem
 from plasmacloud.common.audit.requests import mark_recorded
-from plasmacloud.common.authorization.guard import IDENTIFIED, caller_of
-from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, Problem
+from plasmacloud.common.http_api.guard import IDENTIFIED, caller_of
 from plasmacloud.console.server.browser_sessions import no_cookies
 from plasmacloud.console.server.error_pages import sentence_of
 from plasmacloud.console.server.responses import AnyRequest, html

@@ -12,18 +12,14 @@ from litestar.response import ServerSentEvent, ServerSentEventMessage
 from litestar.types import ASGIApp, Receive, Scope, Send
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.problems import NOT_FOUND, Problem
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.audit.requests import AuditedRequests
 from plasmacloud.common.audit.writer import Audit
-from plasmacloud.common.authorization.guard import OPEN, lists, log_request, still_admitted
-from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.application import make_application
-from plasmacloud.common.http_api.problems import (
-    NOT_FOUND,
-    Problem,
-)
+from plasmacloud.common.http_api.guard import OPEN, lists, log_request, still_admitted
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.console.server.audience import audience_of
 from plasmacloud.console.server.browser_sessions import (
@@ -39,6 +35,7 @@ from plasmacloud.console.server.viewer_routes import VIEWER_ROUTES
 from plasmacloud.console.web.assets import ASSETS, VERSION
 from plasmacloud.console.web.layout import Page, document, icon_of
 from plasmacloud.console.web.pages import ROUTES
+from plasmacloud.identity.verifier import Verifier
 from plasmacloud.operations.api.app import make_app as make_api
 from plasmacloud.operations.api.backup_routes import BackupTarget
 from plasmacloud.vmc.api.auth import VIA, Callers

@@ -2,12 +2,12 @@
 
 from dataclasses import dataclass, field
 
-from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.guard import actor_of, caller_of
-from plasmacloud.common.authorization.verifier import Verifier
+from plasmacloud.common.http_api.guard import actor_of, caller_of
 from plasmacloud.console.server.browser_sessions import ACCESS, WALL, cookies_of
 from plasmacloud.console.server.responses import AnyRequest
+from plasmacloud.identity.actor import Actor
+from plasmacloud.identity.directory import Directory
+from plasmacloud.identity.verifier import Verifier
 
 
 @dataclass(frozen=True)

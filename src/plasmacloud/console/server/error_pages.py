@@ -7,10 +7,9 @@ from urllib.parse import quote
 from litestar import Response
 from litestar.exceptions import HTTPException
 
+from plasmacloud.base.problems import UNAUTHENTICATED, Problem
 from plasmacloud.client import ClientError
 from plasmacloud.common.http_api.problems import (
-    UNAUTHENTICATED,
-    Problem,
     answer_defect,
     answer_http_exception,
     answer_problem,

@@ -11,10 +11,9 @@ import msgspec
 from litestar import Response, post, route
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.problems import INVALID, NOT_FOUND, Problem
 from plasmacloud.common.audit.requests import mark_recorded
-from plasmacloud.common.authorization.guard import IDENTIFIED
-from plasmacloud.common.authorization.verifier import Verifier
-from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, Problem
+from plasmacloud.common.http_api.guard import IDENTIFIED
 from plasmacloud.console.server.audience import audience_of
 from plasmacloud.console.server.live import LivePages
 from plasmacloud.console.server.responses import HEADERS, AnyRequest
@@ -24,6 +23,7 @@ from plasmacloud.console.web.forms.command_line import needs_dialog, parse_comma
 from plasmacloud.console.web.forms.dialog import render_dialog
 from plasmacloud.console.web.forms.model import ApiRequest, Entry, Form
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.identity.verifier import Verifier
 
 _OF_FORMS: Final = re.compile(r"/iam(/v1/(?:users|groups|projects|bindings|api-tokens)(?:/[^./][^/]*){0,2})")
 

@@ -18,14 +18,11 @@ import msgspec
 from plasmacloud.backup.catalog.registry import PLACES, destinations_in
 from plasmacloud.backup.jobs.model import JOBS
 from plasmacloud.backup.records import ACCESS
+from plasmacloud.base.problems import FORBIDDEN, Problem
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError, KeyValue
 from plasmacloud.cluster.checks.survey import Survey, survey_machines
-from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.project_limits import LIMITS
-from plasmacloud.common.authorization.records import PROJECTS
-from plasmacloud.common.http_api.problems import FORBIDDEN, Problem
 from plasmacloud.common.tasks.records import ALIVE, DONE, LOGS, OPEN
 from plasmacloud.common.tasks.store import read_records
 from plasmacloud.console.server.audience import Audience
@@ -34,6 +31,9 @@ from plasmacloud.console.web.navigation import refusal
 from plasmacloud.console.web.page_context import PageContext, TimedEvent, Usage
 from plasmacloud.console.web.pages import draw
 from plasmacloud.console.web.visible_context import visible_context
+from plasmacloud.identity.directory import Directory
+from plasmacloud.identity.project_limits import LIMITS
+from plasmacloud.identity.records import PROJECTS
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.diagnosis import diagnose, needs_survey, without_store
 from plasmacloud.operations.health.overview import Overview, build_overview

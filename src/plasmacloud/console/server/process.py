@@ -11,7 +11,6 @@ from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.common.audit.writer import open_audit
-from plasmacloud.common.authorization.verifier import open_verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.http_client import Url
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
@@ -22,6 +21,7 @@ from plasmacloud.console.server.reverse_proxy import BehindProxy, ProxySettings
 from plasmacloud.console.server.sign_in import IdentityService
 from plasmacloud.console.server.site_polling import poll_services
 from plasmacloud.console.server.viewer_routes import open_viewers
+from plasmacloud.identity.verifier import open_verifier
 from plasmacloud.operations.api.backup_routes import BackupTarget
 from plasmacloud.operations.health.doctor_checks import run_checks
 from plasmacloud.operations.health.doctor_inputs import gather_inputs

@@ -11,9 +11,8 @@ from typing import Final
 import msgspec
 from litestar import Response, get
 
-from plasmacloud.common.authorization.guard import OPEN
-from plasmacloud.common.authorization.verifier import Verifier
-from plasmacloud.common.http_api.problems import NOT_FOUND, UNAUTHENTICATED, Problem
+from plasmacloud.base.problems import NOT_FOUND, UNAUTHENTICATED, Problem
+from plasmacloud.common.http_api.guard import OPEN
 from plasmacloud.console.server.browser_sessions import (
     CALLBACK,
     PROVIDER_LOGIN,
@@ -28,6 +27,7 @@ from plasmacloud.console.server.sign_in import IdentityService, own_path
 from plasmacloud.console.web.session_pages import sign_in_page
 from plasmacloud.iam.client.errors import NotLoggedIn
 from plasmacloud.iam.client.provider_login import Secrets, check_answer
+from plasmacloud.identity.verifier import Verifier
 
 _MOST_PATH_CHARS: Final = 1000
 """Browsers drop a cookie of more than 4096 bytes."""

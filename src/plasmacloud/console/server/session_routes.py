@@ -5,14 +5,9 @@ from typing import Final
 from litestar import Response, get, post
 
 from plasmacloud.base.logging import get_logger
-from plasmacloud.common.authorization.access_tokens import TokenRefused
-from plasmacloud.common.authorization.guard import OPEN
-from plasmacloud.common.authorization.verifier import Stale, Verifier
-from plasmacloud.common.http_api.problems import (
-    MEDIA_TYPE,
-    UNAUTHENTICATED,
-    Problem,
-)
+from plasmacloud.base.problems import UNAUTHENTICATED, Problem
+from plasmacloud.common.http_api.guard import OPEN
+from plasmacloud.common.http_api.problems import MEDIA_TYPE
 from plasmacloud.console.server.account_routes import ACCOUNT_ROUTES, read_form
 from plasmacloud.console.server.browser_sessions import (
     REFRESH,
@@ -27,6 +22,8 @@ from plasmacloud.console.server.provider_routes import PROVIDER_ROUTES, provider
 from plasmacloud.console.server.responses import AnyRequest, html
 from plasmacloud.console.server.sign_in import IdentityService, own_path
 from plasmacloud.console.web.session_pages import sign_in_page
+from plasmacloud.identity.access_tokens import TokenRefused
+from plasmacloud.identity.verifier import Stale, Verifier
 
 __all__ = ["SESSION_ROUTES", "answer_error"]
 

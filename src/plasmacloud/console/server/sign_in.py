@@ -7,9 +7,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from plasmacloud.common.http_api.circuit_breaker import CircuitBreaker
-from plasmacloud.common.http_api.http_client import Answer, HttpFailed, Url, fetch
-from plasmacloud.common.http_api.problems import (
+from plasmacloud.base.problems import (
     OUTCOME_UNKNOWN,
     STORE,
     TYPE_PREFIX,
@@ -18,6 +16,8 @@ from plasmacloud.common.http_api.problems import (
     ProblemKind,
     ProblemOutcome,
 )
+from plasmacloud.common.http_api.circuit_breaker import CircuitBreaker
+from plasmacloud.common.http_api.http_client import Answer, HttpFailed, Url, fetch
 from plasmacloud.console.server.browser_sessions import Tokens
 
 _WITHIN_S: Final = 20.0

@@ -1,13 +1,13 @@
 """The activity page: running tasks, the task history, events and drills."""
 
 from plasmacloud.base.markup import Child, Markup, el, join
-from plasmacloud.common.authorization.records import EVERYWHERE
 from plasmacloud.common.tasks.records import TaskState
 from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.task_pages import history_table
+from plasmacloud.identity.records import EVERYWHERE
 from plasmacloud.operations.health.verdict import format_elapsed
 from plasmacloud.vmc.service.tasks import DERIVED_KINDS, Task, find_tasks
 

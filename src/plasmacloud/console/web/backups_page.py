@@ -6,12 +6,12 @@ from plasmacloud.backup.catalog.administration import DestinationStatus, destina
 from plasmacloud.backup.coverage import find_uncovered, last_verified_ns, vms_with_disks
 from plasmacloud.backup.jobs.model import BackupJob, jobs_in
 from plasmacloud.base.markup import Child, Markup, el
-from plasmacloud.common.authorization.records import EVERYWHERE
 from plasmacloud.console.web import components, paging, vm_tabs
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.vm_backups_panel import NO_DESTINATION, backup_actions
+from plasmacloud.identity.records import EVERYWHERE
 from plasmacloud.operations.health.verdict import Level
 
 

@@ -3,13 +3,13 @@
 from collections.abc import Iterable
 
 from plasmacloud.base.markup import Child, Markup, el
-from plasmacloud.common.authorization.decisions import roles_of
-from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.records import EVERYWHERE, ApiToken, User
 from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.identity.decisions import roles_of
+from plasmacloud.identity.directory import Directory
+from plasmacloud.identity.records import EVERYWHERE, ApiToken, User
 from plasmacloud.operations.health.verdict import Level
 
 

@@ -2,13 +2,13 @@
 
 from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.base.units import format_size
-from plasmacloud.common.authorization.projects import project_of, short_name
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.forms.choices import BLANK, LAB_IMAGE, has_own_images
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.identity.projects import project_of, short_name
+from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.vmc.model.image_catalog import IMAGES, decode_entry
 from plasmacloud.vmc.model.records import PoolRecord
 from plasmacloud.vmc.storage.shared.images.provisioning import BUILT_IN

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from plasmacloud.common.authorization.records import EVERYWHERE
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.identity.records import EVERYWHERE
 
 
 class Section(NamedTuple):

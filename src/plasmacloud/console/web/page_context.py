@@ -4,10 +4,10 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
-from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.tasks.records import LogLine, TaskRecord
+from plasmacloud.identity.actor import UNRESTRICTED, Actor
+from plasmacloud.identity.directory import Directory
+from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.hidden_vms import HiddenVms
 from plasmacloud.operations.health.overview import Overview

@@ -3,12 +3,12 @@
 from typing import Final
 
 from plasmacloud.base.markup import Child, Markup, el, join
-from plasmacloud.common.authorization.project_limits import ProjectError, limits_in
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.identity.project_limits import ProjectError, limits_in
+from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.vmc.model.quotas import format_amount, usage_of
 
 _QUOTAS: Final = {"vms": "VMs", "cpus": "vCPUs", "memory_mib": "memory", "disk_bytes": "disks and images"}

@@ -1,10 +1,10 @@
 """The page that shows what the loss of either site would cost now."""
 
 from plasmacloud.base.markup import Child, Markup, el
-from plasmacloud.common.authorization.records import EVERYWHERE
 from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.identity.records import EVERYWHERE
 from plasmacloud.vmc.sites.records import Replicated
 from plasmacloud.vmc.sites.status import describe_lacks, site_status
 

@@ -6,10 +6,10 @@ from msgspec.structs import replace
 
 from plasmacloud.backup.coverage import Coverage
 from plasmacloud.backup.records import Report
-from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.project_limits import keys_of
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.identity.actor import Actor
+from plasmacloud.identity.directory import Directory
+from plasmacloud.identity.project_limits import keys_of
 from plasmacloud.operations.health.hidden_vms import HiddenVms
 from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.snapshot import Snapshot, SnapshotReader

@@ -1,9 +1,9 @@
 """The panel with a VM's backups and their actions. A page that shows it needs `viewers.ASSETS`."""
 
 from plasmacloud.base.markup import Markup, el
-from plasmacloud.common.authorization.records import EVERYWHERE
 from plasmacloud.console.web.forms.catalog import LOCKED, actions, button, has_deletion_protection
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.identity.records import EVERYWHERE
 
 NO_DESTINATION = "The cluster has no backup destination. An administrator must add one first, and then a job."
 

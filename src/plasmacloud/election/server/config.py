@@ -36,7 +36,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     tls_key: Path | None = None
     client_ca: Path | None = None
     identified: bool = False
-    """Whether callers are authenticated by IAM and authorized by role (`plasmacloud.common.authorization`)."""
+    """Whether callers are authenticated by IAM and authorized by role (`plasmacloud.identity`)."""
     hooks: dict[HookEvent, Hook]
     hook_timeout_s: float = DEFAULT_TIMEOUT_S
 

@@ -12,14 +12,7 @@ from litestar import Controller, Request, get, post, put
 from litestar.params import HeaderParameter
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.common.authorization.guard import caller_of, needs
-from plasmacloud.common.http_api.authentication import (
-    Authenticator,
-    certificate_name,
-    check_operator,
-)
-from plasmacloud.common.http_api.idempotency import IdempotencyCache
-from plasmacloud.common.http_api.problems import (
+from plasmacloud.base.problems import (
     FORBIDDEN,
     INVALID,
     KEY_REUSED,
@@ -29,9 +22,15 @@ from plasmacloud.common.http_api.problems import (
     UNAUTHENTICATED,
     Problem,
     ProblemOutcome,
-    refusals,
-    request_id_of,
 )
+from plasmacloud.common.http_api.authentication import (
+    Authenticator,
+    certificate_name,
+    check_operator,
+)
+from plasmacloud.common.http_api.guard import caller_of, needs
+from plasmacloud.common.http_api.idempotency import IdempotencyCache
+from plasmacloud.common.http_api.problems import refusals, request_id_of
 from plasmacloud.election.errors import StaleEpoch
 from plasmacloud.election.server.http_models import (
     FailoverAnswer,

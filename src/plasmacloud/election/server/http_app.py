@@ -18,12 +18,9 @@ from plasmacloud.base.address import is_loopback
 from plasmacloud.base.logging import get_logger
 from plasmacloud.common.audit.requests import AuditedRequests
 from plasmacloud.common.audit.writer import Audit
-from plasmacloud.common.authorization.guard import OPEN, IdentityGuard, needs
-from plasmacloud.common.authorization.metrics import render_staleness
-from plasmacloud.common.authorization.records import EVERYWHERE
-from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.application import make_application
 from plasmacloud.common.http_api.authentication import Authenticator
+from plasmacloud.common.http_api.guard import OPEN, IdentityGuard, needs
 from plasmacloud.common.http_api.idempotency import IdempotencyCache
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.election.server.config import ServerConfig
@@ -40,6 +37,9 @@ from plasmacloud.election.server.http_responses import (
 )
 from plasmacloud.election.server.quorum import Health
 from plasmacloud.election.server.service import ElectionService
+from plasmacloud.identity.metrics import render_staleness
+from plasmacloud.identity.records import EVERYWHERE
+from plasmacloud.identity.verifier import Verifier
 
 MAX_BODY_BYTES = 128 * 1024
 _READ = needs("election.read")

@@ -1,6 +1,6 @@
 """The election server's HTTP error types, in addition to those in `common.http_api.problems`."""
 
-from plasmacloud.common.http_api.problems import ProblemKind
+from plasmacloud.base.problems import ProblemKind
 
 NOT_LEADER = ProblemKind("not-leader", 409, "This node is not the leader")
 STALE_EPOCH = ProblemKind("stale-epoch", 409, "Leadership was lost: a newer epoch exists")

@@ -6,7 +6,7 @@ import time
 from typing import Any
 
 from plasmacloud.base.logging import get_logger
-from plasmacloud.common.http_api.problems import Problem, ProblemOutcome
+from plasmacloud.base.problems import Problem, ProblemOutcome
 from plasmacloud.election.errors import ElectionUnavailable
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.server.http_models import FailoverAnswer

@@ -16,11 +16,11 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.client import Client
 from plasmacloud.common.audit.writer import Audit, open_audit
-from plasmacloud.common.authorization.verifier import MAX_STALE_S, Verifier, open_verifier_at_once
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.election.server.config import ServerConfig
 from plasmacloud.election.server.http_app import make_app
 from plasmacloud.election.server.service import RESIGN_S, ElectionService
+from plasmacloud.identity.verifier import MAX_STALE_S, Verifier, open_verifier_at_once
 
 log = get_logger("election")
 

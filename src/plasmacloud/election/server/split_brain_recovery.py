@@ -15,8 +15,8 @@ from typing import Any
 import msgspec
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.problems import Problem, ProblemOutcome
 from plasmacloud.base.waiting import Polling
-from plasmacloud.common.http_api.problems import Problem, ProblemOutcome
 from plasmacloud.election.epochs import channel
 from plasmacloud.election.errors import ElectionError
 from plasmacloud.election.leadership import Epoch

@@ -4,8 +4,8 @@ import asyncio
 from typing import Any
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.problems import NOT_SUPPORTED, Problem
 from plasmacloud.common.http_api.http_client import client_tls, fetch, parse_url
-from plasmacloud.common.http_api.problems import NOT_SUPPORTED, Problem
 from plasmacloud.election.errors import ElectionError
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.lock_key import lock_halves, lock_key

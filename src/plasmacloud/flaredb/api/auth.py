@@ -12,12 +12,12 @@ from aiohttp import web
 
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.files.machine_roster import roster_of
-from plasmacloud.common.authorization.access_tokens import TokenRefused
-from plasmacloud.common.authorization.certificate_callers import identify_certificate
-from plasmacloud.common.authorization.records import EVERYWHERE
-from plasmacloud.common.authorization.verifier import Stale, Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable
+from plasmacloud.identity.access_tokens import TokenRefused
+from plasmacloud.identity.certificate_callers import identify_certificate
+from plasmacloud.identity.records import EVERYWHERE
+from plasmacloud.identity.verifier import Stale, Verifier
 
 
 class UnknownCaller(MetricsError):

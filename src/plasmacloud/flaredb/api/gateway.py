@@ -12,7 +12,6 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import CONTENT_TYPE
 from plasmacloud.base.shared_budget import SharedBudget
 from plasmacloud.client import ClientError
-from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.flaredb.api import influx, queries, sites, tabular, writes
 from plasmacloud.flaredb.api.auth import admit, admit_scraper
@@ -21,6 +20,7 @@ from plasmacloud.flaredb.errors import MetricsError
 from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.flaredb.node.querier import QUERY_S
 from plasmacloud.flaredb.restored_placement import lacks_region
+from plasmacloud.identity.verifier import Verifier
 
 Handler = Callable[[MetricsRequest], Awaitable[web.StreamResponse]]
 _READ, _WRITE = "metrics.read", "metrics.write"

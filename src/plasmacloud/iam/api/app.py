@@ -8,11 +8,14 @@ from litestar.types import Scope
 
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.problems import UNAUTHENTICATED, Problem
 from plasmacloud.client import Client, ClientError
 from plasmacloud.common.audit.requests import AuditedRequests
 from plasmacloud.common.audit.writer import Audit
-from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.guard import (
+from plasmacloud.common.http_api.access import Access
+from plasmacloud.common.http_api.application import make_application, name_of_handler
+from plasmacloud.common.http_api.cross_origin import Connection
+from plasmacloud.common.http_api.guard import (
     OPEN,
     OPEN_UNLESS_CLOSED,
     IdentityGuard,
@@ -20,13 +23,7 @@ from plasmacloud.common.authorization.guard import (
     lists,
     log_request,
 )
-from plasmacloud.common.authorization.metrics import render_staleness
-from plasmacloud.common.authorization.records import BadName, user_name
-from plasmacloud.common.authorization.verifier import Caller, Verifier
-from plasmacloud.common.http_api.access import Access
-from plasmacloud.common.http_api.application import make_application, name_of_handler
-from plasmacloud.common.http_api.cross_origin import Connection
-from plasmacloud.common.http_api.problems import UNAUTHENTICATED, Problem, answer_store_problem
+from plasmacloud.common.http_api.problems import answer_store_problem
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.iam.api.audit_routes import AuditRoutes
 from plasmacloud.iam.api.discovery_routes import list_servers
@@ -57,6 +54,10 @@ from plasmacloud.iam.openid.logins import ProviderLogins
 from plasmacloud.iam.passwords import Passwords
 from plasmacloud.iam.plans import IamError
 from plasmacloud.iam.sessions import Sessions
+from plasmacloud.identity import records
+from plasmacloud.identity.metrics import render_staleness
+from plasmacloud.identity.records import BadName, user_name
+from plasmacloud.identity.verifier import Caller, Verifier
 
 MAX_BODY_BYTES = 64 * 1024
 

@@ -6,12 +6,13 @@ import msgspec
 from litestar import Controller, get
 from litestar.params import QueryParameter
 
+from plasmacloud.base.problems import FORBIDDEN, STORE, UNAUTHENTICATED
 from plasmacloud.client import Client
 from plasmacloud.common.audit.entries import Link
 from plasmacloud.common.audit.store import read_after, read_before, read_ends
-from plasmacloud.common.authorization.guard import needs
-from plasmacloud.common.authorization.verifier import Verifier
-from plasmacloud.common.http_api.problems import FORBIDDEN, STORE, UNAUTHENTICATED, refusals
+from plasmacloud.common.http_api.guard import needs
+from plasmacloud.common.http_api.problems import refusals
+from plasmacloud.identity.verifier import Verifier
 
 _READS = refusals(UNAUTHENTICATED, FORBIDDEN, STORE)
 _READ = needs("audit.read")

@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from plasmacloud.common.authorization.records import Role
+from plasmacloud.identity.records import Role
 
 
 class TokenRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

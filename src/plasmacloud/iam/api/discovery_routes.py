@@ -2,10 +2,11 @@
 
 from litestar import get
 
+from plasmacloud.base.problems import STORE
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import IDENTIFIED
 from plasmacloud.common.http_api.discovery import KnownServers, read_servers
-from plasmacloud.common.http_api.problems import STORE, refusals
+from plasmacloud.common.http_api.guard import IDENTIFIED
+from plasmacloud.common.http_api.problems import refusals
 
 
 @get("/v1/servers", summary="List the cluster's servers", responses=refusals(STORE), opt=IDENTIFIED)

@@ -1,13 +1,14 @@
 """The mapping of IAM errors to problem documents."""
 
-from plasmacloud.common.authorization.records import BadName
-from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, UNAUTHENTICATED, ProblemKind, answer_refusals
+from plasmacloud.base.problems import INVALID, NOT_FOUND, UNAUTHENTICATED, ProblemKind
+from plasmacloud.common.http_api.problems import answer_refusals
 from plasmacloud.iam.openid.metadata import ProviderFailed
 from plasmacloud.iam.openid.provider_client import AuthorizationPending, SlowDown
 from plasmacloud.iam.password_strength import WeakPassword
 from plasmacloud.iam.passwords import TooManyLogins
 from plasmacloud.iam.plans import BadPolicy, LoginRefused, NotFound
 from plasmacloud.iam.second_factors import CodeRequired, TooManyCodes, WrongCode
+from plasmacloud.identity.records import BadName
 
 BUSY = ProblemKind("busy", 503, "Too many concurrent requests")
 PROVIDER = ProblemKind("provider-failed", 502, "The OpenID provider is unreachable or sent an invalid response")

@@ -7,9 +7,9 @@ from litestar import Controller, delete, get, put
 from litestar.params import QueryParameter
 from litestar.types import Scope
 
+from plasmacloud.base.problems import CONFLICT, FORBIDDEN, NOT_FOUND, STORE, UNAUTHENTICATED, Problem
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.decisions import Decision, decide
-from plasmacloud.common.authorization.guard import (
+from plasmacloud.common.http_api.guard import (
     GRANTS_ACCESS,
     IDENTIFIED,
     PROVISIONS,
@@ -18,7 +18,13 @@ from plasmacloud.common.authorization.guard import (
     needs,
     require_lasting,
 )
-from plasmacloud.common.authorization.records import (
+from plasmacloud.common.http_api.problems import refusals
+from plasmacloud.iam import plans
+from plasmacloud.iam.api.bodies import Described, PolicyText, RoleGiven
+from plasmacloud.iam.changes import change, read_log, read_now
+from plasmacloud.iam.project_contents import release_project
+from plasmacloud.identity.decisions import Decision, decide
+from plasmacloud.identity.records import (
     DEFAULT_PROJECT,
     EVERYWHERE,
     PROJECTS,
@@ -29,20 +35,7 @@ from plasmacloud.common.authorization.records import (
     Role,
     user_name,
 )
-from plasmacloud.common.authorization.verifier import Caller, decide_for
-from plasmacloud.common.http_api.problems import (
-    CONFLICT,
-    FORBIDDEN,
-    NOT_FOUND,
-    STORE,
-    UNAUTHENTICATED,
-    Problem,
-    refusals,
-)
-from plasmacloud.iam import plans
-from plasmacloud.iam.api.bodies import Described, PolicyText, RoleGiven
-from plasmacloud.iam.changes import change, read_log, read_now
-from plasmacloud.iam.project_contents import release_project
+from plasmacloud.identity.verifier import Caller, decide_for
 
 _READS = refusals(UNAUTHENTICATED, FORBIDDEN, STORE)
 _CHANGES = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, STORE)

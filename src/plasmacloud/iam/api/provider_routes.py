@@ -3,11 +3,10 @@
 import msgspec
 from litestar import Controller, Response, delete, get, post, put
 
+from plasmacloud.base.problems import CONFLICT, FORBIDDEN, NOT_FOUND, STORE, UNAUTHENTICATED
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import GRANTS_ACCESS, OPEN, needs
-from plasmacloud.common.authorization.records import Provider
-from plasmacloud.common.authorization.verifier import Caller
-from plasmacloud.common.http_api.problems import CONFLICT, FORBIDDEN, NOT_FOUND, STORE, UNAUTHENTICATED, refusals
+from plasmacloud.common.http_api.guard import GRANTS_ACCESS, OPEN, needs
+from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.iam import plans
 from plasmacloud.iam.api.problems import BUSY, PENDING, PROVIDER, TOO_FAST
 from plasmacloud.iam.changes import change, read_now
@@ -15,6 +14,8 @@ from plasmacloud.iam.openid.logins import AuthorizationCode, AuthorizationPage, 
 from plasmacloud.iam.openid.metadata import check_issuer
 from plasmacloud.iam.openid.provider_client import DeviceAuthorization, ProviderClient
 from plasmacloud.iam.sessions import Tokens
+from plasmacloud.identity.records import Provider
+from plasmacloud.identity.verifier import Caller
 
 _CHANGES = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, PROVIDER, STORE)
 _LOGINS = refusals(UNAUTHENTICATED, NOT_FOUND, CONFLICT, PROVIDER, BUSY, STORE)

@@ -12,9 +12,9 @@ from litestar.enums import ScopeType
 from litestar.types import ASGIApp, Message, Receive, Scope, Send
 
 from plasmacloud.client import Client, ClientError
-from plasmacloud.common.authorization.guard import caller_of
-from plasmacloud.common.authorization.records import CHANGES
-from plasmacloud.common.authorization.verifier import Verifier
+from plasmacloud.common.http_api.guard import caller_of
+from plasmacloud.identity.records import CHANGES
+from plasmacloud.identity.verifier import Verifier
 
 _WAIT_S: Final = 1.0
 _POLL_S: Final = 0.002

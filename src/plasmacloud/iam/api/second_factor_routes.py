@@ -3,13 +3,14 @@
 import msgspec
 from litestar import Controller, Response, delete, get, post
 
-from plasmacloud.common.authorization.guard import GRANTS_ACCESS, IDENTIFIED, needs
-from plasmacloud.common.authorization.verifier import Caller, Verifier
-from plasmacloud.common.http_api.problems import CONFLICT, FORBIDDEN, NOT_FOUND, STORE, Problem, refusals
+from plasmacloud.base.problems import CONFLICT, FORBIDDEN, NOT_FOUND, STORE, Problem
+from plasmacloud.common.http_api.guard import GRANTS_ACCESS, IDENTIFIED, needs
+from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.iam import totp
 from plasmacloud.iam.api.problems import BUSY, CODE_REQUIRED, TOO_MANY_CODES, WRONG_CODE
 from plasmacloud.iam.plans import IamError
 from plasmacloud.iam.sessions import Sessions
+from plasmacloud.identity.verifier import Caller, Verifier
 
 _CHANGES = refusals(NOT_FOUND, CONFLICT, CODE_REQUIRED, WRONG_CODE, TOO_MANY_CODES, BUSY, STORE)
 _SECRET = {"Cache-Control": "no-store"}

@@ -7,27 +7,12 @@ from litestar import Request, Response, delete, get, post
 from litestar.types import Scope
 
 from plasmacloud.base.files.machine_roster import roster_of
+from plasmacloud.base.problems import CONFLICT, FORBIDDEN, INVALID, NOT_FOUND, STORE, UNAUTHENTICATED, Problem
 from plasmacloud.client import Client
-from plasmacloud.common.authorization import secret_tokens
-from plasmacloud.common.authorization.access_tokens import TokenRefused, as_jwk
-from plasmacloud.common.authorization.certificate_callers import user_of
-from plasmacloud.common.authorization.decisions import roles_of
-from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.guard import IDENTIFIED, OPEN, needs, require_lasting
-from plasmacloud.common.authorization.records import EVERYWHERE, ApiToken, Role, user_name
-from plasmacloud.common.authorization.verifier import Caller, Verifier, decide_for
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.authentication import client_certificate
-from plasmacloud.common.http_api.problems import (
-    CONFLICT,
-    FORBIDDEN,
-    INVALID,
-    NOT_FOUND,
-    STORE,
-    UNAUTHENTICATED,
-    Problem,
-    refusals,
-)
+from plasmacloud.common.http_api.guard import IDENTIFIED, OPEN, needs, require_lasting
+from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.iam import plans
 from plasmacloud.iam.api.bodies import ApiTokenAnswer, LogoutRequest, NewApiToken, TokenRequest, WhoAmI
 from plasmacloud.iam.api.problems import BUSY, CODE_REQUIRED, TOO_MANY_CODES, WRONG_CODE
@@ -36,6 +21,13 @@ from plasmacloud.iam.changes import change, read_now
 from plasmacloud.iam.plans import LoginRefused
 from plasmacloud.iam.sessions import SESSION_S, BoundToken, Sessions, Tokens
 from plasmacloud.iam.signing import replace
+from plasmacloud.identity import secret_tokens
+from plasmacloud.identity.access_tokens import TokenRefused, as_jwk
+from plasmacloud.identity.certificate_callers import user_of
+from plasmacloud.identity.decisions import roles_of
+from plasmacloud.identity.directory import Directory
+from plasmacloud.identity.records import EVERYWHERE, ApiToken, Role, user_name
+from plasmacloud.identity.verifier import Caller, Verifier, decide_for
 
 _KEYS_HOLD_S = 600
 

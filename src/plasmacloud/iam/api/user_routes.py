@@ -5,9 +5,9 @@ import time
 from litestar import Controller, delete, get, post, put
 from litestar.types import Scope
 
+from plasmacloud.base.problems import CONFLICT, FORBIDDEN, NOT_FOUND, STORE, UNAUTHENTICATED, Problem
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.guard import (
+from plasmacloud.common.http_api.guard import (
     GRANTS_ACCESS,
     IDENTIFIED,
     PROVISIONS,
@@ -15,23 +15,16 @@ from plasmacloud.common.authorization.guard import (
     needs,
     require_lasting,
 )
-from plasmacloud.common.authorization.records import EVERYWHERE, GROUP, Group, user_name
-from plasmacloud.common.authorization.verifier import Caller, decide_for
-from plasmacloud.common.http_api.problems import (
-    CONFLICT,
-    FORBIDDEN,
-    NOT_FOUND,
-    STORE,
-    UNAUTHENTICATED,
-    Problem,
-    refusals,
-)
+from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.iam import plans
 from plasmacloud.iam.api.bodies import Members, NewPassword, NewUser, ProviderLink, UserAnswer
 from plasmacloud.iam.api.problems import BUSY
 from plasmacloud.iam.changes import change, read_now
 from plasmacloud.iam.passwords import Passwords
 from plasmacloud.iam.sessions import Sessions
+from plasmacloud.identity.directory import Directory
+from plasmacloud.identity.records import EVERYWHERE, GROUP, Group, user_name
+from plasmacloud.identity.verifier import Caller, decide_for
 
 _READS = refusals(UNAUTHENTICATED, FORBIDDEN, STORE)
 _CHANGES = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, BUSY, STORE)

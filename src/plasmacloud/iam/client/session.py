@@ -14,7 +14,6 @@ from typing import Any, Final
 
 import msgspec
 
-from plasmacloud.common.authorization.api_paths import at as at
 from plasmacloud.common.http_api.circuit_breaker import CircuitBreaker
 from plasmacloud.common.http_api.http_client import HttpFailed, client_tls, fetch, parse_url
 from plasmacloud.iam.client.credentials import (
@@ -25,6 +24,7 @@ from plasmacloud.iam.client.credentials import (
     write_credentials,
 )
 from plasmacloud.iam.client.errors import NotLoggedIn, Refused, Unanswered
+from plasmacloud.identity.api_paths import at as at
 
 __all__ = [
     "Credentials",

@@ -16,8 +16,6 @@ from plasmacloud.base.address import is_loopback
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, RangeResult, Txn, get
 from plasmacloud.common.audit.requests import describe
-from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.records import Provider, ProviderSecret
 from plasmacloud.common.http_api.http_client import parse_url
 from plasmacloud.iam.changes import change, read_now
 from plasmacloud.iam.openid.provider_client import DEVICE_GRANT, DeviceAuthorization, ProviderClient
@@ -25,6 +23,8 @@ from plasmacloud.iam.openid.users import plan_login, read_external_user
 from plasmacloud.iam.passwords import TooManyLogins
 from plasmacloud.iam.plans import IamError, NotFound
 from plasmacloud.iam.sessions import Sessions, Tokens
+from plasmacloud.identity import records
+from plasmacloud.identity.records import Provider, ProviderSecret
 
 CONSOLE_CALLBACK: Final = "/session/callback"
 _MOST_UNDER_WAY: Final = 50

@@ -11,10 +11,10 @@ from typing import Any
 
 import msgspec
 
-from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.records import BadName, Provider, User, check_name
 from plasmacloud.iam.plans import LoginRefused, Plan
+from plasmacloud.identity import records
+from plasmacloud.identity.directory import Directory
+from plasmacloud.identity.records import BadName, Provider, User, check_name
 
 
 class ExternalUser(msgspec.Struct, frozen=True, kw_only=True):

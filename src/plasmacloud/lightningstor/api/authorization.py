@@ -4,8 +4,8 @@ import functools
 from typing import Final
 from urllib.parse import parse_qsl
 
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
-from plasmacloud.common.authorization.verifier import Caller
+from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
+from plasmacloud.identity.verifier import Caller
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.encryption import BY_CUSTOMER, BY_SERVER
 from plasmacloud.lightningstor.errors import S3Error

@@ -6,8 +6,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.s3_protocol.documents import Xml, document, escape, fields
+from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.lightningstor.api.acls import check_grants
 from plasmacloud.lightningstor.api.authorization import authorize, is_tenant, may, project_for_new
 from plasmacloud.lightningstor.api.bodies import read_document

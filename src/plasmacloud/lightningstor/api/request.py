@@ -8,9 +8,9 @@ from urllib.parse import unquote_to_bytes
 
 from plasmacloud.base.tasks import in_background
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.s3_protocol.documents import DECLARATION, Xml, document
 from plasmacloud.common.s3_protocol.signing import Signer, split_query
+from plasmacloud.identity.verifier import Verifier
 from plasmacloud.lightningstor.api.proxies import RemoteClient, TrustedProxies
 from plasmacloud.lightningstor.api.replicas import admit_replica, check_writable, replicated_write
 from plasmacloud.lightningstor.data.blobs import Blobs

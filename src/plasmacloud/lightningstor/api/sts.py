@@ -8,9 +8,9 @@ import time
 from typing import Final
 from urllib.parse import parse_qsl
 
-from plasmacloud.common.authorization.access_tokens import TokenRefused
-from plasmacloud.common.authorization.verifier import Stale
 from plasmacloud.common.s3_protocol.documents import Xml, fields
+from plasmacloud.identity.access_tokens import TokenRefused
+from plasmacloud.identity.verifier import Stale
 from plasmacloud.lightningstor import sessions
 from plasmacloud.lightningstor.api.bodies import read_document
 from plasmacloud.lightningstor.api.request import S3Request

@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 
 from plasmacloud.client import Client, ClientError
-from plasmacloud.common.authorization.project_limits import LIMITS, ProjectLimits
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
+from plasmacloud.identity.project_limits import LIMITS, ProjectLimits
+from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.records import decode_version

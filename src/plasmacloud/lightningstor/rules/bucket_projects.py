@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, Role
+from plasmacloud.identity.directory import Directory
+from plasmacloud.identity.records import DEFAULT_PROJECT, Role
 
 
 def choose_project(directory: Directory, user: str, bucket: str, allowed: Sequence[str]) -> str | None:

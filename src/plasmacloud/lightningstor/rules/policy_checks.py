@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.files.documents import load_json
-from plasmacloud.common.authorization.records import BadName, check_name
+from plasmacloud.identity.records import BadName, check_name
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.rules.actions import ACTIONS, LISTINGS, UNUSED, Target
 from plasmacloud.lightningstor.rules.policies import (

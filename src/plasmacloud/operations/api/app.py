@@ -3,9 +3,9 @@
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.audit.writer import Audit
-from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.route_discovery import discover_routes
+from plasmacloud.identity.verifier import Verifier
 from plasmacloud.operations.api.backup_routes import Backups, BackupTarget
 from plasmacloud.operations.api.long_requests import FollowedRequests
 from plasmacloud.operations.api.site_routes import OwnSite

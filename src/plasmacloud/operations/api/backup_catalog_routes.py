@@ -11,10 +11,11 @@ from plasmacloud.backup.catalog.administration import CatalogSource, Destination
 from plasmacloud.backup.catalog.index import rescan
 from plasmacloud.backup.catalog.registry import Destination, NoSuchDestination
 from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.problems import NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem
 from plasmacloud.client import Client, ClientError
-from plasmacloud.common.authorization.guard import GRANTS_ACCESS, needs
-from plasmacloud.common.authorization.request_notes import current_notes
-from plasmacloud.common.http_api.problems import NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem, refusals
+from plasmacloud.common.http_api.guard import GRANTS_ACCESS, needs
+from plasmacloud.common.http_api.problems import refusals
+from plasmacloud.identity.request_notes import current_notes
 from plasmacloud.operations.api.backup_routes import Backups
 
 _REFUSALS: Final = refusals(NOT_FOUND, OUTCOME_UNKNOWN, STORE)

@@ -11,12 +11,13 @@ from plasmacloud.backup.inventory import read_incarnations, read_names, read_sou
 from plasmacloud.backup.lost_disks import unmark_lost
 from plasmacloud.backup.records import EXCLUDED, EXCLUDED_SSE_C, LOST, Defects
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.problems import OUTCOME_UNKNOWN, STORE
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import needs
-from plasmacloud.common.authorization.request_notes import current_notes
-from plasmacloud.common.http_api.problems import OUTCOME_UNKNOWN, STORE, refusals
+from plasmacloud.common.http_api.guard import needs
+from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.control.silence import REMINDER, is_silent
+from plasmacloud.identity.request_notes import current_notes
 from plasmacloud.operations.health.snapshot_watcher import read_snapshot
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.service.tasks import read_tasks

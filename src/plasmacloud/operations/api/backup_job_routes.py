@@ -8,9 +8,10 @@ from msgspec.structs import asdict
 
 from plasmacloud.backup.jobs import store
 from plasmacloud.backup.jobs.model import BackupJob, JobSettings
+from plasmacloud.base.problems import NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import needs
-from plasmacloud.common.http_api.problems import NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem, refusals
+from plasmacloud.common.http_api.guard import needs
+from plasmacloud.common.http_api.problems import refusals
 
 _REFUSALS: Final = refusals(NOT_FOUND, OUTCOME_UNKNOWN, STORE)
 _CHANGE: Final = needs("cluster.change")

@@ -7,16 +7,17 @@ from litestar import Controller, get, patch
 from msgspec import UNSET, UnsetType
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.problems import CONFLICT, INVALID, OUTCOME_UNKNOWN, STORE, Problem
 from plasmacloud.base.zones import check_zone_name
 from plasmacloud.client import Client
 from plasmacloud.client.errors import after_commit
 from plasmacloud.cluster.members import ListedMachine, list_machines
-from plasmacloud.common.authorization.guard import lists, needs
-from plasmacloud.common.authorization.records import EVERYWHERE
-from plasmacloud.common.authorization.request_notes import current_notes
-from plasmacloud.common.http_api.problems import CONFLICT, INVALID, OUTCOME_UNKNOWN, STORE, Problem, refusals
+from plasmacloud.common.http_api.guard import lists, needs
+from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.control import cluster_level
 from plasmacloud.control.cluster_level import LevelStatus
+from plasmacloud.identity.records import EVERYWHERE
+from plasmacloud.identity.request_notes import current_notes
 from plasmacloud.operations.maintenance.zone_assignment import assign_zone
 from plasmacloud.vmc.model import migration_settings as migration
 from plasmacloud.vmc.model.failover_settings import FailoverSettings

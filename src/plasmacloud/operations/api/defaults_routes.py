@@ -3,11 +3,12 @@
 import msgspec
 from litestar import Controller, get, patch
 
+from plasmacloud.base.problems import CONFLICT, OUTCOME_UNKNOWN, STORE
 from plasmacloud.client import Client
 from plasmacloud.client.errors import after_commit
-from plasmacloud.common.authorization.guard import needs
-from plasmacloud.common.authorization.request_notes import current_notes
-from plasmacloud.common.http_api.problems import CONFLICT, OUTCOME_UNKNOWN, STORE, refusals
+from plasmacloud.common.http_api.guard import needs
+from plasmacloud.common.http_api.problems import refusals
+from plasmacloud.identity.request_notes import current_notes
 from plasmacloud.operations import defaults
 from plasmacloud.operations.defaults import Default, DefaultsChange
 

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from plasmacloud.cluster.checks.survey import survey_machines
-from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
+from plasmacloud.identity.actor import UNRESTRICTED, Actor
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.diagnosis import diagnose, needs_survey
 from plasmacloud.operations.health.doctor_checks import run_checks

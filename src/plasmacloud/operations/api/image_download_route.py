@@ -9,14 +9,15 @@ import msgspec
 from litestar import post
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import needs, require
-from plasmacloud.common.authorization.request_notes import current_notes
+from plasmacloud.common.http_api.guard import needs, require
 from plasmacloud.common.http_api.http_client import parse_url
 from plasmacloud.common.http_api.http_download import Download, download
 from plasmacloud.common.http_api.http_session import HttpFailed
-from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem, refusals
+from plasmacloud.common.http_api.problems import refusals
+from plasmacloud.identity.request_notes import current_notes
 from plasmacloud.operations.api.follower import Follower
 from plasmacloud.operations.api.long_requests import LongRequest, following
 from plasmacloud.vmc.api.pool_access import PoolAccess

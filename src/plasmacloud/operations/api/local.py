@@ -15,11 +15,11 @@ from litestar import Controller, Request, Response
 from litestar.handlers import HTTPRouteHandler
 from litestar.params import QueryParameter
 
+from plasmacloud.base.problems import INVALID, NOT_FOUND, Problem
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import requirement_of, resource_of
-from plasmacloud.common.authorization.request_notes import format_check, note_check
-from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, Problem
+from plasmacloud.common.http_api.guard import requirement_of, resource_of
 from plasmacloud.common.http_api.route_discovery import discover_routes
+from plasmacloud.identity.request_notes import format_check, note_check
 from plasmacloud.operations.api.follower import SCOPE_KEY, Follower
 from plasmacloud.operations.api.local_audit import audited
 from plasmacloud.operations.api.long_requests import IN_COMMAND

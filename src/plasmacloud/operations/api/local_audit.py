@@ -18,8 +18,8 @@ from plasmacloud.common.audit.details import shortened, with_notes
 from plasmacloud.common.audit.entries import HEAD, AuditOutcome, Event
 from plasmacloud.common.audit.store import prepare
 from plasmacloud.common.audit.writer import Audit
-from plasmacloud.common.authorization.request_notes import RequestNotes, taking_notes
 from plasmacloud.common.tasks.origin import current_origin
+from plasmacloud.identity.request_notes import RequestNotes, taking_notes
 
 _SERVICE: Final = "cli"
 _APPEND_S: Final = 5.0

@@ -10,7 +10,7 @@ from litestar import Request
 from litestar.types import ASGIApp, Message, Receive, Scope, Send
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
-from plasmacloud.common.http_api.problems import OUTCOME_UNKNOWN, Problem, ProblemOutcome
+from plasmacloud.base.problems import OUTCOME_UNKNOWN, Problem, ProblemOutcome
 from plasmacloud.operations.api.follower import PROGRESS_LINES, SCOPE_KEY, Follower, ProgressLine
 
 LongRequest = Request[Any, Any, Any]

@@ -6,17 +6,10 @@ from litestar import Controller, delete, get, post
 from litestar.params import QueryParameter
 from litestar.types import Scope
 
+from plasmacloud.base.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem, ProblemKind
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import actor_of, lists, needs
-from plasmacloud.common.http_api.problems import (
-    CONFLICT,
-    NOT_FOUND,
-    OUTCOME_UNKNOWN,
-    STORE,
-    Problem,
-    ProblemKind,
-    refusals,
-)
+from plasmacloud.common.http_api.guard import actor_of, lists, needs
+from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.common.network_model import changes
 from plasmacloud.common.network_model.changes import TRIAL_S, Change
 from plasmacloud.common.network_model.routes import DryRun, InProject, Trial

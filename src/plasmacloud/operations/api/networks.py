@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.records import CENTRAL
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import KINDS, Topology
 from plasmacloud.common.network_model.trace import Step, host_problems, make_packet, trace
 from plasmacloud.common.network_model.visibility import visible_state
+from plasmacloud.identity.actor import UNRESTRICTED, Actor
+from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles

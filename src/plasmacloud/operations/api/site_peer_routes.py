@@ -10,10 +10,10 @@ from litestar import Request, get, post
 from litestar.types import ASGIApp
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.problems import NOT_FOUND, UNAUTHENTICATED, Problem
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import OPEN
-from plasmacloud.common.http_api.problems import NOT_FOUND, UNAUTHENTICATED, Problem
+from plasmacloud.common.http_api.guard import OPEN
 from plasmacloud.common.http_api.websocket import Upgrade, WebSocket, require_handshake
 from plasmacloud.control.silence import RESUME_COMMAND, is_silent
 from plasmacloud.operations.api.site_routes import OwnSite

@@ -7,10 +7,10 @@ from fnmatch import fnmatch
 from plasmacloud.backup.jobs.model import BackupJob
 from plasmacloud.backup.jobs.store import list_jobs
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.records import BINDINGS, EVERYWHERE, GROUP, GROUPS, Binding, Group
 from plasmacloud.common.network_model.records import TOPOLOGY
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.identity.records import BINDINGS, EVERYWHERE, GROUP, GROUPS, Binding, Group
 from plasmacloud.vmc.model.network_names import network_of
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.sites.records import Provisions, decode

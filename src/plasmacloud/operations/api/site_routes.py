@@ -10,12 +10,13 @@ from litestar.params import QueryParameter
 from litestar.types import Scope
 from msgspec.structs import replace
 
+from plasmacloud.base.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import GRANTS_ACCESS, actor_of, needs
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.discovery import read_servers
-from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, refusals
+from plasmacloud.common.http_api.guard import GRANTS_ACCESS, actor_of, needs
+from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.operations.api.site_services import read_services
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.model.inventory import InventoryReader

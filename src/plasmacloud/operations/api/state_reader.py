@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.identity.actor import Actor
 from plasmacloud.operations.api.state import ClusterState, Part, changes_between, prefixes_of
 from plasmacloud.vmc.model.failover_settings import SUSPENSION_KEY
 from plasmacloud.vmc.model.inventory import InventoryReader, View

@@ -10,9 +10,10 @@ from litestar.params import QueryParameter
 from litestar.response import ServerSentEvent, ServerSentEventMessage
 from litestar.types import Scope
 
+from plasmacloud.base.problems import NOT_FOUND, STORE, Problem
 from plasmacloud.client import Client, ClientError
-from plasmacloud.common.authorization.guard import actor_of, lists, needs, still_admitted
-from plasmacloud.common.http_api.problems import NOT_FOUND, STORE, Problem, refusals
+from plasmacloud.common.http_api.guard import actor_of, lists, needs, still_admitted
+from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.operations.api.state import ClusterState, ConsoleLocation, Part, changes_between, prefixes_of
 from plasmacloud.operations.api.state_reader import read_state
 from plasmacloud.operations.health.snapshot_watcher import follow

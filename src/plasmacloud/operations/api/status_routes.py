@@ -5,10 +5,11 @@ import time
 from litestar import get
 from litestar.types import Scope
 
+from plasmacloud.base.problems import STORE
 from plasmacloud.client import Client
 from plasmacloud.cluster.checks.survey import Survey, survey_machines
-from plasmacloud.common.authorization.guard import actor_of, lists, needs
-from plasmacloud.common.http_api.problems import STORE, refusals
+from plasmacloud.common.http_api.guard import actor_of, lists, needs
+from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.operations.api.examination import ask_machines, examine
 from plasmacloud.operations.api.status import StatusReport, cluster_report, project_report
 from plasmacloud.operations.health.advice import Advice

@@ -28,9 +28,9 @@ from plasmacloud.cluster.endpoint_list import read_endpoints
 from plasmacloud.cluster.machine_client import MachineClient
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.roles import CLUSTER_PORT
-from plasmacloud.common.authorization.redaction import redact
 from plasmacloud.common.network_model import records as network_records
 from plasmacloud.common.tasks.records import PREFIX as TASKS
+from plasmacloud.identity.redaction import redact
 from plasmacloud.operations.api.examination import examine
 from plasmacloud.operations.api.status import cluster_report
 from plasmacloud.operations.health.overview import build_overview

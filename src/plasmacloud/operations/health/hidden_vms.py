@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.identity.actor import Actor
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.service.visibility import sees_vm

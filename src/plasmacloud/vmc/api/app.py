@@ -11,15 +11,15 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.common.audit.requests import AuditedRequests
 from plasmacloud.common.audit.writer import Audit
-from plasmacloud.common.authorization.guard import OPEN, log_request
-from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.application import make_application, name_of_handler
+from plasmacloud.common.http_api.guard import OPEN, log_request
 from plasmacloud.common.http_api.problems import answer_store_problem
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.common.http_api.route_discovery import discover_routes
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.routes import NETWORK_ROUTES, answer_network_refusal
+from plasmacloud.identity.verifier import Verifier
 from plasmacloud.vmc.api.auth import Callers
 from plasmacloud.vmc.api.metrics import Metrics
 from plasmacloud.vmc.api.pool_access import PoolAccess

@@ -2,21 +2,21 @@
 
 Depending on the server's options, either any caller with the server's token or a client certificate may change
 VMs and hosts (`plasmacloud.common.http_api.authentication`), or each caller has an identity with roles
-(`plasmacloud.common.authorization`).
+(`plasmacloud.identity`).
 """
 
 from litestar.handlers import BaseRouteHandler
 
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.files.machine_roster import roster_of
+from plasmacloud.base.problems import FORBIDDEN, UNAUTHENTICATED, Problem
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.common.authorization.guard import OPEN, IdentityGuard, caller_of, requirement_of
-from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.authentication import Authenticator, certificate_name, client_certificate
 from plasmacloud.common.http_api.cross_origin import Connection, refuse_web_pages
-from plasmacloud.common.http_api.problems import FORBIDDEN, UNAUTHENTICATED, Problem
+from plasmacloud.common.http_api.guard import OPEN, IdentityGuard, caller_of, requirement_of
 from plasmacloud.common.tasks.origin import Origin, set_origin
+from plasmacloud.identity.verifier import Verifier
 
 SECRET = {"secret": True}
 """A route option: reading this route requires the same credentials as making changes."""

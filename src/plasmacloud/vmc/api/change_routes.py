@@ -8,10 +8,11 @@ from typing import Any
 from litestar import Request, patch, post
 from litestar.types import Scope
 
+from plasmacloud.base.problems import CONFLICT, INVALID, NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import lists, needs, require
-from plasmacloud.common.authorization.request_notes import current_notes
-from plasmacloud.common.http_api.problems import CONFLICT, INVALID, NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem, refusals
+from plasmacloud.common.http_api.guard import lists, needs, require
+from plasmacloud.common.http_api.problems import refusals
+from plasmacloud.identity.request_notes import current_notes
 from plasmacloud.vmc.model.configuration import WantedNic
 from plasmacloud.vmc.model.spec import WantedVm
 from plasmacloud.vmc.service import apply, vm_devices, vms

@@ -17,10 +17,10 @@ from litestar.types import ASGIApp, Scope
 from websockets.asyncio.client import ClientConnection
 from websockets.exceptions import ConnectionClosed
 
+from plasmacloud.base.problems import CONFLICT, NOT_FOUND, Problem
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.client import Client, ClientError
-from plasmacloud.common.authorization.guard import needs, still_admitted
-from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, Problem
+from plasmacloud.common.http_api.guard import needs, still_admitted
 from plasmacloud.common.http_api.websocket import Upgrade, WebSocket, require_handshake
 from plasmacloud.vmc.api.auth import SECRET
 from plasmacloud.vmc.api.pool_access import PoolAccess

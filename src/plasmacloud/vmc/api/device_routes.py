@@ -2,17 +2,10 @@
 
 from litestar import Controller, Response, delete, get, patch, put
 
+from plasmacloud.base.problems import CONFLICT, FORBIDDEN, NOT_FOUND, OUTCOME_UNKNOWN, STORE, UNAUTHENTICATED
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import needs
-from plasmacloud.common.http_api.problems import (
-    CONFLICT,
-    FORBIDDEN,
-    NOT_FOUND,
-    OUTCOME_UNKNOWN,
-    STORE,
-    UNAUTHENTICATED,
-    refusals,
-)
+from plasmacloud.common.http_api.guard import needs
+from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.vmc.api.bodies import CdRequest, NicPatch, VmAnswer
 from plasmacloud.vmc.api.vm_actions import UNDER_WAY, VmActions, Wait
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, WantedNic

@@ -12,10 +12,11 @@ import msgspec
 from litestar import Request, get
 from litestar.response import ServerSentEvent, ServerSentEventMessage
 
+from plasmacloud.base.problems import STORE
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.guard import actor_of, lists, still_admitted
-from plasmacloud.common.http_api.problems import STORE, refusals
+from plasmacloud.common.http_api.guard import actor_of, lists, still_admitted
+from plasmacloud.common.http_api.problems import refusals
+from plasmacloud.identity.actor import Actor
 from plasmacloud.vmc.api.bodies import ProjectFilter
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.service.events import events_between

@@ -6,18 +6,11 @@ import msgspec
 from litestar import Controller, Request, delete, get, patch, post
 from litestar.types import Scope
 
+from plasmacloud.base.problems import CONFLICT, FORBIDDEN, NOT_FOUND, OUTCOME_UNKNOWN, STORE, UNAUTHENTICATED
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import actor_of, caller_of, lists, needs
 from plasmacloud.common.http_api.authentication import certificate_name, check_operator
-from plasmacloud.common.http_api.problems import (
-    CONFLICT,
-    FORBIDDEN,
-    NOT_FOUND,
-    OUTCOME_UNKNOWN,
-    STORE,
-    UNAUTHENTICATED,
-    refusals,
-)
+from plasmacloud.common.http_api.guard import actor_of, caller_of, lists, needs
+from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.vmc.api.bodies import DeathRequest, DrainAnswer
 from plasmacloud.vmc.service import hosts
 from plasmacloud.vmc.service.confirm_dead import confirm_dead

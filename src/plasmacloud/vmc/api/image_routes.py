@@ -10,9 +10,10 @@ from litestar.openapi.spec import OpenAPIFormat, OpenAPIMediaType, OpenAPIType, 
 from litestar.params import QueryParameter
 from litestar.types import Scope
 
+from plasmacloud.base.problems import CONFLICT, INVALID, NOT_FOUND, STORE, Problem
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import actor_of, lists, needs, require
-from plasmacloud.common.http_api.problems import CONFLICT, INVALID, NOT_FOUND, STORE, Problem, refusals
+from plasmacloud.common.http_api.guard import actor_of, lists, needs, require
+from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.service.requests import image_requests
 from plasmacloud.vmc.service.requests.image_requests import DEFAULT_MAX_BYTES, ImageUpload, ListedImage, UploadedImages

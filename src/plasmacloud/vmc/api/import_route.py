@@ -5,9 +5,10 @@ from typing import Annotated, Any
 from litestar import Request, put
 from litestar.params import QueryParameter
 
+from plasmacloud.base.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import needs, require
-from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, refusals
+from plasmacloud.common.http_api.guard import needs, require
+from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.vmc.api.image_routes import StreamedOperation, streamed_body
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.service.importing import transfer

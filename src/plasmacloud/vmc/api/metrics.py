@@ -14,14 +14,14 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from plasmacloud.client import Client, ClientError
-from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.guard import actor_of, lists
-from plasmacloud.common.authorization.metrics import render_staleness
-from plasmacloud.common.authorization.verifier import Verifier
+from plasmacloud.common.http_api.guard import actor_of, lists
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.health import balancer_health, judge_networks, needed_uplinks
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.control.conditions import Effect
+from plasmacloud.identity.actor import Actor
+from plasmacloud.identity.metrics import render_staleness
+from plasmacloud.identity.verifier import Verifier
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.api.usage import usage_metrics
 from plasmacloud.vmc.model.assessment import FEW_VMS, Summary, is_accessible, is_current, read_summary

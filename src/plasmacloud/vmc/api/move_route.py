@@ -5,9 +5,10 @@ from typing import Annotated
 from litestar import post
 from litestar.params import QueryParameter
 
+from plasmacloud.base.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import needs
-from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, refusals
+from plasmacloud.common.http_api.guard import needs
+from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.service.moving import operation
 from plasmacloud.vmc.service.requests.vm_requests import VmChange

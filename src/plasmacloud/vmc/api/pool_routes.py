@@ -6,10 +6,11 @@ from litestar import get, post
 from litestar.params import QueryParameter
 from litestar.types import Scope
 
+from plasmacloud.base.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import actor_of, lists, needs
-from plasmacloud.common.authorization.request_notes import current_notes
-from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, refusals
+from plasmacloud.common.http_api.guard import actor_of, lists, needs
+from plasmacloud.common.http_api.problems import refusals
+from plasmacloud.identity.request_notes import current_notes
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.model.bad_blocks import BadBlocks, Resolution
 from plasmacloud.vmc.model.records import PoolRecord

@@ -1,7 +1,8 @@
 """The mapping from VM errors to HTTP problem documents."""
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, STORE, answer_refusals
+from plasmacloud.base.problems import INVALID, NOT_FOUND, STORE
+from plasmacloud.common.http_api.problems import answer_refusals
 from plasmacloud.vmc.service.hosts import NoSuchHost
 from plasmacloud.vmc.service.snapshots.operations import NoSuchSnapshot
 from plasmacloud.vmc.service.vms import BadName, NoSuchDevice, NoSuchVm

@@ -7,12 +7,13 @@ import msgspec
 from litestar import Controller, get, patch
 from litestar.types import Scope
 
+from plasmacloud.base.problems import CONFLICT, INVALID, NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import actor_of, lists, needs
-from plasmacloud.common.authorization.project_limits import ProjectError
-from plasmacloud.common.authorization.records import EVERYWHERE, BadName
-from plasmacloud.common.authorization.request_notes import current_notes
-from plasmacloud.common.http_api.problems import CONFLICT, INVALID, NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem, refusals
+from plasmacloud.common.http_api.guard import actor_of, lists, needs
+from plasmacloud.common.http_api.problems import refusals
+from plasmacloud.identity.project_limits import ProjectError
+from plasmacloud.identity.records import EVERYWHERE, BadName
+from plasmacloud.identity.request_notes import current_notes
 from plasmacloud.vmc.service.projects import limits
 from plasmacloud.vmc.service.projects.limits import LimitsChange, ProjectQuota
 

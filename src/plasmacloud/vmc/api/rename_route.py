@@ -6,10 +6,11 @@ from litestar import Response, post
 from litestar.params import QueryParameter
 from litestar.types import Scope
 
+from plasmacloud.base.problems import CONFLICT, FORBIDDEN, NOT_FOUND, OUTCOME_UNKNOWN, STORE, UNAUTHENTICATED
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import needs, require, require_no_gain
-from plasmacloud.common.authorization.projects import project_of, qualify
-from plasmacloud.common.http_api import problems
+from plasmacloud.common.http_api.guard import needs, require, require_no_gain
+from plasmacloud.common.http_api.problems import refusals
+from plasmacloud.identity.projects import project_of, qualify
 from plasmacloud.vmc.api.bodies import VmAnswer
 from plasmacloud.vmc.api.vm_actions import VmActions
 from plasmacloud.vmc.service.requests.rename import rename
@@ -21,13 +22,13 @@ NewName = Annotated[str, QueryParameter(name="to", description="The new name, wi
     "/v1/vms/{name:str}/rename",
     status_code=200,
     summary="Rename a stopped VM",
-    responses=problems.refusals(
-        problems.UNAUTHENTICATED,
-        problems.FORBIDDEN,
-        problems.NOT_FOUND,
-        problems.CONFLICT,
-        problems.OUTCOME_UNKNOWN,
-        problems.STORE,
+    responses=refusals(
+        UNAUTHENTICATED,
+        FORBIDDEN,
+        NOT_FOUND,
+        CONFLICT,
+        OUTCOME_UNKNOWN,
+        STORE,
     ),
     opt=needs("vm.put"),
     tags=["vms"],

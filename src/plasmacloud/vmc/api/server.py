@@ -12,11 +12,11 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.audit.writer import open_audit
-from plasmacloud.common.authorization.verifier import open_verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.discovery import API, announced
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.control.cluster_level import check_release_if_reachable
+from plasmacloud.identity.verifier import open_verifier
 from plasmacloud.vmc.api.app import make_app
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.ec2.app import Ec2Api

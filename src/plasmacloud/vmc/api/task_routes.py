@@ -6,9 +6,10 @@ from litestar import get, post
 from litestar.params import QueryParameter
 from litestar.types import Scope
 
+from plasmacloud.base.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import actor_of, lists, require
-from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem, refusals
+from plasmacloud.common.http_api.guard import actor_of, lists, require
+from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.common.tasks.records import TaskDetails, TaskRecord, TaskState
 from plasmacloud.common.tasks.store import MAX_TASKS
 from plasmacloud.vmc.api.pool_access import PoolAccess

@@ -12,8 +12,8 @@ from websockets.exceptions import WebSocketException
 
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
-from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.identity.actor import UNRESTRICTED, Actor
+from plasmacloud.identity.projects import project_of
 from plasmacloud.vmc.host.usage.samples import HOST, Sample, UsageReport
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.replica_status import ReplicaStatus

@@ -11,13 +11,13 @@ from litestar.params import QueryParameter
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.problems import INVALID, Problem
 from plasmacloud.base.units import parse_duration
 from plasmacloud.client import Client
 from plasmacloud.client.errors import after_commit
-from plasmacloud.common.authorization.projects import project_of
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.http_api.idempotency import IdempotencyCache
-from plasmacloud.common.http_api.problems import INVALID, Problem
+from plasmacloud.identity.projects import project_of
+from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.vmc.api.bodies import VmAnswer, vm_answer
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.model.inventory import Vm

@@ -7,9 +7,7 @@ from litestar import Controller, Response, delete, get, post, put
 from litestar.params import HeaderParameter, QueryParameter
 from litestar.types import Scope
 
-from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import actor_of, lists, needs, require
-from plasmacloud.common.http_api.problems import (
+from plasmacloud.base.problems import (
     CONFLICT,
     FORBIDDEN,
     KEY_REUSED,
@@ -18,8 +16,10 @@ from plasmacloud.common.http_api.problems import (
     STORE,
     UNAUTHENTICATED,
     Problem,
-    refusals,
 )
+from plasmacloud.client import Client
+from plasmacloud.common.http_api.guard import actor_of, lists, needs, require
+from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.vmc.api.auth import SECRET
 from plasmacloud.vmc.api.bodies import ProjectFilter, VmAnswer, vm_answer
 from plasmacloud.vmc.api.vm_actions import GONE, UNDER_WAY, VmActions, Wait, duration_seconds

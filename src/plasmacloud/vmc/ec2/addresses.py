@@ -8,10 +8,10 @@ from typing import Final, Literal
 
 from msgspec.structs import replace
 
-from plasmacloud.common.authorization.project_limits import parse_uplink_range
 from plasmacloud.common.network_model.addresses import holders
 from plasmacloud.common.network_model.references import unassigned
 from plasmacloud.common.network_model.topology import FloatingAddress, Topology
+from plasmacloud.identity.project_limits import parse_uplink_range
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error
 from plasmacloud.vmc.ec2.instances import interface_id

@@ -16,13 +16,13 @@ from plasmacloud.common.audit.details import with_notes
 from plasmacloud.common.audit.entries import AuditOutcome, Event
 from plasmacloud.common.audit.requests import discloses
 from plasmacloud.common.audit.writer import UNRECORDED, Audit
-from plasmacloud.common.authorization.guard import actor_for
-from plasmacloud.common.authorization.projects import PROJECT_PATTERN, short_name
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
-from plasmacloud.common.authorization.request_notes import RequestNotes, taking_notes
-from plasmacloud.common.authorization.verifier import Caller, Verifier
+from plasmacloud.common.http_api.guard import actor_for
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.common.tasks.origin import Origin, set_origin
+from plasmacloud.identity.projects import PROJECT_PATTERN, short_name
+from plasmacloud.identity.records import DEFAULT_PROJECT
+from plasmacloud.identity.request_notes import RequestNotes, taking_notes
+from plasmacloud.identity.verifier import Caller, Verifier
 from plasmacloud.vmc.ec2 import image_parameters
 from plasmacloud.vmc.ec2.actions import ACTIONS, ENTRY, is_read_only
 from plasmacloud.vmc.ec2.authentication import Connect, identify, read_claim, read_key

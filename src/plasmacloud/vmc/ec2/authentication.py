@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 import msgspec
 
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.verifier import Caller, Verifier
 from plasmacloud.common.s3_protocol.access_keys import ACCESS_KEYS, STORE_LINK, AccessKey
 from plasmacloud.common.s3_protocol.key_scopes import services_of
 from plasmacloud.common.s3_protocol.signing import ALGORITHM, TIME_FORMAT, Signer, canonical_request, same
+from plasmacloud.identity.verifier import Caller, Verifier
 from plasmacloud.vmc.ec2.errors import Ec2Error
 
 Connect = Callable[[Sequence[str]], Client]

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, Txn, delete, missing, mod_revision, put
-from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.projects import qualify
 from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.incarnations import Incarnations
 from plasmacloud.common.network_model.topology import Topology
 from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.identity.actor import Actor
+from plasmacloud.identity.projects import qualify
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
 from plasmacloud.vmc.ec2.records import Record, derived_id, network_id
 from plasmacloud.vmc.ec2.view import ProjectView, read_view

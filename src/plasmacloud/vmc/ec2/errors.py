@@ -3,8 +3,8 @@
 from typing import Final
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.problems import Problem
 from plasmacloud.client import ClientError, OutcomeUnknown
-from plasmacloud.common.http_api.problems import Problem
 from plasmacloud.common.network_model.errors import InvalidNetwork
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.vms.errors import TooLarge

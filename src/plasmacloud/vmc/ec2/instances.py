@@ -4,7 +4,7 @@ import base64
 import time
 from typing import Final, Literal
 
-from plasmacloud.common.authorization.projects import short_name
+from plasmacloud.identity.projects import short_name
 from plasmacloud.vmc.ec2.call import TERMINATED_S, Call
 from plasmacloud.vmc.ec2.instance_tags import tags_of
 from plasmacloud.vmc.ec2.instance_types import type_of

@@ -11,7 +11,7 @@ from msgspec import Meta
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.client import ClientError, Txn
-from plasmacloud.common.authorization.projects import short_name
+from plasmacloud.identity.projects import short_name
 from plasmacloud.vmc.ec2.call import NOT_CREATED, TERMINATED_S, Call, ClientToken
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid, not_found
 from plasmacloud.vmc.ec2.instance_tags import settings_in, vm_tags

@@ -5,10 +5,10 @@ from typing import Final, Literal
 
 from msgspec.structs import replace
 
-from plasmacloud.common.authorization.projects import project_of, relative_name
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model.nics import parse_nic
 from plasmacloud.common.network_model.topology import Network, Topology
+from plasmacloud.identity.projects import project_of, relative_name
+from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.vmc.ec2.bridges import parse_bridge_subnet
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid

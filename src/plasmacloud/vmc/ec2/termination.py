@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, Txn, put
-from plasmacloud.common.authorization.guard import gained_actions
-from plasmacloud.common.authorization.projects import project_of, short_name
+from plasmacloud.common.http_api.guard import gained_actions
 from plasmacloud.common.network_model.references import references_to
 from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.identity.projects import project_of, short_name
 from plasmacloud.vmc.controller.termination import TERMINATIONS, Termination, complete, is_due
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error, not_found

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from plasmacloud.base.units import format_size
-from plasmacloud.common.authorization.projects import short_name, usable_from
+from plasmacloud.identity.projects import short_name, usable_from
 from plasmacloud.vmc.model.devices import CD_PREFIX, Devices
 from plasmacloud.vmc.model.hardware import FIRST_WITH_HOT_PLUG, has_hot_plug
 from plasmacloud.vmc.model.inventory import Inventory

@@ -20,7 +20,7 @@ import msgspec
 from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.text_file import decode_text, read_text_file
 from plasmacloud.base.stored_json import decode_or_none
-from plasmacloud.common.authorization.projects import short_name
+from plasmacloud.identity.projects import short_name
 from plasmacloud.vmc.model.guest_login import check_password_hash, check_user
 from plasmacloud.vmc.model.records import SEEDS, CloudInit, VmSpec
 

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable, Iterator
 
-from plasmacloud.common.authorization.projects import short_name
 from plasmacloud.common.network_model.nics import parse_nic
+from plasmacloud.identity.projects import short_name
 from plasmacloud.vmc.model.network_names import bridge_of, is_switched, lacking_vlan, nics_of, uses_switch
 from plasmacloud.vmc.model.records import HostRecord, VmSpec
 

@@ -8,9 +8,9 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.base.units import format_size
-from plasmacloud.common.authorization.project_limits import ProjectLimits
-from plasmacloud.common.authorization.projects import project_of, relative_name
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
+from plasmacloud.identity.project_limits import ProjectLimits
+from plasmacloud.identity.projects import project_of, relative_name
+from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import Refusal
 from plasmacloud.vmc.model.adopted_images import ADOPTED

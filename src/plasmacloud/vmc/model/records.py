@@ -51,7 +51,7 @@ import msgspec
 
 from plasmacloud.base import store_keys
 from plasmacloud.base.release_levels import encode_registration
-from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.identity.projects import project_of
 from plasmacloud.vmc.model.board import Size
 from plasmacloud.vmc.model.devices import CD_PREFIX, Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.site_roles import Role, SiteLink

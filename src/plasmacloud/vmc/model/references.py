@@ -8,8 +8,8 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from plasmacloud.common.authorization.projects import project_of, qualify, relative_name, short_name
 from plasmacloud.common.network_model.nics import parse_nic
+from plasmacloud.identity.projects import project_of, qualify, relative_name, short_name
 from plasmacloud.vmc.model.records import VmSpec
 
 

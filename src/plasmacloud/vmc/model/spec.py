@@ -4,7 +4,7 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from plasmacloud.common.authorization.projects import qualify, relative_name
+from plasmacloud.identity.projects import qualify, relative_name
 from plasmacloud.vmc.model.cloud_init import digest
 from plasmacloud.vmc.model.configuration import Configuration, configuration_of, configure
 from plasmacloud.vmc.model.cpu_models import names_model

@@ -7,10 +7,10 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.client import Txn, missing, put
-from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.nics import parse_nic
 from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.identity.projects import project_of, qualify
 from plasmacloud.vmc.model.records import COPIES, OWNERS, Owner, Phase, VmSpec, encode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition

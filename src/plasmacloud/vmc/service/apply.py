@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.common.authorization.projects import project_of, qualify
+from plasmacloud.identity.projects import project_of, qualify
 from plasmacloud.vmc.model.board import Size
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import VmSpec

@@ -12,8 +12,8 @@ import msgspec
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
-from plasmacloud.common.authorization.projects import project_of, qualify, short_name
 from plasmacloud.control.cluster_defaults import read_defaults
+from plasmacloud.identity.projects import project_of, qualify, short_name
 from plasmacloud.vmc.model.image_catalog import IMAGES, decode_entry
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, ImageServer, PoolRecord, decode_record
 from plasmacloud.vmc.service.importing.archives import identify_non_disk

@@ -11,9 +11,6 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.waiting import Polling
-from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
-from plasmacloud.common.authorization.projects import project_of, qualify
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE, PROJECTS, Project
 from plasmacloud.common.tasks.records import (
     ALIVE,
     DONE,
@@ -26,6 +23,9 @@ from plasmacloud.common.tasks.records import (
     sanitize,
 )
 from plasmacloud.common.tasks.store import decode_all, open_tasks, read_records
+from plasmacloud.identity.actor import UNRESTRICTED, Actor
+from plasmacloud.identity.projects import project_of, qualify
+from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE, PROJECTS, Project
 from plasmacloud.vmc.model.inventory import InventoryReader, View
 from plasmacloud.vmc.model.records import VMS, VmSpec
 from plasmacloud.vmc.service.visibility import in_project, sees_cluster

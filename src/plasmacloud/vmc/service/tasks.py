@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from plasmacloud.client import RequestRefused
-from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
+from plasmacloud.identity.actor import UNRESTRICTED, Actor
 from plasmacloud.vmc.controller.drain import progress
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.lifecycle import Cause

@@ -11,12 +11,12 @@ from typing import Any, Final
 import msgspec
 
 from plasmacloud.client.types import KeyValue
-from plasmacloud.common.authorization.actor import Actor
-from plasmacloud.common.authorization.projects import project_of
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.common.network_model import records as network_records
 from plasmacloud.common.network_model.visibility import visible_network_record
 from plasmacloud.control.conditions import CONDITIONS
+from plasmacloud.identity.actor import Actor
+from plasmacloud.identity.projects import project_of
+from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE, HISTORIES, HostHistory
 from plasmacloud.vmc.model.host_selectors import HOST_TAGS

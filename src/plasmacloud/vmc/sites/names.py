@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 
-from plasmacloud.common.authorization.projects import qualify, short_name
+from plasmacloud.identity.projects import qualify, short_name
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.network_names import network_of, nics_of
 from plasmacloud.vmc.model.records import VmSpec

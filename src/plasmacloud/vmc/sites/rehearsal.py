@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, Txn, missing, mod_revision, put
-from plasmacloud.common.authorization.projects import qualify, short_name
 from plasmacloud.common.network_model.nics import parse_nic
 from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.identity.projects import qualify, short_name
 from plasmacloud.vmc.model.cloud_init import digest, files_of, stored_seed
 from plasmacloud.vmc.model.devices import Nic
 from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS

@@ -43,7 +43,7 @@ class CloudSettings:
 
     @functools.cached_property
     def project(self) -> str:
-        from plasmacloud.common.authorization.projects import check_project
+        from plasmacloud.identity.projects import check_project
 
         project = self._given_project or (self._api.project if self._api is not None else "")
         return "" if project in ("", "*") else check_project(project)
@@ -63,13 +63,13 @@ class CloudSettings:
 
     def qualify(self, name: str, *, beside: str = "") -> str:
         """Return the full name of an object that the user has named. A copy defaults to the project of ``beside``."""
-        from plasmacloud.common.authorization.projects import project_of, qualify
+        from plasmacloud.identity.projects import project_of, qualify
 
         return qualify(name, self.project or project_of(beside))
 
     def selects(self, full_name: str) -> bool:
         """Return whether a list should show an object. Without a project, it shows all that the user may see."""
-        from plasmacloud.common.authorization.projects import project_of
+        from plasmacloud.identity.projects import project_of
 
         return self.project in ("", project_of(full_name))
 

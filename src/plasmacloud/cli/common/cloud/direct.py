@@ -12,8 +12,8 @@ import msgspec
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.cli.common.cloud.interface import Cloud, LiveHealth, LiveState
 from plasmacloud.cli.common.cloud.transport import ApiRefused, Query, Transport
-from plasmacloud.common.authorization.actor import UNRESTRICTED
-from plasmacloud.common.authorization.projects import project_of, short_name
+from plasmacloud.identity.actor import UNRESTRICTED
+from plasmacloud.identity.projects import project_of, short_name
 from plasmacloud.operations.api.state import Part, prefixes_of
 from plasmacloud.operations.api.state_reader import read_state
 from plasmacloud.vmc.service.console_location import VmLocation, locate_vm
@@ -42,7 +42,7 @@ class LocalTransport(Transport):
         """Serve a request. The options are ``follower`` and those of `PoolAccess`."""
         if path == "/v1/state":
             return cast(T, await read_state(self._client, UNRESTRICTED, **cast(dict[str, Any], query)))
-        from plasmacloud.common.http_api.problems import Problem
+        from plasmacloud.base.problems import Problem
         from plasmacloud.operations.api.local import serve_request
         from plasmacloud.vmc.api.pool_access import PoolAccess
 

@@ -21,7 +21,7 @@ from plasmacloud.cli.common.cloud.operations.hosts import HostOperations
 from plasmacloud.cli.common.cloud.operations.networks import NetworkOperations
 from plasmacloud.cli.common.cloud.operations.snapshots import SnapshotOperations
 from plasmacloud.cli.common.cloud.operations.vms import VmOperations
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 from plasmacloud.operations.api.state import ClusterState, Part, with_changes
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, View, Vm
 from plasmacloud.vmc.service.protection import Protection, Protections

@@ -13,7 +13,7 @@ from plasmacloud.cli.common.cloud.api_mirror import ApiHealth, ApiMirror
 from plasmacloud.cli.common.cloud.interface import Cloud, LiveHealth
 from plasmacloud.cli.common.cloud.transport import ANSWER_S, ApiRefused, Query
 from plasmacloud.client.errors import Unavailable
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 from plasmacloud.operations.api.state import ConsoleLocation, Part
 from plasmacloud.vmc.model.bad_blocks import DISK_BYTES_HEADER
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation

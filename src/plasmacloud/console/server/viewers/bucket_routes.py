@@ -15,9 +15,9 @@ from litestar.datastructures import Cookie
 from litestar.params import PathParameter, QueryParameter
 from litestar.response import Stream
 
+from plasmacloud.base.problems import INVALID, Problem
 from plasmacloud.common.audit.requests import describe
-from plasmacloud.common.authorization.guard import caller_of, lists
-from plasmacloud.common.http_api.problems import INVALID, Problem
+from plasmacloud.common.http_api.guard import caller_of, lists
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
 from plasmacloud.common.s3_protocol.documents import parse
 from plasmacloud.console.server.responses import AnyRequest

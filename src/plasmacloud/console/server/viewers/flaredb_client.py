@@ -8,9 +8,9 @@ from urllib.parse import urlencode
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.problems import FORBIDDEN, INVALID, NOT_FOUND, Problem, ProblemKind
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.common.http_api.http_client import fetch, parse_url
-from plasmacloud.common.http_api.problems import FORBIDDEN, INVALID, NOT_FOUND, Problem, ProblemKind
 from plasmacloud.flaredb.records import RegionMap
 
 UNAVAILABLE: Final = ProblemKind("metrics-unavailable", 503, "FlareDB does not answer")

@@ -11,9 +11,9 @@ from typing import Final
 from urllib.parse import quote, urlencode
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.problems import FORBIDDEN, INVALID, NOT_FOUND, Problem, ProblemKind, ProblemOutcome
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.common.http_api.http_client import client_tls, fetch, parse_url
-from plasmacloud.common.http_api.problems import FORBIDDEN, INVALID, NOT_FOUND, Problem, ProblemKind, ProblemOutcome
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
 from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
 from plasmacloud.common.s3_protocol.documents import parse

@@ -8,8 +8,8 @@ import msgspec
 from litestar import get
 from litestar.params import QueryParameter
 
-from plasmacloud.common.authorization.guard import actor_of, lists
-from plasmacloud.common.http_api.problems import NOT_FOUND, Problem
+from plasmacloud.base.problems import NOT_FOUND, Problem
+from plasmacloud.common.http_api.guard import actor_of, lists
 from plasmacloud.console.server.responses import AnyRequest
 from plasmacloud.console.server.viewers.charts import RANGES, Chart, Charts, Line, Range
 from plasmacloud.console.server.viewers.flaredb_client import FlareDb, times_of

@@ -9,14 +9,14 @@ from typing import Final
 import msgspec
 from litestar import get
 
+from plasmacloud.base.problems import NOT_FOUND, Problem
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.units import format_size
-from plasmacloud.common.authorization.guard import needs
-from plasmacloud.common.authorization.records import EVERYWHERE
-from plasmacloud.common.http_api.problems import NOT_FOUND, Problem
+from plasmacloud.common.http_api.guard import needs
 from plasmacloud.console.server.viewers.charts import RANGES, Chart, Charts, PoolPoint, Range, pool_chart, usage_charts
 from plasmacloud.console.server.viewers.flaredb_client import FlareDb, Series, times_of
 from plasmacloud.flaredb.records import USAGE_TENANT
+from plasmacloud.identity.records import EVERYWHERE
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.vmc.api.usage import PREFIX, SERIES, ask_hosts, pool_usage
 from plasmacloud.vmc.host.usage.samples import HOST, INTERVAL_S, KEPT_S, Point, UsageReport, points

@@ -4,12 +4,12 @@ import contextlib
 import re
 from collections import Counter
 
-from plasmacloud.common.authorization.projects import project_of, relative_name, short_name
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, GROUP
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.console.web.forms.model import PROJECT, Values
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.guests import linux
+from plasmacloud.identity.projects import project_of, relative_name, short_name
+from plasmacloud.identity.records import DEFAULT_PROJECT, GROUP
 from plasmacloud.vmc.model.admission import hosts_that_count
 from plasmacloud.vmc.model.network_names import requested_network
 from plasmacloud.vmc.model.records import VmSpec

@@ -7,10 +7,10 @@ from urllib.parse import quote
 
 from plasmacloud.base.command_names import current_name
 from plasmacloud.base.errors import ConfigError, reported_as
-from plasmacloud.common.authorization.projects import qualify
 from plasmacloud.console.web.forms.catalog import FORMS
 from plasmacloud.console.web.forms.model import ARGUMENT, YES, Entry, Field, Form, Kind
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.identity.projects import qualify
 
 _PAGES: Final[Mapping[str, str]] = {
     "": "/",

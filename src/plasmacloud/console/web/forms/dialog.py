@@ -3,9 +3,9 @@
 import msgspec
 
 from plasmacloud.base.markup import Child, Markup, el
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.console.web.forms.model import PROJECT, YES, Entry, Field, Form, Kind, Values
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.identity.records import DEFAULT_PROJECT
 
 
 def render_dialog(form: Form, scene: PageContext, given: Values) -> Markup:

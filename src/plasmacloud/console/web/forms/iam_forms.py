@@ -2,11 +2,11 @@
 
 from typing import Final
 
-from plasmacloud.common.authorization.project_limits import limits_in
-from plasmacloud.common.authorization.records import EVERYWHERE, Role
 from plasmacloud.console.web.forms import choices
 from plasmacloud.console.web.forms.model import ARGUMENT, PROJECT, Field, Form, Kind, Target, Values, size_text, subject
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.identity.project_limits import limits_in
+from plasmacloud.identity.records import EVERYWHERE, Role
 
 _NAME: Final = subject(in_project=False)
 _NEW_NAME: Final = Field("name", "Name", option=ARGUMENT, required=True)

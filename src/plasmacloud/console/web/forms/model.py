@@ -15,9 +15,9 @@ import msgspec
 from plasmacloud.base.command_names import current_name
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import parse_duration, parse_size
-from plasmacloud.common.authorization.projects import project_of, qualify
-from plasmacloud.common.authorization.records import EVERYWHERE
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.identity.projects import project_of, qualify
+from plasmacloud.identity.records import EVERYWHERE
 
 Values = Mapping[str, str]
 """The text in each field. A ticked checkbox is `YES`, and a list has one item on each line."""

@@ -6,7 +6,6 @@ from typing import Any, Final
 
 import msgspec
 
-from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.console.web.forms.model import (
     ARGUMENT,
     Entry,
@@ -19,6 +18,7 @@ from plasmacloud.console.web.forms.model import (
     subject,
 )
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.identity.projects import project_of
 
 _ACTION: Final = "network.change"
 _RULES: Final = (

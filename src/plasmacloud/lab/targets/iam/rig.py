@@ -11,7 +11,7 @@ import msgspec
 
 from plasmacloud.base.waiting import wait_until
 from plasmacloud.client import Client, Txn, mod_revision, put
-from plasmacloud.common.authorization.records import Project
+from plasmacloud.identity.records import Project
 from plasmacloud.lab.engine.base_rig import BaseRig
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.http_connection import HttpLink

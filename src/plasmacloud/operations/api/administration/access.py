@@ -12,17 +12,10 @@ from typing import Annotated, Any, Final
 from litestar.handlers import BaseRouteHandler
 from msgspec import Meta
 
-from plasmacloud.common.authorization.guard import GRANTS_ACCESS, caller_of, needs
+from plasmacloud.base.problems import CONFLICT, FORBIDDEN, NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem
 from plasmacloud.common.http_api.cross_origin import Connection
-from plasmacloud.common.http_api.problems import (
-    CONFLICT,
-    FORBIDDEN,
-    NOT_FOUND,
-    OUTCOME_UNKNOWN,
-    STORE,
-    Problem,
-    refusals,
-)
+from plasmacloud.common.http_api.guard import GRANTS_ACCESS, caller_of, needs
+from plasmacloud.common.http_api.problems import refusals
 
 Seconds = Annotated[float, Meta(gt=0)]
 

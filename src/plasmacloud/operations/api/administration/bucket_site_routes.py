@@ -12,11 +12,11 @@ from litestar.types import Scope
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.throttling import throttled
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import actor_of
-from plasmacloud.common.authorization.records import EVERYWHERE
-from plasmacloud.common.authorization.request_notes import current_notes
+from plasmacloud.common.http_api.guard import actor_of
 from plasmacloud.common.http_api.service_reports import ReplicationRow
 from plasmacloud.control.silence import RESUME_COMMAND, is_silent
+from plasmacloud.identity.records import EVERYWHERE
+from plasmacloud.identity.request_notes import current_notes
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.operations import read_layout
 from plasmacloud.lightningstor.records import HOLDS, OPERATOR, refusal_key

@@ -17,11 +17,11 @@ from plasmacloud.backup.pruning import Pruning, prune_destination
 from plasmacloud.backup.readback import BackupCheck, Readback
 from plasmacloud.backup.services.bucket_restore import BucketRestore
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.problems import FORBIDDEN, NOT_FOUND, Problem
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import actor_of
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
-from plasmacloud.common.authorization.request_notes import current_notes
-from plasmacloud.common.http_api.problems import FORBIDDEN, NOT_FOUND, Problem
+from plasmacloud.common.http_api.guard import actor_of
+from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
+from plasmacloud.identity.request_notes import current_notes
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.records import OPERATOR
 from plasmacloud.operations.api.administration.access import CHANGE, READ

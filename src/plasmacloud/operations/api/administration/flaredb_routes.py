@@ -13,12 +13,12 @@ from msgspec.structs import asdict, replace
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.extras import need_flaredb
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import actor_of
-from plasmacloud.common.authorization.request_notes import current_notes
+from plasmacloud.common.http_api.guard import actor_of
 from plasmacloud.common.http_api.service_reports import MetricsReport
 from plasmacloud.flaredb import operations
 from plasmacloud.flaredb.health import judge_metrics, region_rows
 from plasmacloud.flaredb.records import DEFAULT_TENANT, DRAINED, Rollup, Tenant
+from plasmacloud.identity.request_notes import current_notes
 from plasmacloud.operations.api.administration.access import CHANGE, READ
 from plasmacloud.operations.task_recording import recording_in_cloud
 

@@ -12,11 +12,11 @@ from msgspec.structs import asdict, replace
 
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import actor_of
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE, check_name
-from plasmacloud.common.authorization.request_notes import current_notes
+from plasmacloud.common.http_api.guard import actor_of
 from plasmacloud.common.http_api.service_reports import AccessKeyRow, BucketRow
 from plasmacloud.common.tasks.recorder import TaskRecorder
+from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE, check_name
+from plasmacloud.identity.request_notes import current_notes
 from plasmacloud.lightningstor import operations
 from plasmacloud.lightningstor.health import object_health
 from plasmacloud.lightningstor.metadata.catalog import Catalog

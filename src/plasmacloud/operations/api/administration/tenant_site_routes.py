@@ -10,7 +10,7 @@ from litestar.types import Scope
 
 from plasmacloud.base.extras import need_flaredb
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import actor_of
+from plasmacloud.common.http_api.guard import actor_of
 from plasmacloud.flaredb.sites import promotion
 from plasmacloud.flaredb.sites.state import read_link
 from plasmacloud.flaredb.sites.status import replication_status

@@ -15,8 +15,8 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.client import Txn, create_revision, put
-from plasmacloud.common.authorization.projects import qualify, short_name
 from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.identity.projects import qualify, short_name
 from plasmacloud.vmc.model.admission import BLANK
 from plasmacloud.vmc.model.inventory import Inventory, View, Vm
 from plasmacloud.vmc.model.live_restores import ARRIVALS, STILL_RESTORING

@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from plasmacloud.client import Txn, put
-from plasmacloud.common.authorization.project_limits import claim, limits_in
-from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.identity.project_limits import claim, limits_in
+from plasmacloud.identity.projects import project_of
 from plasmacloud.vmc.model import quotas
 from plasmacloud.vmc.model.admission import Refusal
 from plasmacloud.vmc.model.inventory import Inventory, View

@@ -10,8 +10,13 @@ from msgspec import UNSET, UnsetType
 from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.client import OutcomeUnknown, put, still_unknown
 from plasmacloud.client.mirror import read_prefixes
-from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
-from plasmacloud.common.authorization.project_limits import (
+from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off
+from plasmacloud.common.network_model.errors import InvalidNetwork
+from plasmacloud.common.network_model.validation import check_name
+from plasmacloud.control.cluster_level import require_settings
+from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.identity.actor import UNRESTRICTED, Actor
+from plasmacloud.identity.project_limits import (
     LIMITS,
     PREFIX,
     DeviceCount,
@@ -22,13 +27,8 @@ from plasmacloud.common.authorization.project_limits import (
     limits_in,
     parse_uplink_range,
 )
-from plasmacloud.common.authorization.projects import check_project, relative_name
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, PROJECTS
-from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off
-from plasmacloud.common.network_model.errors import InvalidNetwork
-from plasmacloud.common.network_model.validation import check_name
-from plasmacloud.control.cluster_level import require_settings
-from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.identity.projects import check_project, relative_name
+from plasmacloud.identity.records import DEFAULT_PROJECT, PROJECTS
 from plasmacloud.vmc.model import quotas
 from plasmacloud.vmc.model.devices import MAX_VLAN
 from plasmacloud.vmc.model.host_devices import check_device_name

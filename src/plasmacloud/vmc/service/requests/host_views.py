@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.identity.actor import Actor
 from plasmacloud.vmc.service.host_details import HostDetails
 from plasmacloud.vmc.service.host_status import HostStatus
 from plasmacloud.vmc.service.machine_loss import Kind, Risk, join_names

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from plasmacloud.client import ClientError
-from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.common.tasks.recorder import recording
+from plasmacloud.identity.actor import UNRESTRICTED, Actor
 from plasmacloud.vmc.model.records import POOLS, PoolRecord, decode_record
 from plasmacloud.vmc.service.images import (
     default_cloud_init,

@@ -13,13 +13,13 @@ from msgspec.structs import replace
 
 from plasmacloud.client import KeyValue, OutcomeUnknown, RangeResult, Txn, get, mod_revision, put, still_unknown
 from plasmacloud.client.ops import Op
-from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.network_model import records as network_records
 from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off, unchanged
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import KINDS, Topology
 from plasmacloud.common.network_model.validation import members_named
 from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.identity.projects import project_of, qualify
 from plasmacloud.vmc.model import records, replica_status
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
 from plasmacloud.vmc.model.records import Phase, VmSpec

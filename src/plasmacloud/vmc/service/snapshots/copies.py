@@ -12,8 +12,8 @@ import msgspec
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.client.errors import after_commit
-from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.common.tasks.recorder import recording
+from plasmacloud.identity.projects import project_of
 from plasmacloud.vmc.model.bad_blocks import INCOMPLETE_CLONE, describe_bad_ranges
 from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.devices import CD_PREFIX, ROOT_DISK, Devices

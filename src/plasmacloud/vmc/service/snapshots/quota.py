@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from plasmacloud.common.authorization.project_limits import LIMITS, keys_of, limits_in
+from plasmacloud.identity.project_limits import LIMITS, keys_of, limits_in
 from plasmacloud.vmc.model import quotas
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import VmSpec

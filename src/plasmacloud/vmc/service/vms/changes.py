@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from plasmacloud.client import Txn, put
-from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.identity.projects import project_of
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import hosts_that_count
 from plasmacloud.vmc.model.cloud_init import check_size, stored_seed

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Final
 
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Txn
-from plasmacloud.common.authorization.project_limits import has_strict_defaults
-from plasmacloud.common.authorization.projects import is_full_name, project_of, qualify, short_name
 from plasmacloud.common.network_model.addresses import Allocation, allocate
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.control.cluster_level import require_settings
+from plasmacloud.identity.project_limits import has_strict_defaults
+from plasmacloud.identity.projects import is_full_name, project_of, qualify, short_name
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import (
     bound_refusals,

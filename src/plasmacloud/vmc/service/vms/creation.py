@@ -8,12 +8,12 @@ import msgspec
 
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import OutcomeUnknown, Txn, missing, put, still_unknown
-from plasmacloud.common.authorization.projects import project_of, usable_from
 from plasmacloud.common.network_model.addresses import back_off
 from plasmacloud.common.network_model.nics import parse_nic
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.control.cluster_defaults import read_defaults
 from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.identity.projects import project_of, usable_from
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import BLANK, hosts_that_count, usable_images
 from plasmacloud.vmc.model.cloud_init import check_size, digest

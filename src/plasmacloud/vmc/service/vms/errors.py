@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
-from plasmacloud.common.authorization.projects import project_of, short_name
+from plasmacloud.identity.projects import project_of, short_name
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.model.records import VmSpec

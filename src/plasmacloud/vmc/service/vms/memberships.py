@@ -10,8 +10,6 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import reported_as
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import ClientError, Txn, mod_revision, put
-from plasmacloud.common.authorization.projects import project_of, qualify
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model import records as network_records
 from plasmacloud.common.network_model.addresses import unchanged
 from plasmacloud.common.network_model.changes import check_total_size
@@ -22,6 +20,8 @@ from plasmacloud.common.network_model.rules import Direction, parse_rule
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.identity.projects import project_of, qualify
+from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.associations import end_identity, record_associations
 from plasmacloud.vmc.model.records import VmSpec

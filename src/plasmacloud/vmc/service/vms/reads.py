@@ -4,9 +4,9 @@ from typing import TYPE_CHECKING
 
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import RangeResult, Txn, get
-from plasmacloud.common.authorization.project_limits import ProjectError, keys_of
 from plasmacloud.common.network_model.records import PREFIX as NETWORKS
 from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.identity.project_limits import ProjectError, keys_of
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import PREFIXES as PREFIXES

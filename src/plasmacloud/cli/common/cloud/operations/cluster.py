@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from plasmacloud.cli.common.cloud.operations.base import CloudAccess
 from plasmacloud.cli.common.cloud.transport import ApiRefused
 from plasmacloud.client.errors import RequestRefused
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 from plasmacloud.vmc.service.tasks import Task
 
 if TYPE_CHECKING:

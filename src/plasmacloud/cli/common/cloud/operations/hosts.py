@@ -1,7 +1,7 @@
 """Operations on hosts."""
 
 from plasmacloud.cli.common.cloud.operations.base import CloudAccess
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 
 
 class HostOperations(CloudAccess):

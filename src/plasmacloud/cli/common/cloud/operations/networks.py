@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from plasmacloud.cli.common.cloud.operations.base import CloudAccess
 from plasmacloud.cli.common.cloud.transport import ApiRefused
 from plasmacloud.client.errors import Unavailable
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.common.network_model.changes import Change

@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING, Any
 
 from plasmacloud.cli.common.cloud.operations.base import CloudAccess, Progress, Say, VmResponse
 from plasmacloud.cli.common.cloud.transport import COPY_S
-from plasmacloud.common.authorization.api_paths import at
-from plasmacloud.common.authorization.projects import project_of, relative_name
+from plasmacloud.identity.api_paths import at
+from plasmacloud.identity.projects import project_of, relative_name
 from plasmacloud.vmc.model.records import VmSpec
 
 if TYPE_CHECKING:

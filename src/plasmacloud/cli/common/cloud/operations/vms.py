@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Mapping
 from typing import Final
 
 from plasmacloud.cli.common.cloud.operations.base import CloudAccess, Power, Say, VmResponse
-from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.identity.api_paths import at
 from plasmacloud.vmc.model.configuration import WantedNic
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service.apply import Action, Step

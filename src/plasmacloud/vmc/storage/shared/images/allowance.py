@@ -6,8 +6,8 @@ import msgspec
 
 from plasmacloud.client import Client, Txn
 from plasmacloud.client.mirror import read_prefixes
-from plasmacloud.common.authorization.project_limits import ProjectLimits, claim, keys_of, limits_in
-from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.identity.project_limits import ProjectLimits, claim, keys_of, limits_in
+from plasmacloud.identity.projects import project_of
 from plasmacloud.vmc.model import quotas
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.quotas import ProjectUsage

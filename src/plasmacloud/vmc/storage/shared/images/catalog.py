@@ -7,10 +7,10 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from plasmacloud.client import Client, KeyValue, Txn
-from plasmacloud.common.authorization.projects import short_name
 from plasmacloud.control.record_rewrite import swap_record
 from plasmacloud.guests import linux
 from plasmacloud.guests.linux import recipes
+from plasmacloud.identity.projects import short_name
 from plasmacloud.vmc.model.image_catalog import decode_entry, next_entry
 from plasmacloud.vmc.model.records import PoolRecord
 from plasmacloud.vmc.storage.shared.images.allowance import read_allowance

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
-from plasmacloud.common.authorization.projects import PROJECT_PATTERN
+from plasmacloud.identity.projects import PROJECT_PATTERN
 from plasmacloud.vmc.model.bad_blocks import BadBlocks, Resolution
 from plasmacloud.vmc.model.scrubs import WalkProgress
 

@@ -13,8 +13,8 @@ from typing import Final
 
 from plasmacloud.base.files.sparse_files import copy_sparse
 from plasmacloud.base.units import format_size
-from plasmacloud.common.authorization.projects import project_of, usable_from
 from plasmacloud.guests import caller, linux, ticker
+from plasmacloud.identity.projects import project_of, usable_from
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.shared.images.boot_check import UnbootableImageError, check_bootable
 from plasmacloud.vmc.storage.shared.images.formats import (

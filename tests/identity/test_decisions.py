@@ -3,9 +3,9 @@
 import pytest
 from realm import Installation
 
-from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.decisions import NEEDED, decide, roles_of
-from plasmacloud.common.authorization.records import EVERYWHERE, Group, Role, User
+from plasmacloud.identity import records
+from plasmacloud.identity.decisions import NEEDED, decide, roles_of
+from plasmacloud.identity.records import EVERYWHERE, Group, Role, User
 
 
 @pytest.mark.parametrize(

@@ -9,13 +9,13 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from plasmacloud.client import KeyValue
-from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.access_tokens import AUDIENCE, LIFETIME_S, Claims, sign
-from plasmacloud.common.authorization.directory import Directory, read_directory
-from plasmacloud.common.authorization.records import Binding, PublicKey, Realm, Role, Served, SigningKey, User
-from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.iam.plans import Plan
 from plasmacloud.iam.signing import new_key
+from plasmacloud.identity import records
+from plasmacloud.identity.access_tokens import AUDIENCE, LIFETIME_S, Claims, sign
+from plasmacloud.identity.directory import Directory, read_directory
+from plasmacloud.identity.records import Binding, PublicKey, Realm, Role, Served, SigningKey, User
+from plasmacloud.identity.verifier import Verifier
 
 NOW_S = 1_800_000_000.0
 ISSUER = "urn:plasma:iam:here"

@@ -11,20 +11,20 @@ from litestar.types import Scope
 
 from plasmacloud.base.files.machine_roster import MachineRoster, roster_of
 from plasmacloud.base.logging import Logger
+from plasmacloud.base.problems import FORBIDDEN, UNAUTHENTICATED, Problem, ProblemKind
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.common.authorization.access_tokens import TokenRefused
-from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
-from plasmacloud.common.authorization.certificate_callers import identify_certificate
-from plasmacloud.common.authorization.decisions import CREATE_CREDENTIAL, IN_PROJECTS, NEEDED, Decision
-from plasmacloud.common.authorization.projects import project_of, short_name
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
-from plasmacloud.common.authorization.request_notes import current_notes, format_check, note_check
-from plasmacloud.common.authorization.secret_tokens import without_secrets
-from plasmacloud.common.authorization.verifier import RECENT_LOGIN_S, Caller, Stale, Verifier
 from plasmacloud.common.http_api.authentication import client_certificate
 from plasmacloud.common.http_api.cross_origin import Connection, refuse_web_pages
 from plasmacloud.common.http_api.openapi import ACTION_OPT, NO_ACTION
-from plasmacloud.common.http_api.problems import FORBIDDEN, UNAUTHENTICATED, Problem, ProblemKind
+from plasmacloud.identity.access_tokens import TokenRefused
+from plasmacloud.identity.actor import UNRESTRICTED, Actor
+from plasmacloud.identity.certificate_callers import identify_certificate
+from plasmacloud.identity.decisions import CREATE_CREDENTIAL, IN_PROJECTS, NEEDED, Decision
+from plasmacloud.identity.projects import project_of, short_name
+from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
+from plasmacloud.identity.request_notes import current_notes, format_check, note_check
+from plasmacloud.identity.secret_tokens import without_secrets
+from plasmacloud.identity.verifier import RECENT_LOGIN_S, Caller, Stale, Verifier
 
 STALE: Final = ProblemKind("identities-stale", 503, "The IAM data has been unavailable for too long")
 LOGIN_TOO_OLD: Final = ProblemKind("recent-login-required", 403, "This call needs a recent login")

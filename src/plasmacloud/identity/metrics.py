@@ -6,7 +6,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from plasmacloud.common.authorization.verifier import Verifier
+from plasmacloud.identity.verifier import Verifier
 
 
 class _Staleness(Collector):

@@ -2,8 +2,8 @@
 
 import json
 
-from plasmacloud.common.authorization.directory import read_directory
-from plasmacloud.common.authorization.records import ApiToken, Binding, Group, Project, PublicKey, Role, User
+from plasmacloud.identity.directory import read_directory
+from plasmacloud.identity.records import ApiToken, Binding, Group, Project, PublicKey, Role, User
 
 PUBLIC = "/plasmacloud/iam/v1/public/"
 STORED = {

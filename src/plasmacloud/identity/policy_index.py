@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from plasmacloud.common.authorization.policies import AccessRequest, Effect, Verdict, with_id
-from plasmacloud.common.authorization.records import Policy
+from plasmacloud.identity.policies import AccessRequest, Effect, Verdict, with_id
+from plasmacloud.identity.records import Policy
 
 if TYPE_CHECKING:
     from cedarpy import PolicySet

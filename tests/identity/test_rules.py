@@ -6,10 +6,10 @@ import cedarpy
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from plasmacloud.common.authorization.decisions import UNDER_POLICIES
-from plasmacloud.common.authorization.policies import AccessRequest, Effect, find_mistake, with_id
-from plasmacloud.common.authorization.policy_index import Rules
-from plasmacloud.common.authorization.records import Policy
+from plasmacloud.identity.decisions import UNDER_POLICIES
+from plasmacloud.identity.policies import AccessRequest, Effect, find_mistake, with_id
+from plasmacloud.identity.policy_index import Rules
+from plasmacloud.identity.records import Policy
 
 USERS, GROUPS, PROJECTS, NAMES = ("ann", "bob"), ("ops", "ci"), ("shop", "bank"), ("web1", "")
 ACTIONS = UNDER_POLICIES[:3]

@@ -6,7 +6,7 @@ Servers do not log secrets. This is a second line of defence, for error messages
 import re
 from typing import Final
 
-from plasmacloud.common.authorization.secret_tokens import without_secrets
+from plasmacloud.identity.secret_tokens import without_secrets
 
 REDACTED: Final = "[redacted]"
 _NAME: Final = r"(?:password|passwd|passphrase|secret|token|signature|credential|(?:access|secret|private|api)[-_]?key)"

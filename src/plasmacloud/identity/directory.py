@@ -7,9 +7,9 @@ from typing import TypeVar
 import msgspec
 
 from plasmacloud.base.stored_json import decode_or_none
-from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.policy_index import Rules, make_rules
-from plasmacloud.common.authorization.records import (
+from plasmacloud.identity import records
+from plasmacloud.identity.policy_index import Rules, make_rules
+from plasmacloud.identity.records import (
     EVERYWHERE,
     GROUP,
     ApiToken,

@@ -3,10 +3,10 @@
 import pytest
 from realm import Installation
 
-from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.decisions import UNDER_POLICIES, Decision, decide
-from plasmacloud.common.authorization.policies import MAX_CHARS, find_mistake
-from plasmacloud.common.authorization.records import EVERYWHERE, Group, Policy, Role
+from plasmacloud.identity import records
+from plasmacloud.identity.decisions import UNDER_POLICIES, Decision, decide
+from plasmacloud.identity.policies import MAX_CHARS, find_mistake
+from plasmacloud.identity.records import EVERYWHERE, Group, Policy, Role
 
 KEEP = 'forbid(principal, action == Action::"vm.stop", resource) when { resource.name like "prod-*" };'
 CLEAN = 'permit(principal in Group::"ci", action == Action::"vm.delete", resource in Project::"shop");'

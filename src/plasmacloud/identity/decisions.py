@@ -7,9 +7,9 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.policies import AccessRequest, Effect
-from plasmacloud.common.authorization.records import EVERYWHERE, Role
+from plasmacloud.identity.directory import Directory
+from plasmacloud.identity.policies import AccessRequest, Effect
+from plasmacloud.identity.records import EVERYWHERE, Role
 
 NEEDED: Final[dict[str, Role]] = {
     "vm.read": Role.VIEWER,

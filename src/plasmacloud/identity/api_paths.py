@@ -2,7 +2,7 @@
 
 from urllib.parse import quote
 
-from plasmacloud.common.authorization.records import BadName
+from plasmacloud.identity.records import BadName
 
 
 def at(*parts: str) -> str:

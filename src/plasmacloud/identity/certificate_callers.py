@@ -7,10 +7,10 @@ account exists and is enabled. An account that is created later under the same n
 from typing import Final
 
 from plasmacloud.base.files.machine_roster import MachineRoster
-from plasmacloud.common.authorization.access_tokens import TokenRefused
-from plasmacloud.common.authorization.directory import Directory
-from plasmacloud.common.authorization.records import EVERYWHERE
-from plasmacloud.common.authorization.verifier import Caller, Verifier
+from plasmacloud.identity.access_tokens import TokenRefused
+from plasmacloud.identity.directory import Directory
+from plasmacloud.identity.records import EVERYWHERE
+from plasmacloud.identity.verifier import Caller, Verifier
 
 _ROUNDING_S: Final = 1.0
 """Times in certificates are rounded down to whole seconds."""

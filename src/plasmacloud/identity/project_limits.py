@@ -21,8 +21,8 @@ from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import KeyValue, Txn, mod_revision, put
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, PROJECTS, Project
 from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.identity.records import DEFAULT_PROJECT, PROJECTS, Project
 
 PREFIX: Final = store_keys.PROJECTS
 LIMITS: Final = PREFIX + "limits/"

@@ -3,13 +3,14 @@
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from plasmacloud.common.authorization.projects import project_of, short_name
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
-from plasmacloud.common.authorization.request_notes import note_check
+from plasmacloud.base.problems import FORBIDDEN, Problem
+from plasmacloud.identity.projects import project_of, short_name
+from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
+from plasmacloud.identity.request_notes import note_check
 
 if TYPE_CHECKING:
-    from plasmacloud.common.authorization.decisions import Decision
-    from plasmacloud.common.authorization.directory import Directory
+    from plasmacloud.identity.decisions import Decision
+    from plasmacloud.identity.directory import Directory
 
 Decide = Callable[[str, str, str], "Decision"]
 """Decides on an action, a project, and the name of a resource in that project, which may be empty."""
@@ -31,7 +32,7 @@ class Actor:
     @classmethod
     def of(cls, user: str, directory: Callable[[], "Directory"]) -> "Actor":
         """Return the actor of an IAM user. ``directory`` returns the current records."""
-        from plasmacloud.common.authorization.decisions import decide
+        from plasmacloud.identity.decisions import decide
 
         return cls(
             user,
@@ -71,11 +72,6 @@ class Actor:
     def _require(self, action: str, project: str, name: str) -> None:
         note_check(action, project, name)
         if self._decide is not None and not (decision := self._decide(action, project, name)).allowed:
-            from plasmacloud.common.http_api.problems import (
-                FORBIDDEN,
-                Problem,
-            )  # The CLI never loads the web framework.
-
             raise Problem(FORBIDDEN, decision.why)
 
 

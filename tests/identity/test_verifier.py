@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives.asymmetric.ec import ECDSA
 from cryptography.hazmat.primitives.hashes import SHA256
 from realm import NOW_S, Installation, encoded
 
-from plasmacloud.common.authorization import records, secret_tokens
-from plasmacloud.common.authorization.access_tokens import (
+from plasmacloud.identity import records, secret_tokens
+from plasmacloud.identity.access_tokens import (
     LIFETIME_S,
     MAX_CHARS,
     SKEW_S,
@@ -19,8 +19,8 @@ from plasmacloud.common.authorization.access_tokens import (
     as_jwk,
     thumbprint,
 )
-from plasmacloud.common.authorization.records import ApiToken, Served, User
-from plasmacloud.common.authorization.verifier import MAX_STALE_S, Stale
+from plasmacloud.identity.records import ApiToken, Served, User
+from plasmacloud.identity.verifier import MAX_STALE_S, Stale
 
 
 def refusal(installation: Installation, token: str) -> str:

@@ -7,7 +7,7 @@ name ``NAME@PROJECT``. Store keys, services, API paths and audit entries use ful
 import re
 from typing import Final
 
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, BadName
+from plasmacloud.identity.records import DEFAULT_PROJECT, BadName
 
 PROJECT_PATTERN: Final = r"[a-z0-9](?:[a-z0-9-]{0,30}[a-z0-9])?"
 """The names of projects that can own VMs. They become part of file names and DNS names."""
