@@ -42,6 +42,7 @@ def serve(
     from plasmacloud.cluster.links.service import LinkService
     from plasmacloud.cluster.registration import Machine
     from plasmacloud.common.http_api.access import make_access
+    from plasmacloud.operations.migrations.runner import with_migrations
 
     configure_logging(log_level, log_format, survive_stalls=True)
     files = TlsFiles() if pki is None else TlsFiles.of(pki, name)
@@ -53,4 +54,7 @@ def serve(
     machine = Machine(
         name=name, url=address.url_with("https" if pki else "http"), run_dir=run_dir, pki=pki, links=links
     )
-    settings.run(lambda client: machine_api.serve(client, machine, access, insecure=insecure), service=True)
+    settings.run(
+        lambda client: with_migrations(client, machine_api.serve(client, machine, access, insecure=insecure)),
+        service=True,
+    )

@@ -40,10 +40,13 @@ def serve(settings: Settings, *, audit_days: int, log_level: str, log_format: st
     from plasmacloud.base.logging import configure_logging
     from plasmacloud.common.http_api.access import make_access
     from plasmacloud.iam import server
+    from plasmacloud.operations.migrations.runner import with_migrations
 
     configure_logging(log_level, log_format)
     access = make_access(tls_cert=http.pop("certificate"), tls_key=http.pop("private_key"), identified=True, **http)
-    settings.run(lambda client: server.serve(client, access, audit_days=audit_days), service=True)
+    settings.run(
+        lambda client: with_migrations(client, server.serve(client, access, audit_days=audit_days)), service=True
+    )
 
 
 @click.command(epilog=examples("plasma iam init ann", "plasma iam init ann --new-password-file - < password"))

@@ -137,6 +137,7 @@ def serve(
     from plasmacloud.lightningstor import server
     from plasmacloud.lightningstor.api.proxies import TrustedProxies
     from plasmacloud.lightningstor.leader import LeaderConfig
+    from plasmacloud.operations.migrations.runner import with_migrations
 
     configure_logging(log_level, log_format)
     if not given["heal_bytes_per_s"]:
@@ -165,7 +166,8 @@ def serve(
         store_share=store_share and store_share / 100,
         **given,
     )
-    run_service(settings, "s3", lambda client: server.serve(client, config, connector(settings, service=True)))
+    connect = connector(settings, service=True)
+    run_service(settings, "s3", lambda client: with_migrations(client, server.serve(client, config, connect)))
 
 
 @s3.command(epilog=examples("plasma s3 status", "plasma s3 status -o json"))

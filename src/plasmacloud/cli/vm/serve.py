@@ -69,6 +69,7 @@ def serve(
     from plasmacloud.operations.api.site_provisions import read_provisions
     from plasmacloud.operations.api.site_services import read_services
     from plasmacloud.operations.health.assessor import run_assessor
+    from plasmacloud.operations.migrations.runner import keep_migrated
     from plasmacloud.vmc.api import server
     from plasmacloud.vmc.sites.coordinator import coordinate
 
@@ -99,6 +100,7 @@ def serve(
             background=lambda: run_all(
                 coordinate(client, settings.tls, lambda store: read_services(store, settings.tls), read_provisions),
                 run_assessor(client, url or access.url),
+                keep_migrated(client),
             ),
             connect=connector(settings, service=True),
         ),

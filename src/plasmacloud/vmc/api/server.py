@@ -21,7 +21,6 @@ from plasmacloud.vmc.api.app import make_app
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.ec2.app import Ec2Api
 from plasmacloud.vmc.ec2.authentication import Connect
-from plasmacloud.vmc.ec2.termination_protection import adopt_earlier_protection
 from plasmacloud.vmc.service.vms.live_inventory import share_mirror
 
 log = get_logger("api")
@@ -58,7 +57,6 @@ async def serve(
             application(client, waits, access, verifier, audit, pool_tls), client, verifier, audit, pool_tls, connect
         )
         stack.push_async_callback(app.jobs.cancel)
-        stack.push_async_callback(cancel_all, asyncio.create_task(adopt_earlier_protection(client)))
         if background is not None:
             stack.push_async_callback(cancel_all, asyncio.create_task(background()))
         http = HttpServer(app, access.tls)

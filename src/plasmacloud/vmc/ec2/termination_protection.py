@@ -6,16 +6,11 @@ In EC2, the attribute does not cover an instance's detached volumes, and clients
 therefore marks a protection that this API has set. Any other protection also refuses DeleteVolume.
 """
 
-import asyncio
-import contextlib
-from typing import Final
-
 from msgspec.structs import replace
 
-from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.stored_json import decode_or_none
-from plasmacloud.client import Client, KeyValue, Txn, mod_revision, put
-from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.client import Client
+from plasmacloud.control.record_migration import migrate_records
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.ec2.view import Instance
@@ -23,8 +18,6 @@ from plasmacloud.vmc.model.configuration import Configuration
 from plasmacloud.vmc.model.ec2_keys import PREFIX
 from plasmacloud.vmc.model.records import VMS, VmSpec
 from plasmacloud.vmc.service import vms
-
-_RETRY_S: Final = 60.0
 
 
 def is_protected(call: Call, instance: Instance) -> bool:
@@ -38,26 +31,17 @@ async def set_protection(call: Call, instance: Instance, *, protected: bool) -> 
 
 
 async def adopt_earlier_protection(client: Client) -> None:
-    """Give the VM setting to the instances that an earlier release has protected."""
-    while True:
-        with contextlib.suppress(PlasmaError):
-            stored = [kv async for kv in client.scan(PREFIX, prefix=True) if b"/i-" in kv.key]
-            if all([await _adopt(client, kv) for kv in stored]):
-                return
-        await asyncio.sleep(_RETRY_S)
+    """Give the VM setting to the instances that a release up to 0.4.0 has protected. This is a store migration."""
+    records = [decode_or_none(kv, Record) async for kv in client.scan(PREFIX, prefix=True) if b"/i-" in kv.key]
+    protected = {record.vm for record in records if record and record.protected}
+    if not protected:
+        return
 
+    def protect(_key: str, spec: VmSpec) -> VmSpec | None:
+        return replace(spec, deletion_protection=True) if spec.uuid in protected and not spec.deleted else None
 
-async def _adopt(client: Client, stored: KeyValue) -> bool:
-    """Move the protection from an instance's record to its VM. Return False if either has changed meanwhile."""
-    record = decode_or_none(stored, Record)
-    if record is None or not record.protected:
-        return True
-    for kv in await client.get(VMS, prefix=True):
-        if (spec := decode_or_none(kv, VmSpec)) and spec.uuid == record.vm and not spec.deleted:
-            txn = Txn().when(*(mod_revision(each.key) == each.mod_revision for each in (stored, kv)))
-            txn = txn.then(
-                put(kv.key, rewrite(kv, replace(spec, deletion_protection=True))),
-                put(stored.key, rewrite(stored, replace(record, protected=False, termination_only=True))),
-            )
-            return (await client.txn(txn)).succeeded
-    return True
+    def release(key: str, record: Record) -> Record | None:
+        return replace(record, protected=False, termination_only=True) if "/i-" in key and record.protected else None
+
+    await migrate_records(client, VMS, VmSpec, protect)
+    await migrate_records(client, PREFIX, Record, release)

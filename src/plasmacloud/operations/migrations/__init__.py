@@ -1,0 +1,1 @@
+"""Store migrations, which bring the records of earlier releases into today's format."""
