@@ -23,6 +23,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     # An entry and its checks are deleted once its level is `PREVIOUS_LEVEL`.
     "cluster-defaults": 7,
     "restart-delay": 7,
+    "deferred-audit-entries": 8,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

@@ -9,6 +9,7 @@ import msgspec
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
+from plasmacloud.common.audit.deferred import log_expired
 from plasmacloud.common.audit.store import adopt_intent, forget
 from plasmacloud.iam.changes import change
 from plasmacloud.iam.signing import rotate
@@ -31,6 +32,7 @@ async def run_housekeeping(client: Client, verifier: Verifier, audit_days: int =
         try:
             await _once(client, verifier, time.time())
             await forget(client, time.time(), audit_days * _DAY_S)
+            await log_expired(client)
             for _ in range(_INTENTS_PER_ROUND):
                 if not await adopt_intent(client, time.time()):
                     break

@@ -59,7 +59,7 @@ def cloud(tmp_path_factory):
         asyncio.run(hosts.start())
         hosts.settle()
         for line in SET_UP.splitlines():
-            hosts.enter(f"{line} --no-wait --confirm")
+            hosts.enter(f"{line} --no-wait")
         members = hosts.settle().members
         for name in GUESTS.values():
             asyncio.run(hosts.site.plug(name, members[name], "10.0.1.1"))
@@ -171,7 +171,7 @@ def test_keepalived_keeps_the_floating_address_when_the_holders_host_loses_power
     if not (keepalived := shutil.which("keepalived", path="/usr/sbin")):
         pytest.skip("keepalived is not installed")
     cloud.enter("port set vip --member c")
-    cloud.enter("group set pair --member c --confirm")
+    cloud.enter("group set pair --member c")
     host = gateways(state := cloud.settle(gateways))["gw"]
     holder = GUESTS[host]
     standby = min({*GUESTS.values()} - {holder})

@@ -156,7 +156,7 @@ def test_an_undeclared_network_keeps_working(store):
     )
 
 
-def test_a_change_that_blocks_ssh_is_reverted_unless_confirmed(store):
+def test_a_change_that_blocks_ssh_stays_unless_its_trial_is_not_confirmed(store):
     def rules():
         return store.ask("group", "list")["group"]["web"]["allow"]
 
@@ -166,12 +166,12 @@ def test_a_change_that_blocks_ssh_is_reverted_unless_confirmed(store):
     assert "web1 would accept SSH only from 198.51.100.0/24" in run_network(store, f"{narrow} --trial 2s")
     wait_until(lambda: rules() == ["tcp/22"], "rolling back")
     for ending, left in (("revert", "tcp/22"), ("confirm", "tcp/22 from 198.51.100.0/24")):
-        run_network(store, narrow)
+        run_network(store, f"{narrow} --trial 10m")
         assert rules() != ["tcp/22"]
         assert "is unconfirmed" in run_network(store, "group create other", code=3)
         run_network(store, ending)
         assert rules() == [left]
-    said = run_network(store, "floating delete www --confirm")
+    said = run_network(store, "floating delete www")
     assert ("no longer accept SSH at 192.0.2.20" in said, "rolling back" in said) == (True, False)
 
 
@@ -207,7 +207,7 @@ def test_networks_are_managed_through_the_http_api(store, tmp_path):
         bodies = ({"subnet": "10.2.0.0/25"}, {"subnet": "x"}, {"subnet": "10.3.0.0/24", "sub": 1})
         assert [call("PUT", "networks/x", body)[0] for body in bodies] == [409, 400, 400]
         assert [call("DELETE", "networks/db")[0] for _ in range(2)] == [200, 404]
-        assert call("PUT", "security-groups/web", {"members": ["web1"]})[1]["trial_s"] == 60
+        assert call("PUT", "security-groups/web?trial=60", {"members": ["web1"]})[1]["trial_s"] == 60
         assert call("GET", "topology/status")[1]["on_trial"]
         assert call("POST", "topology/revert")[0] == 200
         assert call("PUT", "topology", tomllib.loads(SHOP))[1]["differences"] == []

@@ -144,9 +144,7 @@ def test_projects_with_the_same_subnet_are_isolated_except_at_public_addresses(c
     finally:
         asyncio.run(cloud.site.plug("c", members["c"], "10.0.2.1"))
         for words in map(str.split, reversed(lines)):
-            cloud.enter(
-                " ".join(words[: words.index("create") + 2]).replace("create", "delete") + " --confirm --no-wait"
-            )
+            cloud.enter(" ".join(words[: words.index("create") + 2]).replace("create", "delete") + " --no-wait")
         cloud.settle()
     cloud.carries()
 

@@ -243,11 +243,11 @@ async def test_networks_have_their_own_uplink_addresses_and_trials(cloud: Cloud)
         "ann", "PUT", "/v1/floating-addresses/f@shop", {"address": "203.0.113.9", "to": "web"}, "may not"
     )
 
-    assert (await cloud.ok("bob", "PUT", "/v1/security-groups/shut@zebra", {"members": ["web"]}))["trial_s"]
+    assert (await cloud.ok("bob", "PUT", "/v1/security-groups/shut@zebra?trial=60", {"members": ["web"]}))["trial_s"]
     assert not (await cloud.ok("ann", "GET", "/v1/topology/status"))["on_trial"]
     await cloud.refused("ann", "POST", "/v1/topology/confirm", None, "no change is awaiting")
     await cloud.ok("ann", "PUT", "/v1/networks/more@shop", {"subnet": "10.0.1.0/24"})
-    assert (await cloud.ok("ann", "PUT", "/v1/security-groups/shut@shop", {"members": ["web"]}))["trial_s"]
+    assert (await cloud.ok("ann", "PUT", "/v1/security-groups/shut@shop?trial=60", {"members": ["web"]}))["trial_s"]
     await cloud.ok("ann", "POST", "/v1/topology/confirm")
     await cloud.refused("bob", "PUT", "/v1/networks/more@zebra", {"subnet": "10.0.1.0/24"}, "unconfirmed")
     await cloud.ok("bob", "POST", "/v1/topology/revert")

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.printable import without_commands
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
+from plasmacloud.cli.common.confirmation import confirm, seems_typed
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit
@@ -41,11 +43,10 @@ def changes_networks(make_edit: Callable[..., Edit]) -> Callable[..., Any]:
     @duration_option(
         "--trial",
         "trial_s",
-        default="60s",
-        help="A change that blocks SSH is rolled back after this time unless you confirm it.",
+        default="0s",
+        help="Roll back a change that blocks SSH after this time, unless you run `plasma network confirm`.",
     )
-    @option("--yes", is_flag=True, help="Apply a change that blocks SSH without automatic rollback.")
-    @option("--confirm", is_flag=True, hidden=True)
+    @option("--yes", is_flag=True, help="Do not ask before a change that blocks SSH.")
     @option("--no-wait", is_flag=True, help="Do not wait for the hosts to apply the change.")
     @duration_option("--within", default=f"{_WAIT_S:g}s", help="How long to wait for the hosts.")
     @project_command()
@@ -55,13 +56,13 @@ def changes_networks(make_edit: Callable[..., Edit]) -> Callable[..., Any]:
         dry_run: bool,
         trial_s: float,
         yes: bool,
-        confirm: bool,
         no_wait: bool,
         within: float,
         **own: Any,
     ) -> None:
-
-        edit, seconds = make_edit(settings, **own), 0 if yes or confirm else math.ceil(trial_s)
+        edit, seconds = make_edit(settings, **own), math.ceil(trial_s)
+        if not (yes or dry_run or seconds) and seems_typed():
+            _confirm_lockouts(settings, edit)
         carry_out(
             settings,
             lambda cloud: cloud.change_networks(edit, trial_s=seconds, dry_run=dry_run),
@@ -70,6 +71,13 @@ def changes_networks(make_edit: Callable[..., Edit]) -> Callable[..., Any]:
         )
 
     return functools.update_wrapper(command, make_edit, updated=())
+
+
+def _confirm_lockouts(settings: CloudSettings, edit: Edit) -> None:
+    """Ask before a change that blocks SSH and will not be rolled back."""
+    lockouts = settings.run(lambda cloud: cloud.change_networks(edit, trial_s=0, dry_run=True)).lockouts
+    if lockouts:
+        confirm(without_commands(f"{'; '.join(lockouts)}. Without --trial, this is not rolled back. Continue?"))
 
 
 def carry_out(

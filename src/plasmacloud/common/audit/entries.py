@@ -17,6 +17,8 @@ ENTRIES: Final = PREFIX + "entries/"
 """The prefix of batches, keyed by their last entry's number in twelve digits, with one line per entry (`chain`)."""
 INTENTS: Final = PREFIX + "intents/"
 """The prefix of the `Event` of each request that has begun and has no entry yet."""
+DEFERRED: Final = PREFIX + "deferred/"
+"""The prefix of each `Event` that happens when a lease expires (`deferred`)."""
 
 
 class AuditOutcome(StrEnum):

@@ -1,17 +1,21 @@
-"""Atomic topology changes, with automatic rollback of changes that could lock users out.
+"""Atomic topology changes, with a rollback on request for changes that could lock users out.
 
-Such a change is first applied as a *trial*: a key on a lease that is never renewed. The store therefore rolls it back
-by itself, even if the client has died. Each project has its own trial, so it never holds up another.
+A change stays unless its author asks for a *trial*, which is a key on a lease that is never renewed. The store rolls
+a trial back by itself, even if the client has died. Each project has its own trial, so it never holds up another.
 """
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
 import msgspec
 
 from plasmacloud.client import Client, ClientError, OutcomeUnknown, Txn, delete, mod_revision, put, still_unknown
+from plasmacloud.common.audit import deferred
+from plasmacloud.common.audit.details import shortened
+from plasmacloud.common.audit.entries import AuditOutcome, Event
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off, unchanged
 from plasmacloud.common.network_model.dual_stack import routed_prefixes
@@ -37,7 +41,6 @@ from plasmacloud.identity.projects import project_of, qualify
 from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.identity.request_notes import current_notes
 
-TRIAL_S: Final = 60
 MAX_BYTES: Final = 1 << 20
 
 
@@ -58,15 +61,15 @@ async def change(
     client: Client,
     edit: Callable[[Topology], Topology],
     *,
-    trial_s: int = TRIAL_S,
+    trial_s: int = 0,
     dry_run: bool = False,
     actor: Actor = UNRESTRICTED,
     also: Txn | Callable[[Mapping[str, Incarnations]], Txn] | None = None,
 ) -> Change:
     """Apply ``edit`` to the resources that the actor may see. It may be called more than once.
 
-    With ``trial_s=0`` the change needs no confirmation. The conditions and writes of ``also`` join the transaction.
-    If it is a function, it receives the new `Incarnations` of each changed project.
+    With ``trial_s``, a change that blocks SSH needs a confirmation. The conditions and writes of ``also`` join the
+    transaction. If it is a function, it receives the new `Incarnations` of each changed project.
     Raises `NetworkError`, or a `Problem` if the actor may not change one of the resources.
     """
     current_notes().dry_run = dry_run
@@ -78,6 +81,8 @@ async def change(
             raise NetworkError("the last change is unconfirmed", hint="run `plasma network confirm` or `revert`")
         wanted, made = await asyncio.to_thread(_evaluate, state, wanted)
         txn, tried = unchanged(state), bool(made.lockouts and trial_s)
+        if trial_s and made.differences and not tried:
+            made = msgspec.structs.replace(made, remarks=[*made.remarks, "no trial: the change blocks no SSH access"])
         incarnations, recording = await _incarnations(client, state.topology, wanted, projects, on_trial=tried)
         extra = also(incarnations) if callable(also) else also or Txn()
         claims = [await _claim(client, state, wanted, project, actor) for project in projects]
@@ -89,6 +94,9 @@ async def change(
         if tried:
             lease, txn = (await client.lease_grant(trial_s)).id, txn.then(put(records.ALLOCATION, b""))
             values = {trial_key(project): msgspec.json.encode(wanted.of_project(project)) for project in projects}
+            if await deferred.is_possible(client):
+                events = {project: _rollback_event(state, wanted, project, trial_s) for project in projects}
+                txn = txn.then(*(deferred.defer(lease, project, event) for project, event in events.items()))
         else:
             lease, values = (
                 0,
@@ -98,6 +106,19 @@ async def change(
         if revision := await _write(client, txn, *values.popitem()):
             return msgspec.structs.replace(made, revision=revision, trial_s=trial_s if tried else 0)
     raise NetworkError("the network change kept conflicting with concurrent changes", hint="try again")
+
+
+def _rollback_event(state: NetworkState, wanted: Topology, project: str, trial_s: int) -> Event:
+    """Return the audit event for the expiry of a project's trial."""
+    return Event(
+        at_s=time.time() + trial_s,
+        service="store",
+        who="",
+        what=f"roll back the network change in {project}",
+        outcome=AuditOutcome.DONE,
+        why=f"it was not confirmed within {trial_s} s",
+        details=shortened("; ".join(differences(wanted.of_project(project), state.topology.of_project(project)))),
+    )
 
 
 def _evaluate(state: NetworkState, wanted: Topology) -> tuple[Topology, Change]:
@@ -224,7 +245,7 @@ async def end_trial(client: Client, *, keep: bool, actor: Actor = UNRESTRICTED, 
         state = await read_state(client, records.TOPOLOGY, records.TRIAL)
         pending = [it for it in state.trials if it == (project or it) and actor.may_in("network.change", it)]
         if not pending:
-            hint = "an expired change has already been rolled back"
+            hint = "only a change with --trial needs one, and an expired trial has already been rolled back"
             raise NetworkError("no change is awaiting confirmation", hint=hint)
         if len(pending) > 1 and DEFAULT_PROJECT not in pending:
             raise NetworkError(f"the projects {', '.join(pending)} have unconfirmed changes", hint="name the project")
@@ -235,6 +256,9 @@ async def end_trial(client: Client, *, keep: bool, actor: Actor = UNRESTRICTED, 
         txn = Txn().when(
             *(mod_revision(key) == state.written_at(key) for key in (trial_key(project), records.TOPOLOGY))
         )
+        if await deferred.is_possible(client):
+            txn = txn.then(deferred.cancel(state.view[trial_key(project)].lease, project))
+        current_notes().details = "; ".join(differences(dropped, kept))
         done = await client.txn(txn.then(put(records.TOPOLOGY, msgspec.json.encode(kept)), delete(trial_key(project))))
         if done.succeeded:
             return Change(differences(dropped, kept), revision=done.header.revision)

@@ -20,7 +20,7 @@ from plasmacloud.base.problems import (
 from plasmacloud.client import Client
 from plasmacloud.common.http_api.guard import actor_of, lists, needs
 from plasmacloud.common.http_api.problems import answer_refusals, refusals
-from plasmacloud.common.network_model.changes import TRIAL_S, Change, change, end_trial
+from plasmacloud.common.network_model.changes import Change, change, end_trial
 from plasmacloud.common.network_model.errors import InvalidNetwork, UnknownName
 from plasmacloud.common.network_model.health import MemberHealth, NetworkHealth, balancer_health, judge_networks
 from plasmacloud.common.network_model.records import HostStatus
@@ -35,7 +35,10 @@ answer_network_refusal = answer_refusals({InvalidNetwork: INVALID, UnknownName: 
 Trial = Annotated[
     int,
     QueryParameter(
-        name="trial", ge=0, le=3600, description="Seconds to confirm a change that blocks SSH; 0: no rollback."
+        name="trial",
+        ge=0,
+        le=3600,
+        description="Seconds to confirm a change that blocks SSH. Default: no rollback.",
     ),
 ]
 DryRun = Annotated[bool, QueryParameter(name="dry_run", description="Only report what would change.")]
@@ -89,7 +92,7 @@ class TopologyRoutes(Controller):
         client: Client,
         scope: Scope,
         data: Topology,
-        trial: Trial = TRIAL_S,
+        trial: Trial = 0,
         dry_run: DryRun = False,
         project: InProject = "",
     ) -> Change:
@@ -156,7 +159,7 @@ def _routes_of(kind: str, described: Any) -> Router:
         scope: Scope,
         name: str,
         data: described,
-        trial: Trial = TRIAL_S,
+        trial: Trial = 0,
         dry_run: DryRun = False,
         only_new: OnlyNew = "",
     ) -> Change:
@@ -170,9 +173,7 @@ def _routes_of(kind: str, described: Any) -> Router:
         return await change(client, edit, trial_s=trial, dry_run=dry_run, actor=actor_of(scope))
 
     @delete("/{name:str}", summary=f"Delete one of the {words}", operation_id=f"delete_{kind}", **_WRITE)
-    async def delete_one(
-        client: Client, scope: Scope, name: str, trial: Trial = TRIAL_S, dry_run: DryRun = False
-    ) -> Change:
+    async def delete_one(client: Client, scope: Scope, name: str, trial: Trial = 0, dry_run: DryRun = False) -> Change:
         """Delete the resource, unless it is in use."""
         return await change(
             client, lambda now: now.without(kind, name), trial_s=trial, dry_run=dry_run, actor=actor_of(scope)

@@ -11,7 +11,7 @@ from plasmacloud.client import Client
 from plasmacloud.common.http_api.guard import actor_of, lists, needs
 from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.common.network_model import changes
-from plasmacloud.common.network_model.changes import TRIAL_S, Change
+from plasmacloud.common.network_model.changes import Change
 from plasmacloud.common.network_model.routes import DryRun, InProject, Trial
 from plasmacloud.operations.api import networks
 from plasmacloud.operations.api.networks import EDIT_CONFLICT, EditConflict, PacketTrace, TopologyEdit
@@ -36,7 +36,7 @@ class TopologyToolRoutes(Controller):
         request_max_body_size=2 * changes.MAX_BYTES,
     )
     async def edit_topology(
-        self, client: Client, scope: Scope, data: TopologyEdit, trial: Trial = TRIAL_S, dry_run: DryRun = False
+        self, client: Client, scope: Scope, data: TopologyEdit, trial: Trial = 0, dry_run: DryRun = False
     ) -> Change:
         """Apply the edit if its resources are still as ``before`` has them. Other resources are unaffected."""
         try:
