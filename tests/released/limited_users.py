@@ -1,4 +1,4 @@
-"""Services whose store users have only the prefixes that release 0.4.0 needed. An upgrade must not need more."""
+"""Services work with store users that may read only some folders of /plasmacloud/, as the manual promises."""
 
 import os
 
@@ -57,7 +57,7 @@ def check(cloud):
 
     act_as(cloud, "vms")
     vms.start_vms(cloud, [cloud.data / "pool"], cloud.data / "h1")
-    vms.launch(cloud, "ticker", "db")
+    vms.create(cloud, "ticker", "db")
     vms.boot(cloud, "db", 1)
     cloud.run("vm", "snapshot", "create", "db", "first")
     cloud.run("vm", "stop", "db", "--force")

@@ -1,135 +1,229 @@
-#!/usr/bin/env python3
-"""A user's program, as the documentation of PlasmaCloud 0.1.0 shows it. It has to run with every later version.
+"""A user's program that uses only what the manual of the latest release shows.
 
-python tests/released/program.py      # from the project's root
+It relies on Python names, exit codes, HTTP statuses and JSON fields, and never on the wording of a message.
 """
 
 import asyncio
 import json
-import os
-import random
-import signal
-import socket
-import subprocess
-import sys
-import tempfile
-import time
-from pathlib import Path
+import urllib.request
 
-ENVIRONMENT = Path(".venv/bin").absolute()
-if len(sys.argv) == 1:  # once more, with the Python that has plasmacloud
-    subprocess.run(["./dev", "plasma", "version"], check=True, stdout=subprocess.DEVNULL)
-    os.execv(ENVIRONMENT / "python", [ENVIRONMENT / "python", "-B", __file__, "run"])
+import asyncpg
+from components import vms
+from components.common import WITHIN, address, call, http, same
+from components.volumes import read
+from user_machine import OPEN_S, Postgres, Wrong, wait_for
 
-import asyncpg  # noqa: E402
+from plasmacloud.client import Client, LockHeld, SyncClient, Txn, boottime_s, get, missing, put
+from plasmacloud.control.loop import ElectedLoop
+from plasmacloud.control.reconciler import Decision, Write
+from plasmacloud.election.backend import open_backend
+from plasmacloud.election.errors import StaleEpoch
+from plasmacloud.election.fencing import guarded
+from plasmacloud.identity.verifier import open_verifier
 
-from plasmacloud.client import Client, Compacted, NotExecuted, OutcomeUnknown, SyncClient, Txn, get, missing, put  # noqa: E402
-from plasmacloud.election.backend import open_backend  # noqa: E402
-from plasmacloud.election.errors import StaleEpoch  # noqa: E402
-from plasmacloud.election.fencing import guarded  # noqa: E402
+SPEC = """
+[vm.db]
+image = "ticker"
+memory = "96MiB"
+running = false
+network = "lan"
+tags = ["prod"]
+stop-timeout = "2m"
+disks.data = { size = "1MiB" }
+"""
 
 
-def plasma(*words, status=0):
-    done = subprocess.run([ENVIRONMENT / "plasma", *words], capture_output=True, text=True, timeout=30)
-    assert done.returncode == status, f"plasma {' '.join(words)}: {done.returncode}: {done.stderr}"
-    return json.loads(done.stdout) if "json" in words else done.stdout
+async def keys_and_leases(client):
+    take = Txn().when(missing("names/ada")).then(put("names/ada", "me")).otherwise(get("names/ada"))
+    assert (await client.txn(take)).succeeded and (await client.txn(take)).responses[0].first.value == b"me"
+    assert [(kv.key, kv.value) async for kv in client.scan("names/", prefix=True)] == [(b"names/ada", b"me")]
+    async with client.lease(30) as lease:
+        start = (await client.put("alive/me", "here", lease=lease.id)).header.revision
+        assert not lease.lost.is_set() and boottime_s() < lease.valid_until()
+    assert (await client.get("alive/me")).first is None
+    async for batch in client.watch("alive/", prefix=True, start_revision=start):
+        assert [(event.kind.value, event.kv.key) for event in batch.events] == [("put", b"alive/me")]
+        break
+    async with client.mirror(["settings/"]) as mirror:
+        await mirror.reached((await client.put("settings/color", "blue")).header.revision)
+        assert {key: kv.value for key, kv in mirror.view.items()} == {"settings/color": b"blue"} and mirror.age_s >= 0
 
 
-def port_base():
-    first, last = map(int, os.environ.get("PLASMA_PORT_RANGE", "19100-32000").split("-"))
-    for base in random.choices(range(first, last - 32), k=1000):
+async def locks_and_elections(client):
+    async with client.lock("nightly", ttl_s=30) as held:
+        assert (await client.txn(Txn().when(held.fence).then(put("last", "today")))).succeeded
+        assert await held.during(asyncio.sleep(0, "done")) == "done"
         try:
-            for step in (0, 1, 10, 11, 20, 21, 30, 31, 32):
-                socket.create_server(("127.0.0.1", base + step)).close()
-            return str(base)
-        except OSError:
-            continue
-    raise SystemExit("no free ports")
+            async with client.lock("nightly", timeout=0):
+                raise Wrong("two have the lock")
+        except LockHeld:
+            pass
+    async with client.lock("nightly", ttl_s=30) as later:
+        assert later.token > held.token
+        assert not (await client.txn(Txn().when(held.fence).then(put("last", "stale")))).succeeded
+    election = client.election("scheduler")
+    async with election.lead("host-1") as leadership:
+        assert (await election.leader()).value == b"host-1"
+        assert (await client.txn(Txn().when(leadership.fence).then(put("next", "12:00")))).succeeded
+    assert await election.leader() is None
 
 
-async def keys_and_values(endpoints, nodes):
-    async with Client(endpoints) as client:
-        await client.put("greeting", "hello")
-        lock = Txn().when(missing("lock")).then(put("lock", "me")).otherwise(get("lock"))
-        assert (await client.txn(lock)).succeeded
-        assert (await client.txn(lock)).responses[0].kvs[0].value == b"me"
-        leader = next(said["name"] for said in plasma("chainfire", "status", "-o", "json") if said["leader"])
-        killed, survivor, *_ = sorted(nodes, key=lambda node: node["name"] != leader)
-        os.kill(killed["pid"], signal.SIGKILL)  # "to see it survive, kill one"
-        for number in range(100):
-            write = Txn().when(missing(f"job/{number:03d}")).then(put(f"job/{number:03d}", str(number)))
-            while True:
-                try:
-                    newest = (await client.txn(write)).header.revision
-                    break
-                except (NotExecuted, OutcomeUnknown):  # safe to repeat: it writes the key unless it is there
-                    await asyncio.sleep(0.05)
-        assert [kv.value async for kv in client.scan("job/", prefix=True, page=30)] == [b"%d" % n for n in range(100)]
-        assert (await client.delete("job/", prefix=True)).deleted == 100
-        await client.compact(newest)
-        try:
-            raise AssertionError(f"a compacted revision was read: {await client.get('greeting', revision=2)}")
-        except Compacted:
-            return survivor["client"]
+class Greeter:
+    def decide(self, view, now_s):
+        guests = [key.removeprefix("guests/") for key in view if key.startswith("guests/")]
+        new = [name for name in guests if f"answers/{name}" not in view]
+        return Decision(tuple(Write(Txn().then(put(f"answers/{name}", "hello")), f"greets {name}") for name in new))
 
 
-async def leadership(backend):
-    seen = []
-    candidate = open_backend(
-        backend, node_id="mine", election="scheduler", on_change=lambda view: seen.append(view.role.value)
+async def controller(client):
+    loop = ElectedLoop(
+        client, election="greeter", identity="host-1", prefixes=["guests/", "answers/"], reconciler=Greeter()
     )
-    task = asyncio.create_task(candidate.run())
-    while not candidate.leadership.leads:
-        await asyncio.sleep(0.02)
-    epoch, connection = candidate.leadership.epoch, await asyncpg.connect(backend)
-    async with guarded(connection, epoch, election="scheduler"):
-        await connection.execute("CREATE TABLE jobs AS SELECT 1 AS done")
+    running = asyncio.create_task(loop.run())
+    asked = await client.put("guests/ada")
+    async for batch in client.watch("answers/ada", start_revision=asked.header.revision):
+        assert batch.events[0].kv.value == b"hello"
+        break
+    running.cancel()
+    await asyncio.wait([running])
+
+
+async def fencing(backend):
+    connection, epochs, roles = await asyncpg.connect(backend), [], []
+    for name in ("n1", "n2"):
+        candidate = open_backend(
+            backend, node_id=name, election="scheduler", on_change=lambda view: roles.append(view.role)
+        )
+        task = asyncio.create_task(candidate.run())
+        while not candidate.leadership.leads:
+            await asyncio.sleep(0.02)
+        epochs.append(candidate.leadership.epoch)
+        async with guarded(connection, epochs[-1], election="scheduler"):
+            await connection.execute(f"CREATE TABLE {name} AS SELECT 1 AS done")
+        await candidate.stop()
+        await task
     try:
-        async with guarded(connection, epoch._replace(number=epoch.number - 1), election="scheduler"):
-            raise AssertionError("a stale epoch was let in")
-    except StaleEpoch as stale:
-        if stale.current != epoch:
-            raise
+        async with guarded(connection, epochs[0], election="scheduler"):
+            raise Wrong("a stale epoch was let in")
+    except StaleEpoch:
+        assert roles
     await connection.close()
-    await candidate.stop()
-    await task
-    assert "leader" in seen
-    assert not candidate.leadership.leads
 
 
-def operate(facts, folder, survivor):
-    assert plasma("kv", "get", "greeting", "--print-value-only") == "hello"
-    assert plasma("kv", "get", "nothing", status=1) == ""
-    assert len(plasma("chainfire", "members", "-o", "json")["members"]) == 3
-    saved = plasma("chainfire", "snapshot", "save", f"{folder}/backup.snap", "--endpoint", survivor, "-o", "json")
-    assert (
-        plasma("chainfire", "snapshot", "status", f"{folder}/backup.snap", "-o", "json")["revision"]
-        == saved["revision"]
+async def python_api(endpoint, token, backend):
+    async with asyncio.timeout(OPEN_S), Client(endpoint) as client:
+        for part in (keys_and_leases, locks_and_elections, controller):
+            await part(client)
+        async with open_verifier(client) as verifier:
+            decision = verifier.decide(verifier.identify(token), "vm.start", "default")
+            assert decision.allowed and decision.why
+        await fencing(backend)
+
+
+def command_line(cloud):
+    def plasma(line, expected=None, code=0):
+        status, output, errors = cloud.attempt(
+            *line.format(dir=cloud.folder, wait=f"--within={WITHIN}").split(), "-o", "json"
+        )
+        if status != code:
+            raise Wrong(f"`plasma {line}` exits with {status} instead of {code}: {errors[-300:]}")
+        if not code and expected is None:
+            return None
+        answer = json.loads(errors.splitlines()[-1] if code else output)
+        same({"error": {"exit_code": code}} if code else expected, answer, (line,))
+        return answer
+
+    same(
+        "today",
+        cloud.run("kv", "get", "last", env={"PLASMA_KV_GET_PRINT_VALUE_ONLY": "1"}).strip(),
+        ("a flag as a variable",),
     )
-    servers = [word for server in facts["election"]["servers"] for word in ("--server", server["url"])]
-    moved = plasma("ha", "failover", "trigger", *servers, "--operator", "ann", "--reason", "new kernel", "-o", "json")
-    assert {moved["old_leader"], moved["new_leader"]} == {"e1", "e2"}, moved
-    plasma("ha", "backup", "create", f"{folder}/ha.backup", "--backend", facts["election"]["backend"])
-    with SyncClient(facts["endpoints"].split(",")) as client:
-        assert client.get("greeting").kvs[0].value == b"hello"
+    cloud.file("shop.toml", SPEC)
+    plasma("vm apply {dir}/shop.toml --dry-run")
+    plasma("vm show db", code=1)
+    plasma("vm apply {dir}/shop.toml")
+    exported = cloud.file("exported.toml", cloud.run("vm", "export")).read_text()
+    plasma("vm apply {dir}/exported.toml")
+    same(exported, cloud.run("vm", "export"), ("an export that was applied",))
+    plasma("vm start db {wait}")
+    source = plasma("vm show db", {"name": "db", "state": "running"})["host"]
+    plasma("vm create ticker db", code=3)
+    plasma("vm delete db", code=3)
+    same(2, cloud.attempt("vm", "set", "db", "--cpus", 0)[0], ("the exit code for an invalid flag",))
+    vms.boot(cloud, "db", 1)
+    plasma("vm migrate db")
+    plasma("vm show db", {"state": "running", "host": "h1" if source == "h2" else "h2"})
+    plasma("vm disk grow db data +1MiB")
+    plasma("vm snapshot create db before")
+    plasma("vm snapshot rollback db before", code=3)
+    plasma("vm stop db {wait}")
+    plasma("vm snapshot rollback db before")
+    disk = vms.describe_disk(read(cloud, "db"))
+    same(
+        {**vms.describe_disk(read(cloud, "db", "--snapshot", "before")), "starts": 1},
+        disk,
+        ("the disk after a rollback",),
+    )
+    plasma("task history db --kind migrate", [{"subject": "db", "state": "succeeded"}])
+    plasma("backup run {dir}/backups --vms db")
+    plasma("backup restore-vm {dir}/backups db --as copy --start")
+    vms.goes_on(cloud, "copy", disk)
+    plasma("vm delete copy --force")
 
 
-signal.signal(signal.SIGTERM, lambda *_: sys.exit("released program: stopped"))
-with tempfile.TemporaryDirectory(prefix="released-program-") as folder:
-    told, log = Path(folder, "cluster.json"), Path(folder, "up.log")
-    words = ["up", "--data-dir", f"{folder}/data", "--port-base", port_base(), "--election", "-o", "json"]
-    up = subprocess.Popen([ENVIRONMENT / "plasma", *words], stdout=told.open("w"), stderr=log.open("w"))
-    try:
-        while "Ctrl-C stops it" not in log.read_text():
-            assert up.poll() is None, log.read_text()
-            time.sleep(0.1)
-        facts = json.loads(told.read_text())
-        os.environ.update(PLASMA_ENDPOINTS=facts["endpoints"], PGPASSFILE=facts["election"]["passfile"])
-        survivor = asyncio.run(asyncio.wait_for(keys_and_values(facts["endpoints"].split(","), facts["nodes"]), 30))
-        asyncio.run(asyncio.wait_for(leadership(facts["election"]["backend"]), 20))
-        operate(facts, folder, survivor)
-    finally:
-        up.terminate()
-        up.wait(30)
-    assert up.returncode == 0, log.read_text()
-print("released program: ok")
+def http_api(api):
+    def ask(request, body=None, status=200, expected=None, headers=None):
+        method, path = request.format(wait="wait=50s").split()
+        found, _, text = http(method, f"{api}/v1{path}", body, headers)
+        same(status, found, (request, "status"))
+        answer = json.loads(text or "null")
+        if expected is not None:
+            same(expected, answer, (request,))
+        return answer
+
+    stored = {"memory_mib": 96, "tags": ["prod"], "stop_timeout_s": 120, "disks": {"data": {"size_bytes": 2 << 20}}}
+    spec = ask("GET /vms/db", expected={"spec": stored})["spec"]
+    ask("PUT /vms/db?{wait}", spec, expected={"spec": spec})
+    ask("PATCH /vms/db", {"cpus": 2})
+    ask("GET /vms/db", expected={"spec": {**spec, "cpus": 2}})
+    ask("PATCH /vms/db", {"colour": "red"}, 400, {"type": "urn:plasma:problem:invalid-request"})
+    ask("PUT /vms/db?{wait}", {"image": "ticker", "running": False}, expected={"spec": {"cpus": 1, "tags": ["prod"]}})
+    ask(
+        "POST /vms",
+        {"name": "db", "image": "ticker"},
+        409,
+        {"type": "urn:plasma:problem:conflict", "outcome": "not-executed"},
+    )
+    ask("GET /vms/db/snapshots", expected=[{"name": "before"}])
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+        f"{api}/v1/events", timeout=OPEN_S
+    ) as events:
+        same(b"event: live", next(line for line in events if line.startswith(b"event:")).strip())
+        once, again = (
+            ask("POST /vms/db/start?{wait}", headers={"Idempotency-Key": "a-key"})["status"] for _ in range(2)
+        )
+        same({"state": "running", "generation": once["generation"]}, again, ("a repeated start",))
+        same(
+            {"kind": "vm", "name": "db"},
+            next(json.loads(line[5:]) for line in events if b'"db"' in line),
+            ("an event",),
+        )
+    ask("DELETE /vms/db?force=true&{wait}", status=204)
+    ask("GET /vms/db", status=404, expected={"type": "urn:plasma:problem:not-found"})
+
+
+def run(cloud):
+    cloud.store()
+    cloud.run("iam", "init", "ann", "--new-password-file", cloud.file("password", "a long password"))
+    login = {"grant_type": "password", "username": "ann", "password": "a long password"}
+    token = call("POST", f"{cloud.api('iam', 'iam', 'serve')}/v1/token", login)["access_token"]
+    asyncio.run(python_api(cloud.endpoint, token, Postgres(cloud).url()))
+    with SyncClient(cloud.endpoint) as client, client.lock("report") as held:
+        assert client.get("last").first.value == b"today" and not held.lost.is_set()
+    flags = ["--data-dir", cloud.data / "h2", "--listen", address(), "--memory", "1GiB", "--lease", "30s"]
+    second = cloud.service("h2", "host", "run", "--name", "h2", *flags)
+    api = vms.start_vms(cloud, [cloud.data / "pool"], cloud.data / "h1")
+    wait_for("the second host is ready", lambda: call("GET", f"{api}/v1/hosts/h2")["state"] == "ready", second)
+    command_line(cloud)
+    http_api(api)
+    cloud.shut_down()

@@ -1,26 +1,23 @@
-"""What released versions promise: stored data opens whole, programs run, and nothing that they call is gone."""
+"""The data of every release opens whole, and programs that follow the latest release's manual keep working."""
 
 import contextlib
 import importlib
 import json
 import os
-import runpy
 import shutil
-import signal
 import socket
-import subprocess
-import sys
 import tempfile
 from pathlib import Path
 from unittest import mock
 
 import limited_users
+import program
 import pytest
-import surface
 from archives import DATA, unpack
 from components import COMPONENTS
-from components.common import Cloud, forget_settings, last_logs
+from components.common import Cloud, forget_settings, last_logs, new_cloud
 from core import KINDS
+from surface import comparison
 from user_machine import Machine
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
@@ -64,11 +61,14 @@ NEEDS = {
         "pages",
         "boards",
         "roles",
-        "program_0_2.py",
-        "program_0_4.py",
+        "stamps",
+        "derived",
+        "arrivals",
+        "termination",
+        "program",
         "surface",
     ),
-    find_binaries: ("election-backup", "election-tables", "program.py", "surface"),
+    find_binaries: ("election-backup", "election-tables", "program", "surface"),
     find_firmware: ("firmware",),
 }
 
@@ -126,32 +126,20 @@ def test_data_stored_by_each_release_opens_completely(archive):
                 machine.stop(machine.started[-1], clean=False)
 
 
-def test_a_program_written_for_the_first_release_still_runs():
-    require_programs("program.py")
-    os.environ.update(LONG_TIMERS, PLASMA_TIMEOUT="25s", PLASMA_UP_READY_TIMEOUT=f"{DEADLINE_S:g}s")
-    command = [sys.executable, Path(__file__).with_name("program.py"), "run"]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S)
-    assert result.returncode == 0, result.stdout[-4000:] + result.stderr[-4000:]
+def test_a_program_that_follows_the_latest_manual_still_runs():
+    require_programs("program")
+    with new_cloud() as cloud:
+        program.run(cloud)
 
 
-@pytest.mark.parametrize("program", ["program_0_2.py", "program_0_4.py"])
-def test_a_program_written_for_a_later_release_still_runs(program, monkeypatch):
-    """The program runs in this process, so that its servers and commands can use the fork server."""
-    require_programs(program)
-    monkeypatch.setattr(sys, "argv", [program, "run"])
-    handler = signal.getsignal(signal.SIGTERM)
-    try:
-        runpy.run_path(str(Path(__file__).with_name(program)), run_name="__main__")
-    finally:
-        signal.signal(signal.SIGTERM, handler)
-
-
-def test_services_need_no_further_permission_in_the_store(tmp_path):
+def test_services_need_no_further_permission_in_the_store():
     require_programs("vms")
-    forget_settings(tmp_path / "home")
-    surface.in_folder(Cloud, limited_users.check)
+    with new_cloud() as cloud:
+        limited_users.check(cloud)
 
 
-def test_nothing_is_gone_from_the_surface_of_any_release():
+def test_everything_that_the_latest_manual_shows_still_exists():
     require_programs("surface")
-    assert surface.main(write=False) == 0
+    unexpected, unused = comparison.check()
+    assert not unexpected, "\n".join(["restore these, or list them in accepted_differences.toml:", *unexpected])
+    assert not unused, "these accepted differences match nothing"

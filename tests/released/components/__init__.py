@@ -31,4 +31,9 @@ COMPONENTS = (
     "boards",
     "roles",
     "membership",
+    "stamps",
+    "derived",
+    "arrivals",
+    "defaults",
+    "termination",
 )

@@ -43,7 +43,7 @@ def make(cloud):
         ask(f"{cloud.url}/v3/kv/put", {"key": b64(key), "value": b64(value)})
     api = vms.start_vms(cloud, [cloud.folder / "pool-a", cloud.folder / "pool-b"], cloud.folder / "h1")
     seed = cloud.file("user-data", vms.SEED["user-data"])
-    vms.launch(cloud, "ticker", "erp", "--memory", "80MiB", "--priority", 10, "--network", "lan", "--cloud-init", seed)
+    vms.create(cloud, "ticker", "erp", "--memory", "80MiB", "--priority", 10, "--network", "lan", "--cloud-init", seed)
     vms.boot(cloud, "erp", 1)
     vms.wait_for_copies(cloud, 1)
     cloud.run("vm", "stop", "erp")
@@ -67,7 +67,7 @@ def check(cloud, expected):
     same(expected["listed"], listed(cloud))
     for place, key in places(cloud).items():
         folder, peer = cloud.folder / f"store-{place.name}", address()
-        cloud.run("backup", "restore", place, "--name", "n1", "--data-dir", folder, "--listen-peer", peer, *key)
+        cloud.run("backup", "restore-store", place, "--name", "n1", "--data-dir", folder, "--listen-peer", peer, *key)
         cloud.shut_down()
         cloud.store(folder, peer=peer)
         revoke_leases(cloud)

@@ -31,7 +31,7 @@ def make(cloud):
     pools.wait_for_level(cloud)
     cloud.run("image", "import", cloud.file("filled.raw", IMAGE), "--as", "filled", "--data-disk")
     for name in ("db", "lost"):
-        vms.launch(cloud, "ticker", name, "--disk", 0, "--disk", "1MiB,name=data,image=filled")
+        vms.create(cloud, "ticker", name, "--disk", 0, "--disk", "1MiB,name=data,image=filled")
         vms.boot(cloud, name, 1)
     volumes.overwrite(cloud, "db", "data", OLD)
     vms.wait_for_copies(cloud, 2)
@@ -43,7 +43,7 @@ def make(cloud):
     vms.wait_for_copies(cloud, 3)
     for path in cloud.data.glob("pool-?/disks/lost-*@data.raw"):
         pools.damage(path, BAD_AT)
-    cloud.run("pool", "scrub", "--wait", WITHIN, codes=(7,))
+    cloud.run("pool", "scrub", "--within", WITHIN, codes=(7,))
     found = bad_blocks(cloud)
     same({"bad": 1, "ranges": [{"offset": BAD_AT}]}, found)
     cloud.stop(*cloud.started[:0:-1])  # Together, so that both replicas stay in sync.
@@ -60,8 +60,8 @@ def check(cloud, expected):
     start(cloud)
     vms.wait_for_copies(cloud, 3)
     same(expected["bad blocks"], wait_for("the bad blocks are listed", lambda: bad_blocks(cloud)), ("before any read",))
-    cloud.run("pool", "scrub", "--wait", WITHIN, codes=(7,))
-    vms.launch(cloud, "ticker", "later", "--disk", 0, "--disk", "1MiB,name=data,image=filled")
+    cloud.run("pool", "scrub", "--within", WITHIN, codes=(7,))
+    vms.create(cloud, "ticker", "later", "--disk", 0, "--disk", "1MiB,name=data,image=filled")
     for title, content, words in (
         ("a new disk of the image", IMAGE, ["later"]),
         ("the snapshot", SNAPSHOT, ["db", "--snapshot", "before"]),

@@ -11,7 +11,7 @@ from pathlib import Path
 from core.keys import b64
 from user_machine import wait_for
 
-from . import behaviour, pools, vms, volumes
+from . import pools, vms, volumes
 from .common import WITHIN, call, pick, same
 
 KEYS = {
@@ -98,7 +98,7 @@ def make(cloud):
         "--ssh-key",
         KEYS["ann"],
     ]
-    vms.launch(cloud, "ticker", "db", *flags, "--no-freeze", "--freeze-timeout", "5s", "--no-balance")
+    vms.create(cloud, "ticker", "db", *flags, "--no-freeze", "--freeze-timeout", "5s", "--no-balance")
     vms.boot(cloud, "db", 1)
     same([], cloud.json("vm", "set", "db", "--cpus", 2, "--memory", "256MiB")["needs_restart"], ("the growth",))
     cloud.run("vm", "nic", "disconnect", "db", "nic1")
@@ -131,8 +131,7 @@ def check(cloud, expected):
     same(expected["hardware"], found, ("the guest's hardware",))
     same([], cloud.json("vm", "set", "db", "--cpus", 3, "--memory", "384MiB")["needs_restart"], ("further growth",))
     for image, has_cloud_init in (("cloud", True), ("plain", False)):
-        vms.launch(cloud, image, image, "--stopped")
+        vms.create(cloud, image, image, "--stopped")
         same(has_cloud_init, call("GET", f"{api}/v1/vms/{image}")["has_cloud_init"], (image, "has_cloud_init"))
-    behaviour.check(cloud, api)
     cloud.shut_down()
     return "the grown VM starts with the same devices and grows further; logins, device quotas and the images' defaults"

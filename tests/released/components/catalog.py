@@ -28,7 +28,7 @@ def start(cloud, folder, keys=MASTER_KEYS, page="/readyz"):
 
 
 def add_user(cloud):
-    cloud.run("s3", "user", "add", "ann", "--access-key", KEY[0], "--secret-file", cloud.file("secret", KEY[1]))
+    cloud.run("s3", "user", "create", "ann", "--access-key", KEY[0], "--secret-file", cloud.file("secret", KEY[1]))
 
 
 def look(s3):

@@ -27,7 +27,7 @@ def make(cloud):
     s3, place, key = start(cloud)
     cloud.run("backup", "key", key[1])
     cloud.run("image", "import", cloud.file("filled.raw", IMAGE), "--as", "filled", "--data-disk")
-    vms.launch(
+    vms.create(
         cloud, "ticker", "erp", "--disk", 0, "--disk", "2MiB,name=data,image=filled", "--network", "lan", "--stopped"
     )
     wait_for("a bucket is created", lambda: s3.do("PUT", "/photos"))

@@ -27,7 +27,7 @@ def make(cloud):
     cloud.store()
     start(cloud, cloud.folder / "h1")
     for name in ("db", "lost"):
-        vms.launch(cloud, "ticker", name, "--disk", 0, "--disk", "1MiB,name=data")
+        vms.create(cloud, "ticker", name, "--disk", 0, "--disk", "1MiB,name=data")
         vms.boot(cloud, name, 1)
         volumes.overwrite(cloud, name, "data", OLD)
     vms.wait_for_copies(cloud, 2)
@@ -36,7 +36,7 @@ def make(cloud):
     volumes.overwrite(cloud, "db", "data", NEW)
     for name in ("db", "lost"):
         cloud.run("vm", "stop", name)
-    cloud.run("pool", "scrub", "--wait", WITHIN)
+    cloud.run("pool", "scrub", "--within", WITHIN)
     root = vms.describe_disk(volumes.read(cloud, "db"))
     cloud.stop(*cloud.started[:0:-1])  # Together, so that both replicas stay in sync.
     cloud.shut_down()

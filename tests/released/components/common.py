@@ -1,9 +1,11 @@
 """Servers, requests and the comparison, for all components. Only what users have: `plasma`, HTTP, qemu-img."""
 
+import contextlib
 import hashlib
 import json
 import os
 import subprocess
+import tempfile
 import urllib.error
 import urllib.request
 from pathlib import Path
@@ -173,3 +175,17 @@ class Cloud(Machine):
         qemu = find_qemu()
         command = [qemu.img, *map(str, words)]
         subprocess.run(command, env=qemu.full_environment(), check=True, capture_output=True, timeout=OPEN_S)
+
+
+@contextlib.contextmanager
+def new_cloud():
+    """Yield an empty `Cloud` in a temporary folder, and stop its servers afterwards."""
+    with tempfile.TemporaryDirectory(prefix="released-") as folder:
+        forget_settings(Path(folder, "home"))
+        cloud = Cloud(Path(folder), Path.cwd())
+        try:
+            yield cloud
+        finally:
+            print(last_logs(cloud.folder))
+            while cloud.started:  # The store stops last, or the other servers would wait for it.
+                cloud.stop(cloud.started[-1], clean=False)

@@ -70,7 +70,7 @@ def make(cloud):
         api = vms.start_vms(cloud, [cloud.data / "pool"], cloud.folder / "h1")
         cloud.run("backup", "key", KEY)
         for name, tag in (("erp", "prod"), ("gone", "test")):
-            vms.launch(cloud, "ticker", name, "--disk", 0, "--disk", "1MiB,name=data", "--tag", tag)
+            vms.create(cloud, "ticker", name, "--disk", 0, "--disk", "1MiB,name=data", "--tag", tag)
             vms.boot(cloud, name, 1)
             volumes.overwrite(cloud, name, "data", content(name))
             cloud.run("vm", "stop", name)

@@ -21,7 +21,7 @@ def make(cloud):
     first = pools.start(cloud, cloud.data / "pool-a")
     vms.start_vms(cloud, [], cloud.folder / "h1")
     pools.wait_for_level(cloud)
-    vms.launch(cloud, "ticker", "db", "--disk", 0, "--disk", "1MiB,name=data")
+    vms.create(cloud, "ticker", "db", "--disk", 0, "--disk", "1MiB,name=data")
     vms.boot(cloud, "db", 1)
     volumes.overwrite(cloud, "db", "data", BOTH)
     second = pools.start(cloud, cloud.data / "pool-b")

@@ -69,14 +69,14 @@ def make(cloud):
     wait_for(
         "both servers are online", lambda: [len(it["servers"]) for it in cloud.json("pool", "list")["pools"]] == [2]
     )
-    vms.launch(cloud, "ticker", "db", "--disk", "0,class=ssd", "--disk", "2MiB,name=data,class=hdd")
+    vms.create(cloud, "ticker", "db", "--disk", "0,class=ssd", "--disk", "2MiB,name=data,class=hdd")
     vms.boot(cloud, "db", 1)
     volumes.overwrite(cloud, "db", "data", OLD)
     vms.wait_for_copies(cloud, 1)
     cloud.run("vm", "stop", "db")
     cloud.run("vm", "snapshot", "create", "db", "before")
     wait_for("the snapshot is replicated", lambda: "replicating" not in cloud.run("vm", "snapshot", "list", "db"))
-    cloud.run("pool", "scrub", "--wait", WITHIN)
+    cloud.run("pool", "scrub", "--within", WITHIN)
     cloud.run("chainfire", "snapshot", "save", cloud.data / "store.snapshot")
     primary = replicas(cloud)["server"]
     current, outdated = sorted(servers, key=lambda folder: (folder / "server").read_text().strip() == primary)
@@ -84,11 +84,11 @@ def make(cloud):
     cloud.run("vm", "start", "db", "--within", WITHIN)
     vms.boot(cloud, "db", 2)
     volumes.overwrite(cloud, "db", "data", NEW)
-    vms.launch(cloud, "ticker", "late", "--tag", "new", "--cloud-init", cloud.file("user-data", vms.SEED["user-data"]))
+    vms.create(cloud, "ticker", "late", "--tag", "new", "--cloud-init", cloud.file("user-data", vms.SEED["user-data"]))
     vms.boot(cloud, "late", 1)
     for name in ("db", "late"):
         cloud.run("vm", "stop", name)
-    cloud.run("pool", "scrub", "--wait", WITHIN, codes=(0, 9))
+    cloud.run("pool", "scrub", "--within", WITHIN, codes=(0, 9))
     expected = {
         "late": describe_late(api),
         "roots": {name: vms.describe_disk(volumes.read(cloud, name)) for name in ("db", "late")},
@@ -123,7 +123,7 @@ def check(cloud, expected):
         "the newer replica becomes the primary",
         lambda: (now := replicas(cloud))["server"] == current and now["in_sync"],
     )
-    wait_for("a scrub repairs the damage", lambda: [cloud.run("pool", "scrub", "--wait", WITHIN)])
+    wait_for("a scrub repairs the damage", lambda: [cloud.run("pool", "scrub", "--within", WITHIN)])
     same(sha(NEW + OLD[len(NEW) :]), sha(volumes.read(cloud, "db", "--disk", "data")), ("the repaired data volume",))
     same(sha(OLD), sha(volumes.read(cloud, "db", "--disk", "data", "--snapshot", "before")), ("the snapshot",))
     disks = call("GET", f"{api}/v1/vms/db")["spec"]

@@ -31,7 +31,7 @@ def make(cloud):
     subprocess.run(["mformat", "-C", "-T", "2048", "-h", "2", "-s", "32", "-i", image], check=True)
     subprocess.run(["mcopy", "-i", image, cloud.file("startup.nsh", SCRIPT), "::"], check=True)
     cloud.run("image", "import", image, "--as", "script")
-    vms.launch(cloud, "script", "efi", "--firmware", "uefi", "--tpm", "--memory", "256MiB", "--stopped")
+    vms.create(cloud, "script", "efi", "--firmware", "uefi", "--tpm", "--memory", "256MiB", "--stopped")
     same(False, finds_variable(cloud), ("the variable at the first boot",))
     vm = pick(call("GET", f"{api}/v1/vms/efi"), "uuid", "spec")
     cloud.shut_down()

@@ -50,14 +50,14 @@ def make(cloud):
     url = start(cloud)
     log_in(cloud, url)
     for name in ("bob", "eve"):
-        cloud.run("iam", "user", "add", name, "--new-password-file", cloud.file("password", PASSWORDS[name]))
+        cloud.run("iam", "user", "create", name, "--new-password-file", cloud.file("password", PASSWORDS[name]))
     for words in (
-        ("user", "add", "backup", "--machine"),
-        ("project", "put", "shop", "--description", "the shop ✓"),
-        ("group", "put", "ops", "bob", "eve"),
+        ("user", "create", "backup", "--machine"),
+        ("project", "create", "shop", "--description", "the shop ✓"),
+        ("group", "set", "ops", "bob", "eve"),
         ("bind", "group:ops", "operator", "shop"),
         ("bind", "backup", "viewer", "*"),
-        ("policy", "put", "keep-prod", cloud.file("policy", POLICY)),
+        ("policy", "set", "keep-prod", cloud.file("policy", POLICY)),
         ("user", "disable", "eve"),
     ):
         cloud.run("iam", *words)
@@ -69,7 +69,7 @@ def make(cloud):
         "revoked": ("--user", "backup"),
     }
     made = {name: cloud.json("token", "create", *flags) for name, flags in wanted.items()}
-    cloud.run("token", "revoke", made["revoked"]["id"])
+    cloud.run("token", "delete", made["revoked"]["id"])
     tokens = {name: each["token"] for name, each in made.items()}
     time.sleep(1)
     seen = look(cloud, url, tokens)

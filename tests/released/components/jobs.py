@@ -20,7 +20,7 @@ def jobs(api):
 
 
 def create_vm(cloud, content):
-    vms.launch(
+    vms.create(
         cloud, "ticker", "erp", "--disk", 0, "--disk", "1MiB,name=data", "--disk", "1MiB,name=scratch", "--tag", "prod"
     )
     vms.boot(cloud, "erp", 1)
@@ -73,7 +73,7 @@ def check(cloud, expected):
     place, key = cloud.data / "place", ("--key-file", cloud.data / "backup.key")
     key[1].chmod(0o600)
     store, peer = cloud.folder / "restored", address()
-    cloud.run("backup", "restore", place, "--name", "n1", "--data-dir", store, "--listen-peer", peer, *key)
+    cloud.run("backup", "restore-store", place, "--name", "n1", "--data-dir", store, "--listen-peer", peer, *key)
     cloud.store(store, peer=peer)
     same(expected["jobs"], jobs(cloud.api("api", "vm", "serve")), ("the jobs",))
     run, known = (

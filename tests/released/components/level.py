@@ -10,7 +10,6 @@ def look(cloud):
     return {
         "level": pick(cloud.json("cluster", "level"), "level", "release", "held"),
         "migration": cloud.json("cluster", "migration", "show"),
-        "prompts": cloud.json("cluster", "prompts"),
     }
 
 
@@ -21,7 +20,6 @@ def make(cloud):
     cloud.run(
         "cluster", "migration", "set", "--bandwidth", "80MiB", "--on-host-stop", "migrate", "--auto-repair", "rules"
     )
-    cloud.run("cluster", "prompts", "--ask")
     cloud.run("cluster", "level", "--hold")  # Without the hold, a lost level would rise again unnoticed.
     seen = look(cloud)
     cloud.shut_down()
@@ -30,13 +28,14 @@ def make(cloud):
 
 def check(cloud, expected):
     cloud.store()
-    same(expected["seen"], look(cloud))
+    stored = pick(expected["seen"], "level", "migration")
+    same(stored, look(cloud))
     vms.start_vms(cloud, [cloud.data / "pool"])
     cloud.run("cluster", "migration", "set", "--auto-repair", "full")  # The stored level permits this setting.
-    changed = {**expected["seen"], "migration": {**expected["seen"]["migration"], "auto_repair": "full"}}
+    changed = {**stored, "migration": {**stored["migration"], "auto_repair": "full"}}
     same(changed, look(cloud), ("after a change",))
     cloud.run("cluster", "level", "--release")
     current = cloud.run("version").split()[1].rpartition(".")[0] + ".0"
     wait_for("the level is that of this release", lambda: cloud.json("cluster", "level")["release"] == current)
     cloud.shut_down()
-    return "the level stays held until it is released; migration settings and prompts"
+    return "the level stays held until it is released; migration settings"

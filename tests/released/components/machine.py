@@ -113,7 +113,7 @@ def make(cloud):
         wait_for("the cloud runs", lambda: "The cloud runs" in server.log.read_text(), server, 3 * OPEN_S)
         cloud.run("pki", "issue", "ann", "--dir", pki, "--client", "--days", CENTURY_DAYS - 2)
         cloud.run("kv", "put", "greeting", "hello")
-        cloud.run("vm", "launch", "ticker", "t1", "--stopped")
+        cloud.run("vm", "create", "ticker", "t1", "--stopped")
         stop(cloud, server)
         # A machine's certificate lasts for a year. This one has to outlast that in an archive.
         cloud.run(

@@ -110,7 +110,7 @@ def make(cloud):
     for name, (access, secret) in KEYS.items():
         policy = ["--policy", cloud.file("loki.json", json.dumps(LOKI))] if name == "loki" else []
         cloud.run(
-            "s3", "user", "add", name, "--access-key", access, "--secret-file", cloud.file("secret", secret), *policy
+            "s3", "user", "create", name, "--access-key", access, "--secret-file", cloud.file("secret", secret), *policy
         )
     cloud.run("s3", "bucket", "create", "plain", "--owner", "ann", "--quota", "1GiB")
     s3, written = S3(url, KEYS["ann"]), set()

@@ -90,7 +90,7 @@ def make(cloud):
         cloud.run("backup", "key", key)
         cloud.run("--api", api, "backup", "destination", "create", "default", PLACE, "--key-file", key)
         for name, size, change in (("db", SIZE, FIRST), ("big", SIZE, FIRST), ("lost", len(SMALL), {0: SMALL})):
-            vms.launch(cloud, "ticker", name, "--disk", 0, "--disk", f"{size}B,name=data")
+            vms.create(cloud, "ticker", name, "--disk", 0, "--disk", f"{size}B,name=data")
             vms.boot(cloud, name, 1)
             write(cloud, name, change)
         cloud.run("--api", api, "vm", "backup", "create", "db")

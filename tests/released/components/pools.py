@@ -1,4 +1,4 @@
-"""What the components of 0.6.0 share: single storage servers, the identity of their files, and planned crashes."""
+"""What the components from 0.6.0 on share: single storage servers, the identity of their files, and planned crashes."""
 
 import os
 import sys

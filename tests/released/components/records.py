@@ -98,13 +98,13 @@ def make(cloud):
     password = cloud.file("password", volumes.PASSWORD)
     cloud.run("iam", "init", "ann", "--new-password-file", password)
     cloud.run("login", "ann", "--server", cloud.api("iam", "iam", "serve"), "--password-file", password)
-    cloud.run("iam", "project", "put", "shop")
+    cloud.run("iam", "project", "create", "shop")
     cloud.run("quota", "set", "shop", "--disk", "1GiB", "--backups", "3GiB")
     for service, (access, secret) in KEYS.items():
         cloud.run(
             "s3",
             "user",
-            "add",
+            "create",
             "ann",
             "--iam",
             "--service",
@@ -124,8 +124,8 @@ def make(cloud):
             *(["--subnet", "10.7.0.0/24", "--backend", "socket"] if step == "create" else []),
         )
     ec2("CreateSecurityGroup", GroupName="web", GroupDescription="for the shop")
-    vms.launch(cloud, "ticker", VM, *SETTINGS)
-    vms.launch(cloud, "ticker", "old@shop", "--disk", 0, "--disk", "1MiB,name=data")
+    vms.create(cloud, "ticker", VM, *SETTINGS)
+    vms.create(cloud, "ticker", "old@shop", "--disk", 0, "--disk", "1MiB,name=data")
     volumes.overwrite(cloud, "old@shop", "data", DATA)
     for name in (VM, "old@shop"):
         vms.boot(cloud, name, 1)

@@ -39,7 +39,7 @@ def make(cloud):
     pools.wait_for_level(cloud)
     cloud.run("pool", "resync-rate", "70MiB")
     for name in ("early", "late"):
-        vms.launch(cloud, "ticker", name, "--disk", 0, "--disk", "1MiB,name=data")
+        vms.create(cloud, "ticker", name, "--disk", 0, "--disk", "1MiB,name=data")
         vms.boot(cloud, name, 1)
         volumes.overwrite(cloud, name, "data", OLD)
     server = pools.start(cloud, secondary)

@@ -37,7 +37,7 @@ def make(cloud):
             pools.wait_for_level(site.cloud)
         token = wait_for("a token is issued", lambda: first.run("token", "--url", first.api)).strip()
         wait_for("the sites pair", lambda: second.run("pair", token, "--url", second.api, "--network", "front=back"))
-        vms.launch(
+        vms.create(
             first.cloud,
             "ticker",
             "db",
@@ -52,10 +52,10 @@ def make(cloud):
             "--stopped",
         )
         root = run_guest(first, 1, SENT)
-        vms.launch(first.cloud, "ticker", "gone", "--disk", 0, "--disk", "1MiB,name=data")
+        vms.create(first.cloud, "ticker", "gone", "--disk", 0, "--disk", "1MiB,name=data")
         volumes.overwrite(first.cloud, "gone", "data", RETIRED)
         first.cloud.run("vm", "stop", "gone", "--force")
-        first.run("add", "gone", "--tag", "prod")
+        first.run("replicate", "gone", "--tag", "prod")
         for name in ("db", "gone"):
             wait_for("the sites are equal", lambda name=name: first.run("compare", name, "--within", "20s"))
         first.cloud.run("vm", "delete", "gone")

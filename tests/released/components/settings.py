@@ -45,11 +45,11 @@ def make(cloud):
     cloud.run("host", "set", "h1", "--tags", "licensed,ssd,gpu")
     cloud.run("network", "apply", cloud.file("networks.toml", NETWORKS), "--no-wait")
     for name in ("web1", "web2"):
-        vms.launch(cloud, "ticker", name, "--network", "office", "--prefer-hosts", "tag:ssd,h1", "--stopped")
-    vms.launch(cloud, "ticker", "db", "--hosts", "tag:licensed", "--notes", NOTES, "--deletion-protection")
+        vms.create(cloud, "ticker", name, "--network", "office", "--prefer-hosts", "tag:ssd,h1", "--stopped")
+    vms.create(cloud, "ticker", "db", "--hosts", "tag:licensed", "--notes", NOTES, "--deletion-protection")
     vms.boot(cloud, "db", 1)
     cloud.run("vm", "stop", "db")
-    vms.launch(cloud, "ticker", "elsewhere", "--hosts", "tag:gpu", "--stopped")
+    vms.create(cloud, "ticker", "elsewhere", "--hosts", "tag:gpu", "--stopped")
     cloud.run("host", "set", "h1", "--tags", "licensed,ssd")
     expected = {"seen": look(cloud, api), "root": vms.describe_disk(volumes.read(cloud, "db"))}
     cloud.shut_down()

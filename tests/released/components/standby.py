@@ -79,7 +79,7 @@ def make(cloud):
         first, second = (Site(cloud, name, cloud.data / name) for name in "ab")
         token = wait_for("a token is issued", lambda: first.run("token", "--url", first.api)).strip()
         wait_for("the sites pair", lambda: second.run("pair", token, "--url", second.api, "--network", "front=back"))
-        vms.launch(
+        vms.create(
             first.cloud,
             "ticker",
             "db",
@@ -95,7 +95,7 @@ def make(cloud):
         )
         roots = {"sent": run_guest(first, 1, SENT)}
         first.run("set", "--bandwidth", "50MiB", "--lag-target", "1m")
-        first.run("add", "--tag", "prod")
+        first.run("replicate", "--tag", "prod")
         first.compare()
         seen = {"b": second.look()}
         second.stop()

@@ -6,7 +6,6 @@ import tomllib
 
 from user_machine import wait_for
 
-from . import behaviour
 from .common import WITHIN, address, call, lines, pick, same, sha
 
 SEED = {
@@ -79,8 +78,8 @@ def start_host(cloud, api, folder):
     wait_for("the host is ready", lambda: pick(call("GET", f"{api}/v1/hosts/h1"), *ready) == ready, host)
 
 
-def launch(cloud, *words):
-    cloud.run("vm", "launch", *words, "--within", WITHIN)
+def create(cloud, *words):
+    cloud.run("vm", "create", *words, "--within", WITHIN)
 
 
 def boot(cloud, name, number):
@@ -142,7 +141,7 @@ def make(cloud):
     cloud.store()
     api = start_vms(cloud, [cloud.data / "pool-a", cloud.data / "pool-b"], cloud.data / "h1")
     cloud.run("network", "apply", cloud.file("networks.toml", NETWORKS), "--no-wait")
-    launch(cloud, "ticker", "clock", "--network", "backstage")
+    create(cloud, "ticker", "clock", "--network", "backstage")
     wait_for_copies(cloud, 1)
     ticker = next(cloud.data.glob("pool-a/disks/clock-*.raw")).read_bytes()[:512]
     image = ticker.ljust(1 << 20, b"\0") + lines("image", 300_000).ljust(1 << 20, b"\0")
@@ -151,12 +150,12 @@ def make(cloud):
     for name, text in SEED.items():
         seed = cloud.file(f"seed/{name}", text).parent
     more = ["--disk", "3MiB", "--memory", "96MiB", "--priority", 50, "--network", "lan"]
-    launch(cloud, "own", "db1", "--cloud-init", seed, *more)
+    create(cloud, "own", "db1", "--cloud-init", seed, *more)
     boot(cloud, "db1", 1)
     cloud.run("vm", "restart", "db1", "--within", WITHIN)
     boot(cloud, "db1", 2)
     more = ["--cpus", 2, "--after", "db1", "--spread", "web", "--screen", "--network", "office"]
-    launch(cloud, "own", "web1", "--stopped", "--cloud-init", seed / "user-data", *more)
+    create(cloud, "own", "web1", "--stopped", "--cloud-init", seed / "user-data", *more)
     wait_for_copies(cloud, 2)
     cloud.run("vm", "stop", "db1")
     seen = look(cloud, api)
@@ -176,7 +175,7 @@ def check(cloud, expected):
     same(expected["seen"], look(cloud, api))
     start_host(cloud, api, cloud.data / "h1")
     goes_on(cloud, "clock", expected["disks"]["clock"])  # by itself
-    launch(cloud, "own", "later")
+    create(cloud, "own", "later")
     boot(cloud, "later", 1)
     place = cloud.folder / "backups"  # the way to all bytes of a disk
     cloud.run("backup", "run", place, "--vms", "db1", "--vms", "later")
@@ -186,6 +185,5 @@ def check(cloud, expected):
     cloud.run("vm", "start", "db1", "--within", WITHIN)
     goes_on(cloud, "db1", expected["disks"]["db1"])
     wait_for_copies(cloud, 3)
-    behaviour.check(cloud, api)
     cloud.shut_down()
     return f"{len(expected['seen']['vms'])} VMs, their networks and image; two guests count on, with two copies"

@@ -53,7 +53,7 @@ def make(cloud):
     password = cloud.file("password", PASSWORD)
     cloud.run("iam", "init", "ann", "--new-password-file", password)
     cloud.run("login", "ann", "--server", cloud.api("iam", "iam", "serve"), "--password-file", password)
-    cloud.run("iam", "project", "put", "shop")
+    cloud.run("iam", "project", "create", "shop")
     cloud.run(
         "quota", "set", "shop", "--vms", 2, "--cpus", 8, "--memory", "1GiB", "--disk", "1GiB", "--max-priority", 20
     )
@@ -62,7 +62,7 @@ def make(cloud):
     cloud.run("network", "create", "lan@shop", "--subnet", "10.7.0.0/24", "--backend", "socket")
     nics = ["--network", "lan", "--network", "back,mac=52:54:00:12:34:56,model=e1000"]
     disks = ["--disk", 0, "--disk", "1MiB,name=data", "--replicas", 3]
-    vms.launch(cloud, "ticker", "first@shop", *disks, *nics, "--tag", "team=shop", "--priority", 20)
+    vms.create(cloud, "ticker", "first@shop", *disks, *nics, "--tag", "team=shop", "--priority", 20)
     vms.boot(cloud, "first@shop", 1)
     cloud.run("vm", "disk", "grow", "first@shop", "data", "2MiB")
     old, new = lines("before the snapshot", 3 << 19), lines("after the snapshot", 1 << 17)
@@ -104,7 +104,7 @@ def check(cloud, expected):
     api = vms.start_vms(cloud, [cloud.data / name for name in expected["secondaries"]], cloud.data / "h1")
     wait_for("a secondary has taken over", lambda: len(replicas(cloud)["complete"]) == 2)
     same(seen, look(cloud, api))
-    if cloud.attempt("vm", "launch", "ticker", "third@shop", "--stopped")[0] == 0:
+    if cloud.attempt("vm", "create", "ticker", "third@shop", "--stopped")[0] == 0:
         raise Wrong("the quota of two VMs is not enforced")
     for name, disk in ((VM, seen["now"]), (CLONE, seen["snapshot"])):
         cloud.run("vm", "start", name, "--within", WITHIN)
