@@ -29,7 +29,7 @@ from plasmacloud.lightningstor.encryption import Keyring
 from plasmacloud.lightningstor.http.request_batching import WriteBatcher
 from plasmacloud.lightningstor.http.server import serve_http
 from plasmacloud.lightningstor.metadata.catalog import Catalog
-from plasmacloud.lightningstor.metadata.project_quotas import ProjectQuotas
+from plasmacloud.lightningstor.metadata.quotas import Quotas
 from plasmacloud.lightningstor.recovery.catalog_sync import CatalogSync
 from plasmacloud.lightningstor.recovery.rebuild import Rebuilder
 from plasmacloud.lightningstor.recovery.store_guard import StoreGuard, found_installation
@@ -157,7 +157,7 @@ class Objects(contextlib.AsyncExitStack):
             keys=Keyring([bytes(32)]),
             proxies=TrustedProxies(["127.0.0.1"]),
             secret=b"secret",
-            project_quotas=ProjectQuotas(self.client, catalog),
+            quotas=Quotas(self.client, catalog),
             main=self.client,
         )
         audit = SimpleNamespace(

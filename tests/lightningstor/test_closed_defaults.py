@@ -6,15 +6,18 @@ import pytest
 from memory_objects import ROOT, Objects, enable_versioning
 from msgspec.structs import replace
 
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.identity import records as iam
 from plasmacloud.lightningstor.api import routes
 from plasmacloud.lightningstor.errors import S3Error
-from plasmacloud.lightningstor.records import now_ms
+from plasmacloud.lightningstor.records import WEBHOOKS, now_ms
 from plasmacloud.lightningstor.rules.actions import ACTIONS, Permission, permission_of
+from plasmacloud.lightningstor.rules.notifications import arn_of
 from plasmacloud.lightningstor.rules.policies import ARN, CANNED, evaluate, is_public
 from plasmacloud.lightningstor.rules.policy_checks import check_policy
 from plasmacloud.lightningstor.rules.values import DAY_MS, iso_time
-from support.memory_store import asynchronous
+from plasmacloud.lightningstor.webhooks import list_webhooks, set_webhook
+from support.memory_store import MemoryClient, asynchronous
 
 DENY = {"Effect": "Deny", "Principal": "*", "Action": "s3:DeleteObject", "Resource": f"{ARN}data/*"}
 PUBLIC = DENY | {"Effect": "Allow", "Action": "s3:GetObject"}
@@ -186,3 +189,30 @@ async def test_only_one_of_two_conditional_deletions_succeeds(tmp_path):
         assert ((await s3.ask(*claim)).code, await s3.contents()) == ("NoSuchKey", [])
         await s3.ok("PUT /data/job")
         assert [(await s3.ask(*claim)).code for _ in range(2)] == ["ok", "PreconditionFailed"]
+
+
+@asynchronous
+async def test_a_webhook_serves_only_its_projects_and_one_of_an_earlier_release_serves_all(tmp_path):
+    async def notify(name):
+        queue = f"<Queue>{arn_of(name)}</Queue><Event>s3:ObjectCreated:*</Event>"
+        body = (
+            f"<NotificationConfiguration><QueueConfiguration>{queue}</QueueConfiguration></NotificationConfiguration>"
+        )
+        return (await objects.s3.ask("PUT /data?notification", body.encode())).code
+
+    async with Objects(tmp_path) as objects:
+        client, main = objects.client, MemoryClient()
+        await main.put(iam.PROJECTS + "shop", b"{}")
+        await objects.s3.catalog.update_bucket("data", lambda bucket: replace(bucket, project="shop"))
+        await client.put(WEBHOOKS + b"old", b'{"name": "old", "url": "http://old.test/"}')
+        await set_webhook(client, "new", main, url="http://new.test/", token="secret")
+        assert [await notify("old"), await notify("new")] == ["ok", "InvalidArgument"]
+        await set_webhook(client, "new", main, projects=("shop",))
+        assert await notify("new") == "ok"
+        for projects, reason in ((("default",), "bucket data notifies new"), (("shop", "shpo"), "no project shpo")):
+            with pytest.raises(ConfigError, match=reason):
+                await set_webhook(client, "new", main, projects=projects)
+        assert [(it.token, it.projects) for it, _ in await list_webhooks(client)] == [
+            ("secret", ("shop",)),
+            ("", ("*",)),
+        ]

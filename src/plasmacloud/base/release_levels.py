@@ -24,6 +24,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "cluster-defaults": 7,
     "restart-delay": 7,
     "deferred-audit-entries": 8,
+    "webhook-projects": 8,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

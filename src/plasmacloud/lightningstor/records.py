@@ -200,12 +200,19 @@ class StoreLink(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Webhook(msgspec.Struct, frozen=True, kw_only=True):
-    """A receiver of bucket notifications. ``token`` is sent as a bearer token, and ``authority`` is a PEM CA."""
+    """A receiver of bucket notifications. ``token`` is sent as a bearer token, and ``authority`` is a PEM CA.
+
+    The buckets of ``projects`` may notify it. ``*`` is every project, as for all webhooks of releases up to 0.7.0.
+    """
 
     name: str
     url: str
     token: str = ""
     authority: str = ""
+    projects: tuple[str, ...] = ("*",)
+
+    def serves(self, project: str) -> bool:
+        return "*" in self.projects or project in self.projects
 
     def __repr__(self) -> str:
         return f"Webhook({self.name})"

@@ -40,7 +40,7 @@ from plasmacloud.lightningstor.http.server import serve_http
 from plasmacloud.lightningstor.layout import DiskLayout
 from plasmacloud.lightningstor.leader import LeaderConfig, LeaderJobs
 from plasmacloud.lightningstor.metadata.catalog import Catalog
-from plasmacloud.lightningstor.metadata.project_quotas import ProjectQuotas
+from plasmacloud.lightningstor.metadata.quotas import Quotas
 from plasmacloud.lightningstor.metrics import collect
 from plasmacloud.lightningstor.records import AccessKey, Installation, ObjectDisk, ObjectServer
 from plasmacloud.lightningstor.recovery.store_guard import StoreGuard, found_installation
@@ -151,7 +151,7 @@ async def _serve_store(stack: contextlib.AsyncExitStack, main: Client, client: C
         peers=peers,
         keys=config.keys,
         proxies=config.proxies,
-        project_quotas=ProjectQuotas(main, server.catalog),
+        quotas=Quotas(main, server.catalog),
         secret=secret,
         main=main,
     )

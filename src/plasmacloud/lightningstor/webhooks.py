@@ -8,19 +8,25 @@ import asyncio
 import re
 import ssl
 import time
-from typing import Final
+from collections.abc import Callable
+from typing import Any, Final
 
 import msgspec
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.logging import get_logger
-from plasmacloud.client import Client, Txn, delete, exists, put
+from plasmacloud.client import Client, Txn, delete, exists, mod_revision, put
+from plasmacloud.client.ops import Compare
 from plasmacloud.common.http_api.http_client import fetch, parse_url
+from plasmacloud.control.cluster_level import require
+from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.identity.records import DEFAULT_PROJECT, PROJECTS
 from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metadata.events import queue_key
 from plasmacloud.lightningstor.metadata.settings import write_settings
-from plasmacloud.lightningstor.records import WEBHOOKS, Webhook
+from plasmacloud.lightningstor.records import WEBHOOKS, Bucket, Webhook
 from plasmacloud.lightningstor.rules.notifications import SETTING, read_notifications
 
 _ANSWER_S: Final = 10.0
@@ -30,15 +36,56 @@ _LONGEST_PAUSE_S: Final = 30.0
 log = get_logger("s3")
 
 
-async def set_webhook(client: Client, webhook: Webhook) -> None:
-    """Register a webhook, or change it and keep its queue. Raises `PlasmaError`."""
-    if not re.fullmatch(r"[\w.-]{1,64}", webhook.name, re.ASCII):
+async def set_webhook(client: Client, name: str, main: Client, **changes: Any) -> None:
+    """Register a webhook for the project ``default``, or change the given fields of one. Raises `PlasmaError`.
+
+    ``main`` is the store that holds the projects.
+    """
+    if not re.fullmatch(r"[\w.-]{1,64}", name, re.ASCII):
         raise ConfigError("a webhook's name must be 1 to 64 letters, digits and . _ -")
+    key = WEBHOOKS + name.encode()
+    if (stored := (await client.get(key)).first) is not None:
+        before = msgspec.json.decode(stored.value, type=Webhook)
+    elif "url" in changes:
+        before = Webhook(name=name, url="", projects=(DEFAULT_PROJECT,))
+    else:
+        raise ConfigError(f"there is no webhook {name}", hint="pass a URL to register it")
+    webhook = msgspec.structs.replace(before, **changes)
     if not (webhook.token.isascii() and webhook.token.isprintable()):
         raise ConfigError("a webhook's token must be one line of ASCII text")
     parse_url(webhook.url)
     _tls(webhook)
-    await write_settings(client, [], [put(WEBHOOKS + webhook.name.encode(), msgspec.json.encode(webhook))])
+    for project in sorted({*webhook.projects} - {*before.projects, "*", DEFAULT_PROJECT}):
+        if not (await main.get(PROJECTS + project)).kvs:
+            raise ConfigError(f"there is no project {project}", hint="see plasma iam project list")
+    if "*" not in webhook.projects:
+        await require(main, "webhook-projects")
+    unused = await _check_unused(client, name, lambda bucket: not webhook.serves(bucket.project))
+    unchanged = mod_revision(key) == (0 if stored is None else stored.mod_revision)
+    if not await write_settings(client, [unchanged, unused], [put(key, rewrite(stored, webhook))]):
+        raise ConfigError(f"the webhook {name} or a bucket was changed by another request", hint="try again")
+
+
+async def check_webhooks(client: Client, configuration: str, project: str) -> None:
+    """Raise `S3Error` unless a project may use every webhook of a notification configuration."""
+    for name in sorted({rule.webhook for rule in read_notifications(configuration)}):
+        stored = (await client.get(WEBHOOKS + name.encode())).first
+        if stored is None or not msgspec.json.decode(stored.value, type=Webhook).serves(project):
+            problem = f"the project {project} has no webhook {name}"
+            raise S3Error("InvalidArgument", f"{problem}; an operator adds it with plasma s3 webhook set --project")
+
+
+async def _check_unused(client: Client, name: str, by: Callable[[Bucket], bool]) -> Compare:
+    """Raise `ConfigError` if such a bucket notifies a webhook. Return the comparison that no bucket has changed."""
+    revision = (await client.get(records.BUCKETS)).header.revision
+    for bucket in filter(by, await Catalog(client, records.OPERATOR).buckets()):
+        if SETTING in bucket.settings and any(
+            it.webhook == name for it in read_notifications(bucket.settings[SETTING])
+        ):
+            raise ConfigError(
+                f"bucket {bucket.name} notifies {name}", hint="change its notification configuration first"
+            )
+    return mod_revision(records.BUCKETS, prefix=True) < revision + 1
 
 
 async def list_webhooks(client: Client) -> list[tuple[Webhook, int]]:
@@ -49,13 +96,7 @@ async def list_webhooks(client: Client) -> list[tuple[Webhook, int]]:
 
 async def remove_webhook(client: Client, name: str) -> None:
     """Remove a webhook that no bucket uses, with its undelivered events. Raises `PlasmaError`."""
-    for bucket in await Catalog(client, records.OPERATOR).buckets():
-        if SETTING in bucket.settings and name in {
-            rule.webhook for rule in read_notifications(bucket.settings[SETTING])
-        }:
-            raise ConfigError(
-                f"bucket {bucket.name} notifies {name}", hint="change its notification configuration first"
-            )
+    await _check_unused(client, name, lambda _: True)
     key = WEBHOOKS + name.encode()
     if not await write_settings(client, [exists(key)], [delete(key), delete(queue_key(name), prefix=True)]):
         raise ConfigError(f"there is no webhook {name}", hint="see plasma s3 webhook list")

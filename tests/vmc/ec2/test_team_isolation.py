@@ -1,11 +1,12 @@
 """Nothing is inherited through a reused name, and a project stays within its limits."""
 
-import asyncio
+import time
 
 import pytest
 from botocore.exceptions import ClientError
 
-from plasmacloud.backup.quota import admit_backup
+from plasmacloud.backup.catalog.index import note_listing
+from plasmacloud.backup.quota import admit_backup, requested_bytes
 from plasmacloud.backup.records import BY_SCHEDULE, BY_USER, Backup
 from plasmacloud.common.network_model.changes import change, end_trial
 from plasmacloud.common.network_model.incarnations import Incarnations
@@ -24,10 +25,6 @@ from plasmacloud.iam import changes as iam_changes
 from plasmacloud.iam import plans
 from plasmacloud.iam.project_contents import release_project
 from plasmacloud.identity.records import API_TOKENS, CHANGES, PROJECTS, ApiToken, Change, Project
-from plasmacloud.lightningstor import records as objects
-from plasmacloud.lightningstor.errors import S3Error
-from plasmacloud.lightningstor.metadata.catalog import Catalog
-from plasmacloud.lightningstor.metadata.project_quotas import ProjectQuotas
 from plasmacloud.vmc.ec2 import call as calls
 from plasmacloud.vmc.ec2.records import derived_id
 from plasmacloud.vmc.model import associations
@@ -226,25 +223,6 @@ def test_of_two_concurrent_snapshots_the_first_gets_the_rest_of_the_quota(cloud)
         cloud.do(lambda client: check_snapshot_quota(client, spec, second.key))
 
 
-def test_the_buckets_of_a_project_share_one_quota(cloud, monkeypatch):
-    monkeypatch.setattr("plasmacloud.lightningstor.metadata.project_quotas.MAX_BUCKETS", 2)
-    project = cloud.add_project(bucket_bytes=100)
-
-    async def check(client):
-        catalog = Catalog(client, "n1")
-        for name, owner in (("logs", project), ("assets", project), ("foreign", "default")):
-            await catalog.create_bucket(objects.Bucket(name=name, owner="ann", created_ms=1, project=owner))
-            await client.put(objects.usage_key(name, "n1"), objects.pack(objects.BucketUsage(40)))
-        quotas = ProjectQuotas(client, catalog)
-        for refusal in await asyncio.gather(*(quotas.charge(project, 21) for _ in range(2)), return_exceptions=True):
-            assert "already hold 80" in str(refusal)
-        with pytest.raises(S3Error, match="at most 2 buckets"):
-            await quotas.admit_bucket(project)
-        await quotas.charge(project, 20)
-
-    cloud.do(check)
-
-
 def test_oversized_requests_are_refused_with_their_limit(cloud, monkeypatch):
     project = cloud.add_project()
     disks = {f"d{number}": WantedDisk(size_bytes=1 << 20, attached=False) for number in range(65)}
@@ -261,17 +239,35 @@ def test_oversized_requests_are_refused_with_their_limit(cloud, monkeypatch):
         cloud.ec2(project).create_volume(AvailabilityZone="plasmaa", Size=1)
 
 
-def test_only_requested_backups_count_against_the_backup_quota(cloud):
+def test_only_requested_backups_count_against_the_backup_quota(cloud, monkeypatch):
     project = cloud.add_project(backup_bytes=100)
 
     async def backups_of(_vm):
-        common = {"name": "b", "taken_ns": 1, "machine": "n1", "release": "", "sha256": "", "size_bytes": 60}
+        common = {
+            "name": "b",
+            "taken_ns": time.time_ns(),
+            "machine": "n1",
+            "release": "",
+            "sha256": "",
+            "size_bytes": 60,
+        }
         return [Backup(**common, series=series) for series in (BY_USER, BY_SCHEDULE)]
 
-    cloud.do(lambda client: admit_backup(client, f"first@{project}", backups_of))
-    cloud.do(lambda client: admit_backup(client, f"second@{project}", backups_of))
-    with pytest.raises(vms.QuotaExceeded, match="quota for backups"):
-        cloud.do(lambda client: admit_backup(client, f"third@{project}", backups_of))
+    async def request(client, name):
+        async with admit_backup(client, f"{name}@{project}", backups_of):
+            await note_listing(client, "nas", f"vms/{name}@{project}", await backups_of(name))
+
+    async def check(client):
+        async with admit_backup(client, f"first@{project}", backups_of):
+            with pytest.raises(vms.Busy, match="another of its backups is running"):
+                await request(client, "second")
+        await request(client, "second")
+        assert await requested_bytes(client, project) == 60
+        with pytest.raises(vms.QuotaExceeded, match="quota for backups"):
+            await request(client, "third")
+
+    monkeypatch.setattr("plasmacloud.backup.quota._TURN_WAIT_S", 0)
+    cloud.do(check)
 
 
 def test_recreated_network_resources_inherit_no_id_tag_or_rule(cloud):

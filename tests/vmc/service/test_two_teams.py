@@ -175,6 +175,7 @@ async def test_quotas_refuse_growth_and_allow_shrinking(cloud: Cloud) -> None:
     web = {"image": "debian", "cpus": 2, "memory_mib": 128, "running": False}
     await cloud.ok("ann", "PUT", "/v1/vms/web@shop", web)
     usage = {"vms": 1, "cpus": 2, "memory_mib": 128, "disk_bytes": 2 * GIB, "snapshot_bytes": 0}
+    usage |= {"bucket_bytes": 0, "backup_bytes": 0}
     assert [(each["project"], each["usage"]) for each in await cloud.ok("ann", "GET", "/v1/quotas")] == [
         ("shop", usage)
     ]

@@ -16,7 +16,7 @@ import msgspec
 
 from plasmacloud.backup.catalog.registry import Destination, existing_home
 from plasmacloud.backup.destinations import stored_sources
-from plasmacloud.backup.records import Backup
+from plasmacloud.backup.records import BY_USER, Backup
 from plasmacloud.base import store_keys
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
@@ -31,12 +31,13 @@ log = get_logger("backup")
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
-    """The backups of one source in one folder, such as ``vms/web1``."""
+    """The backups of one source in one folder, such as ``vms/web1``. ``requested_bytes`` counts for a quota."""
 
     place: str
     folder: str
     count: int
     newest: Backup
+    requested_bytes: int = 0
 
     @property
     def keys(self) -> tuple[str, str]:
@@ -110,7 +111,10 @@ async def _record(client: Client, place: str, folder: str, newest_first: Sequenc
         sources.setdefault(backup.identity, []).append(backup)
     stored = {each.newest.identity: each for each in await entries_in(client, folder) if each.place == place}
     for identity, backups in sources.items():
-        entry = Entry(place=place, folder=folder, count=len(backups), newest=backups[0])
+        requested_bytes = sum(each.size_bytes for each in backups if each.series == BY_USER)
+        entry = Entry(
+            place=place, folder=folder, count=len(backups), newest=backups[0], requested_bytes=requested_bytes
+        )
         if stored.pop(identity, None) != entry:
             await client.txn(Txn().then(*(put(key, msgspec.json.encode(entry)) for key in entry.keys)))
     for gone in stored.values():

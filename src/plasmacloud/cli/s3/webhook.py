@@ -1,6 +1,7 @@
 """`plasma s3 webhook`: the receivers of bucket notifications."""
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
@@ -9,7 +10,10 @@ from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import emit, print_result, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.s3.store import on_metadata
+from plasmacloud.cli.s3.store import connector, on_metadata
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
 
 
 @click.group(
@@ -25,19 +29,42 @@ def webhook() -> None:
     "set", epilog=examples("plasma s3 webhook set indexer https://indexer.example.org/events --token-file token")
 )
 @click.argument("name")
-@click.argument("url")
+@click.argument("url", required=False)
 @option("--token-file", type=FILE, metavar="FILE", help="Send this bearer token; - is standard input.")
 @option("--ca-file", type=FILE, metavar="FILE", help="Verify the receiver with this CA.  [default: the system's]")
+@click.option(
+    "--project",
+    "projects",
+    multiple=True,
+    metavar="NAME",
+    help="Let the buckets of this project use it, or of all with '*'. Repeatable.  [default: default]",
+)
 @cluster_command
-def add(settings: Settings, name: str, url: str, *, token_file: Path | None, ca_file: Path | None) -> None:
-    """Register or change a webhook, and print the ARN for a bucket's notification configuration."""
-    from plasmacloud.lightningstor.records import Webhook
+def add(
+    settings: Settings,
+    name: str,
+    url: str | None,
+    *,
+    token_file: Path | None,
+    ca_file: Path | None,
+    projects: tuple[str, ...],
+) -> None:
+    """Register or change a webhook, and print the ARN for a bucket's notification configuration.
+
+    What you omit stays as it is. An empty file removes the token or the CA.
+    """
+    from plasmacloud.lightningstor.recovery.store_link import metadata_store
     from plasmacloud.lightningstor.rules.notifications import arn_of
     from plasmacloud.lightningstor.webhooks import set_webhook
 
-    token, authority = ("" if file is None else read_text_file(file).strip() for file in (token_file, ca_file))
-    new = Webhook(name=name, url=url, token=token, authority=authority)
-    on_metadata(settings, lambda client: set_webhook(client, new))
+    token, authority = (None if file is None else read_text_file(file).strip() for file in (token_file, ca_file))
+    given = {"url": url, "token": token, "authority": authority, "projects": tuple(sorted({*projects})) or None}
+
+    async def work(main: "Client") -> None:
+        async with metadata_store(main, connector(settings)) as client:
+            await set_webhook(client, name, main, **{field: it for field, it in given.items() if it is not None})
+
+    settings.run(work)
     print_result({"name": name, "arn": arn_of(name)}, settings.output, arn_of(name))
 
 
@@ -48,11 +75,16 @@ def list_all(settings: Settings) -> None:
     from plasmacloud.lightningstor.rules.notifications import arn_of
     from plasmacloud.lightningstor.webhooks import list_webhooks
 
-    rows = [[each.name, each.url, arn_of(each.name), waiting] for each, waiting in on_metadata(settings, list_webhooks)]
+    found = on_metadata(settings, list_webhooks)
     if settings.output == "table":
-        table(["WEBHOOK", "URL", "ARN", "WAITING"], rows)
+        rows = [[it.name, it.url, ", ".join(it.projects), arn_of(it.name), waiting] for it, waiting in found]
+        table(["WEBHOOK", "URL", "PROJECTS", "ARN", "WAITING"], rows)
     else:
-        emit([dict(zip(("name", "url", "arn", "waiting"), row, strict=True)) for row in rows], settings.output)
+        documents = [
+            {"name": it.name, "url": it.url, "projects": it.projects, "arn": arn_of(it.name), "waiting": waiting}
+            for it, waiting in found
+        ]
+        emit(documents, settings.output)
 
 
 @webhook.command("delete", epilog=examples("plasma s3 webhook delete indexer"))

@@ -135,13 +135,11 @@ def _print(quotas: "list[ProjectQuota]", output: str, *, many: bool) -> None:
 
     def cell(each: "ProjectQuota", field: str) -> str:
         used, limit = getattr(each.usage, field), getattr(each.limits, field)
+        if used is None:
+            return "unknown" if limit is None else f"unknown of {format_amount(field, limit)}"
         if limit is None:
             return format_amount(field, used)
         return f"{format_amount(field, used)} of {format_amount(field, limit)}{' (over)' if used > limit else ''}"
-
-    def ceilings(each: "ProjectQuota") -> list[str]:
-        limits = each.limits.bucket_bytes, each.limits.backup_bytes
-        return ["-" if limit is None else f"up to {format_amount('disk_bytes', limit)}" for limit in limits]
 
     def allowed(each: "ProjectQuota") -> str:
         priority = [f"priority {each.limits.max_priority}"] if each.limits.max_priority else []
@@ -153,6 +151,6 @@ def _print(quotas: "list[ProjectQuota]", output: str, *, many: bool) -> None:
     if output != "table":
         emit(quotas if many else quotas[0], output)
         return
-    fields = ("vms", "cpus", "memory_mib", "disk_bytes", "snapshot_bytes")
-    rows = [[each.project, *(cell(each, field) for field in fields), *ceilings(each), allowed(each)] for each in quotas]
+    fields = ("vms", "cpus", "memory_mib", "disk_bytes", "snapshot_bytes", "bucket_bytes", "backup_bytes")
+    rows = [[each.project, *(cell(each, field) for field in fields), allowed(each)] for each in quotas]
     table(["PROJECT", "VMS", "VCPUS", "MEMORY", "DISK", "SNAPSHOTS", "BUCKETS", "BACKUPS", "ALLOWED"], rows)

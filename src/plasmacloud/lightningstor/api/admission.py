@@ -3,6 +3,7 @@
 Plain uploads and listings need not wait for that read. They are checked optimistically against the key and bucket
 cached from a recent request, and the transaction that commits or lists verifies that both are unchanged. If either has
 changed, or the check fails, the request is checked again after a fresh read, so the cache never decides the outcome.
+A bucket with a quota is not cached, because an upload is checked against it before the transaction.
 """
 
 import contextlib
@@ -21,6 +22,7 @@ from plasmacloud.lightningstor.api.request import OptimisticAdmission, S3Request
 from plasmacloud.lightningstor.api.routes import SUBRESOURCES, S3Route, find_route
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.http.message_head import by_names
+from plasmacloud.lightningstor.metadata.limits import has_quota
 from plasmacloud.lightningstor.metadata.object_change import ModRevisions, find_version
 from plasmacloud.lightningstor.rules.cors import cors_headers
 from plasmacloud.lightningstor.rules.values import integer
@@ -81,7 +83,7 @@ class S3Admission:
             request.answer |= cors_headers(cors, request.headers["origin"], request.http.method, "")
         self._remembered.pop((access_key, request.bucket_name), None)
         route = await _judge(request, claim, record)
-        if claim is not None and request.found_bucket is not None:
+        if claim is not None and request.found_bucket is not None and not has_quota(request.found_bucket):
             known = _Remembered(request.revision, request.found_bucket, record, mod_revisions)
             self._remembered[access_key, request.bucket_name] = known
         return route

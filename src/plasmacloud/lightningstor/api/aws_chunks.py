@@ -25,6 +25,7 @@ async def decode_chunks(request: S3Request, promise: str, length: int | None) ->
         if request.signed is None:
             raise S3Error("InvalidRequest", "signed chunks need a signed request")
         signer, previous = request.signed
+    request.http.ask_for_body()
     while True:
         if (line := _CHUNK.fullmatch(await from_client(stream.readline()))) is None:
             raise broken_body()

@@ -28,13 +28,13 @@ class Digests:
         self.checksum = RunningChecksum(algorithm)
         self.md5 = hashlib.md5(usedforsecurity=False)
         self._headers = headers
-        self._size, self._most_bytes = 0, most_bytes
+        self.size, self._most_bytes = 0, most_bytes
         self._promised_md5 = _read_md5(headers["content-md5"]) if "content-md5" in headers else None
 
     def update(self, piece: Bytes) -> None:
         """Add the next piece, enforcing the size limit."""
-        self._size += len(piece)
-        if self._size > self._most_bytes:
+        self.size += len(piece)
+        if self.size > self._most_bytes:
             raise _too_large(self._most_bytes)
         self.md5.update(piece)
         self.checksum.update(piece)
@@ -52,7 +52,7 @@ class _PlainPayload:
     """An unchunked body, verified against ``promise``: its SHA-256, or `UNSIGNED`."""
 
     def __init__(self, request: S3Request, promise: str) -> None:
-        self._body = request.http.body
+        self._http, self._body = request.http, request.http.body
         self._early = request.early_body
         self._promise = promise
         self._sha256 = None if promise == UNSIGNED else hashlib.sha256()
@@ -63,6 +63,7 @@ class _PlainPayload:
     async def __anext__(self) -> bytes:
         piece, self._early = self._early, None
         if not piece and not self._body.at_eof():
+            self._http.ask_for_body()
             piece = await from_client(self._body.read())
         if piece:
             if self._sha256 is not None:
@@ -74,7 +75,7 @@ class _PlainPayload:
 
 
 def payload(request: S3Request, most_bytes: int = MOST_BYTES) -> AsyncIterator[bytes]:
-    """Return the decoded body, sending ``100 Continue`` if needed. Trailers are added to the request's headers."""
+    """Return the decoded body. Its first read sends ``100 Continue``, and trailers join the request's headers."""
     headers, pieces = request.headers, None
     promise, decoded = headers.get("x-amz-content-sha256", UNSIGNED), headers.get(DECODED_LENGTH)
     if promise in STREAMING:
@@ -90,8 +91,14 @@ def payload(request: S3Request, most_bytes: int = MOST_BYTES) -> AsyncIterator[b
         raise S3Error("InvalidArgument", f"x-amz-content-sha256 must be a SHA-256, {UNSIGNED} or STREAMING-...")
     if (length or 0) > most_bytes:
         raise _too_large(most_bytes)
-    request.http.ask_for_body()
     return _PlainPayload(request, promise) if pieces is None else pieces
+
+
+def declared_bytes(request: S3Request) -> int:
+    """Return the size that the client has announced for a valid `payload`, or 0 if it has announced none."""
+    if request.headers.get("x-amz-content-sha256") in STREAMING:
+        return integer(request.headers.get(DECODED_LENGTH, "0"), DECODED_LENGTH)
+    return request.http.length or 0
 
 
 async def read_document(request: S3Request, most_bytes: int = 64 << 10, *, own_checksum: bool = True) -> bytes:

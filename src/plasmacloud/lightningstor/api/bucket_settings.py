@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.common.s3_protocol.documents import fields
-from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api import sse
 from plasmacloud.lightningstor.api.acls import unknown_users
 from plasmacloud.lightningstor.api.bodies import read_document
@@ -21,6 +20,7 @@ from plasmacloud.lightningstor.rules.lifecycle import check_lifecycle
 from plasmacloud.lightningstor.rules.policies import is_public
 from plasmacloud.lightningstor.rules.policy_checks import check_policy, denied_users
 from plasmacloud.lightningstor.rules.values import read_xml, tags_in
+from plasmacloud.lightningstor.webhooks import check_webhooks
 
 
 class BucketSetting(NamedTuple):
@@ -82,11 +82,7 @@ async def _admit_encryption(request: S3Request, _: str) -> None:
 
 
 async def _admit_notifications(request: S3Request, text: str) -> None:
-    for name in {rule.webhook for rule in notifications.read_notifications(text)}:
-        if not (await request.catalog.client.get(records.WEBHOOKS + name.encode())).kvs:
-            raise S3Error(
-                "InvalidArgument", f"there is no webhook {name}; an operator adds it with plasma s3 webhook set"
-            )
+    await check_webhooks(request.catalog.client, text, request.bucket.project)
 
 
 def _is_public(bucket: Bucket) -> bool:

@@ -76,7 +76,7 @@ async def create_bucket(request: S3Request) -> Response:
         if acl.is_public(grants):
             raise S3Error("InvalidBucketAclWithBlockPublicAccessError", "a new bucket blocks public access")
         await check_grants(request, new, grants)
-    await request.backend.project_quotas.admit_bucket(new.project)
+    await request.backend.quotas.admit_bucket(new.project)
     await request.catalog.create_bucket(new)
     return request.reply(headers={"Location": f"/{name}"})
 

@@ -18,7 +18,7 @@ from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api import checksums, conditions, sse
 from plasmacloud.lightningstor.api.acls import with_grants
 from plasmacloud.lightningstor.api.authorization import as_upload_headers, authorize
-from plasmacloud.lightningstor.api.bodies import MOST_BYTES, Digests, payload, read_document
+from plasmacloud.lightningstor.api.bodies import MOST_BYTES, Digests, declared_bytes, payload, read_document
 from plasmacloud.lightningstor.api.listings import person
 from plasmacloud.lightningstor.api.object_headers import draft_of, with_default_retention, written_headers
 from plasmacloud.lightningstor.api.object_reads import bytes_of, copy_source
@@ -72,12 +72,14 @@ async def upload_part(request: S3Request) -> Response:
         span = conditions.copied_range(request.headers.get("x-amz-copy-source-range"), source.size)
         source_key = sse.data_key(request, source, sse.COPY_SOURCE)
         digests, data = Digests(wanted, {}), await bytes_of(request, source, *span, source_key)
+        size_bytes = span[1] - span[0]
     else:
         digests, data = Digests(wanted or sent, request.headers), payload(request)
+        size_bytes = declared_bytes(request)
+    key = part_key(request.query["uploadId"], number)
 
     async def decide(change: ObjectChange, blob: Blob) -> Part:
         _existing(await change.read(_key(request)))
-        key = part_key(request.query["uploadId"], number)
         if (before := await change.read(key)) is not None:
             change.discard(decode_part(before).blob)
         etag = sse.etag(draft, data_key, digests.md5.hexdigest())
@@ -90,7 +92,7 @@ async def upload_part(request: S3Request) -> Response:
 
     request.answer |= sse.response_headers(request, draft)
     async with request.kept_alive() if copied else contextlib.nullcontext():
-        part = await store_blob(request, digests, data, decide, data_key)
+        part = await store_blob(request, digests, data, decide, data_key, size_bytes=size_bytes, part=key)
     if copied:
         return request.xml("CopyPartResult", fields(**_part_fields(part, wanted)))
     checksum = checksums.as_headers(digests.checksum.algorithm, digests.checksum.text())

@@ -13,7 +13,7 @@ from plasmacloud.common.s3_protocol.documents import Xml, fields
 from plasmacloud.lightningstor.api import checksums, conditions, sse
 from plasmacloud.lightningstor.api.acls import with_grants
 from plasmacloud.lightningstor.api.authorization import authorize, may
-from plasmacloud.lightningstor.api.bodies import MOST_BYTES, Digests, payload, read_document
+from plasmacloud.lightningstor.api.bodies import MOST_BYTES, Digests, declared_bytes, payload, read_document
 from plasmacloud.lightningstor.api.object_headers import (
     draft_of,
     version_headers,
@@ -22,13 +22,15 @@ from plasmacloud.lightningstor.api.object_headers import (
 )
 from plasmacloud.lightningstor.api.object_reads import bytes_of, copy_source
 from plasmacloud.lightningstor.api.request import S3Request, check_key
+from plasmacloud.lightningstor.api.reservations import reserving
 from plasmacloud.lightningstor.encryption import Encryptor
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
 from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.metadata.object_change import ObjectChange, move_to_trash
-from plasmacloud.lightningstor.records import STORAGE_CLASS, Blob, Trash, Version, head_key
+from plasmacloud.lightningstor.metadata.quotas import Reservation
+from plasmacloud.lightningstor.records import STORAGE_CLASS, Blob, Trash, Version
 from plasmacloud.lightningstor.rules.values import iso_time, malformed, read_xml
-from plasmacloud.lightningstor.sites.precedence import REQUEST_HEADER, portable_headers
+from plasmacloud.lightningstor.sites.precedence import portable_headers
 from plasmacloud.rpc.bulk import Bytes
 
 T = TypeVar("T")
@@ -44,27 +46,52 @@ async def store_blob(
     data: AsyncIterator[Bytes],
     decide: Callable[[ObjectChange, Blob], Awaitable[T]],
     data_key: bytes,
+    *,
+    size_bytes: int = 0,
+    part: bytes | None = None,
 ) -> T:
-    """Write the data, then commit its metadata. If that definitely fails, the data is moved to the trash."""
+    """Reserve space for a version or a ``part``, write its data, and commit its metadata.
 
+    Data beyond the announced ``size_bytes`` is reserved before each stripe. If the commit definitely fails, the data
+    is moved to the trash.
+    """
+    async with reserving(request, size_bytes, part) as reservation:
+        return await _write_and_commit(request, digests, data, decide, data_key, reservation)
+
+
+async def _write_and_commit(
+    request: S3Request,
+    digests: Digests,
+    data: AsyncIterator[Bytes],
+    decide: Callable[[ObjectChange, Blob], Awaitable[T]],
+    data_key: bytes,
+    reservation: Reservation | None,
+) -> T:
     async def finish() -> T:
         blob = await writer.finish()
         if encryptor is not None:
             blob = replace(blob, tag_bytes=encryptor.tag_bytes)
-        if request.caller is None or not request.caller.for_backup:
-            overwrites = REQUEST_HEADER in request.headers and not request.bucket.versioning
-            replaced = head_key(request.bucket.name, request.key) if overwrites else None
-            await request.backend.project_quotas.charge(request.bucket.project, blob.plain_size, replaced)
-        return await _commit(request, lambda change: decide(change, blob), encrypted=bool(data_key))
+
+        def settle(change: ObjectChange) -> Awaitable[T]:
+            if reservation is not None:
+                reservation.settle(change)
+            return decide(change, blob)
+
+        return await _commit(request, settle, encrypted=bool(data_key))
 
     writer = request.backend.blobs.begin()
     encryptor = Encryptor(data_key, writer.id) if data_key else None
     try:
         async for piece in data:
             digests.update(piece)
-            if writer.add(piece if encryptor is None else encryptor.update(piece)):
+            has_stripe = writer.add(piece if encryptor is None else encryptor.update(piece))
+            if reservation is not None:
+                await reservation.cover(digests.size if has_stripe else 0)
+            if has_stripe:
                 await writer.write_stripes()
         digests.verify()
+        if reservation is not None:
+            await reservation.cover(digests.size)
         if encryptor is not None and writer.add(encryptor.finish()):
             await writer.write_stripes()
         return await (request.backend.writers.run(finish) if writer.is_small else finish())
@@ -98,7 +125,7 @@ async def _commit(request: S3Request, decide: Callable[[ObjectChange], Awaitable
 
 
 async def store_object(
-    request: S3Request, draft: Version, digests: Digests, data: AsyncIterator[Bytes], how: str
+    request: S3Request, draft: Version, digests: Digests, data: AsyncIterator[Bytes], how: str, size_bytes: int = 0
 ) -> Version:
     """Store the data as the newest version, if the request's preconditions hold at commit time.
 
@@ -117,7 +144,7 @@ async def store_object(
         request.notify(change, f"ObjectCreated:{how}", version)
         return version
 
-    return await store_blob(request, digests, data, decide, data_key)
+    return await store_blob(request, digests, data, decide, data_key, size_bytes=size_bytes)
 
 
 async def put_object(request: S3Request) -> Response:
@@ -131,14 +158,14 @@ async def put_object(request: S3Request) -> Response:
     draft = draft_of(request)
     conditions.check_write(request.headers, request.head)  # before the body is asked for
     if request.presumption is None:
-        version = await store_object(request, draft, digests, payload(request), "Put")
+        version = await store_object(request, draft, digests, payload(request), "Put", declared_bytes(request))
     else:
         body = [piece async for piece in payload(request)]  # it is small
         try:
-            version = await store_object(request, draft, digests, _replay(body), "Put")
+            version = await store_object(request, draft, digests, _replay(body), "Put", sum(map(len, body)))
         except _EncryptionEnabled:
             digests = Digests(digests.checksum.algorithm, {})
-            version = await store_object(request, draft_of(request), digests, _replay(body), "Put")
+            version = await store_object(request, draft_of(request), digests, _replay(body), "Put", sum(map(len, body)))
     headers = written_headers(request, version) | checksums.as_headers(version.algorithm, version.checksum)
     return request.reply(headers=headers)
 
@@ -184,7 +211,8 @@ async def _copy_object(request: S3Request) -> Response:
     if version is None:
         data = await bytes_of(request, source, 0, source.size, source_key)
         async with request.kept_alive(new_version=True):
-            version = await store_object(request, draft, Digests(algorithm or source.algorithm, {}), data, "Copy")
+            digests = Digests(algorithm or source.algorithm, {})
+            version = await store_object(request, draft, digests, data, "Copy", source.size)
     checksum = checksums.as_fields(version.algorithm, version.checksum)
     result = fields(LastModified=iso_time(version.modified_ms), ETag=f'"{version.etag}"', **checksum)
     return request.xml("CopyObjectResult", result, headers=written_headers(request, version))
@@ -199,18 +227,22 @@ def _has_checksum(source: Version, algorithm: str) -> bool:
 async def _replace_metadata(request: S3Request, source: Version, draft: Version) -> Version | None:
     """Copy the current version onto itself without moving its data. Return None if the data must be copied."""
     draft = await with_grants(request, draft)
-    if request.bucket.versioning:
-        await request.backend.project_quotas.charge(request.bucket.project, source.size)
 
     async def decide(change: ObjectChange) -> Version | None:
         conditions.check_write(request.headers, change.head)
         if not source.has_data_of(change.head) or (change.keeps_head and not request.bucket.versioning):
             return None
+        if reservation is not None:
+            reservation.settle(change)
         version = await change.add_with_current_data(with_default_retention(change.bucket, draft))
         request.notify(change, "ObjectCreated:Copy", version)
         return version
 
-    return await request.change(request.key, decide)
+    async with reserving(request, source.size if request.bucket.versioning else 0) as reservation:
+        version = await request.change(request.key, decide)
+        if version is None and reservation is not None:
+            await reservation.release()
+    return version
 
 
 def bypasses_governance(request: S3Request, key: str) -> bool:

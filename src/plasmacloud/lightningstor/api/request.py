@@ -22,7 +22,7 @@ from plasmacloud.lightningstor.http.request_batching import WriteBatcher
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metadata.events import Origin, emit
 from plasmacloud.lightningstor.metadata.object_change import HeadState, ModRevisions, ObjectChange
-from plasmacloud.lightningstor.metadata.project_quotas import ProjectQuotas
+from plasmacloud.lightningstor.metadata.quotas import Quotas
 from plasmacloud.lightningstor.records import AccessKey, Bucket, Version
 from plasmacloud.lightningstor.rules import notifications
 from plasmacloud.lightningstor.sessions import Session
@@ -58,7 +58,7 @@ class S3Backend(NamedTuple):
     keys: Keyring
     proxies: TrustedProxies
     secret: bytes
-    project_quotas: ProjectQuotas
+    quotas: Quotas
     main: Client
 
 

@@ -4,6 +4,7 @@ Deadlines are plain numbers that the server checks once a second, because a time
 """
 
 import asyncio
+import contextlib
 import time
 from collections import deque
 from collections.abc import Callable
@@ -136,7 +137,8 @@ class ClientStream(asyncio.Protocol):
         """Flush, and half-close the connection if the transport supports it."""
         self._flush()
         if self.transport.can_write_eof() and not self.transport.is_closing():
-            self.transport.write_eof()
+            with contextlib.suppress(OSError):  # The client has gone already.
+                self.transport.write_eof()
 
     def close(self, within_s: float) -> None:
         """Close the connection once everything is sent, or abort it after ``within_s`` seconds."""

@@ -72,10 +72,10 @@ class Catalog:
         """Return all buckets, sorted by name."""
         return [decode_bucket(kv.value) async for kv in self.client.scan(BUCKETS, prefix=True, page=50)]
 
-    async def usage(self, bucket: str) -> BucketUsage:
+    async def usage(self, bucket: str, revision: int = 0) -> BucketUsage:
         """Return a bucket's usage, including all versions and the parts of incomplete uploads."""
-        found = [records.decode_usage(kv.value) for kv in await self.client.get(records.usage_key(bucket), prefix=True)]
-        return records.total_usage(found)
+        found = await self.client.get(records.usage_key(bucket), prefix=True, revision=revision)
+        return records.total_usage(records.decode_usage(kv.value) for kv in found)
 
     async def create_bucket(self, bucket: Bucket) -> None:
         """Create a bucket if its name is valid and free."""

@@ -26,7 +26,7 @@ from plasmacloud.lightningstor.data.entry_table import Entry
 from plasmacloud.lightningstor.data.stripes import epoch_of
 from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
 from plasmacloud.lightningstor.metadata import entries
-from plasmacloud.lightningstor.metadata.limits import Safeguards, check_hold, check_quota, is_out_of_space
+from plasmacloud.lightningstor.metadata.limits import Safeguards, check_hold, check_quota, has_quota, is_out_of_space
 from plasmacloud.lightningstor.metadata.object_change import (
     HeadState,
     ModRevisions,
@@ -166,7 +166,7 @@ class Committer:
         basis, self._known = self._known, None
         keys_before, self._keys = self._keys, {intent.key for intent in intents.values()}
         heads = [each.seen for each in intents.values() if each.seen and basis and _may_rely(each, basis.bucket)]
-        if basis is None or len(heads) < len(intents) or _has_quota(basis.bucket) or keys_before & self._keys:
+        if basis is None or len(heads) < len(intents) or has_quota(basis.bucket) or keys_before & self._keys:
             basis, heads = await self._read([intent.key for intent in intents.values()])
         if basis is None:
             return dict.fromkeys(intents, no_such_bucket(self._bucket))
@@ -189,7 +189,7 @@ class Committer:
         if not together.ops:
             return results
         together.compares += as_compares(together.presumed.union(basis.unchanged))
-        if _has_quota(basis.bucket) and writes:
+        if has_quota(basis.bucket) and writes:
             together.compares.append(mod_revision(usage_key(self._bucket), prefix=True) < heads[0].revision + 1)
         if basis.state.enabled and not full:
             together.ops += entries.bookkeeping(self._server, together.gone)
@@ -208,7 +208,7 @@ class Committer:
             change.ops = ops
         if change.deletes or not change.ops:
             return
-        if _has_quota(change.bucket) and not change.restores:
+        if has_quota(change.bucket) and not change.restores:
             growth = BucketUsage(change.size, change.versions, b"", change.metadata)
             check_quota(change.bucket, total_usage([basis.used, together.growth, self._owed, change.credit]), growth)
         if any(epoch_of(blob.id) < basis.oldest_epoch for blob in change.adopted):
@@ -325,7 +325,3 @@ def _may_rely(intent: Intent, bucket: Bucket) -> bool:
     """
     is_missing = intent.seen is None or intent.seen.version is None
     return intent.bucket == bucket and not (is_missing and bucket.versioning)
-
-
-def _has_quota(bucket: Bucket) -> bool:
-    return bool(bucket.quota_bytes or bucket.quota_objects)

@@ -39,6 +39,10 @@ def check_hold(state: CatalogState) -> None:
         raise S3Error("ServiceUnavailable", HOLDS[state.hold])
 
 
+def has_quota(bucket: Bucket) -> bool:
+    return bool(bucket.quota_bytes or bucket.quota_objects)
+
+
 def check_quota(bucket: Bucket, used: BucketUsage, growth: BucketUsage) -> None:
     """Raise `S3Error` if the growth exceeds a quota. The size quota applies to data and to metadata separately."""
     name, quota = bucket.name, bucket.quota_bytes

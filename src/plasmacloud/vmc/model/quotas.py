@@ -42,13 +42,18 @@ _FLAGS: Final = {
 
 
 class ProjectUsage(msgspec.Struct, frozen=True, kw_only=True):
-    """What counts against each quota of a project."""
+    """What counts against each quota of a project.
+
+    Only the API reports ``bucket_bytes`` and ``backup_bytes``. The first is null while the object metadata is offline.
+    """
 
     vms: int = 0
     cpus: int = 0
     memory_mib: int = 0
     disk_bytes: int = 0
     snapshot_bytes: int = 0
+    bucket_bytes: int | None = None
+    backup_bytes: int | None = None
     host_devices: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
 
 

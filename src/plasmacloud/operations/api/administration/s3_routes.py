@@ -22,7 +22,9 @@ from plasmacloud.lightningstor.health import object_health
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.records import Bucket, now_ms, outbox_key
 from plasmacloud.lightningstor.recovery.store_link import metadata_store
+from plasmacloud.lightningstor.rules import notifications
 from plasmacloud.lightningstor.rules.acl import settings_of_new_bucket
+from plasmacloud.lightningstor.webhooks import check_webhooks
 from plasmacloud.operations.api.administration.access import CHANGE, READ, Seconds
 from plasmacloud.operations.api.long_requests import LongRequest, following
 from plasmacloud.operations.task_recording import recording_in_cloud
@@ -160,6 +162,9 @@ class S3Routes(Controller):
             return replace(old, **changes)
 
         async with open_metadata(client, pools) as store:
+            moved = change(await _catalog(store).bucket(name))
+            if data.project and notifications.SETTING in moved.settings:
+                await check_webhooks(store, moved.settings[notifications.SETTING], data.project)
             await _catalog(store).update_bucket(name, change)
         return {"name": name}
 
