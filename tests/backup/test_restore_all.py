@@ -18,7 +18,7 @@ from plasmacloud.flaredb.sites.roles import SiteRecord, Term
 from plasmacloud.vmc.model.failover_settings import LEASE_KEY
 from plasmacloud.vmc.model.host_selectors import HOST_TAGS
 from plasmacloud.vmc.model.migration_settings import AUTO_REPAIR_KEY, HOST_STOP_KEY, SETTINGS_KEY
-from plasmacloud.vmc.model.records import ASK_KEY, DRAINS, VMS, VmSpec, encode_record
+from plasmacloud.vmc.model.records import DRAINS, VMS, VmSpec, encode_record
 from support.cli import Cli
 from support.memory_store import MemoryClient, asynchronous
 from support.store import ChainFire
@@ -154,7 +154,7 @@ def test_a_newer_vm_whose_name_is_taken_is_reported_with_its_command(disaster):
 @asynchronous
 async def test_cluster_wide_vm_settings_survive_the_loss_of_all_disks():
     client = MemoryClient()
-    settings = {LEASE_KEY, SETTINGS_KEY, HOST_STOP_KEY, AUTO_REPAIR_KEY, ASK_KEY, HOST_TAGS + "n1"}
+    settings = {LEASE_KEY, SETTINGS_KEY, HOST_STOP_KEY, AUTO_REPAIR_KEY, HOST_TAGS + "n1"}
     for key in (*settings, DRAINS + "n1"):
         await client.put(key, "{}")
 

@@ -24,7 +24,6 @@ from plasmacloud.common.audit.entries import ENTRIES, HEAD, INTENTS, PREFIX, Ent
 from plasmacloud.common.http_api.access import Access, make_access
 from plasmacloud.common.http_api.authentication import PEER_SCOPE_KEY
 from plasmacloud.common.http_api.guard import needs
-from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.identity.actor import Actor
 from plasmacloud.identity.decisions import Decision
 from plasmacloud.operations.api.app import make_app
@@ -127,7 +126,7 @@ def test_changes_are_audited_with_the_local_account_and_reads_are_not(keys, root
     assert not keys.get(PREFIX, prefix=True).kvs, "a store without an audit log gets none"
 
     keys.put(HEAD, "{}")
-    root.ok("cluster", "prompts", "--ask")
+    root.ok("cluster", "failover", "reset")
     root.ok("host", "list")
     root.fails("vm", "launch", "ticker", "web", "--pool", "missing", exit_code=3)
     root.ok("s3", "user", "create", "shop")
@@ -185,21 +184,10 @@ def test_the_intent_is_stored_before_the_change(keys, root, monkeypatch):
 )
 def test_a_full_store_still_accepts_a_command_that_only_deletes(keys, root, monkeypatch, error):
     keys.put(HEAD, "{}")
-    root.ok("cluster", "prompts", "--ask")
+    root.ok("cluster", "failover", "set", "--lease", "9s")
     monkeypatch.setattr(Client, "put", AsyncMock(side_effect=error))
-    root.ok("cluster", "prompts", "--no-ask")
-    assert root.json("cluster", "prompts") == {"ask": False}
-
-
-def test_adopting_a_default_that_renames_disks_warns_and_the_others_show_their_consequence(keys, root):
-    keys.put(LEVEL_KEY, "5")
-    assert "With --adopt hardware:" in root.ok("cluster", "defaults")
-    assert not root("cluster", "defaults", "--adopt", "prompts").stderr
-    adopted = root("cluster", "defaults", "--adopt", "hardware")
-    assert ("other names" in adopted.stderr, "--adopt hardware" in adopted.stdout) == (True, False)
-    current = {each["name"]: each["current"] for each in root.json("cluster", "defaults")}
-    assert [current[name] for name in ("hardware", "image-cloud-init", "prompts")] == ["5", "off", "on"]
-    root.fails("cluster", "defaults", "--adopt", "colour", exit_code=6)
+    root.ok("cluster", "failover", "reset")
+    assert root.json("cluster", "failover", "show")["lease_s"] is None
 
 
 def test_taking_and_verifying_a_backup_are_audited(keys, root, tmp_path):

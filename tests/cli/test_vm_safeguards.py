@@ -30,17 +30,8 @@ def wanted(kv, store):
         client.delete("/plasmacloud/", prefix=True)
 
 
-@pytest.mark.parametrize(
-    ("setting", "typed", "flags", "asks"),
-    [
-        ("--ask", True, [], True),
-        ("--ask", True, ["--yes"], False),
-        ("--ask", False, [], False),
-        ("--no-ask", True, [], False),
-    ],
-)
-def test_a_deletion_asks_only_a_person_in_a_cluster_with_prompts(kv, wanted, monkeypatch, setting, typed, flags, asks):
-    kv.ok("cluster", "prompts", setting)
+@pytest.mark.parametrize(("typed", "flags", "asks"), [(True, [], True), (True, ["--yes"], False), (False, [], False)])
+def test_a_deletion_asks_only_a_person(kv, wanted, monkeypatch, typed, flags, asks):
     monkeypatch.setattr("plasmacloud.cli.common.confirmation.seems_typed", lambda: typed)
     result = kv("vm", "delete", "test", "--no-wait", *flags, input="n\n")
     assert ("permanently deletes the VM test with the disks root (1" in result.stderr) == asks
@@ -59,7 +50,6 @@ def test_a_deletion_asks_only_a_person_in_a_cluster_with_prompts(kv, wanted, mon
 def test_a_person_can_decline_a_change_that_renames_disks(kv, store, monkeypatch, seed, change, renamed):
     disk = {"devices": Devices(disks=(Disk(volume="data", slot=0),)), "volumes": (Volume(name="data", size_bytes=512),)}
     spec = VmSpec(name="old", uuid="ab" * 16, image="ticker", running=False, hardware=4, cloud_init=seed, **disk)
-    kv.ok("cluster", "prompts", "--ask")
     monkeypatch.setattr("plasmacloud.cli.common.confirmation.seems_typed", lambda: True)
     with SyncClient([store.address]) as client:
         client.put(VMS + "old", record := encode_record(spec))
@@ -72,10 +62,9 @@ def test_a_person_can_decline_a_change_that_renames_disks(kv, store, monkeypatch
 
 
 @pytest.mark.usefixtures("wanted")
-@pytest.mark.parametrize(("setting", "typed"), [("--ask", True), ("--ask", False), ("--no-ask", True)])
-def test_retention_and_pruning_ask_by_the_same_rule(kv, monkeypatch, tmp_path, setting, typed):
-    tenant, asks = f"shop{setting}-{typed:d}", typed and setting == "--ask"
-    kv.ok("cluster", "prompts", setting)
+@pytest.mark.parametrize("typed", [True, False])
+def test_retention_and_pruning_ask_by_the_same_rule(kv, monkeypatch, tmp_path, typed):
+    tenant, asks = f"shop-{typed:d}", typed
     kv.ok("flaredb", "tenant", "create", tenant)
     monkeypatch.setattr(click.testing._NamedTextIOWrapper, "isatty", lambda _: True, raising=False)
     monkeypatch.setattr("plasmacloud.cli.common.confirmation.seems_typed", lambda: typed)

@@ -40,7 +40,6 @@ _VM_SETTINGS: Final = (
     SETTINGS_KEY,
     HOST_STOP_KEY,
     AUTO_REPAIR_KEY,
-    vm_records.ASK_KEY,
 )
 _KEPT_OF_OBJECTS: Final = (objects.ACCESS_KEYS, objects.BUCKETS, objects.WEBHOOKS)
 _KEPT_OF_METRICS: Final = tuple(map(str.encode, (metrics.TENANTS, metrics.SITES, metrics.DELETED, metrics.ABANDONED)))

@@ -21,8 +21,6 @@ _FIRST_LEVELS: Final = (0,)
 
 FEATURE_LEVELS: Final[Mapping[str, int]] = {
     # An entry and its checks are deleted once its level is `PREVIOUS_LEVEL`.
-    "cluster-defaults": 7,
-    "restart-delay": 7,
     "deferred-audit-entries": 8,
     "webhook-projects": 8,
 }

@@ -140,7 +140,7 @@ def test_a_project_admin_gets_the_same_results_as_direct_access(rig: Rig, tmp_pa
 def test_an_administrator_changes_the_cluster_from_a_laptop_and_a_project_admin_cannot(rig: Rig) -> None:
     for command in (
         *("cluster members", "cluster level", "cluster migration set --bandwidth 0", "cluster failover resume"),
-        *("cluster prompts --no-ask", "pool resync-rate", "backup include vms/absent", "cluster defaults"),
+        *("pool resync-rate", "backup include vms/absent"),
     ):
         assert rig.admin.ok(*command.split()) == rig.root.ok(*command.split())
         assert rig.sam(*command.split()).exit_code == 3

@@ -12,7 +12,6 @@ from bench._recorded_cluster import recorded_cluster
 from plasmacloud.cli.common.cloud.direct import DirectCloud
 from plasmacloud.client import RangeResult, get
 from plasmacloud.console.server.live import LivePages
-from plasmacloud.control.cluster_defaults import DEFAULTS_KEY, RECOMMENDED
 from plasmacloud.identity.actor import Actor
 from plasmacloud.identity.decisions import Decision
 from plasmacloud.operations.health import assessor, snapshot_watcher
@@ -35,7 +34,7 @@ class Cluster(VirtualClient):
     """A store with recorded hosts, which counts the keys that are read, the decoded records and the simulations."""
 
     def __init__(self, monkeypatch, hosts=3):
-        super().__init__(recorded_cluster([""] * hosts) | {DEFAULTS_KEY: RECOMMENDED})  # Hosts write that first.
+        super().__init__(recorded_cluster([""] * hosts))
         self.write(records.POOLS + "default", records.PoolRecord(name="default", address="", images=("ticker",)))
         self.counts = Counter()
         for module, name in (machine_loss, "predict_failover"), (inventory, "_decode"):

@@ -6,13 +6,11 @@ from unittest import mock
 import pytest
 from virtual_cloud import Guarded, VirtualCloud, edit, erase, write
 
-from plasmacloud.control.cluster_defaults import DEFAULTS_KEY, ClusterDefaults, read_defaults
 from plasmacloud.vmc.host.agent.registration import Registration
 from plasmacloud.vmc.host.ceph import pool_process
 from plasmacloud.vmc.host.config import AgentConfig, HostConfig, StoreConfig
 from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS, CephPool
 from plasmacloud.vmc.model.records import ALIVE, HOSTS, HostLease
-from support.memory_store import VirtualClient
 from support.virtual_time import in_virtual_time, running
 
 
@@ -44,20 +42,6 @@ async def test_a_host_is_registered_only_while_its_keeper_holds_the_lease(regist
         (write(ALIVE + "h1", HostLease(incarnation="own")),),
         until_commit={"an expiry": erase(ALIVE + "h1"), "a namesake": edit(ALIVE + "h1", incarnation="other")},
     ).check()
-
-
-@in_virtual_time
-async def test_a_running_host_keeps_the_defaults_of_a_restored_store_before_it_replaces_its_record(registration_in):
-    registration = registration_in(cloud := VirtualClient({ALIVE + "h1": HostLease(incarnation="own")}))
-    async with running(registration.run()):
-        await asyncio.sleep(0.1)
-    cloud.erase(DEFAULTS_KEY)
-    cloud.write(HOSTS + "h1", {"name": "h1", "hardware": 4})  # as release 0.4.0 wrote it
-    cloud.timeline.report(0, 1)
-    async with running(registration.run()):
-        await asyncio.sleep(0.1)
-    assert cloud.read(HOSTS + "h1")["incarnation"] == "own"
-    assert await read_defaults(cloud) == ClusterDefaults(hardware=4, image_cloud_init=False)
 
 
 @in_virtual_time

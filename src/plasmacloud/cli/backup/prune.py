@@ -39,7 +39,7 @@ def prune(settings: Settings, place: str, s3_credentials: Path | None, yes: bool
         confirm_loss(cloud := CloudSettings(settings), loss, yes=yes)
         result = cloud.follow(route, None)
     else:
-        if should_ask(settings, yes=yes):
+        if should_ask(yes=yes):
             confirm(f"This permanently deletes {loss}. Continue?")
         result = settings.run(lambda client: prune_destination(client, open_destination(place, s3_credentials)))
     for problem in result["problems"]:

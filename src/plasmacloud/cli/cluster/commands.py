@@ -20,7 +20,6 @@ from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
             "plasmacloud.cli.cluster.maintenance:upgrade", "Upgrade only this machine, or go back."
         ),
         "level": Lazy("plasmacloud.cli.cluster.level:level", "Show the release level, or hold it back."),
-        "defaults": Lazy("plasmacloud.cli.cluster.defaults:defaults", "Show the defaults, or adopt newer ones."),
         "links": Lazy("plasmacloud.cli.cluster.links:links", "List the machines' networks and their faults."),
         "set-address": Lazy("plasmacloud.cli.cluster.set_address:set_address", "Change this machine's addresses."),
         "zone": Lazy("plasmacloud.cli.cluster.zone:zone", "Assign machines to racks or rooms."),
@@ -32,7 +31,6 @@ from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
         "migration": Lazy(
             "plasmacloud.cli.cluster.migration:migration", "Show and change the settings of live migration."
         ),
-        "prompts": Lazy("plasmacloud.cli.cluster.prompts:prompts", "Set whether commands ask before destroying data."),
         "shutdown": Lazy("plasmacloud.cli.cluster.power:shutdown", "Stop all VMs and services, in order."),
         "start": Lazy("plasmacloud.cli.cluster.power:start", "Start the cluster after a shutdown."),
         "leave": Lazy("plasmacloud.cli.cluster.leave:leave", "Remove a machine from the cluster."),

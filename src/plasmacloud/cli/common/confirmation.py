@@ -13,7 +13,6 @@ from plasmacloud.base.printable import without_commands
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.command import CloudSettings
     from plasmacloud.cli.common.cloud.interface import Cloud
-    from plasmacloud.cli.common.settings import Settings
 
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
@@ -39,31 +38,21 @@ def confirm_at_terminal(question: str, *, yes: bool) -> None:
 
 
 def confirm_loss(settings: "CloudSettings", loss: "str | Callable[[Cloud], Awaitable[str]]", *, yes: bool) -> None:
-    """Say what will be deleted and ask, if a person seems to have typed the command and the cluster has prompts."""
-
-    async def describe(cloud: "Cloud") -> str:
-        if not await cloud.has_prompts():
-            return ""
-        return loss if isinstance(loss, str) else await loss(cloud)
-
-    if not yes and seems_typed() and (text := settings.run(describe)):
+    """Say what will be deleted and ask, if a person seems to have typed the command."""
+    if should_ask(yes=yes) and (text := loss if isinstance(loss, str) else settings.run(loss)):
         confirm(without_commands(f"This permanently deletes {text}. Continue?"))
 
 
-def should_ask(settings: "Settings", *, yes: bool) -> bool:
-    """Return whether a command that works only with the store asks, by the same rule as `confirm_loss`."""
-    if yes or not seems_typed():
-        return False
-    from plasmacloud.cli.common.cloud.direct import DirectCloud
-
-    return settings.run(lambda client: DirectCloud(client, settings.tls).has_prompts())
+def should_ask(*, yes: bool) -> bool:
+    """Return whether a destructive command asks first. It asks a person, but never a script."""
+    return not yes and seems_typed()
 
 
 def seems_typed() -> bool:
     """Return whether the command has a terminal, and was not started by a script.
 
     An interactive shell gives each command its own process group, whereas a script shares its group. A sourced script
-    and ``ssh -t`` look like a person, which is why the question is also a setting of the cluster.
+    and ``ssh -t`` look like a person, and need ``--yes``.
     """
     if not all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)):
         return False

@@ -135,7 +135,7 @@ def set_tenant(
         return
     if deleted:
         click.echo(f"this retention deletes {deleted}", err=True)
-        if not yes and confirmation.seems_typed() and settings.run(lambda cloud: cloud.has_prompts()):
+        if confirmation.should_ask(yes=yes):
             confirmation.confirm("Continue?")
     settings.call("PATCH", path, object, changes, repeatable=True)
     click.echo(f"updated tenant {name}")

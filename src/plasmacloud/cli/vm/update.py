@@ -131,22 +131,21 @@ def _warn_of_renamed_disks(settings: CloudSettings, name: str, patch: "VmPatch",
 
     adds_seed = patch.seed_edit() is not None or any((patch.ip, patch.gateway, patch.dns, patch.dns_search))
 
-    async def predict(cloud: "Cloud") -> tuple[list[str], bool]:
+    async def predict(cloud: "Cloud") -> list[str]:
         if (vm := (await cloud.inventory()).vms.get(name)) is None or (before := vm.spec) is None:
-            return [], False
+            return []
         after = msgspec.structs.replace(
             before,
             hardware=patch.hardware or before.hardware,
             cloud_init=before.cloud_init or ("new" if adds_seed else ""),
             devices=msgspec.structs.replace(before.devices, disk_bus=patch.disk_bus or before.devices.disk_bus),
         )
-        warnings = list(renaming_warnings(before, after))
-        return warnings, bool(warnings) and not yes and confirmation.seems_typed() and await cloud.has_prompts()
+        return list(renaming_warnings(before, after))
 
-    warnings, asks = settings.run(predict) if adds_seed or patch.hardware or patch.disk_bus else ([], False)
+    warnings = settings.run(predict) if adds_seed or patch.hardware or patch.disk_bus else []
     for warning in warnings:
         errors.say(safe(warning))
-    if asks:
+    if warnings and confirmation.should_ask(yes=yes):
         confirmation.confirm("Continue?")
     return warnings
 

@@ -12,7 +12,7 @@ from plasmacloud.base.zones import check_zone_name
 from plasmacloud.client import Client
 from plasmacloud.client.errors import after_commit
 from plasmacloud.cluster.members import ListedMachine, list_machines
-from plasmacloud.common.http_api.guard import lists, needs
+from plasmacloud.common.http_api.guard import needs
 from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.control import cluster_level
 from plasmacloud.control.cluster_level import LevelStatus
@@ -21,7 +21,6 @@ from plasmacloud.identity.request_notes import current_notes
 from plasmacloud.operations.maintenance.zone_assignment import assign_zone
 from plasmacloud.vmc.model import migration_settings as migration
 from plasmacloud.vmc.model.failover_settings import FailoverSettings
-from plasmacloud.vmc.model.records import ASK_KEY
 from plasmacloud.vmc.model.resync_rate import MIN_RESYNC_RATE, RESYNC_RATE_KEY, ResyncRate, decode_resync_rate
 from plasmacloud.vmc.service import failover
 
@@ -66,12 +65,6 @@ class MigrationPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     bandwidth_bytes_per_s: int | None = None
     on_host_stop: migration.HostStop | None = None
     auto_repair: migration.AutoRepair | None = None
-
-
-class Prompts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Whether a command that is typed at a terminal asks before it destroys data."""
-
-    ask: bool
 
 
 class ClusterRoutes(Controller):
@@ -161,18 +154,6 @@ class ClusterRoutes(Controller):
         if data.bytes_per_s and data.bytes_per_s < MIN_RESYNC_RATE:
             raise ConfigError("the resync rate must be at least 1MiB per second", hint="0 removes the limit")
         await client.put(RESYNC_RATE_KEY, msgspec.json.encode(data))
-        return data
-
-    @get("/prompts", summary="Get whether commands ask", responses=refusals(STORE), opt=lists("vm.read"))
-    async def get_prompts(self, client: Client) -> Prompts:
-        """Return the setting, which is off in clusters that were created before release 0.5.0."""
-        return Prompts((await client.get(ASK_KEY)).first is not None)
-
-    @patch("/prompts", summary="Set whether commands ask", **_CHANGE)
-    async def change_prompts(self, data: Prompts, client: Client) -> Prompts:
-        """Change the setting. It affects only the command line."""
-        _note(data)
-        await (client.put(ASK_KEY, "true") if data.ask else client.delete(ASK_KEY))
         return data
 
 

@@ -50,7 +50,7 @@ def refusals(
     downgraded = spec.hardware != old.hardware and (spec.devices != Devices() or spec.health_check)
     if (new_devices or downgraded) and not has_hot_plug(spec.hardware):
         upgrade = f"run `plasma vm set {name} --hardware {FIRST_WITH_HOT_PLUG}` and restart it"
-        hint = None if before else "choose the version with --hardware, or see `plasma cluster defaults`"
+        hint = None if before else "choose the version with --hardware"
         yield Refusal(
             f"the devices of {name} need hardware version {FIRST_WITH_HOT_PLUG}, but it would have {spec.hardware}",
             upgrade if before is not None and not has_hot_plug(before.hardware) else hint,

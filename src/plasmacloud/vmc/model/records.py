@@ -72,7 +72,6 @@ POOLS = PREFIX + "pools/"
 SERVERS = store_keys.LIVE_STORAGE
 IMAGE_SERVERS = PREFIX + "image-servers/"
 COPIES = store_keys.REPLICAS
-ASK_KEY = PREFIX + "prompts/ask"  # While it exists, commands that a person types ask before they destroy data.
 VMS = store_keys.VMS
 OWNERS = store_keys.OWNERS
 EXPORTS = PREFIX + "exports/"

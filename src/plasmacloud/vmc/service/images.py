@@ -12,7 +12,6 @@ import msgspec
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
-from plasmacloud.control.cluster_defaults import read_defaults
 from plasmacloud.identity.projects import project_of, qualify, short_name
 from plasmacloud.vmc.model.image_catalog import IMAGES, decode_entry
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, ImageServer, PoolRecord, decode_record
@@ -264,4 +263,4 @@ def _describes(pool: PoolRecord, image: ImageInfo) -> bool:
 async def default_cloud_init(client: "Client", pool: str, name: str) -> bool | None:
     """Return whether a new image's VMs get a cloud-init disk, or None if the image exists and keeps its setting."""
     entry = decode_entry((await client.get(f"{IMAGES}{pool}/{name}")).first)
-    return None if entry is not None and entry.version else (await read_defaults(client)).image_cloud_init
+    return None if entry is not None and entry.version else True

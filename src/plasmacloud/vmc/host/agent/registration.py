@@ -10,7 +10,6 @@ from typing import Final
 
 from plasmacloud.base.boot_id import boot_id
 from plasmacloud.client import Client, Txn, mod_revision, put
-from plasmacloud.control.cluster_defaults import keep_defaults
 from plasmacloud.control.cluster_level import check_release
 from plasmacloud.vmc.host.agent.networks import tunnel_address
 from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
@@ -68,8 +67,6 @@ class Registration:
         if not self._release_fits.is_set():
             await check_release(self._client)
             self._release_fits.set()
-        elif self._client.timeline.rollbacks:
-            await keep_defaults(self._client)  # In a backup of an earlier release, only the hosts' records show them.
         said: HostRecord | None = None
         rollbacks = self._client.timeline.rollbacks
         while rollbacks == self._client.timeline.rollbacks:

@@ -11,7 +11,6 @@ from plasmacloud.client import OutcomeUnknown, Txn, missing, put, still_unknown
 from plasmacloud.common.network_model.addresses import back_off
 from plasmacloud.common.network_model.nics import parse_nic
 from plasmacloud.common.network_model.topology import SecurityGroup
-from plasmacloud.control.cluster_defaults import read_defaults
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.identity.projects import project_of, usable_from
 from plasmacloud.vmc.model import records
@@ -131,7 +130,7 @@ async def launch_vm(
         of_image = (record.min_memory_mib.get(image, 0), record.default_memory_mib.get(image, 0))
         memory_mib = max(DEFAULT_MEMORY_MIB, large, *of_image)
     say = warn or (lambda _: None)
-    hardware = await _default_hardware(client, name, hosts, say) if new.hardware is None else new.hardware
+    hardware = _default_hardware(name, hosts, say) if new.hardware is None else new.hardware
     check_hardware(hardware)
     default_cpu = default_model(hosts, with_flags=hardware >= FIRST_FOR_SERVERS) if new.cpu_model is None else ""
     wanted = VmSpec(
@@ -173,14 +172,11 @@ async def launch_vm(
     )
 
 
-async def _default_hardware(
-    client: "Client", name: str, hosts: Iterable[HostRecord], say: Callable[[str], None]
-) -> int:
-    """Return the cluster's default version, or a lower one if the VM could otherwise not fail over to every host."""
-    default = min((await read_defaults(client)).hardware, NEWEST)
-    if (version := min([default, *(host.hardware for host in hosts)])) < default:
+def _default_hardware(name: str, hosts: Iterable[HostRecord], say: Callable[[str], None]) -> int:
+    """Return the newest version, or a lower one if the VM could otherwise not fail over to every host."""
+    if (version := min([NEWEST, *(host.hardware for host in hosts)])) < NEWEST:
         advice = "" if VERSIONS[version].display_adapter else "; an image that needs a display adapter needs --screen"
-        say(f"{name} gets hardware version {version}, because not every host supports version {default}{advice}")
+        say(f"{name} gets hardware version {version}, because not every host supports version {NEWEST}{advice}")
     return version
 
 

@@ -3,8 +3,6 @@
 from typing import TYPE_CHECKING
 
 from plasmacloud.cli.common.cloud.operations.base import CloudAccess
-from plasmacloud.cli.common.cloud.transport import ApiRefused
-from plasmacloud.client.errors import RequestRefused
 from plasmacloud.identity.api_paths import at
 from plasmacloud.vmc.service.tasks import Task
 
@@ -25,16 +23,6 @@ class ClusterOperations(CloudAccess):
         from plasmacloud.operations.health.advice import Advice
 
         return await self._api.get("/v1/doctor", list[Advice])
-
-    async def has_prompts(self) -> bool:
-        try:
-            return (await self._api.get("/v1/cluster/prompts", dict[str, bool]))["ask"]
-        except RequestRefused:  # The user of the store may read only the keys of one service.
-            return False
-        except ApiRefused as refused:
-            if refused.kind != "forbidden":
-                raise
-            return False
 
     async def tasks(self) -> list[Task]:
         return await self._api.get("/v1/tasks", list[Task])

@@ -9,7 +9,6 @@ import contextlib
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Final
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL
@@ -24,7 +23,6 @@ from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
 from plasmacloud.lab.targets.cluster.upgrade.stored_data import ARCHIVE_VM, StoredData
 from plasmacloud.lab.targets.cluster.upgrade.workload import VMS, Workload
 
-_KEPT_DEFAULTS: Final = {"hardware": "5", "image-cloud-init": "on", "restart-delay": "none"}
 """The behaviour of a cluster that the previous release has created."""
 
 
@@ -119,8 +117,6 @@ async def _finish(rig: ClusterRig, load: Workload) -> None:
     status, output = await rig.run("h3", "upgrade", "--back")
     is_refused = status == ExitCode.NOT_EXECUTED and f"release level {LEVEL}" in output
     rig.observe("upgraded", f"going back at level {LEVEL} exits with {status}", ok=is_refused)
-    defaults = {it["name"]: it["current"] for it in await rig.ask("h1", "cluster", "defaults")}
-    rig.observe("upgraded", f"the cluster's defaults are {defaults}", ok=_KEPT_DEFAULTS.items() <= defaults.items())
     await load.until_writing()
     await rig.until_protected()
 
