@@ -15,7 +15,7 @@ from plasmacloud.vmc.storage.builtin.images import catalog as catalog_module
 from plasmacloud.vmc.storage.builtin.images import inbox, old_layout
 from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
-from plasmacloud.vmc.storage.shared.images.image_files import files_of, image_at
+from plasmacloud.vmc.storage.shared.images.image_files import files_of, image_at, inbox_files_of
 from plasmacloud.vmc.storage.shared.images.importing import receive_file
 from plasmacloud.vmc.storage.shared.images.protocol import ImportImage
 
@@ -35,7 +35,7 @@ def images(crashes, monkeypatch):
 def read_image(images):
     """Return the image's data as a restarted server finds it. A stored file must match its checksums."""
     old_layout.convert(images)
-    for path in files_of(images, "debian"):
+    for path in (*files_of(images, "debian"), *inbox_files_of(images, "debian")):
         return StoredFiles(images.parent).read(path, 0, path.stat().st_size) if image_at(path) else path.read_bytes()
     return None
 

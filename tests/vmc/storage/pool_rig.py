@@ -32,6 +32,7 @@ from plasmacloud.vmc.model.records import (
 )
 from plasmacloud.vmc.storage.builtin.engine import change_log
 from plasmacloud.vmc.storage.builtin.files.crc_file import read_record
+from plasmacloud.vmc.storage.shared.images.image_files import STORED
 from support.cli import PLASMA, Cli
 from support.wait import DEADLINE_S, wait_until, wait_until_async
 
@@ -256,3 +257,9 @@ async def guest(pool, vm="web", generation=1):
     export = await pool.export(vm, lambda export: export.generation == generation and export.name)
     async with NbdClient(export.address, export.name) as root, NbdClient(export.address, f"{export.name}.data") as data:
         yield root, data
+
+
+def stored(images: Path, file: str) -> Path:
+    """Return where to write a stored image that has no checksums, for tests that run no server."""
+    (folder := images / STORED / f"{file}.0.v1").mkdir(parents=True, exist_ok=True)
+    return folder / file

@@ -8,9 +8,10 @@ import uuid
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from pool_rig import stored
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.guests import caller, ticker
+from plasmacloud.guests import caller, scribe, ticker
 from plasmacloud.vmc.model.records import PoolRecord
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.builtin.images.scanner import ImageScanner
@@ -18,6 +19,7 @@ from plasmacloud.vmc.storage.shared.images.boot_check import UnbootableImageErro
 from plasmacloud.vmc.storage.shared.images.catalog import with_images
 from plasmacloud.vmc.storage.shared.images.formats import ENDING_OF
 from plasmacloud.vmc.storage.shared.images.provisioning import make_disk
+from plasmacloud.vmc.storage.shared.images.truncation import described_bytes
 
 EFI_SYSTEM = "C12A7328-F81F-11D2-BA4B-00A0C93EC93B"
 BIOS_BOOT = "21686148-6449-6E6F-744E-656564454649"
@@ -80,6 +82,19 @@ def test_an_unbootable_disk_is_refused_with_advice(head, problem):
 @given(st.binary(max_size=200))
 def test_a_corrupt_partition_table_does_not_break_the_check(garbage):
     check_disk_head(mbr(GRUB, 0xEE) + b"EFI PART" + garbage, "it")
+    described_bytes(mbr(GRUB, 0xEE) + b"EFI PART" + garbage)
+    assert described_bytes(garbage) == 0
+
+
+@pytest.mark.parametrize("sector_bytes", [512, 4096])
+def test_the_first_sectors_show_where_the_data_of_a_disk_ends(sector_bytes):
+    head = bytearray(gpt(GRUB, LINUX_ROOT, EFI_SYSTEM, sector_bytes=sector_bytes))
+    struct.pack_into("<QQ", head, 2 * sector_bytes + 32, 5000, 9999)
+    assert described_bytes(bytes(head)) == 10_000 * sector_bytes
+    assert described_bytes(mbr(GRUB, 0x83)) == 1 << 20
+    iso = mbr(GRUB, 0x17).ljust(0x8000, b"\0") + b"\x01CD001" + struct.pack("<74xI44xH2x", 300, 2048)
+    assert described_bytes(iso) == 300 * 2048
+    assert [described_bytes(it) for it in (ticker.IMAGE, caller.IMAGE, scribe.disk_content()[:512])] == [0, 0, 0]
 
 
 @pytest.mark.parametrize("kind", ENDING_OF)
@@ -102,7 +117,7 @@ def test_the_disk_inside_every_format_is_checked(tmp_path, kind):
             "-O",
             kind,
             tmp_path / "source",
-            images / (name + ENDING_OF[kind]),
+            stored(images, name + ENDING_OF[kind]),
         ]
         subprocess.run(argv, env=qemu.full_environment(), check=True)
 
@@ -118,7 +133,7 @@ def test_the_disk_inside_every_format_is_checked(tmp_path, kind):
         asyncio.run(make_disk(qemu, images, "data", 0, tmp_path / "disk.raw", progress=print, lock=lock.fileno()))
     assert not list(tmp_path.glob("disk.*"))
 
-    (images / f"uefi{ENDING_OF[kind]}").unlink()
+    stored(images, f"uefi{ENDING_OF[kind]}").unlink()
     write("uefi", HYBRID + bytes(1 << 20) + b"repaired".ljust(512))
     pool = with_images(pool, scanner.scan())
     assert (list(pool.unbootable), pool.uefi_only) == (["data"], ())

@@ -5,6 +5,7 @@ import contextlib
 import hashlib
 import json
 import os
+import struct
 import subprocess
 from unittest.mock import AsyncMock, Mock
 
@@ -21,12 +22,13 @@ from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.images import catalog as catalog_module
 from plasmacloud.vmc.storage.builtin.images import inbox
 from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
+from plasmacloud.vmc.storage.shared.images import provisioning
 from plasmacloud.vmc.storage.shared.images.catalog import Content, publish_entry
 from plasmacloud.vmc.storage.shared.images.formats import ImageError
 from plasmacloud.vmc.storage.shared.images.image_files import files_of, inbox_files, stored_images
 from plasmacloud.vmc.storage.shared.images.importing import receive_file
 from plasmacloud.vmc.storage.shared.images.protocol import BadBlock, ImageRefused, ImportImage, ReadImage
-from plasmacloud.vmc.storage.shared.images.provisioning import make_disk
+from plasmacloud.vmc.storage.shared.images.provisioning import list_images, make_disk
 from support.virtual_time import in_virtual_time, running
 from support.wait import wait_until_async
 
@@ -103,12 +105,17 @@ async def version_in(cloud):
 
 
 @in_virtual_time
-async def test_a_file_in_the_inbox_is_usable_at_once_and_moves_into_the_pool_when_it_is_closed(images):
+async def test_a_file_in_the_inbox_becomes_an_image_only_when_it_is_closed(images):
     catalog = new_catalog(images, cloud := VirtualCloud())
     with (images / "debian.img").open("wb", buffering=0) as stalled:
         stalled.write(DATA[:5000])
         assert not await settle(catalog)
-        assert (await content(catalog), await version_in(cloud)) == (DATA[:5000], None)
+        assert ("debian" in list_images(images), await version_in(cloud)) == (False, None)
+        assert [(it.name, it.format, "being written" in it.problem) for it in catalog.with_inbox(())] == [
+            ("debian", "", True)
+        ]
+        with pytest.raises(ImageRefused):
+            await content(catalog)
         stalled.write(DATA[5000:] + bytes(9 << 20) + b"end")
     assert await settle(catalog)
     expected = DATA + bytes(9 << 20) + b"end"
@@ -132,18 +139,31 @@ async def test_an_interrupted_copy_over_an_image_replaces_nothing(images, remedy
     assert (inbox_files(images), catalog.problems, len(stored_images(images))) == ([], {}, 1)
 
 
-@pytest.mark.parametrize("kind", ["qcow2", "vmdk"])
+@pytest.mark.parametrize("kind", ["qcow2", "vmdk", "raw"])
 @in_virtual_time
-async def test_a_truncated_file_stays_in_the_inbox_until_it_is_complete(images, kind):
-    (raw := images.parent / "raw").write_bytes(DATA * 4)
+async def test_a_truncated_file_is_not_imported_and_stays_in_the_inbox_until_it_is_complete(images, kind, monkeypatch):
+    monkeypatch.setattr(provisioning, "_INBOX_S", 0)
+    table = struct.pack("<446x4xB3xII48x", 0x83, 1, len(DATA) * 4 // 512) + b"\x55\xaa"
+    (raw := images.parent / "raw").write_bytes(table + DATA * 4)
     subprocess.run([find_qemu().img, "convert", "-O", kind, raw, file := images / f"debian.{kind}"], check=True)
     whole, catalog = file.read_bytes(), new_catalog(images, cloud := VirtualCloud())
     os.truncate(file, len(whole) - len(DATA))
     assert await settle(catalog)
     assert (list(catalog.problems), await version_in(cloud)) == ([file], None)
     options = {"progress": print, "lock": 1, "must_boot": False, "verifier": catalog.verifier}
-    with pytest.raises(ImageError):
+    with pytest.raises(ImageError, match="still in the inbox"):
         await make_disk(find_qemu(), images, "debian", 0, images.parent / "disk.raw", **options)
+
+    async def receive(draft, **fields):
+        session = AsyncMock(**{"receive_part.side_effect": [file.read_bytes(), b""]})
+        request = ImportImage(name="debian", must_boot=False, **fields)
+        await receive_file(images.parent / draft, Mock(), find_qemu(), request, session)
+
+    with pytest.raises(ImageRefused, match=r"incomplete|truncated"):
+        await receive("refused")
+    if kind == "raw":
+        await receive("vouched for", sha256=hashlib.sha256(file.read_bytes()).hexdigest())
+        await receive("restored", restored=True)
     file.write_bytes(whole)
     assert await settle(catalog)
     assert (await content(catalog), inbox_files(images)) == (whole, [])

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from pool_rig import stored
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.guests import linux, ticker
@@ -70,7 +71,7 @@ def test_the_built_in_linux_comes_from_the_cache_unless_a_file_has_its_name(qemu
     monkeypatch.setattr(linux, "cached_image", lambda: cached)
     assert make(qemu, files, "linux", 2048)[0].read_bytes() == b"built in".ljust(2048, b"\0")
     assert advertised(files.images).min_memory_mib == {"linux": linux.MEMORY_MIB}
-    (files.images / "linux.raw").write_bytes(ticker.IMAGE)
+    stored(files.images, "linux.raw").write_bytes(ticker.IMAGE)
     assert make(qemu, files, "linux")[0].read_bytes() == ticker.IMAGE
     assert advertised(files.images).min_memory_mib == {}
     assert list_images(files.images) == advertised(files.images).images == ("ticker", "caller", "linux", "blank")
@@ -89,7 +90,7 @@ def test_a_linux_image_that_cannot_be_built_is_explained_and_not_retried_at_once
 def test_an_image_becomes_a_raw_disk_of_the_requested_size(qemu, files, tmp_path, kind):
     source = tmp_path / "source"
     source.write_bytes(ticker.IMAGE + b"system" * 100_000)
-    qemu_img(qemu, "convert", "-f", "raw", "-O", kind, source, files.images / f"debian.{kind}")
+    qemu_img(qemu, "convert", "-f", "raw", "-O", kind, source, stored(files.images, f"debian.{kind}"))
     assert list_images(files.images) == ("ticker", "caller", "linux", "blank", "debian")
     disk, said = make(qemu, files, "debian", 1 << 20)
     assert disk.read_bytes() == source.read_bytes().ljust(1 << 20, b"\0")
@@ -100,7 +101,7 @@ def test_an_image_becomes_a_raw_disk_of_the_requested_size(qemu, files, tmp_path
 def test_an_image_that_needs_other_files_is_refused(qemu, files, tmp_path):
     """Otherwise a crafted image would let a guest read any file on the storage server."""
     (tmp_path / "secret").write_bytes(bytes(1 << 20))
-    image = files.images / "trap.qcow2"
+    image = stored(files.images, "trap.qcow2")
     qemu_img(qemu, "create", "-f", "qcow2", "-F", "raw", "-b", tmp_path / "secret", image)
     with pytest.raises(ImageError, match="needs other files"):
         make(qemu, files, "trap")
@@ -132,7 +133,7 @@ def test_images_of_other_hypervisors_are_converted(qemu, files, tmp_path, ending
     source.write_bytes((ticker.IMAGE + b"system" * 100_000).ljust(4 << 20, b"\0"))
     kind, _, options = kind.partition(",")
     more = ["-o", options] if options else []
-    qemu_img(qemu, "convert", "-f", "raw", "-O", kind, *more, source, files.images / f"debian.{ending}")
+    qemu_img(qemu, "convert", "-f", "raw", "-O", kind, *more, source, stored(files.images, f"debian.{ending}"))
     assert list_images(files.images) == ("ticker", "caller", "linux", "blank", "debian")
     assert make(qemu, files, "debian")[0].read_bytes() == source.read_bytes()
     files.path("vm-1").unlink()
@@ -143,7 +144,7 @@ def test_images_of_other_hypervisors_are_converted(qemu, files, tmp_path, ending
 
 @pytest.mark.parametrize("kind", ["monolithicFlat", "twoGbMaxExtentSparse", "twoGbMaxExtentFlat"])
 def test_a_vmdk_with_external_extents_is_refused(qemu, files, kind):
-    qemu_img(qemu, "create", "-f", "vmdk", "-o", f"subformat={kind}", files.images / "trap.vmdk", "1M")
+    qemu_img(qemu, "create", "-f", "vmdk", "-o", f"subformat={kind}", stored(files.images, "trap.vmdk"), "1M")
     with pytest.raises(ImageError, match=r"trap\.vmdk needs other files"):
         make(qemu, files, "trap")
 
@@ -152,7 +153,7 @@ def test_a_vmdk_whose_embedded_descriptor_names_other_files_is_refused(qemu, fil
     """QEMU follows the descriptor behind a header that has no capacity."""
     header = b"KDMV" + struct.pack("<IIQQQQ", 1, 3, 0, 128, 1, 20)
     text = b'# Disk DescriptorFile\nversion=1\ncreateType="monolithicFlat"\nRW 8 FLAT "/etc/hostname" 0\n'
-    (files.images / "trap.vmdk").write_bytes(header.ljust(512, b"\0") + text.ljust(1 << 16, b"\0"))
+    stored(files.images, "trap.vmdk").write_bytes(header.ljust(512, b"\0") + text.ljust(1 << 16, b"\0"))
     with pytest.raises(ImageError, match="needs other files"):
         make(qemu, files, "trap")
 
@@ -160,10 +161,10 @@ def test_a_vmdk_whose_embedded_descriptor_names_other_files_is_refused(qemu, fil
 def test_images_with_a_parent_are_refused(qemu, files, tmp_path):
     parent = tmp_path / "parent.vmdk"
     qemu_img(qemu, "create", "-f", "vmdk", parent, "1M")
-    qemu_img(qemu, "create", "-f", "vmdk", "-F", "vmdk", "-b", parent, files.images / "trap.vmdk")
+    qemu_img(qemu, "create", "-f", "vmdk", "-F", "vmdk", "-b", parent, stored(files.images, "trap.vmdk"))
     with pytest.raises(ImageError, match="needs other files"):
         make(qemu, files, "trap")
-    image = files.images / "child.vhd"
+    image = stored(files.images, "child.vhd")
     qemu_img(qemu, "create", "-f", "vpc", image, "4M")
     data = bytearray(image.read_bytes())
     data[60:64] = (4).to_bytes(4, "big")  # a differencing disk
@@ -174,7 +175,7 @@ def test_images_with_a_parent_are_refused(qemu, files, tmp_path):
 
 @pytest.mark.parametrize("head", [b"vhdxfile", bytes(64) + b"\x7f\x10\xda\xbe", b"conectix" + bytes(52) + b"\0\0\0\3"])
 def test_a_damaged_image_of_another_hypervisor_is_reported(qemu, files, head):
-    (files.images / "broken").write_bytes(head + bytes(4096))
+    stored(files.images, "broken").write_bytes(head + bytes(4096))
     with pytest.raises(ImageError, match="the image broken cannot be read: "):
         make(qemu, files, "broken")
 
@@ -185,7 +186,7 @@ def test_a_disk_smaller_than_its_image_is_refused(qemu, files):
 
 
 def test_a_damaged_image_leaves_nothing_behind(qemu, files):
-    (files.images / "broken.qcow2").write_bytes(b"QFI\xfb" + bytes(200))
+    stored(files.images, "broken.qcow2").write_bytes(b"QFI\xfb" + bytes(200))
     with pytest.raises(ImageError, match=r"the image broken\.qcow2 cannot be read: "):
         make(qemu, files, "broken")
     with pytest.raises(ImageError, match=r"the image broken\.qcow2 cannot be copied: "):
@@ -231,8 +232,8 @@ def test_path_traversal_in_a_disk_name_is_refused(files, name):
 
 
 def test_without_qemu_img_only_raw_and_built_in_images_work(qemu, files):
-    (files.images / "windows.vhdx").write_bytes(b"vhdxfile")
-    (files.images / "debian.raw").write_bytes(ticker.IMAGE)
+    stored(files.images, "windows.vhdx").write_bytes(b"vhdxfile")
+    stored(files.images, "debian.raw").write_bytes(ticker.IMAGE)
     without = msgspec.structs.replace(qemu, img=None)
     with pytest.raises(ImageError, match="apt-get install qemu-utils"):
         make(without, files, "windows")
@@ -242,6 +243,6 @@ def test_without_qemu_img_only_raw_and_built_in_images_work(qemu, files):
 
 def test_an_image_of_a_whole_system_gets_more_memory_by_default(tmp_path):
     for name, size_bytes in (("debian.qcow2", 300 << 20), ("tiny.raw", 1 << 20)):
-        with (tmp_path / name).open("wb") as file:
+        with stored(tmp_path, name).open("wb") as file:
             file.truncate(size_bytes)
     assert advertised(tmp_path).default_memory_mib == {"debian": 1024, "linux": linux.MEMORY_MIB}

@@ -88,7 +88,7 @@ async def restore_images(
     for name, file in reader.manifest.files.items():
         if lacking := [place for place in places if name not in {each.name for each in there[place.address]}]:
             say(f"restoring the image {name}")
-            request = ImportImage(name=name, must_boot=False, raw=file.headers["format"] == "raw")
+            request = ImportImage(name=name, must_boot=False, restored=True, raw=file.headers["format"] == "raw")
             try:
                 await import_everywhere(lacking, request, reader.read(name), lambda _: None)
             except PlasmaError as error:

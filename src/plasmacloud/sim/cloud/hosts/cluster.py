@@ -19,6 +19,7 @@ from plasmacloud.sim.cloud.hosts import operators, room
 from plasmacloud.sim.cloud.hosts.guests import Guests
 from plasmacloud.sim.cloud.hosts.host import Host, install
 from plasmacloud.sim.cloud.server_cloud import OUTAGES, ServerCloud
+from plasmacloud.sim.cloud.storage import IMAGE_NAME
 from plasmacloud.sim.cloud.storage_steps import duration_s
 from plasmacloud.sim.cloud.store import Backup
 from plasmacloud.sim.kernel import Kernel, Process
@@ -75,8 +76,8 @@ class HostCloud(ServerCloud):
     def _unregistered(self) -> str:
         leases, hosts = self.records(records.ALIVE, records.HostLease), self.records(records.HOSTS, records.HostRecord)
         current = [name for name in leases.keys() & hosts.keys() if leases[name].incarnation == hosts[name].incarnation]
-        is_up = self.store.records(records.POOLS) and len(current) == len(self.hosts)
-        return "" if is_up else "a host or the pool has not registered"
+        has_image = any(IMAGE_NAME in pool.images for pool in self.records(records.POOLS, records.PoolRecord).values())
+        return "" if has_image and len(current) == len(self.hosts) else "a host or the pool has not registered"
 
     async def launch(self, *names: str) -> None:
         def unreported() -> str:

@@ -15,7 +15,7 @@ from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.shared.chunks import is_zero
 from plasmacloud.vmc.storage.shared.images.formats import ImageError, recognise
 from plasmacloud.vmc.storage.shared.images.protocol import READ_BYTES
-from plasmacloud.vmc.storage.shared.images.qemu_img import check_complete
+from plasmacloud.vmc.storage.shared.images.truncation import check_complete
 from plasmacloud.vmc.storage.shared.images.volume_io import check_space
 
 _SETTLED_S: Final = 5.0
@@ -30,7 +30,7 @@ def identity(file: Path) -> Identity:
 
 
 def is_busy(file: Path) -> bool:
-    """Return whether a file has just changed or is open, for example in a stalled download or for a new disk."""
+    """Return whether a file has just changed or is open, for example in a stalled download."""
     if abs(time.time() - file.stat().st_ctime) < _SETTLED_S:
         return True
     with file.open("rb", buffering=0) as opened, contextlib.suppress(OSError):  # Not every file system has leases.

@@ -6,8 +6,6 @@ import secrets
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from msgspec.structs import replace
-
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
@@ -15,7 +13,7 @@ from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
 from plasmacloud.vmc.storage.builtin.images.scanner import ImageScanner
 from plasmacloud.vmc.storage.shared.images.catalog import listing
-from plasmacloud.vmc.storage.shared.images.formats import VOLUME_ENDING, image_of_file
+from plasmacloud.vmc.storage.shared.images.formats import VOLUME_ENDING
 from plasmacloud.vmc.storage.shared.images.importing import receive_file
 from plasmacloud.vmc.storage.shared.images.protocol import (
     Answer,
@@ -149,5 +147,4 @@ class ImageRequestHandler:
     async def _list(self) -> tuple[ImageInfo, ...]:
         async with self._scanning:
             images = listing(await asyncio.to_thread(self._scanner.scan))
-        problems = {image_of_file(file.name): problem for file, problem in self._catalog.problems.items()}
-        return tuple(replace(it, problem=problems.get(it.name, it.problem)) for it in images)
+        return await asyncio.to_thread(self._catalog.with_inbox, images)

@@ -63,22 +63,27 @@ def check_disk_head(head: bytes, subject: str) -> bool:
             )
         raise UnbootableImageError(f"{subject} has no boot sector", hint=_DISK_HINT)
     code = head[:_BOOT_CODE_BYTES]
-    partitions = [head[offset : offset + 16] for offset in range(446, 510, 16)]
+    partitions, gpt_types = mbr_entries(head), [entry[:16] for entry in gpt_entries(head)[1]]
     has_code = any(code) and _FAT_PLACEHOLDER not in code
-    if any(entry[4] == _MBR_EFI_SYSTEM for entry in partitions) or _GPT_EFI_SYSTEM in _gpt_partition_types(head):
+    if any(entry[4] == _MBR_EFI_SYSTEM for entry in partitions) or _GPT_EFI_SYSTEM in gpt_types:
         return not has_code or (_WINDOWS_MBR in code and not any(entry[0] == _ACTIVE for entry in partitions))
     if not has_code:
         raise UnbootableImageError(f"{subject} has no boot code in its boot sector", hint=_DISK_HINT)
     return False
 
 
-def _gpt_partition_types(head: bytes) -> list[bytes]:
-    """Return the type GUIDs of the partitions whose entries lie within ``head``."""
+def mbr_entries(head: bytes) -> list[bytes]:
+    """Return the four entries of a master boot record's partition table."""
+    return [head[offset : offset + 16] for offset in range(446, 510, 16)]
+
+
+def gpt_entries(head: bytes) -> tuple[int, list[bytes]]:
+    """Return the sector size of a GPT disk, and the partition entries that lie within ``head``."""
     for sector_bytes in (SECTOR_BYTES, 4096):
         header = head[sector_bytes : sector_bytes + 92]
         if len(header) == 92 and header.startswith(b"EFI PART"):
             first_sector, count, entry_bytes = struct.unpack_from("<QII", header, 72)
             start = first_sector * sector_bytes
             end = min(len(head), start + count * entry_bytes)
-            return [head[offset : offset + 16] for offset in range(start, end, max(entry_bytes, 128))]
-    return []
+            return sector_bytes, [head[offset : offset + 128] for offset in range(start, end, max(entry_bytes, 128))]
+    return SECTOR_BYTES, []

@@ -71,7 +71,11 @@ def inbox_files(directory: Path) -> list[Path]:
 
 
 def files_of(directory: Path, name: str) -> list[Path]:
-    """Return the files that have this name, with or without a suffix. The first one is the image."""
+    """Return the stored files that have this name, with or without a suffix. The first one is the image."""
     files = [name + ending for ending in ("", *ENDINGS)]
-    stored = [image.path for image in stored_images(directory) if image.path.name in files]
-    return [path for path in (*stored, *(directory / file for file in files)) if path.is_file()]
+    return [image.path for image in stored_images(directory) if image.path.name in files and image.path.is_file()]
+
+
+def inbox_files_of(directory: Path, name: str) -> list[Path]:
+    """Return the files in the inbox that have this name. They may be incomplete, so only the catalog reads them."""
+    return [path for ending in ("", *ENDINGS) if (path := directory / (name + ending)).is_file()]

@@ -21,6 +21,7 @@ from plasmacloud.vmc.storage.shared.images.formats import Image, ImageError, rec
 from plasmacloud.vmc.storage.shared.images.protocol import READ_BYTES, Answer, ImageRefused, ImportImage, WriteExtents
 from plasmacloud.vmc.storage.shared.images.qemu_img import disk_size
 from plasmacloud.vmc.storage.shared.images.session import Session
+from plasmacloud.vmc.storage.shared.images.truncation import check_complete
 from plasmacloud.vmc.storage.shared.images.volume_io import (
     SYNC_BYTES,
     check_space,
@@ -73,7 +74,7 @@ async def receive_file(
         raise ImageRefused(f"the image has {size_bytes} bytes instead of {request.size_bytes}")
     if request.sha256.lower() not in ("", digest.hexdigest()):
         raise ImageRefused(f"the image's SHA-256 is {digest.hexdigest()}, not {request.sha256.lower()}")
-    return await asyncio.to_thread(_validate, qemu, draft, must_boot=request.must_boot), digest.hexdigest()
+    return await asyncio.to_thread(_validate, qemu, draft, request), digest.hexdigest()
 
 
 async def receive_writes(
@@ -90,12 +91,14 @@ async def receive_writes(
         await session.respond(Answer())
 
 
-def _validate(qemu: Qemu, draft: Path, *, must_boot: bool) -> Image:
+def _validate(qemu: Qemu, draft: Path, request: ImportImage) -> Image:
     try:
         image = recognise(draft)
         disk_size(qemu, image)
-        if must_boot and not image.is_iso:
+        if request.must_boot and not image.is_iso:
             check_bootable(qemu, image)
+        if not (request.sha256 or request.restored or request.temporary or request.raw):
+            check_complete(qemu, image)
     except ImageError as error:
         hint = error.hint
         if isinstance(error, UnbootableImageError):

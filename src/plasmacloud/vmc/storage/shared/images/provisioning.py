@@ -1,12 +1,13 @@
 """Finds images by name and creates disks from them.
 
 ``ticker``, ``caller``, ``linux`` and ``blank`` are built in, and a clone's image name refers to a snapshot. Other
-images are files in the pool's image directory, in any format that `formats` detects. An image is named after its file,
+images are stored in the pool's image directory, in any format that `formats` detects. An image is named after its file,
 with or without the suffix. A file named ``linux`` or ``blank`` takes precedence over the built-in image, because users
 could import one before that name had a meaning.
 """
 
 import asyncio
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -25,10 +26,10 @@ from plasmacloud.vmc.storage.shared.images.formats import (
     image_of_file,
     recognise,
 )
-from plasmacloud.vmc.storage.shared.images.image_files import files_of, image_at, inbox_files, stored_images
+from plasmacloud.vmc.storage.shared.images.image_files import files_of, inbox_files_of, stored_images
 from plasmacloud.vmc.storage.shared.images.linux_image import obtain_linux_image
 from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES
-from plasmacloud.vmc.storage.shared.images.qemu_img import check_complete, convert_to_raw, disk_size
+from plasmacloud.vmc.storage.shared.images.qemu_img import convert_to_raw, disk_size
 from plasmacloud.vmc.storage.shared.images.volume_io import (
     CopyProgress,
     FileSource,
@@ -43,6 +44,7 @@ BUILT_IN: Final = {"ticker": (ticker.IMAGE, ticker.DISK_BYTES), "caller": (calle
 BLANK: Final = "blank"
 """The image of an empty disk, onto which a guest is installed."""
 BUILT_IN_NAMES: Final = (*BUILT_IN, linux.IMAGE, BLANK)
+_INBOX_S, _POLL_S = 60.0, 0.5
 
 Progress = Callable[[str], None]
 """A callback that receives progress messages."""
@@ -51,7 +53,7 @@ Progress = Callable[[str], None]
 def list_images(directory: Path) -> tuple[str, ...]:
     """Return the names of the images that VMs can be launched from."""
     try:
-        files = [*(it.path for it in stored_images(directory) if it.path.is_file()), *inbox_files(directory)]
+        files = [it.path for it in stored_images(directory) if it.path.is_file()]
     except OSError:
         files = []
     return tuple(dict.fromkeys([*BUILT_IN_NAMES, *sorted(image_of_file(path.name) for path in files)]))
@@ -59,7 +61,9 @@ def list_images(directory: Path) -> tuple[str, ...]:
 
 def is_built_in(directory: Path, name: str) -> bool:
     """Return whether the name stands for an image that comes with PlasmaCloud."""
-    return name in BUILT_IN or (name in (linux.IMAGE, BLANK) and not files_of(directory, name))
+    if name in (linux.IMAGE, BLANK):
+        return not (inbox_files_of(directory, name) or files_of(directory, name))  # in the order in which a file moves
+    return name in BUILT_IN
 
 
 async def make_disk(
@@ -111,16 +115,12 @@ async def make_disk(
             draft.write_bytes(b"")
             await asyncio.to_thread(copy_sparse, source, draft)
         else:
-            path = _find(directory, name)
-            reader = image_at(path) and verifier  # A file in the inbox has no checksums.
-            with path.open("rb"):  # It stays there while it is open.
-                image = recognise(path) if reader is None else await _verify(path, reader)
-                if verifier and not reader:  # QEMU would read the missing part of a truncated file as zeros.
-                    await asyncio.to_thread(check_complete, qemu, image)
-                size_bytes = volume_size(name, await asyncio.to_thread(disk_size, qemu, image), size_bytes)
-                if must_boot and image.ending != VOLUME_ENDING:  # A restored disk is wanted even if it cannot boot.
-                    await asyncio.to_thread(check_bootable, qemu, image)
-                is_finished = await copy(image, f"the image {image.path.name}", reader)
+            path = await _find(directory, name, progress)
+            image = recognise(path) if verifier is None else await _verify(path, verifier)
+            size_bytes = volume_size(name, await asyncio.to_thread(disk_size, qemu, image), size_bytes)
+            if must_boot and image.ending != VOLUME_ENDING:  # A restored disk is wanted even if it cannot boot.
+                await asyncio.to_thread(check_bootable, qemu, image)
+            is_finished = await copy(image, f"the image {image.path.name}", verifier)
         if not is_finished:
             await asyncio.to_thread(finish_file, draft, size_bytes)
             if verifier is not None:
@@ -134,9 +134,15 @@ async def make_disk(
         draft.unlink(missing_ok=True)
 
 
-def _find(directory: Path, name: str) -> Path:
+async def _find(directory: Path, name: str, progress: Progress) -> Path:
     if "/" in name or name.startswith("."):
         raise ImageError(f"{name!r} is not a valid image name")
+    deadline = time.monotonic() + _INBOX_S
+    while inbox_files_of(directory, name) and not files_of(directory, name):
+        if time.monotonic() > deadline:
+            raise ImageError(f"the image {name!r} is still in the inbox; see `plasma image list`")
+        progress("waiting for the image to leave the inbox")
+        await asyncio.sleep(_POLL_S)
     if not (files := files_of(directory, name)):
         known = ", ".join(each for each in list_images(directory) if usable_from(each, project_of(name)))
         raise ImageError(f"there is no image {name!r}; the pool has {known}")

@@ -35,9 +35,8 @@ def disk_size(qemu: Qemu, image: Image) -> int:
         return msgspec.json.decode(output, type=_Info).virtual_size
 
 
-def check_complete(qemu: Qemu, image: Image) -> None:
-    """Refuse an image that is truncated or inconsistent, as far as its format shows that. Blocks."""
-    disk_size(qemu, image)
+def check_consistent(qemu: Qemu, image: Image) -> None:
+    """Refuse an image whose tables are inconsistent, or refer to data beyond its end. Blocks."""
     if image.format in ("qcow2", "vmdk"):  # QEMU checks VHD and VHDX files when it opens them.
         with _reading(image):
             try:
@@ -104,7 +103,8 @@ def _command(qemu: Qemu, arguments: Sequence[str | Path], source: Path, *targets
 
 def _inspect(qemu: Qemu, image: Image, arguments: Sequence[str | Path], *targets: Path) -> bytes:
     argv = _command(qemu, arguments, image.path, *targets)
-    return subprocess.run(argv, env=qemu.full_environment(), capture_output=True, timeout=_INSPECT_S, check=True).stdout
+    timeout_s = _INSPECT_S + image.path.stat().st_size / (1 << 30)  # The tables grow with the file.
+    return subprocess.run(argv, env=qemu.full_environment(), capture_output=True, timeout=timeout_s, check=True).stdout
 
 
 @contextlib.contextmanager
@@ -115,7 +115,7 @@ def _reading(image: Image) -> Iterator[None]:
     except subprocess.CalledProcessError as error:
         raise ImageError(f"{problem}: {_last_line(error.stderr)}") from error
     except (subprocess.TimeoutExpired, msgspec.MsgspecError) as error:
-        raise ImageError(f"{problem}: qemu-img gave no valid result within {_INSPECT_S:.0f} s") from error
+        raise ImageError(f"{problem}: qemu-img gave no valid result in time") from error
     except OSError as error:
         raise ImageError(f"{problem}: {error.strerror or error}") from error
 
