@@ -16,7 +16,6 @@ from plasmacloud.identity.actor import Actor
 from plasmacloud.identity.decisions import Decision
 from plasmacloud.operations.health import assessor, snapshot_watcher
 from plasmacloud.operations.health.published import read_published
-from plasmacloud.operations.health.snapshot import Member, StoreHealth
 from plasmacloud.operations.health.snapshot_watcher import follow
 from plasmacloud.vmc.api.metrics import Metrics, get_metrics
 from plasmacloud.vmc.model import inventory, records
@@ -25,6 +24,7 @@ from plasmacloud.vmc.model.replica_status import SERVER_REPORTS
 from plasmacloud.vmc.service import machine_loss, vms
 from plasmacloud.vmc.service.projects.allocation import in_turn
 from plasmacloud.vmc.service.protection import read_protections
+from plasmacloud.vmc.service.store_health import Member, StoreHealth
 from plasmacloud.vmc.service.vms.live_inventory import read_cluster, share_mirror
 from support.memory_store import VirtualClient
 from support.virtual_time import in_virtual_time, running

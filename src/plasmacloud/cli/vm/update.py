@@ -26,7 +26,7 @@ from plasmacloud.vmc.model.spec import WantedVm
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.model.records import VmSpec
-    from plasmacloud.vmc.service.requests.vm_requests import VmPatch
+    from plasmacloud.vmc.service.vms.changes import VmPatch
 
 _REPORTED_AS: Final = {"cpus": "size", "memory_mib": "size"} | dict.fromkeys(CLOUD_INIT_OPTIONS, "cloud-init")
 
@@ -79,7 +79,7 @@ def set_vm(
     start, for example after `plasma vm restart`. New user data runs only with --repeat-first-boot, which a new guest
     user needs too; by default that renews the SSH host keys.
     """
-    from plasmacloud.vmc.service.requests.vm_requests import VmPatch
+    from plasmacloud.vmc.service.vms.changes import VmPatch
     from plasmacloud.vmc.service.vms.logins import APPLIED
 
     given = given_settings(values)

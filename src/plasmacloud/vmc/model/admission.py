@@ -10,8 +10,9 @@ from plasmacloud.vmc.model.devices import CD_PREFIX, Devices
 from plasmacloud.vmc.model.hardware import FIRST_WITH_HOT_PLUG, has_hot_plug
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.network_names import network_of, nics_of
-from plasmacloud.vmc.model.records import HostRecord, PoolRecord, VmSpec
+from plasmacloud.vmc.model.records import HostRecord, VmSpec
 from plasmacloud.vmc.model.snapshots import is_copy
+from plasmacloud.vmc.model.storage_records import PoolRecord
 
 BLANK: Final = "blank"
 """The image name for an empty root disk."""

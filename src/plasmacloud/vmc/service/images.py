@@ -14,7 +14,8 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
 from plasmacloud.identity.projects import project_of, qualify, short_name
 from plasmacloud.vmc.model.image_catalog import IMAGES, decode_entry
-from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, ImageServer, PoolRecord, decode_record
+from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, ImageServer, decode_record
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.service.importing.archives import identify_non_disk
 from plasmacloud.vmc.service.importing.description import SourceVm
 from plasmacloud.vmc.service.importing.ova import Appliance, OvaReader, is_archive

@@ -16,7 +16,7 @@ from plasmacloud.identity.projects import project_of, usable_from
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import BLANK, hosts_that_count, usable_images
 from plasmacloud.vmc.model.cloud_init import check_size, digest
-from plasmacloud.vmc.model.configuration import Configuration, configure
+from plasmacloud.vmc.model.configuration import configure
 from plasmacloud.vmc.model.cpu_models import check_model, default_model
 from plasmacloud.vmc.model.devices import for_clone
 from plasmacloud.vmc.model.guest_copies import seed_for_clone, with_instance_id, with_own_addresses
@@ -28,10 +28,11 @@ from plasmacloud.vmc.model.image_catalog import IMAGES, decode_entry
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.network_names import network_of, new_uuid, nics_of
 from plasmacloud.vmc.model.quotas import image_refusals
-from plasmacloud.vmc.model.records import DEFAULT_MEMORY_MIB, CloudInit, HostRecord, PoolRecord, VmSpec, Volume
+from plasmacloud.vmc.model.records import DEFAULT_MEMORY_MIB, CloudInit, HostRecord, VmSpec, Volume
 from plasmacloud.vmc.model.references import full_image, moved_to
-from plasmacloud.vmc.model.settings import BASIC_SETTINGS, Memory, VmSettings
+from plasmacloud.vmc.model.settings import BASIC_SETTINGS, Configuration, Memory, VmSettings
 from plasmacloud.vmc.model.site_roles import SiteLink
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.model.user_data import seed_warnings
 from plasmacloud.vmc.service.projects.allocation import in_turn, snapshot_projects
 from plasmacloud.vmc.service.vms.checks import (
