@@ -23,8 +23,8 @@ from plasmacloud.lab.runner import prepare_directory
 from plasmacloud.lab.scenarios import requirements as possible
 from plasmacloud.lab.scenarios.storm.planned_schedule import schedule_of
 from plasmacloud.lab.scenarios.storm.schedule import Kind
+from plasmacloud.lab.targets import previous_release
 from plasmacloud.lab.targets.canary.store import Store
-from plasmacloud.lab.targets.chainfire import previous_release
 from plasmacloud.lab.targets.election.val13.scenarios import Val13
 from plasmacloud.lab.targets.etcd import target as etcd
 from plasmacloud.lab.targets.vmc import scenarios as vms

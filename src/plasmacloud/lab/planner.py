@@ -18,7 +18,7 @@ from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.requirements import why_not_here
 from plasmacloud.lab.scenarios.storm.duration import minutes_for, rate_for, rounds_for
 from plasmacloud.lab.scenarios.storm.scenarios import Storm
-from plasmacloud.lab.targets.chainfire.previous_release import RELEASED_HINT, why_missing
+from plasmacloud.lab.targets.previous_release import RELEASED_HINT, why_missing
 
 DEFAULT_TARGET = "chainfire"
 COMPARISON_TARGETS = ("etcd", "etcd-tuned")

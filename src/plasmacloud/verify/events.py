@@ -157,7 +157,7 @@ class VersionSeen(Event, frozen=True, tag="version-seen"):
 
 
 class LeaseTried(Event, frozen=True, tag="lease-tried"):
-    """A node was tested with a short lease and an attached key.
+    """A node was tested with a short lease and an attached key. Only evidence up to release 0.7.0 has this event.
 
     ``problem`` says what failed, and is empty if the key was deleted when the lease ended.
     """

@@ -1,16 +1,15 @@
-"""The plan of rolling-upgrade, and its checks of the cluster version and of leases."""
+"""The plan of rolling-upgrade, and its check that every node is upgraded."""
 
 from collections import Counter
 
-import msgspec
 import pytest
 from lab_handmade import MS, NODES, plan
 
 from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.engine.recorder import Record
-from plasmacloud.lab.targets.chainfire.scenarios import BACK, UP, check_leases, check_version, upgrade_steps
+from plasmacloud.lab.targets.chainfire.scenarios import BACK, UP, check_upgraded, upgrade_steps
 from plasmacloud.verify.checks import Verdict
-from plasmacloud.verify.events import AnyEvent, FaultInjected, LeaseTried, NodeStarted, ProcessEnded, VersionSeen
+from plasmacloud.verify.events import AnyEvent, FaultInjected, NodeStarted, ProcessEnded, VersionSeen
 
 
 @pytest.mark.parametrize("trials", [3, 4, 5, 7, 9])
@@ -38,64 +37,28 @@ def replaced(step: str, node: str, at_ms: int) -> list[AnyEvent]:
     ]
 
 
-def says(node: str, program: str, version: int, at_ms: int) -> VersionSeen:
-    return VersionSeen(at_ns=at_ms * MS, trial=1, node=node, program=program, cluster_version=version)
+def reports(node: str, program: str, at_ms: int) -> VersionSeen:
+    return VersionSeen(at_ns=at_ms * MS, trial=1, node=node, program=program, cluster_version=2)
 
 
-BEGIN: list[AnyEvent] = [
-    *(NodeStarted(at_ns=MS, trial=0, node=node, pid=1, incarnation=1) for node in NODES),
-    *(says(node, "0.1.0", 1, 2) for node in NODES),
+TWO: list[AnyEvent] = [
+    *(reports(node, "old", 2) for node in NODES),
+    *(*replaced(UP, "n1", 10), reports("n1", "new", 15), *replaced(UP, "n2", 20), reports("n2", "new", 25)),
 ]
-TWO = [*BEGIN, *replaced(UP, "n1", 10), says("n1", "0.2.0", 1, 15), *replaced(UP, "n2", 20), says("n2", "0.2.0", 1, 25)]
-ALL = [*TWO, *replaced(UP, "n3", 50)]
-RISEN = [*ALL, says("n1", "0.2.0", 2, 60), says("n2", "0.2.0", 2, 60), says("n3", "0.2.0", 2, 70)]
-
-
-def case(events: list[AnyEvent]) -> Case:
-    return Case(Record(plan("rolling-upgrade", "chainfire"), events, [], [], [], registers=[]))
-
-
-def test_a_version_raised_after_the_last_upgrade_passes() -> None:
-    check = check_version(case(RISEN))
-    assert (check.verdict, check.measured) == (Verdict.PASS, "1 to 2, 18 ms after the last start")
+ALL = [*TWO, *replaced(UP, "n3", 50), reports("n3", "new", 55)]
 
 
 @pytest.mark.parametrize(
-    ("events", "verdict", "words"),
+    ("events", "verdict", "findings"),
     [
-        (
-            [*TWO, says("n1", "0.2.0", 2, 30), *RISEN[len(TWO) :]],
-            Verdict.FAIL,
-            "n1 has version 2 before the upgrade of n3",
-        ),
-        ([*TWO, *replaced(BACK, "n2", 40), says("n1", "0.2.0", 2, 45)], Verdict.FAIL, "before the upgrade of n2, n3"),
-        (ALL, Verdict.FAIL, "n3: 0.1.0, version 1"),
-        (RISEN[:-1], Verdict.FAIL, "n1: 0.2.0, version 2"),
-        ([*RISEN[:-1], says("n3", "0.2.0", 2, 60_000)], Verdict.FAIL, "n3: 0.2.0, version 2"),
-        (TWO, Verdict.INCONCLUSIVE, "not every node was upgraded"),
-        ([], Verdict.INCONCLUSIVE, "not every node was upgraded"),
-    ],
-    ids=[
-        "too early",
-        "when one had gone back",
-        "not at all",
-        "not everywhere",
-        "too late",
-        "not all upgraded",
-        "empty",
+        pytest.param(ALL, Verdict.PASS, "", id="all"),
+        pytest.param(ALL[:-1], Verdict.FAIL, "n3 reports old", id="the old program runs again"),
+        pytest.param([*ALL, *replaced(BACK, "n2", 60)], Verdict.INCONCLUSIVE, "not every node", id="one went back"),
+        pytest.param(TWO, Verdict.INCONCLUSIVE, "not every node", id="not all"),
+        pytest.param([], Verdict.INCONCLUSIVE, "not every node", id="empty"),
     ],
 )
-def test_a_version_raised_at_the_wrong_time_or_never_does_not_pass(
-    events: list[AnyEvent], verdict: Verdict, words: str
-) -> None:
-    check = check_version(case(events))
+def test_an_upgrade_passes_only_if_every_node_reports_the_new_release(events, verdict, findings) -> None:
+    check = check_upgraded(Case(Record(plan("rolling-upgrade", "chainfire"), events, [], [], [], registers=[])))
     assert check.verdict is verdict
-    assert words in "; ".join(check.findings)
-
-
-def test_the_lease_check_needs_a_success_on_every_node() -> None:
-    tried: list[AnyEvent] = [LeaseTried(at_ns=MS, trial=1, node=node, took_ms=1000) for node in NODES]
-    assert check_leases(case(tried)).verdict is Verdict.PASS
-    assert check_leases(case(tried[:2])).verdict is Verdict.INCONCLUSIVE
-    bad = msgspec.structs.replace(tried[0], problem="no leases yet")
-    assert check_leases(case([bad, *tried[1:]])).verdict is Verdict.FAIL
+    assert findings in "; ".join(check.findings)

@@ -154,7 +154,7 @@ def lab() -> None:
     type=click.Path(exists=True, path_type=Path),
     metavar="PATH",
     help="rolling-upgrade: the release to upgrade from, as a `plasma` executable or a source directory. "
-    "[default: release 0.1.0 from this repository's history] "
+    "[default: the previous release from this repository's history] "
     "cluster-storm: the installation to test instead of this one.",
 )
 @_baseline_options

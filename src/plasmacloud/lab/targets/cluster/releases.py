@@ -1,31 +1,18 @@
-"""Virtual environments with the previous and the current release, between which `plasma upgrade` switches."""
+"""Virtual environments with the previous and the current release, between which an upgrade switches."""
 
-import io
 import shutil
 import site
 import subprocess
-import tarfile
 import venv
 from pathlib import Path
 from typing import Final
 
 import plasmacloud
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.lab.targets.chainfire.previous_release import source_below
+from plasmacloud.lab.targets.previous_release import extract_source, source_below
 
-PREVIOUS_RELEASE: Final = "0.6.0"
-_COMMIT: Final = "d5303b0312dfccda5d9a14de8b8fb05ed86815ec"
 PACKAGED_RELEASE: Final = f"{plasmacloud.__version__}-lab"
 _SOURCE: Final = Path(plasmacloud.__file__).parent.parent
-
-
-def why_no_history() -> str | None:
-    """Return why the previous release cannot be taken from Git, or None if it can."""
-    try:
-        _git("cat-file", "-e", _COMMIT)
-    except ConfigError as error:
-        return str(error)
-    return None
 
 
 def current_environment(folder: Path) -> Path:
@@ -49,10 +36,7 @@ def current_package(folder: Path) -> Path:
 
 def previous_environment(folder: Path) -> Path:
     """Create an environment that runs the previous release with the current libraries. Raises `ConfigError`."""
-    with tarfile.open(fileobj=io.BytesIO(_git("archive", _COMMIT, "src/plasmacloud"))) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
-        archive.extractall(folder)
-    return _environment(folder, folder / "src")
+    return _environment(folder, extract_source(folder))
 
 
 def check_installation(path: Path) -> None:
@@ -73,10 +57,3 @@ def _environment(folder: Path, source: Path) -> Path:
     libraries = "".join(f"; site.addsitedir({each!r})" for each in site.getsitepackages())
     (packages / "release.pth").write_text(f"import site, sys; sys.path.insert(0, {str(source)!r}){libraries}\n")
     return folder
-
-
-def _git(*words: str) -> bytes:
-    try:
-        return subprocess.run(["git", "-C", _SOURCE.parent, *words], check=True, capture_output=True, timeout=60).stdout
-    except (OSError, subprocess.SubprocessError):
-        raise ConfigError(f"the Git history of plasmacloud with release {PREVIOUS_RELEASE} is not available") from None

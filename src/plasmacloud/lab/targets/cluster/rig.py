@@ -74,8 +74,10 @@ class ClusterRig(OperatorRig):
         """Return a process that runs a Python module on a machine. A relative ``log`` is part of the evidence."""
         return self._python(host, "-m", module, *arguments, log=log)
 
-    def _python(self, host: str, flag: str, program: str, *arguments: str | Path, log: str | Path) -> ManagedProcess:
-        argv = [*self.machines.inside(host), sys.executable, flag, program, *map(str, arguments)]
+    def _python(
+        self, host: str, flag: str, program: str, *arguments: str | Path, log: str | Path, python: str = sys.executable
+    ) -> ManagedProcess:
+        argv = [*self.machines.inside(host), python, flag, program, *map(str, arguments)]
         _, environment = self._cloud.command(on=host)
         return ManagedProcess(program, argv, log_path=self._logs / log, env=environment)
 
@@ -100,7 +102,7 @@ class ClusterRig(OperatorRig):
         return output
 
     async def start_upgrade(self, host: str, package: Path, *flags: str, log: str) -> ManagedProcess:
-        """Start this release's `plasma cluster upgrade` on a machine. It reaches the others through `remote_shell`."""
+        """Start `plasma cluster upgrade` of a machine's installed release. It logs in through `remote_shell`."""
         folder = self.data.absolute()
         sockets = {name: folder / self.machines.address(name) for name in self.names}
         for name, socket in sockets.items():
@@ -114,9 +116,8 @@ class ClusterRig(OperatorRig):
             "all machines accept logins", lambda: asyncio.to_thread(all, map(Path.exists, sockets.values()))
         )
         ssh = shlex.join([sys.executable, "-I", remote_shell.__file__, str(folder)])
-        process = self.module(
-            host, "plasmacloud", "cluster", "upgrade", package, "--ssh", ssh, "--steady=3s", *flags, log=log
-        )
+        words = ("cluster", "upgrade", str(package), "--ssh", ssh, "--steady=3s", *flags)
+        process = self._python(host, "-m", "plasmacloud", *words, log=log, python=self._servers[host].plan.python)
         process.start()
         self.progress.doing = "upgrading the cluster"
         return process

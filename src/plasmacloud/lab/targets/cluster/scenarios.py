@@ -19,7 +19,7 @@ from plasmacloud.lab.targets.cluster.link_steps import drive_links
 from plasmacloud.lab.targets.cluster.operator_rig import MEASUREMENTS, Measurements
 from plasmacloud.lab.targets.cluster.overload_steps import STARVED_S, drive_overload
 from plasmacloud.lab.targets.cluster.recovery_steps import drive_recovery
-from plasmacloud.lab.targets.cluster.releases import PREVIOUS_RELEASE, why_no_history, why_no_package
+from plasmacloud.lab.targets.cluster.releases import why_no_package
 from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
 from plasmacloud.lab.targets.cluster.scale_steps import drive_scale
 from plasmacloud.lab.targets.cluster.shutdown_steps import drive_shutdown
@@ -27,15 +27,14 @@ from plasmacloud.lab.targets.cluster.upgrade.steps import drive_plain_upgrade, d
 from plasmacloud.lab.targets.cluster.upgrade.stored_data import SECOND_SITE
 from plasmacloud.lab.targets.cluster.ups_orders import UPS_ORDERS
 from plasmacloud.lab.targets.cluster.ups_steps import ORDERS, drive_ups
+from plasmacloud.lab.targets.previous_release import RELEASE, why_missing
 from plasmacloud.lab.targets.vmc.scenarios import find_qemu
 from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.verify.checks import Check
 from plasmacloud.verify.events import FaultInjected, Observed
 
 _DEADLINE_S = 180.0
-_UPGRADE = (
-    f"three machines are upgraded from release {PREVIOUS_RELEASE} under Linux guests, S3 uploads and metrics writers"
-)
+_UPGRADE = f"three machines are upgraded from release {RELEASE} under Linux guests, S3 uploads and metrics writers"
 _UPGRADE_CHECKS = ("data", "no-restart", "disks-sound", "upgraded")
 
 
@@ -158,7 +157,7 @@ class ClusterUpgrade(_ClusterSuite):
     steps = staticmethod(drive_upgrade)
 
     def missing(self) -> str | None:
-        return DisasterRecovery().missing() or why_no_history() or why_no_package()
+        return DisasterRecovery().missing() or why_missing() or why_no_package()
 
 
 class ClusterUpgradeFromPrevious(ClusterUpgrade):

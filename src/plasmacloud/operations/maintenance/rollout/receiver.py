@@ -61,7 +61,8 @@ def _present_python(run_dir: Path) -> str:
 
 def _switch(data: Path, config: str, environment: str, *flags: str) -> int:
     """Run the new release's `upgrade-machine`, and relay its output. It continues if the connection breaks."""
-    argv = [f"{environment}/bin/python", "-m", "plasmacloud", "upgrade", "--to", environment, "--config", config]
+    command = [f"{environment}/bin/python", "-m", "plasmacloud", "cluster", "upgrade-machine"]
+    argv = [*command, "--to", environment, "--config", config]
     with (path := data / "server" / "upgrade.log").open("ab") as log, path.open("rb") as output:
         try:
             fcntl.flock(log, fcntl.LOCK_EX | fcntl.LOCK_NB)  # The child inherits the lock.

@@ -1,7 +1,7 @@
 """The steps that take three machines from the previous release to this one under load.
 
-As with the Debian package, each machine's `plasma` command is that of its accepted release. Only
-`plasma cluster upgrade` comes from the new package.
+As with the Debian package, each machine's `plasma` command is that of its accepted release. The previous
+release's `plasma cluster upgrade` therefore begins the upgrade, as it does for a user who follows the manual.
 """
 
 import asyncio
@@ -9,6 +9,7 @@ import contextlib
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Final
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL
@@ -24,6 +25,9 @@ from plasmacloud.lab.targets.cluster.upgrade.stored_data import ARCHIVE_VM, Stor
 from plasmacloud.lab.targets.cluster.upgrade.workload import VMS, Workload
 
 """The behaviour of a cluster that the previous release has created."""
+
+_SETTINGS: Final = (("cluster", "failover", "show"), ("cluster", "migration", "show"))
+"""The commands that show the settings which an upgrade must keep."""
 
 
 async def drive_plain_upgrade(rig: ClusterRig) -> None:
@@ -83,7 +87,11 @@ async def _previous_cluster(rig: ClusterRig) -> AsyncIterator[Workload]:
     try:
         await load.start(image)
         await load.until_writing()
+        settings = {words: await rig.ask("h1", *words) for words in _SETTINGS}
         yield load
+        for words, before in settings.items():
+            after = await rig.ask("h1", *words)
+            rig.observe("upgraded", f"`{' '.join(words)}` was {before}, is {after}", ok=before.items() <= after.items())
     finally:
         load.stop_writers()
 
@@ -93,7 +101,8 @@ async def _switch(rig: ClusterRig, load: Workload, host: str, release: str) -> N
     environment = _environment(rig, release)
     await rig.until_protected()
     rig.progress.doing, began_s = f"taking {host} to the {release} release", time.monotonic()
-    await rig.plasma(host, "upgrade", *(("--to", environment) if release == "new" else ("--back",)), "--steady", "3s")
+    target = ("--to", str(environment)) if release == "new" else ("--back",)
+    await rig.plasma(host, "cluster", "upgrade-machine", *target, "--steady", "3s")
     rig.measure("upgrade_ms", began_s)
     await rig.expect_release(host, environment)
     await load.until_writing()
@@ -114,7 +123,7 @@ async def _resume(rig: ClusterRig, load: Workload, package: Path, remaining: str
 
 async def _finish(rig: ClusterRig, load: Workload) -> None:
     await rig.until_level_rises("h1")
-    status, output = await rig.run("h3", "upgrade", "--back")
+    status, output = await rig.run("h3", "cluster", "upgrade-machine", "--back")
     is_refused = status == ExitCode.NOT_EXECUTED and f"release level {LEVEL}" in output
     rig.observe("upgraded", f"going back at level {LEVEL} exits with {status}", ok=is_refused)
     await load.until_writing()

@@ -8,36 +8,38 @@ import os
 import subprocess
 import sys
 import tarfile
-from importlib.util import find_spec
 from io import BytesIO
 from pathlib import Path
 
 import plasmacloud
 from plasmacloud.base.errors import ConfigError
 
-RELEASE = "0.1.0"
-_COMMIT = "41c2026aac8b5c86ecaa7e075d02538df20f21b2"
-_LIBRARIES = ("structlog",)  # required by the previous release, but not by the current one
-_GIT_S = 30.0
+RELEASE = "0.7.0"
+_COMMIT = "9ef70c68657620971539d85a065eadec19395ef2"
+_GIT_S = 60.0
 RELEASED_HINT = f"pass --released with the `plasma` executable of {RELEASE} or its source directory"
 
 
-def why_missing(named: Path | None) -> str | None:
+def why_missing(named: Path | None = None) -> str | None:
     """Return why the previous release is unavailable, or None if it is available."""
     if named is not None:
         if source_below(named) is None and not (named.is_file() and os.access(named, os.X_OK)):
             return f"{named} is neither an executable nor a plasmacloud source directory"
         return None
     try:
-        found = _git("cat-file", "-t", _COMMIT)
-    except OSError as error:
-        return f"git: {error.strerror}"
-    except subprocess.SubprocessError:
-        found = b""
-    if found.strip() != b"commit":
-        return f"the Git history of plasmacloud with release {RELEASE} is not available"
-    missing = [name for name in _LIBRARIES if find_spec(name) is None]
-    return f"release {RELEASE} needs {', '.join(missing)}: pip install {' '.join(missing)}" if missing else None
+        _git("cat-file", "-e", _COMMIT)
+    except ConfigError as error:
+        return str(error)
+    return None
+
+
+def extract_source(folder: Path) -> Path:
+    """Extract the previous release into ``folder``, and return its PYTHONPATH entry. Raises `ConfigError`."""
+    with tarfile.open(fileobj=BytesIO(_git("archive", _COMMIT, "src/plasmacloud"))) as archive:
+        # Python 3.11.3 and older have no filters.
+        archive.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
+        archive.extractall(folder)
+    return folder / "src"
 
 
 def released_command(named: Path | None, folder: Path) -> list[str]:
@@ -49,17 +51,12 @@ def released_command(named: Path | None, folder: Path) -> list[str]:
     problem = why_missing(named)
     if problem is not None:
         raise ConfigError(f"no previous release to upgrade from: {problem}", hint=RELEASED_HINT)
-    if named is not None and (source := source_below(named)) is None:
-        return [str(named.absolute())]
     if named is None:
-        source = folder / "src"
-        top = Path(_git("rev-parse", "--show-toplevel").decode().strip())
-        packed = _git("archive", "--format=tar", _COMMIT, "src/plasmacloud", where=top)
-        with tarfile.open(fileobj=BytesIO(packed)) as archive:
-            # Python 3.11.3 and older have no filters.
-            archive.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
-            archive.extractall(folder)
-    assert source is not None
+        source = extract_source(folder)
+    elif (below := source_below(named)) is not None:
+        source = below
+    else:
+        return [str(named.absolute())]
     return ["/usr/bin/env", f"PYTHONPATH={source.absolute()}", sys.executable, "-m", "plasmacloud"]
 
 
@@ -68,7 +65,9 @@ def source_below(folder: Path) -> Path | None:
     return next((path for path in (folder, folder / "src") if (path / "plasmacloud" / "__main__.py").is_file()), None)
 
 
-def _git(*words: str, where: Path | None = None) -> bytes:
-    """Run git, by default in the package directory, and return its output. Errors of `subprocess.run` propagate."""
-    where = where or Path(plasmacloud.__file__).parent
-    return subprocess.run(["git", "-C", str(where), *words], check=True, capture_output=True, timeout=_GIT_S).stdout
+def _git(*words: str) -> bytes:
+    command = ["git", "-C", str(Path(plasmacloud.__file__).parents[2]), *words]
+    try:
+        return subprocess.run(command, check=True, capture_output=True, timeout=_GIT_S).stdout
+    except (OSError, subprocess.SubprocessError):
+        raise ConfigError(f"the Git history of plasmacloud with release {RELEASE} is not available") from None
