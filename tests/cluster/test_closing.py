@@ -12,11 +12,10 @@ from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.cli.cluster.roles import make_roles
 from plasmacloud.cluster.bootstrap import bootstrap_machine
 from plasmacloud.cluster.closing import add_sign_in
-from plasmacloud.cluster.join.admission import PROTOCOL, JoinRequest, Refused, decide
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.members import merge
 from plasmacloud.cluster.openings import Openness, describe_openings, plan_closing
-from plasmacloud.cluster.records import MachineStatus, TokenRecord
+from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.identity.access_tokens import TokenRefused
 from plasmacloud.identity.certificate_callers import user_of
 from plasmacloud.identity.directory import read_directory
@@ -61,15 +60,6 @@ def test_closing_keeps_comments_and_choices_in_the_configuration():
     assert changed.replace("iam = true\n", "") == text
     assert changed.count("iam = true") == 1
     assert add_sign_in(changed) == changed
-
-
-def test_a_release_that_cannot_close_its_ports_cannot_join():
-    asked = JoinRequest(protocol=PROTOCOL, secret="", name="n2", address="b", ports=(), proof="", now_s=0, request="")
-    known = {"key": "k", "token": TokenRecord(), "machines": {}, "members": [], "now_s": 0}
-    assert decide(asked, **known)
-    assert decide(msgspec.structs.replace(asked, can_close=True), **known, closed=True)
-    with pytest.raises(Refused, match="incompatible"):
-        decide(asked, **known, closed=True)
 
 
 def test_closing_records_the_machines_that_were_configured_by_hand():

@@ -44,7 +44,6 @@ def join_request(directory, name, certified_name=None):
         proof="",
         now_s=0,
         request=request,
-        can_close=True,
         release_level=PREVIOUS_LEVEL,
     )
 

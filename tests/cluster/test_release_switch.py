@@ -1,7 +1,6 @@
 """Which release a machine may run, and how its supervisor gets there."""
 
 import contextlib
-import os
 import signal
 import subprocess
 import sys
@@ -9,7 +8,6 @@ import venv
 
 import pytest
 
-from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL
 from plasmacloud.cluster.join.admission import PROTOCOL, JoinRequest, Refused, decide
 from plasmacloud.cluster.records import TokenRecord
@@ -21,7 +19,6 @@ from plasmacloud.cluster.supervisor.releases import Release, accept
 from plasmacloud.cluster.supervisor.supervisor_locks import TRIAL, hold
 from plasmacloud.operations.maintenance.machine import NotNow
 from plasmacloud.operations.maintenance.upgrade_path import check_path
-from plasmacloud.vmc.host.keeper.handover import inherit
 
 
 def release(path, version):
@@ -62,12 +59,6 @@ def test_the_previous_release_can_join_only_until_the_level_rises():
     assert decide(asked, **known, level=4).name == "n2"
     with pytest.raises(Refused, match="release level 5"):
         decide(asked, **known, level=5)
-
-
-def test_a_keeper_from_before_the_previous_release_cannot_hand_over():
-    os.write(state := os.memfd_create("keeper"), b'{"incarnation": "a", "guests": []}')
-    with pytest.raises(ConfigError, match=r"0\.4\.0 first"):
-        inherit(state)
 
 
 @pytest.mark.parametrize(("version", "is_tried"), [("0.5.0", False), ("0.99.0", True), ("1.0.0", True)])

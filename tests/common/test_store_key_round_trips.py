@@ -14,7 +14,7 @@ from plasmacloud.backup.coverage import Coverage
 from plasmacloud.backup.records import EXCLUDED, FOLDERS, LOST, REPORTS
 from plasmacloud.backup.selection import Selection
 from plasmacloud.control.directory_identity import identity_key
-from plasmacloud.election.etcd_keys import child_name, child_prefix, epoch_name, lock_name
+from plasmacloud.election.etcd_keys import child_name, epoch_name, lock_name
 from plasmacloud.election.server.quorum_etcd import _heartbeats, _Row
 from plasmacloud.election.session_names import session_name, session_names
 from plasmacloud.iam import plans
@@ -148,15 +148,13 @@ def test_nested_elections_share_no_key(elections):
 @given(ELECTIONS, ELECTIONS)
 @example(["a", "a/contenders"], ["lock", "rack/n1"])
 def test_an_election_lists_each_of_its_servers_once_and_no_others(elections, nodes):
-    heartbeats = []
-    for election, node in itertools.product(elections, nodes):
-        heartbeats += [
-            stored(child_name(election, "contenders", node), _Row(node, election, "upgraded", ""), 2),
-            stored(child_prefix(election, "contenders") + node, _Row(node, election, "0.3.0", ""), 1),
-        ]
+    heartbeats = [
+        stored(child_name(election, "contenders", node), _Row(node, election, "follower", ""), 1)
+        for election, node in itertools.product(elections, nodes)
+    ]
     for election in elections:
         listed = [(row.node_id, row.url, row.role) for row, _ in _heartbeats(election, heartbeats)]
-        assert listed == [(node, election, "upgraded") for node in nodes]
+        assert listed == [(node, election, "follower") for node in nodes]
 
 
 @few

@@ -14,7 +14,7 @@ from plasmacloud.vmc.host.progress import watch
 from plasmacloud.vmc.host.progress.disk_sockets import DiskSocket, DiskSockets
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.host.qemu.nbd_connection import nbd_node
-from plasmacloud.vmc.model.records import Export
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.sites import coordinator, follower
 from plasmacloud.vmc.sites.records import SiteError, SiteReport, StandbyProgress
 from plasmacloud.vmc.storage.builtin.engine import closed_exports
@@ -117,20 +117,19 @@ def test_a_renewal_gives_the_guest_new_block_nodes_for_the_same_export(monkeypat
     assert before != node_after_following() == node_after_following()
 
 
-@pytest.mark.parametrize("keeper_counts", [False, True])
-def test_the_agent_renames_the_nodes_of_a_server_that_returns_unless_the_keeper_does(monkeypatch, keeper_counts):
+def test_the_agent_reconnects_to_a_server_that_returns_when_the_keeper_has_counted_the_change(monkeypatch):
     guest = guest_in(GuestState.BLOCKED)
     keeper = AsyncMock(guests={"web": guest})
     disks = DiskFollower(keeper, lambda _: __file__, Mock(), Mock(), Mock())
     monkeypatch.setattr("plasmacloud.vmc.host.agent.disk_failover.connect", lambda _: AsyncMock())
     monkeypatch.setattr(disks, "connect", connect := AsyncMock())
     asyncio.run(disks.follow(guest, EXPORT))
-    guest = keeper.guests["web"] = replace(guest, server_changes=int(keeper_counts))
+    guest = keeper.guests["web"] = replace(guest, server_changes=1)
     asyncio.run(disks.disconnect_disk(guest, replace(EXPORT, address="127.0.0.1:10810")))
     assert disks.is_behind(guest, EXPORT)
     asyncio.run(disks.follow(guest, EXPORT))
     assert not disks.is_behind(guest, EXPORT)
-    assert (connect.call_args.args[2] == EXPORT) == keeper_counts
+    assert connect.call_args.args[2] == EXPORT
 
 
 @in_virtual_time

@@ -434,22 +434,12 @@ def status(message: rpc_pb2.StatusResponse) -> Status:
         applied=message.raftAppliedIndex,
         errors=tuple(message.errors),
         is_learner=message.isLearner,
-        # Release 0.1.0 reports its version as a suffix of the etcd version.
-        plasmacloud_version=message.plasmacloudVersion or message.version.partition("+chainfire.")[2],
+        plasmacloud_version=message.plasmacloudVersion,
         cluster_version=message.clusterVersion,
-        db_size_quota=message.dbSizeQuota or _quota_of_0_2(message),
+        db_size_quota=message.dbSizeQuota,
     )
 
 
 def alarms(message: rpc_pb2.AlarmResponse) -> tuple[Alarm, ...]:
     kinds = {rpc_pb2.NOSPACE: AlarmKind.NOSPACE, rpc_pb2.CORRUPT: AlarmKind.CORRUPT}
     return tuple(Alarm(a.memberID, kinds.get(a.alarm, AlarmKind.OTHER)) for a in message.alarms)
-
-
-def _quota_of_0_2(message: rpc_pb2.StatusResponse) -> int:
-    """Return the quota of a member of release 0.2.0, which sends it as field 13. Return 0 for other members."""
-    from google.protobuf.unknown_fields import UnknownFieldSet
-
-    unknown = UnknownFieldSet(message)
-    fields = [unknown[at] for at in range(len(unknown))]
-    return next((field.data for field in fields if field.field_number == 13 and isinstance(field.data, int)), 0)

@@ -2,7 +2,7 @@
 
 Each *source*, such as a host's agent, keeps one report at ``conditions/MACHINE/SOURCE``. The report is attached to a
 lease and is rewritten only when it changes. It therefore expires without any wall clock, and a cluster in a steady
-state writes nothing. Releases before 0.4.0 ignore the reports. `condition_publisher` writes them.
+state writes nothing. `condition_publisher` writes them.
 """
 
 from collections.abc import Iterable

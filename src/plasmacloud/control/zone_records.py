@@ -1,6 +1,6 @@
 """The zones of machines, as recorded in the store. `base.zones` has the placement rule.
 
-There is one record per machine, which operators write and which releases before 0.4.0 ignore. PlasmaVMC reads the
+There is one record per machine, which operators write. PlasmaVMC reads the
 records directly. The servers of other services copy their machine's zone into their own registration.
 """
 

@@ -145,8 +145,8 @@ class EtcdSession:
                 raise
             raise NoLeases(
                 "the store does not support leases, which an election requires",
-                hint="use PostgreSQL (postgres://…) or a store with leases; ChainFire supports them when "
-                "every member runs plasmacloud 0.2.0 or newer: see `plasma chainfire members`",
+                hint="use PostgreSQL (postgres://…) or a store with leases; `plasma chainfire members` shows "
+                "when ChainFire will enable them",
             ) from refusal
 
     async def _observe(self) -> None:

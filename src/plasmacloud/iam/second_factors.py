@@ -3,8 +3,8 @@
 Every attempt is written with a compare-and-swap before its outcome is revealed. Parallel requests, even at different
 identity servers, therefore cannot use one code twice or guess faster.
 
-Identity servers up to release 0.2.0 know no second factor. The password hash of an enrolled user is stored with the
-prefix `GUARDED`, which those servers cannot read, so that they refuse the login instead of skipping the code.
+The password hash of an enrolled user is stored with the prefix `GUARDED`. Code that checks only the password cannot
+read that hash, and so refuses the login instead of skipping the second factor.
 """
 
 import math

@@ -82,7 +82,7 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True):
 UNDER_POLICIES: Final = tuple(action for action in ACTIONS if not action.startswith(("iam.", "cluster.admin")))
 """The actions that policies apply to. IAM actions are exempt, so that a policy can always be removed.
 
-``cluster.admin`` covers what only root could do in release 0.4.0. No policy permits it, not even one for all actions,
+``cluster.admin`` covers the administration of the cluster itself. No policy permits it, not even one for all actions,
 so that an upgrade widens no grant. A policy that forbids ``cluster.change`` forbids it too.
 """
 

@@ -48,23 +48,18 @@ def view(version: int, *members: tuple[str, int | None]) -> ClusterView:
 @pytest.mark.parametrize(
     ("seen", "text"),
     [
-        (view(2, ("0.2.0", 2), ("0.2.0", 2)), "cluster version 2"),
+        (view(2, ("0.7.0", 2), ("0.8.0", 2)), "cluster version 2"),
         (
-            view(1, ("0.2.0", 2), ("0.1.0", 1), ("0.1.0", 1)),
-            "cluster version 1; upgrades to version 2 automatically when n2, n3 run plasmacloud 0.2.0 or newer",
+            view(1, ("0.8.0", 2), ("", None)),
+            "cluster version 1; upgrades to version 2 automatically when n2 can be reached",
         ),
+        (view(1, ("0.8.0", 2), ("0.8.0", 0)), "cluster version 1, held by n2 (--hold-cluster-version)"),
         (
-            view(1, ("0.2.0", None), ("0.1.0", None), ("", None)),
-            "cluster version 1; upgrades to version 2 automatically when n2 runs plasmacloud 0.2.0 or newer "
-            "and n3 can be reached",
-        ),
-        (view(1, ("0.2.0", 2), ("0.2.0", 0)), "cluster version 1, held by n2 (--hold-cluster-version)"),
-        (
-            view(2, ("0.2.0", 2), ("0.3.0", 3)),
+            view(2, ("0.8.0", 2), ("0.9.0", 3)),
             "cluster version 2; upgrades to version 3 automatically when n1 runs a newer plasmacloud",
         ),
     ],
-    ids=["all alike", "under way", "a leader of 0.1.0", "held", "newer than this program"],
+    ids=["all alike", "a member is down", "held", "newer than this program"],
 )
 def test_the_cluster_version_is_described_with_what_blocks_its_upgrade(seen: ClusterView, text: str) -> None:
     assert describe_version(seen) == text

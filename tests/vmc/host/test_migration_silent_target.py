@@ -140,16 +140,14 @@ def test_a_cancellation_ends_a_migration_that_is_still_connecting():
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("is_old_record", [False, True])
-def test_a_restarted_agent_releases_a_source_whose_monitor_accepts_no_connection(monkeypatch, is_old_record):
+def test_a_restarted_agent_releases_a_source_whose_monitor_accepts_no_connection(monkeypatch):
     monkeypatch.setattr(migration_source, "connect", functools.partial(connect, within_s=0.1))
 
     async def main():
         async with source_and_silent_target() as rig:
             await rig.block_without_an_agent()
-            departure = Departure(uuid="u", generation=2, host="h1", address="" if is_old_record else rig.address)
-            arrival = MigrationTarget(uuid="u", generation=2, host="h2", address=rig.address) if is_old_record else None
-            assert (await rig.agent().give_up(rig.guest, departure, arrival)).problem
+            departure = Departure(uuid="u", generation=2, host="h1", address=rig.address)
+            assert (await rig.agent().give_up(rig.guest, departure)).problem
             await rig.guest_runs_again()
 
     asyncio.run(main())

@@ -18,7 +18,6 @@ from plasmacloud.vmc.storage.builtin.sites.standby import Standby
 from plasmacloud.vmc.storage.shared.images import rounds
 
 NAMES = ("", "data")
-OLD_PARTIES = ("source", "follower", "standby")
 LINK = SiteLink(role=Role.STANDBY, term="first")
 
 
@@ -48,25 +47,14 @@ def open_standby(group, link=LINK):
     return standby
 
 
-def _for_release_0_6(frame):
-    """Drop the fields that a server of that release does not know."""
-
-    def known(fields):
-        return {key: each for key, each in fields.items() if key not in ("point", "blocks", "rest")}
-
-    fields = known(msgspec.msgpack.decode(frame))
-    return msgspec.msgpack.encode(fields | ({"contents": known(fields["contents"])} if "contents" in fields else {}))
-
-
 class Channel:
-    def __init__(self, end, before_call, is_old):
+    def __init__(self, end, before_call):
         self.carried_bytes = 0
         self._end, self._before_call, self._replies = end, before_call, []
-        self._pass = _for_release_0_6 if is_old else bytes
 
     async def send(self, frame):
-        self._before_call(call := msgspec.msgpack.decode(frame := self._pass(frame), type=rounds.Call))
-        self._replies.append(self._pass(msgspec.msgpack.encode(self._end.call(call))))
+        self._before_call(call := msgspec.msgpack.decode(frame, type=rounds.Call))
+        self._replies.append(msgspec.msgpack.encode(self._end.call(call)))
         self.carried_bytes += len(frame) + len(self._replies[-1])
 
     async def receive(self):
@@ -76,12 +64,14 @@ class Channel:
 class Connection:
     """One connection. ``before_call`` sees each call to either end, and may raise to cut the link."""
 
-    def __init__(self, source, target, link=LINK, before_call=lambda _: None, old=None, wrap=lambda link: link):
+    def __init__(self, source, target, link=LINK, before_call=lambda _: None, has_point=True, wrap=lambda link: link):
         self.sender, self.standby, self.progress = Sender(source, NAMES), open_standby(target, link), StandbyProgress()
         offered = rounds.Contents({name: source.volumes[name].size_bytes for name in NAMES}, b"definition")
-        self.link = Channel(self.sender, before_call, old in ("source", "follower"))
-        local = Channel(self.standby, before_call, old in ("standby", "follower"))
-        committed = replace(committed := self.standby.call(rounds.Describe()), point=0 if old else committed.point)
+        self.link = Channel(self.sender, before_call)
+        local = Channel(self.standby, before_call)
+        committed = replace(
+            committed := self.standby.call(rounds.Describe()), point=committed.point if has_point else 0
+        )
         self.transfer = Transfer(wrap(self.link), local, offered, committed, self.progress, Throttle())
 
     def __enter__(self):

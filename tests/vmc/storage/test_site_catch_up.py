@@ -7,7 +7,7 @@ import random
 import time
 
 import pytest
-from site_rig import NAMES, OLD_PARTIES, Connection, content, open_disk, write
+from site_rig import NAMES, Connection, content, open_disk, write
 
 from plasmacloud.vmc.sites import follower
 from plasmacloud.vmc.storage.builtin.engine import recent_writes
@@ -105,14 +105,6 @@ def test_a_standby_that_has_gone_back_to_an_earlier_round_is_compared(disks):
         write(disks[1], "", 0, data[: 3 * CHUNK_BYTES])
         journal.save(header)
     assert catch_up(disks)[1]
-
-
-@pytest.mark.parametrize("old", OLD_PARTIES)
-def test_a_catch_up_with_a_server_of_the_previous_release_sends_whole_chunks(disks, old):
-    scatter(disks[0], range(4))
-    assert 4 * CHUNK_BYTES < catch_up(disks, old=old)[0] < 5 * CHUNK_BYTES
-    missed_bytes = scatter(disks[0], range(4))
-    assert catch_up(disks)[0] < 1.5 * missed_bytes
 
 
 class SlowLink:

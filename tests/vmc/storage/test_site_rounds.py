@@ -10,10 +10,10 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 from replica_rig import Replicas, flip
-from site_rig import LINK, NAMES, OLD_PARTIES, Connection, content, open_disk, open_standby, write
+from site_rig import LINK, NAMES, Connection, content, open_disk, open_standby, write
 
-from plasmacloud.vmc.model.records import Copies
 from plasmacloud.vmc.model.site_roles import JOURNAL, JOURNAL_BYTES
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.sites import transfer
 from plasmacloud.vmc.storage.builtin.engine import change_log, queries
 from plasmacloud.vmc.storage.builtin.server import site_sessions
@@ -66,8 +66,11 @@ def test_the_standby_equals_a_moment_despite_concurrent_writes_lost_lists_and_cu
             moments["begun"] = content(source)
 
     for _ in range(8):
-        old = chance.choice([None, None, *OLD_PARTIES])
-        with contextlib.suppress(ConnectionError), Connection(*disks, before_call=before_call, old=old) as connection:
+        has_point = chance.random() < 0.5
+        with (
+            contextlib.suppress(ConnectionError),
+            Connection(*disks, before_call=before_call, has_point=has_point) as connection,
+        ):
             for _ in range(5):
                 connection.round()
                 moments["committed"] = moments["begun"]

@@ -50,8 +50,6 @@ async def find_differences(
             return None
         bad = {volume: BlockSet(unit_bytes=CHUNK_BYTES) for volume in volumes}
         async with open_disk(client, spec, tls, since=since) as disk:  # Repairs count as changes, so they come first.
-            if disk.damaged and not disk.verifies:  # The server runs release 0.6.0.
-                return None
             report = throttled(say)
             for volume in (it for it in volumes if disk.verifies and (verify or it in disk.damaged)):
                 for window in pieces([(0, size_bytes := disk.sizes.get(volume, 0))], _LISTED_BYTES):

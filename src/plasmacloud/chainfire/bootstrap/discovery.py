@@ -43,7 +43,7 @@ class Report(NamedTuple):
     """A machine's bootstrap state. ``promised`` is empty until the machine promises, and never changes afterwards.
 
     ``version`` is the newest cluster version that the machine can found or, for a member, the version its cluster was
-    founded with. Release 0.1.0 does not send it, which reads as 0.
+    founded with. The value 0 stands for the first version.
     """
 
     sender: Machine

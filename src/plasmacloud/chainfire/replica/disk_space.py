@@ -15,8 +15,8 @@ The end of the open segment is reserved for votes, the first entry of each term,
 and linearizable reads work on full disks. A member that has reached the reserve drops all other entries. The leader
 treats them as lost and resends them.
 
-In version 1 clusters, which may include plasmacloud 0.1.0, members do not exchange their status. A member then refuses
-its own clients' writes when only the reserve is left or its quota is exceeded.
+Until the cluster version has risen to 2, members do not exchange their status. A member then refuses its own clients'
+writes when only the reserve is left or its quota is exceeded.
 """
 
 import asyncio

@@ -106,7 +106,7 @@ class LeaderTasks:
         raft: Raft,
         machine: StateMachine,
         transport: Transport,
-        release: Release | None,
+        release: Release,
     ) -> None:
         self._host = host
         self._config = config

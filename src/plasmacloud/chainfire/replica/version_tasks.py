@@ -11,26 +11,21 @@ from typing import Protocol
 from plasmacloud import __version__
 from plasmacloud.base.logging import get_logger
 from plasmacloud.chainfire.membership.view import MembershipView
-from plasmacloud.chainfire.state.cluster_version import FIRST, release_of
 from plasmacloud.chainfire.state.state_machine import StateMachine
 from plasmacloud.rpc.peer.options import PeerState
 from plasmacloud.rpc.peer.release import Release
 
-_SILENT = Release(release_of(FIRST), FIRST, FIRST)
-"""The release assumed for a connected member that announces none: 0.1.0."""
-
 log = get_logger("chainfire")
 
 
-def own_release(newest: int, founding: int, *, hold: bool) -> Release | None:
-    """Return the release that this member announces, or None if its ``newest`` version predates announcements."""
-    return None if newest == FIRST else Release(__version__, 0 if hold else newest, founding)
+def own_release(newest: int, founding: int, *, hold: bool) -> Release:
+    """Return the release that this member announces. ``newest`` is the newest cluster version that it supports."""
+    return Release(__version__, 0 if hold else newest, founding)
 
 
-def releases(own_id: int, own: Release | None, peers: list[PeerState]) -> Mapping[int, Release]:
+def releases(own_id: int, own: Release, peers: list[PeerState]) -> Mapping[int, Release]:
     """Return the release of this member and of each connected peer."""
-    found = {peer.member_id: peer.release or _SILENT for peer in peers if peer.connected}
-    return {**found, own_id: own or _SILENT}
+    return {peer.member_id: peer.release for peer in peers if peer.connected and peer.release} | {own_id: own}
 
 
 def next_version(view: MembershipView) -> int | None:

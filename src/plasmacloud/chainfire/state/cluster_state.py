@@ -78,7 +78,7 @@ class _Saved(msgspec.Struct, frozen=True, omit_defaults=True):
     members: tuple[Member, ...]
     conf: bytes
     departures: tuple[Departure, ...]
-    version: int = cluster_version.FIRST  # left out while it is that: 0.1.0 has the same bytes
+    version: int = cluster_version.FIRST  # left out while it is that, as the first format has no version
     founding_version: int = 0  # left out while the cluster has it still
 
 

@@ -4,15 +4,14 @@ A member cannot apply a command that it does not know, and skipping the command 
 features in use are decided not by each member's release but by a number in the replicated membership (`cluster_state`),
 which snapshots include:
 
-1. Founded by plasmacloud 0.1.0. Every member writes only what 0.1.0 can read, in the log, the state and the data
-   directory, so both releases work together and a member can be downgraded.
-2. Adds leases, users and roles. Members that run 0.1.0 are refused at the handshake and cannot open the data.
+1. The stored format of clusters that plasmacloud 0.1.0 founded. It has no leases, users or roles.
+2. Adds leases, users and roles.
 
 The version is raised automatically, one step at a time (`version_tasks`). A `RaiseVersion` command takes effect on all
 members at the same index, starting with the next entry. The leader proposes it once every member, including learners,
-is connected and has announced in the handshake that it accepts the next version (`rpc.peer.release`). Release 0.1.0
-announces nothing and so is never ready. Until the raise, a member may be downgraded. One that is downgraded just as the
-version is raised stops at that command, with its data intact, until the newer release is started again.
+is connected and has announced in the handshake that it accepts the next version (`rpc.peer.release`). Until the
+raise, a member may be downgraded. One that is downgraded just as the version is raised stops at that command, with its
+data intact, until the newer release is started again.
 
 A member uses new features only after it has applied the raise, and by then any leader has the raise in its log. So
 every new command follows the raise in the log, whichever member proposed it.
@@ -41,32 +40,19 @@ NEWEST: Final = 2
 class _Version(NamedTuple):
     protocol: int  # between members
     state_format: int  # of checkpoints
-    since: str  # the first release that understands it
 
 
-_VERSIONS: Final = {1: _Version(2, 2, "0.1.0"), 2: _Version(3, 3, "0.2.0")}
+_VERSIONS: Final = {1: _Version(2, 2), 2: _Version(3, 3)}
 STATE_FORMATS: Final = frozenset(version.state_format for version in _VERSIONS.values())
 """The checkpoint formats that this release can read."""
 
-NO_LEASES_YET = RefusalKind(
-    StatusCode.UNIMPLEMENTED,
-    f"chainfire: this cluster has no leases yet: they are enabled automatically once every member runs plasmacloud "
-    f"{_VERSIONS[LEASES].since} or newer; `plasma chainfire members` shows which one does not",
-)
-NO_USERS_YET = RefusalKind(
-    StatusCode.UNIMPLEMENTED,
-    f"chainfire: this cluster has no users yet: they are enabled automatically once every member runs plasmacloud "
-    f"{_VERSIONS[USERS].since} or newer; `plasma chainfire members` shows which one does not",
-)
+_WHEN: Final = "they are enabled automatically once every member is ready; see `plasma chainfire members`"
+NO_LEASES_YET = RefusalKind(StatusCode.UNIMPLEMENTED, f"chainfire: this cluster has no leases yet: {_WHEN}")
+NO_USERS_YET = RefusalKind(StatusCode.UNIMPLEMENTED, f"chainfire: this cluster has no users yet: {_WHEN}")
 
 
 def state_format(version: int) -> int:
     return _VERSIONS[version].state_format
-
-
-def release_of(version: int) -> str:
-    """Return the first release of plasmacloud that supports a cluster version."""
-    return _VERSIONS[version].since
 
 
 def peer_versions(cluster: "ClusterState", newest: int = NEWEST) -> tuple[int, int]:

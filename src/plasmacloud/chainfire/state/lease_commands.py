@@ -6,8 +6,7 @@ renewals since. The old leader's decision is then void. It also does not apply t
 under the same ID.
 
 Idle marks (`leases.idle_leases`) share the command kind with expiries, and differ from them in length. They do not
-change the replicated state. Release 0.2.0 refuses them as malformed expiries, which changes nothing either, so they
-need no cluster version of their own.
+change the replicated state, so they need no cluster version of their own.
 """
 
 import struct

@@ -12,7 +12,7 @@ import click
 from plasmacloud.base.address import parse_address
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.chainfire.member_alarms import Alarms, describe_alarms, find_alarms
-from plasmacloud.cli.chainfire.member_versions import describe_version, with_programs
+from plasmacloud.cli.chainfire.member_versions import describe_version
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import option
@@ -93,7 +93,7 @@ async def _view(client: "Client") -> "ClusterView | None":
     from plasmacloud.client import RequestRefused
 
     try:
-        return await with_programs(client, await client.cluster_view())
+        return await client.cluster_view()
     except RequestRefused as refused:
         if _no_such_call(refused):
             return None

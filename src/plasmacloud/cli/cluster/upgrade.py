@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
 @click.command(
     epilog=examples(
-        "plasma cluster upgrade plasmacloud_0.6.0-1+deb12_amd64.deb --dry-run",
-        "plasma cluster upgrade plasmacloud_0.6.0-1+deb12_amd64.deb --ssh 'ssh -p 2222'",
+        "plasma cluster upgrade plasmacloud_0.8.0-1+deb12_amd64.deb --dry-run",
+        "plasma cluster upgrade plasmacloud_0.8.0-1+deb12_amd64.deb --ssh 'ssh -p 2222'",
     )
 )
 @click.argument("source", metavar="RELEASE", type=click.Path(exists=True, path_type=Path))

@@ -198,7 +198,7 @@ def gateway(config: str) -> None:
 @host.command("take-over", hidden=True)
 @click.argument("file", type=int)
 @option("--trial", is_flag=True)
-@option("--log-pipes", is_flag=True, expose_value=False)
+@option("--log-pipes", is_flag=True, expose_value=False)  # A keeper of release 0.7.0 passes this flag.
 def take_over(file: int, trial: bool) -> None:
     """Adopt the guests of a keeper of another version, inside that keeper's process."""
     from plasmacloud.vmc.host.run import take_over

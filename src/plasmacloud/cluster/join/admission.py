@@ -47,7 +47,7 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
     now_s: float
     request: str  # certificate signing request
     roles: tuple[str, ...] = ()
-    can_close: bool = False  # whether its release supports closed clusters
+    can_close: bool = True  # A closed cluster of release 0.7.0 refuses a request without this.
     zone: str = ""
     witness: bool = False
     second_address: str = ""
@@ -92,7 +92,6 @@ def decide(
     machines: Mapping[str, MachineRecord],
     members: Sequence[str],
     now_s: float,
-    closed: bool = False,
     zones: Mapping[str, str] | None = None,
     level: int = UNSTATED_LEVEL,
 ) -> MachineRecord:
@@ -101,7 +100,7 @@ def decide(
     ``key`` identifies the public key in its signing request. ``members`` are the names of the store's members.
     ``zones`` has the recorded zone of each machine, and ``level`` is the cluster's release level.
     """
-    if not 1 <= asked.protocol <= PROTOCOL or (closed and not asked.can_close):
+    if not 1 <= asked.protocol <= PROTOCOL:
         raise Refused("this machine runs an incompatible PlasmaCloud release", hint="install the cluster's release")
     if token is None:
         raise Refused("join token has expired or is unknown", hint="create a new one with: plasma cluster token")

@@ -34,7 +34,8 @@ from plasmacloud.cluster.join.admission import (
 )
 from plasmacloud.cluster.join.token import JoinToken
 from plasmacloud.cluster.links.interfaces import check_networks
-from plasmacloud.common.http_api.http_client import Answer, HttpFailed, fetch, parse_url
+from plasmacloud.common.http_api.http_client import Answer, fetch, parse_url
+from plasmacloud.common.http_api.http_session import HttpFailed
 
 _ASK_S: Final = 5.0
 _JOIN_S: Final = 20.0
@@ -106,7 +107,6 @@ async def _ask(place: str, token: JoinToken, newcomer: JoiningMachine) -> JoinAn
         now_s=time.time(),
         request=request.decode(),
         roles=newcomer.roles,
-        can_close=True,
         zone=newcomer.zone,
         witness=newcomer.witness,
         second_address=newcomer.second_address,

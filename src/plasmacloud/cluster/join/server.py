@@ -86,7 +86,6 @@ class JoinService:
             machines=known,
             members=[member.name for member in members],
             now_s=now_s,
-            closed=closed.first is not None,
             level=await read_level(self._client),
             zones=decode_zones(zones),
         )

@@ -96,7 +96,7 @@ def _link(link: Path, release: Release) -> None:
 
 
 def read_version(release: Release) -> str:
-    """Return an installed release's version, such as ``0.5.0``. Raises `ConfigError`."""
+    """Return an installed release's version, such as ``0.8.0``. Raises `ConfigError`."""
     code = "import plasmacloud; print(plasmacloud.__version__)"
     return run_checked(f"cannot run {release.python}", release.python, "-c", code).strip()
 

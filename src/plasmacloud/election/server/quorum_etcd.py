@@ -35,15 +35,14 @@ def contenders_prefix(election: str) -> str:
 
 
 def _heartbeats(election: str, stored: Iterable[KeyValue]) -> list[tuple[_Row, int]]:
-    """Return the newest heartbeat of each of this election's servers, with its revision, in the order of their IDs."""
-    newest = {}
-    for kv in sorted(stored, key=lambda kv: kv.mod_revision):
+    """Return the heartbeat of each of this election's servers, with its revision, in the order of their IDs."""
+    heartbeats = {}
+    for kv in stored:
         with contextlib.suppress(msgspec.DecodeError):
             row = msgspec.json.decode(kv.value, type=_Row)
-            unescaped = contenders_prefix(election) + row.node_id  # Releases up to 0.3.0 write this key.
-            if kv.key.decode(errors="replace") in (child_name(election, "contenders", row.node_id), unescaped):
-                newest[row.node_id] = row, kv.mod_revision
-    return [newest[node_id] for node_id in sorted(newest)]
+            if kv.key.decode(errors="replace") == child_name(election, "contenders", row.node_id):
+                heartbeats[row.node_id] = row, kv.mod_revision
+    return [heartbeats[node_id] for node_id in sorted(heartbeats)]
 
 
 class EtcdMonitor(QuorumMonitor):

@@ -83,7 +83,7 @@ class Comparer:
         if destination.site is None and not destination.is_prometheus:
             raise MetricsError(
                 f"cannot read the samples at {destination.account.url}",
-                hint="this needs Prometheus, or FlareDB 0.4.0 with the tenant and a token that may read it",
+                hint="this needs Prometheus, or FlareDB with the tenant and a token that may read it",
             )
         self._local, self._destination, self._progress = local, destination, progress
         self._unequal: list[Selection] = []

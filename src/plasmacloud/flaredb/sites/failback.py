@@ -43,9 +43,7 @@ class Failback:
     async def run(self, local: MetricsRemote, selectors: list[list[LabelMatcher]], *, keep_extra: bool) -> None:
         """Hand over, or finish an interrupted handover. A `MetricsError` says which site is the primary."""
         if (other := self._destination.site) is None:
-            raise MetricsError(
-                "a failback needs FlareDB 0.4.0 as the destination, and a token that may read the tenant"
-            )
+            raise MetricsError("a failback needs FlareDB as the destination, and a token that may read the tenant")
         if self._link.role is Role.FENCED:
             raise MetricsError(f"tenant {self._name} is fenced here", hint="run the failback at the promoted site")
         if self._link.role is Role.PRIMARY:

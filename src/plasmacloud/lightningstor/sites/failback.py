@@ -71,7 +71,7 @@ class Failback:
 
     async def _read_peer(self, destination: Destination) -> PeerState:
         if self._remote.prefix or (peer := await destination.read_state()) is None:
-            raise ConfigError("failback needs a whole bucket of LightningStor 0.4.0 or later at the other site")
+            raise ConfigError("failback needs a whole bucket of LightningStor at the other site")
         if not peer.replicates:
             raise ConfigError(
                 "the other site does not replicate to this site",

@@ -14,7 +14,7 @@ from typing import Final
 from plasmacloud.lightningstor.sites.destination import Destination
 
 _UNFENCED_S: Final = 60.0
-"""How long to send without a token before asking again. Destinations before release 0.6.0 issue none."""
+"""How long to send without a token before asking again. A destination may refuse to issue one."""
 
 
 class FencingToken:

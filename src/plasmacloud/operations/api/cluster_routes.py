@@ -28,7 +28,7 @@ _READ: Final[dict[str, Any]] = {"responses": refusals(STORE), "opt": needs("clus
 _IN_STATE: Final[dict[str, Any]] = _READ | {"opt": needs("vm.read", project=EVERYWHERE)}
 """These routes need only ``vm.read``, because ``/v1/state`` already shows their records to the same callers.
 
-The other reads need ``cluster.admin``, because only root could read those records in release 0.4.0.
+The other reads need ``cluster.admin``.
 """
 _CHANGE: Final[dict[str, Any]] = {
     "responses": refusals(CONFLICT, OUTCOME_UNKNOWN, STORE),

@@ -6,7 +6,7 @@ It is the last part of HELLO and WELCOME (little endian)::
     u16 founding  the version that its cluster was bootstrapped with; 0: not known yet
     u8 len  program, the human-readable release
 
-Release 0.1.0 does not send it, and ignores unknown trailing bytes in a handshake.
+A receiver ignores unknown trailing bytes in a handshake.
 """
 
 import struct
@@ -18,7 +18,7 @@ MAX_PROGRAM_BYTES = 64
 
 
 class Release(msgspec.Struct, frozen=True):
-    """A member's release information. ``program`` is a version such as ``0.2.0``; see the module for the rest."""
+    """A member's release information. ``program`` is a version such as ``0.8.0``; see the module for the rest."""
 
     program: str
     accepts: int

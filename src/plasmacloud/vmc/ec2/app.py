@@ -37,7 +37,6 @@ from plasmacloud.vmc.ec2.query import (
     render_identity,
     render_response,
 )
-from plasmacloud.vmc.ec2.termination import complete_due
 from plasmacloud.vmc.ec2.view import read_view
 
 MAX_BODY_BYTES: Final = 256 * 1024
@@ -147,7 +146,6 @@ class Ec2Api:
             raise invalid(f"the project {request.project!r} in the endpoint's URL does not exist")
         asked = parse_parameters({name: it for name, it in form.items() if name != "Action"}, action.parameters)
         view = await read_view(self._client, request.project, actor)
-        await complete_due(self._client, view)
         request.call = Call(
             client=self._client,
             actor=actor,

@@ -1,20 +1,18 @@
 """TerminateInstances: stops each VM, and stores the wish that `controller.termination` completes."""
 
-import contextlib
 import secrets
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.waiting import Polling
-from plasmacloud.client import Client, Txn, put
+from plasmacloud.client import Txn, put
 from plasmacloud.common.http_api.guard import gained_actions
 from plasmacloud.common.network_model.references import references_to
 from plasmacloud.control.record_rewrite import rewrite
-from plasmacloud.identity.projects import project_of, short_name
-from plasmacloud.vmc.controller.termination import TERMINATIONS, Termination, complete, is_due
+from plasmacloud.identity.projects import short_name
+from plasmacloud.vmc.controller.termination import TERMINATIONS, Termination, complete
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error, not_found
 from plasmacloud.vmc.ec2.instance_tags import tags_of
@@ -23,7 +21,7 @@ from plasmacloud.vmc.ec2.instances import instance_state, transition
 from plasmacloud.vmc.ec2.query import Document, Parameters
 from plasmacloud.vmc.ec2.records import slug
 from plasmacloud.vmc.ec2.termination_protection import is_protected
-from plasmacloud.vmc.ec2.view import Instance, ProjectView, find
+from plasmacloud.vmc.ec2.view import Instance, find
 from plasmacloud.vmc.model.records import Owner, VmSpec
 from plasmacloud.vmc.model.store_identity import read_store_id
 from plasmacloud.vmc.service import vms
@@ -153,14 +151,6 @@ async def _terminate(call: Call, instance: Instance, wish: Termination, *, power
         return  # An earlier request has just been completed.
     await record_vm_request(call.client, "delete", written, "termination requested")
     await complete(call.client, instance.name)  # A stopped instance need not wait for the controller.
-
-
-async def complete_due(client: Client, view: ProjectView) -> None:
-    """Complete the terminations that are due, which the controller of release 0.6.0 does not do."""
-    for name in (key.removeprefix(TERMINATIONS) for key in view.stored if key.startswith(TERMINATIONS)):
-        if project_of(name) == view.project and is_due(view.stored, name):
-            with contextlib.suppress(PlasmaError):  # The controller reports the problem.
-                await complete(client, name)
 
 
 def is_leaving(call: Call, name: str) -> bool:

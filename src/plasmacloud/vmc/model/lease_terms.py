@@ -49,7 +49,7 @@ async def record_term(client: "Client", host: str, lease_id: int, term: Term) ->
 
 
 def unrenewed_hosts(records: Iterable[KeyValue], term: Term) -> set[str]:
-    """Return the hosts whose lease was last renewed before ``term``. Keepers before 0.7.0 have no record."""
+    """Return the hosts whose lease was last renewed before ``term``. A lease without a record counts."""
     hosts = set()
     for kv in records:
         with contextlib.suppress(msgspec.MsgspecError):

@@ -10,7 +10,7 @@ from plasmacloud.client import KeyValue
 from plasmacloud.vmc.model.records import PREFIX
 
 MACHINE_STOPS: Final = PREFIX + "machine-stops/"
-"""The `MachineStop` of each stopping machine, on a short lease. A controller of 0.6.0 ignores it."""
+"""The `MachineStop` of each stopping machine, on a short lease."""
 
 
 class MachineStop(msgspec.Struct, frozen=True):

@@ -128,7 +128,6 @@ async def read_report(client: Client, reader: InventoryReader, starting: Collect
         vms={uuid: vm for uuid, vm in reported.items() if vm.name},
         former={uuid: vm for uuid, vm in reported.items() if not vm.name},
         progress=progress,
-        follows_names=True,
         bandwidth=state.settings.bandwidth,
         urls=(await read_servers(client)).api,
         rules=state.settings.rules if state.settings.shares_settings else (),

@@ -164,9 +164,9 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
     progress: SiteProgress = SiteProgress()
     bandwidth: int = 0
     urls: tuple[str, ...] = ()
-    former: dict[str, ReportedVm] = {}  # without names: the VMs with a role of `FORMER`, which release 0.5.0 lacks
+    former: dict[str, ReportedVm] = {}  # without names: the VMs with a role of `FORMER`
     rules: tuple[str, ...] = ()
-    follows_names: bool = False  # in release 0.5.0, a standby keeps its first name
+    follows_names: bool = True  # Only release 0.7.0 reads this.
 
     def vm(self, uuid: str) -> ReportedVm | None:
         return self.vms.get(uuid) or self.former.get(uuid)

@@ -156,7 +156,7 @@ def vm_status(inventory: Inventory, state: SiteState, spec: VmSpec, link: SiteLi
         lacks=_lacks(spec, (observed if is_source else observed.peer).progress.provisions, side.provisions),
     )
     problem = urgent or _copy_problem(item, link, other, progress, state.settings)
-    shares_name = observed.peer.follows_names if is_source else link.role is Role.STANDBY
+    shares_name = is_source or link.role is Role.STANDBY
     if not problem and shares_name and theirs is not None and theirs.name not in ("", spec.name):
         problem = f"it is {theirs.name} at the other site, and the standby waits for its new name to be free"
     return replace(item, problem=problem)

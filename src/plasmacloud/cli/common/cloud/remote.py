@@ -26,9 +26,8 @@ class _Download:
     incremental: frozenset[str] = frozenset()
 
     def __init__(self, response: aiohttp.ClientResponse) -> None:
-        self.sizes = {"": int(response.headers.get(DISK_BYTES_HEADER, response.content_length or 0))}
+        self.sizes = {"": int(response.headers[DISK_BYTES_HEADER])}
         self.bad_ranges: dict[str, list[tuple[int, int]]] = {}
-        self._has_list = DISK_BYTES_HEADER in response.headers  # Release 0.5.0 sends none.
         self._content = response.content
         self._position = 0
 
@@ -40,7 +39,7 @@ class _Download:
         try:
             async with asyncio.timeout(ANSWER_S):
                 data = await self._content.readexactly(length)
-                if self._has_list and offset + length == self.sizes[volume]:
+                if offset + length == self.sizes[volume]:
                     self.bad_ranges[volume] = msgspec.json.decode(
                         await self._content.read(), type=list[tuple[int, int]]
                     )

@@ -1,8 +1,8 @@
 """Who may use the administrative routes.
 
-Up to release 0.4.0, these operations needed access to the store. They now require ``cluster.admin``, which no policy
-can permit, and a change also requires a credential that can already grant itself every permission. Operations that
-create keys or admit machines have no route, because their effect outlives a revocation.
+These operations require ``cluster.admin``, which no policy can permit, and a change also requires a credential that can
+already grant itself every permission. Operations that create keys or admit machines have no route, because their effect
+outlives a revocation.
 
 Handlers also check the service's own action, so that a policy that forbids it applies here too.
 """

@@ -23,7 +23,7 @@ from plasmacloud.vmc.host.protocol import DisconnectDisk, GuestState, GuestView
 from plasmacloud.vmc.host.qemu import nbd_connection
 from plasmacloud.vmc.host.qemu.device_options import drives
 from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError, connect
-from plasmacloud.vmc.model.records import Export
+from plasmacloud.vmc.model.storage_records import Export
 
 log = get_logger("agent")
 
@@ -46,7 +46,6 @@ class DiskFollower:
         self._firmware = firmware
         self._known: dict[str, object] = {}  # by VM: see `_connection_key`
         self._renewed_ns: dict[str, int] = {}  # by run stem: a salt for the names of new nodes
-        self._kept: dict[str, str] = {}  # by run stem: the last `DisconnectDisk.keep`
 
     def is_behind(self, guest: GuestView | None, export: Export | None) -> bool:
         """Return whether the guest may be using an outdated storage server, size or certificate."""
@@ -65,9 +64,6 @@ class DiskFollower:
         self._firmware.locate(stem_of(guest), self._plugged.of(guest).devices, export)
         keep = nbd_connection.node_prefix(export)
         await self._keeper.request(DisconnectDisk, vm=guest.vm, generation=guest.generation, keep=keep)
-        if self._kept.get(stem_of(guest), keep) != keep and not self._keeper.guests[guest.vm].server_changes:
-            self.renew(guest)  # A keeper of release 0.6.0 does not count the change.
-        self._kept[stem_of(guest)] = keep
 
     def renew(self, guest: GuestView) -> None:
         """Have `follow` replace the guest's connections, because QEMU's own attempts come up to 16 s apart."""

@@ -94,13 +94,12 @@ class OutgoingMigrations:
             return False
         return guest.generation < departure.generation and (guest.uuid, departure.generation) != self._own.get(guest.vm)
 
-    async def give_up(self, guest: GuestView, departure: Departure, arrival: MigrationTarget | None) -> Departure:
+    async def give_up(self, guest: GuestView, departure: Departure) -> Departure:
         """Cancel an orphaned migration, since its progress is unknown. Return the departure record to write."""
-        address = departure.address or (arrival.address if arrival else "")  # Release 0.6.0 wrote no address.
 
         def disconnect() -> None:
-            if address:
-                shut_down_sockets(guest.pid, address)
+            if departure.address:
+                shut_down_sockets(guest.pid, departure.address)
 
         with contextlib.suppress(MonitorError):
             async with connect(self._monitor_path(guest)) as monitor:

@@ -23,7 +23,6 @@ from typing import Final, NoReturn
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.process import ManagedProcess, ProcessError
 from plasmacloud.base.signals import stopping_signals
@@ -80,8 +79,7 @@ def _command(inheritance: HandoverState) -> tuple[int, list[str]]:
     """Write the state to a memory file; return its descriptor and the command line that reads it."""
     file = os.memfd_create("keeper")
     os.write(file, msgspec.json.encode(inheritance))
-    # Releases before 0.4.0 reject the flag, so their dry run fails.
-    return file, [sys.executable, "-m", "plasmacloud", "host", "take-over", str(file), "--log-pipes"]
+    return file, [sys.executable, "-m", "plasmacloud", "host", "take-over", str(file)]
 
 
 class Handover:
@@ -198,11 +196,9 @@ def begin(inheritance: HandoverState) -> NoReturn:
 
 
 def inherit(file: int) -> HandoverState:
-    """Read the state left by the previous keeper version. Raises `ConfigError` or `msgspec.MsgspecError`."""
+    """Read the state left by the previous keeper version. Raises `msgspec.MsgspecError`."""
     state = os.pread(file, os.fstat(file).st_size, 0)
     os.close(file)
-    if "logs" not in msgspec.json.decode(state):
-        raise ConfigError("the running keeper is too old for this release; upgrade it to release 0.4.0 first")
     return msgspec.json.decode(state, type=HandoverState)
 
 

@@ -62,7 +62,7 @@ async def receive_file(
         if size_bytes % SYNC_BYTES + len(data) >= SYNC_BYTES:
             sync_path(draft)
 
-    await session.respond(Answer(holes=True))
+    await session.respond(Answer())
     while data := await session.receive_part():
         check_space(draft.parent, max(announced_bytes - size_bytes, len(data)), "the image")
         allowance.check((size_bytes + len(data)) * counts)

@@ -309,7 +309,6 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     outcome_unknown: bool = False  # the request may have taken effect despite the problem
     images: tuple[ImageInfo, ...] = ()
     more: bool = False  # another response to the same request follows
-    holes: bool = False  # an import accepts holes; only clients of release 0.6.0 read this
     narrows: bool = False  # the server accepts `Narrow` for the open volumes
     batches: bool = False  # it also accepts `ListExtents.within` and `ReadRange.further`
     verifies: bool = False  # it also accepts `ListExtents.bad`, `Narrow.kept`, and half digests in `ReadRange.known`

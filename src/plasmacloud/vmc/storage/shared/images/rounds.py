@@ -3,8 +3,7 @@
 After `SendRounds` or `ReceiveRounds`, a connection carries MessagePack frames, each with a four-byte length. Every
 call has one reply, and replies keep the order of the calls. Any failure ends the connection.
 
-Each site upgrades on its own. A server of release 0.6.0 drops ``point`` and ``blocks``, which only makes a catch-up
-compare or send more.
+Each site upgrades on its own, and the sites may differ by one release.
 """
 
 from typing import Annotated, Final
