@@ -16,7 +16,8 @@ from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import BLANK
-from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec, decode_record, encode_record
+from plasmacloud.vmc.model.records import Owner, Phase, VmSpec, decode_record, encode_record
+from plasmacloud.vmc.model.storage_records import Copies, Export, disk_name
 
 UUID: Final = "0123456789abcdef"
 _WITHIN_S: Final = 120.0
@@ -125,7 +126,7 @@ class Pool:
         exports: list[Export] = []
 
         async def look(client: Client) -> bool:
-            copies = (await client.get(records.COPIES + records.disk_name(name, UUID))).first
+            copies = (await client.get(records.COPIES + disk_name(name, UUID))).first
             export = (await client.get(records.EXPORTS + name)).first
             exports[:] = [] if export is None else [decode_record(export.value, Export)]
             return bool(copies and exports and exports[0].name and condition(decode_record(copies.value, Copies)))

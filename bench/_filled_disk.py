@@ -19,7 +19,8 @@ from plasmacloud.backup.plasma_command import PLASMA
 from plasmacloud.backup.waiting import wait_for
 from plasmacloud.base.address import parse_address
 from plasmacloud.client import Client
-from plasmacloud.vmc.model.records import COPIES, OWNERS, Copies, Owner, Phase, decode_record, encode_record
+from plasmacloud.vmc.model.records import COPIES, OWNERS, Owner, Phase, decode_record, encode_record
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.snapshots.operations import read_spec
 from plasmacloud.vmc.storage.builtin.engine.link import Link, dial

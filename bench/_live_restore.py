@@ -17,7 +17,8 @@ from plasmacloud.client import Client
 from plasmacloud.sandbox.cloud.local_cloud import LocalCloud
 from plasmacloud.sandbox.cloud.plan import CloudPlan, MachinePlan, roles
 from plasmacloud.vmc.model.live_restores import ARRIVALS
-from plasmacloud.vmc.model.records import EXPORTS, REPORTS, Export, Report, decode_record
+from plasmacloud.vmc.model.records import EXPORTS, REPORTS, Report, decode_record
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
 from plasmacloud.vmc.storage.shared.nbd import wire
 
@@ -48,7 +49,7 @@ async def show_live_restores(parent: Path | None, size_mib: int) -> None:
 
 
 async def _back_up(cloud: LocalCloud, client: Client, vm: str, data_mib: int, disk_mib: int) -> None:
-    await cloud.plasma("vm", "launch", "ticker", vm, "--disk", "0", "--disk", f"{disk_mib}MiB,name=data")
+    await cloud.plasma("vm", "create", "ticker", vm, "--disk", "0", "--disk", f"{disk_mib}MiB,name=data")
     export = decode_record((await client.get(EXPORTS + vm)).kvs[0].value, Export)
     link = Link(dial(parse_address(export.address), f"{export.name}.data", None), lambda _: None, strict=False)
     for index in range(data_mib):

@@ -93,10 +93,10 @@ class PoolOperations:
         yield "rate / nbdcopy's", self._nbdcopy_s() / took_s
 
     def drive_move(self) -> Figures:
-        return self._command("vm", "disk", "move", VM, "root", "--class", "second", "--wait", "1h")
+        return self._command("vm", "disk", "move", VM, "root", "--class", "second", "--within", "1h")
 
     def scrub(self) -> Figures:
-        return self._command("pool", "scrub", "--wait", "1h")
+        return self._command("pool", "scrub", "--within", "1h")
 
     def snapshot(self) -> Figures:
         return self._command("vm", "snapshot", "create", VM, "growth")

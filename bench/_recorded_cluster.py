@@ -15,6 +15,7 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.drives import FileSystemUsage
 from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE
 from plasmacloud.vmc.model.lifecycle import Cause
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, Export
 
 VMS_PER_HOST: Final = 40
 _GIB: Final = 1 << 30
@@ -48,7 +49,7 @@ def recorded_cluster(addresses: Sequence[str]) -> dict[str, bytes]:
         )
         margins = dict.fromkeys(Fullness, _GIB)
         usage = FileSystemUsage(mount="/", margins=margins, replicas=sizes[name], total_bytes=_TOTAL, free_bytes=_FREE)
-        server = records.DiskServer(
+        server = DiskServer(
             name=name,
             pool="default",
             host=name,
@@ -77,9 +78,9 @@ def _running(spec: records.VmSpec, holders: tuple[str, str], address: str) -> di
             cpus=2,
             memory_mib=4096,
         ),
-        records.EXPORTS + name: records.Export(uuid=identity, generation=1, name=name, address=address),
+        records.EXPORTS + name: Export(uuid=identity, generation=1, name=name, address=address),
         records.REPORTS + name: records.Report(uuid=identity, generation=1, host=host, state=records.RunState.RUNNING),
-        records.COPIES + spec.disk: records.Copies(
+        records.COPIES + spec.disk: Copies(
             vm=name,
             uuid=identity,
             pool="default",

@@ -11,18 +11,17 @@ from plasmacloud.control.conditions import encode_report, report_key
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE
 from plasmacloud.vmc.model.records import (
-    Export,
     HostLease,
     HostRecord,
     Owner,
     Phase,
-    PoolRecord,
     Report,
     RunState,
     VmSpec,
     decode_record,
     encode_record,
 )
+from plasmacloud.vmc.model.storage_records import Copies, Export, PoolRecord
 
 PUTS_AT_ONCE: Final = 100
 VM_MIB: Final = 1024
@@ -90,7 +89,7 @@ class Plane:
         await self._put(
             (
                 records.COPIES + _spec(name).disk,
-                records.Copies(vm=name, uuid=name, pool="default", epoch=1, server=host),
+                Copies(vm=name, uuid=name, pool="default", epoch=1, server=host),
             )
             for name, host in self.home.items()
         )

@@ -26,7 +26,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from bench.harness import BenchError, busy_machine, chainfire_cluster, memory_of, percentile, process_cpu_s, tail
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import KeyValue
-from plasmacloud.common.http_api.http_client import HttpFailed, fetch, parse_url
+from plasmacloud.common.http_api.http_client import fetch, parse_url
+from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.identity import records
 from plasmacloud.identity.access_tokens import AUDIENCE, LIFETIME_S, Claims, sign, thumbprint
 from plasmacloud.identity.decisions import NEEDED, decide

@@ -33,8 +33,9 @@ from plasmacloud.backup.services.vms import SavedVm
 from plasmacloud.backup.waiting import wait_for
 from plasmacloud.client import Client, ClientError
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.records import Copies, Owner, Phase, VmSpec, decode_record, encode_record
+from plasmacloud.vmc.model.records import Owner, Phase, VmSpec, decode_record, encode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS
+from plasmacloud.vmc.model.storage_records import Copies
 
 _SERVERS: Final = 3
 _REPLICAS: Final = 2

@@ -16,7 +16,7 @@ from typing import Final
 from bench._disk_servers import Pool
 from bench.harness import BenchError, busy_machine
 from plasmacloud.base.address import parse_address
-from plasmacloud.vmc.model.records import Export
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.nbd import wire

@@ -25,7 +25,8 @@ from bench.harness import HOST, BenchError, busy_machine, memory_of, process_cpu
 from plasmacloud.base.address import parse_address
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import Client
-from plasmacloud.common.http_api.http_client import HttpFailed, fetch, parse_url
+from plasmacloud.common.http_api.http_client import fetch, parse_url
+from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.vmc.model.records import ALIVE, OWNERS, HostLease, Owner, Phase, encode_record
 from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
 from plasmacloud.vmc.storage.shared.nbd import wire

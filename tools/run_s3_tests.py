@@ -34,7 +34,7 @@ def configure(checkout: Path, scratch: Path) -> Path:
     for name in ("main", "alt", "tenant"):
         section = config[f"s3 {name}"]
         section.update(user_id=name, display_name=name)
-        add = ["s3", "user", "add", name, "--access-key", section["access_key"], "--secret-file", "-"]
+        add = ["s3", "user", "create", name, "--access-key", section["access_key"], "--secret-file", "-"]
         subprocess.run([*PLASMA, *add], input=section["secret_key"].encode(), check=True, stdout=subprocess.DEVNULL)
     with (scratch / "s3tests.conf").open("w") as file:
         config.write(file)

@@ -15,6 +15,7 @@ from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.lab.targets.cluster.acceptance.observations import Step
 from plasmacloud.operations.maintenance.machine import NotNow
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.storage_records import DiskServer
 from support.cli import invoke
 from support.wait import wait_until_async
 
@@ -69,7 +70,7 @@ def test_machines_with_another_vm_or_its_replica_need_permission():
     host = story.snapshot().inventory.vms["payroll"].owner.host
     holder, empty = (member for member in MEMBERS if member.name != host)
     story.serve_disks("s1", "s2", in_sync=False)
-    server = records.DiskServer(name="s2", pool="default", address=f"{holder.address}:10809")
+    server = DiskServer(name="s2", pool="default", address=f"{holder.address}:10809")
     story.cluster.put(f"{records.SERVERS}default/s2", server)
     for name in (host, holder.name):
         with pytest.raises(NotNow, match=f"{name} has payroll"):

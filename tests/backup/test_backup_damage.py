@@ -31,8 +31,9 @@ from plasmacloud.backup.services import images
 from plasmacloud.backup.services.vms import check_complete
 from plasmacloud.base.errors import StorageError
 from plasmacloud.vmc.model import inventory
-from plasmacloud.vmc.model.records import Copies, VmSpec, Volume
+from plasmacloud.vmc.model.records import VmSpec, Volume
 from plasmacloud.vmc.model.site_roles import JOURNAL
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint
 from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo, ImageRefused
 

@@ -20,7 +20,8 @@ from plasmacloud.backup.records import BY_COMMAND
 from plasmacloud.backup.schedule import Schedule
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.vmc.model.live_restores import ARRIVALS
-from plasmacloud.vmc.model.records import COPIES, VMS, Copies, VmSpec, encode_record
+from plasmacloud.vmc.model.records import COPIES, VMS, VmSpec, encode_record
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.service.vms.errors import VmRuns
 from support.memory_store import MemoryClient, asynchronous
 

@@ -20,8 +20,9 @@ from plasmacloud.base.release_levels import encode_registration
 from plasmacloud.guests import ticker
 from plasmacloud.sandbox.cloud.plan import roles
 from plasmacloud.vmc.model.live_restores import ARRIVALS, LiveRestore
-from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, Copies, DiskServer, VmSpec, encode_record
+from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, VmSpec, encode_record
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer
 from plasmacloud.vmc.storage.builtin.decisions.state import ReplicaState
 from plasmacloud.vmc.storage.builtin.engine.arrivals import LOADING
 from plasmacloud.vmc.storage.builtin.server.feeder_sessions import FeederSessions
@@ -90,7 +91,7 @@ def test_vm_runs_beside_a_damaged_backup_until_the_operator_gives_up_the_lost_bl
             return cli.json("vm", "show", "copy")["copies"]["restore"]
 
         cli.ok("image", "import", image, "--as", "data", "--no-cloud-init")
-        cli.ok("vm", "launch", "ticker", "db", "--disk", "0", "--disk", "8MiB,name=data,image=data")
+        cli.ok("vm", "create", "ticker", "db", "--disk", "0", "--disk", "8MiB,name=data,image=data")
         cli.ok("vm", "backup", "create", "db")
         large = [path for path in nas.glob("**/vms/db/chunks/*/*") if path.stat().st_size > MIB]
         max(large, key=lambda path: int(path.name)).unlink()

@@ -56,6 +56,6 @@ def test_a_backup_of_an_earlier_release_with_authentication_restores_as_a_silent
     spare = ChainFire(tmp_path / "spare", flags=("--cluster-token", "restored-spare"))
     plasma, node = Cli("--endpoints", spare.address), spare.nodes[0]
     member = ("--name", node.name, "--data-dir", node.data_dir, "--listen-peer", node.peer)
-    plasma.ok("backup", "restore", tmp_path / "nas", backup.name, *member)
+    plasma.ok("backup", "restore-store", tmp_path / "nas", backup.name, *member)
     with spare:
         assert "plasma backup resume" in plasma.fails("backup", "run", tmp_path / "nas", *root)

@@ -34,11 +34,11 @@ def test_a_backup_is_verified_and_restored_into_a_new_store(kv: Cli, tmp_path: P
     assert made["name"] in kv("backup", "list", str(folder)).stdout
     assert "backed up" not in kv("doctor").stdout
 
-    refused = kv("backup", "restore", str(folder), "--name", "r1", "--data-dir", str(tmp_path / "r1"))
+    refused = kv("backup", "restore-store", str(folder), "--name", "r1", "--data-dir", str(tmp_path / "r1"))
     assert refused.exit_code == ExitCode.STORAGE
     assert "encrypted" in refused.stderr
     arguments = ("--name", "r1", "--data-dir", str(tmp_path / "r1"), "--key-file", key, "-o", "json")
-    restored = kv("backup", "restore", str(folder), *arguments)
+    restored = kv("backup", "restore-store", str(folder), *arguments)
     assert restored.exit_code == 0, restored.output
     assert json.loads(restored.stdout)["revision"] == made["revision"] + 1_000_000_000
     assert (tmp_path / "r1" / "member.json").exists()
@@ -53,12 +53,14 @@ def test_an_incomplete_or_altered_backup_is_detected(kv: Cli, tmp_path: Path) ->
     assert proven.trial is not None
     assert proven.trial.problem == f"restored to revision {backup.revision}, expected {backup.revision + 1}"
 
-    nothing = kv("backup", "restore", str(tmp_path), "--name", "r1", "--data-dir", str(tmp_path / "r1"))
+    nothing = kv("backup", "restore-store", str(tmp_path), "--name", "r1", "--data-dir", str(tmp_path / "r1"))
     assert nothing.exit_code == ExitCode.CONFIG
     assert "verified by a test restore" in nothing.stderr
     with folder.data(backup).open("r+b") as file:
         file.write(b"?")
-    altered = kv("backup", "restore", str(tmp_path), backup.name, "--name", "r1", "--data-dir", str(tmp_path / "r1"))
+    altered = kv(
+        "backup", "restore-store", str(tmp_path), backup.name, "--name", "r1", "--data-dir", str(tmp_path / "r1")
+    )
     assert altered.exit_code == ExitCode.STORAGE
     assert "checksum mismatch" in altered.stderr
 
@@ -71,7 +73,7 @@ def test_an_unmounted_folder_is_not_recreated_on_the_local_disk(kv: Cli, tmp_pat
     refused = kv(*run)
     assert (refused.exit_code, "not mounted" in refused.stderr, list(nas.iterdir())) == (ExitCode.CONFIG, True, [])
     assert "n7 cannot back up" in kv("doctor").stdout
-    assert kv("disk", "replaced", str(nas / "plasma")).exit_code == 0
+    assert kv("drive", "replaced", str(nas / "plasma")).exit_code == 0
     assert kv(*run).exit_code == 0
 
 

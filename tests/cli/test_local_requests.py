@@ -128,7 +128,7 @@ def test_changes_are_audited_with_the_local_account_and_reads_are_not(keys, root
     keys.put(HEAD, "{}")
     root.ok("cluster", "failover", "reset")
     root.ok("host", "list")
-    root.fails("vm", "launch", "ticker", "web", "--pool", "missing", exit_code=3)
+    root.fails("vm", "create", "ticker", "web", "--pool", "missing", exit_code=3)
     root.ok("s3", "user", "create", "shop")
     entries = [msgspec.json.decode(it.value, type=Entry) for it in keys.get(ENTRIES, prefix=True)]
     assert [(it.what, it.outcome) for it in entries] == [
@@ -155,9 +155,11 @@ def test_changes_to_the_store_are_audited_on_a_machine_without_their_values(keys
 
 def test_a_url_without_a_scheme_stays_out_of_the_audit_log(keys, root):
     keys.put(HEAD, "{}")
-    root.fails("flaredb", "tenant", "forward", "shop", "ann:secret@127.0.0.1:1/write", exit_code=ConfigError.exit_code)
+    root.fails(
+        "flaredb", "tenant", "replicate", "shop", "ann:secret@127.0.0.1:1/write", exit_code=ConfigError.exit_code
+    )
     entries = [msgspec.json.decode(it.value, type=Entry) for it in keys.get(ENTRIES, prefix=True)]
-    assert [it.what for it in entries] == ["flaredb tenant forward shop"]
+    assert [it.what for it in entries] == ["flaredb tenant replicate shop"]
 
 
 def test_a_command_that_returns_a_failing_status_is_audited_as_failed(keys, root, monkeypatch):
@@ -220,7 +222,7 @@ def test_forbidding_an_action_of_a_service_restricts_its_administrative_routes(k
         *((f"flaredb tenant {verb} bank", "metrics.read", "bank", "") for verb in ("replication", "compare")),
         *(
             (f"flaredb tenant {words} bank", "metrics.write", "bank", "")
-            for words in ("promote --yes", "failback", "replication --clear-refused")
+            for words in ("promote --yes", "switchover", "replication --clear-refused")
         ),
         *((f"backup {verb} cluster://default", "backup.read", "*", "") for verb in ("list", "verify")),
         ("backup prune cluster://default", "backup.delete", "*", ""),

@@ -1,4 +1,4 @@
-"""All commands use the same verbs, consent flag and time format. Former spellings remain as hidden aliases."""
+"""All commands use the same verbs, consent flag and time format."""
 
 import functools
 import re
@@ -7,7 +7,6 @@ import time
 import click
 import pytest
 
-from plasmacloud.base.command_names import ALIASES
 from plasmacloud.cli.common.auditing import AUDITED, AUDITED_ON_MACHINES
 from plasmacloud.cli.common.output import format_time
 from plasmacloud.cli.main import cli
@@ -26,8 +25,7 @@ WITHOUT_ROUTE = {
     "readers": r"(kv|chainfire|cluster store).* (get|watch|list|show|status|members)|"
     r"s3 webhook list|flaredb (query|sql|export)",
     "holders of a lease": r"lock|kv lease keep-alive",
-    "writers of files": r"backup (key|fetch)|flaredb salvage|chainfire (snapshot \w+|recover)|pki .*|"
-    r"(disk|drive) replaced",
+    "writers of files": r"backup (key|fetch)|flaredb salvage|chainfire (snapshot \w+|recover)|pki .*|drive replaced",
     "steps during which the store may be down": r"cluster (init|join|set-address|shutdown|start|upgrade.*)|upgrade",
     "tools": r"(lab|sim) .*|election schema|completion|version|vm destroy",
 }
@@ -62,20 +60,17 @@ def test_visible_commands_use_the_common_verbs_and_consent_flag():
     assert [key for key, it in VISIBLE.items() if flags(it) & {"--confirm", "--assume-yes", "--no-prompt"}] == []
 
 
-@pytest.mark.parametrize("group", ALIASES)
-def test_a_former_name_runs_the_same_command_and_is_not_in_the_help(plasma, group):
-    shown = plasma.ok(*group.split(), "--help" if group else "--all").partition("Commands:")[2]
-    listed = re.findall(r"(?m)^ {2,4}(\S+)", shown)
-    for old, new in ALIASES[group].items():
-        assert find(*group.split(), old).callback is find(*group.split(), new).callback
-        assert (new in listed, old in listed) == (True, False)
-
-
-def test_the_manual_and_the_messages_use_no_former_name(pytestconfig):
-    names = (f"{group} {old}".strip() for group in ALIASES for old in ALIASES[group])
-    former = re.compile(rf"plasma ({'|'.join(names)})(?![\w-])")
-    files = (file for glob in ("README.md", "docs/**/*.md", "src/**/*.py") for file in pytestconfig.rootpath.glob(glob))
-    assert [(file.name, match[0]) for file in files if (match := former.search(file.read_text()))] == []
+def test_only_the_commands_that_the_product_starts_and_one_refusal_are_hidden():
+    hidden = {" ".join(key).strip() for key, it in COMMANDS.items() if it.hidden}
+    assert hidden == {
+        "cluster serve",
+        "host agent",
+        "host switch",
+        "host gateway",
+        "host take-over",
+        "upgrade",
+        "vm destroy",
+    }
 
 
 def test_help_begins_with_daily_commands_and_omits_supervised_servers(plasma):
@@ -92,12 +87,10 @@ def test_the_first_help_fits_on_a_screen_and_all_lists_every_command(plasma):
     assert "Exit codes" in plasma.ok("--all")
 
 
-def test_every_command_that_waits_takes_its_limit_as_within_and_hides_the_former_flag(plasma):
+def test_every_command_that_waits_takes_its_limit_as_within():
     waiting = {key: it for key, it in VISIBLE.items() if flags(it) & {"--wait", "--no-wait"}}
     assert [key for key, it in waiting.items() if "--within" not in flags(it)] == []
-    assert "--wait" not in plasma.ok("pool", "scrub", "--help")
-    for flag in ("--wait", "--within"):
-        assert find("pool", "scrub").make_context("scrub", [flag, "1m"]).params["wait_s"] == 60
+    assert find("pool", "scrub").make_context("scrub", ["--within", "1m"]).params["wait_s"] == 60
 
 
 def test_every_command_has_a_route_or_is_audited_or_has_a_reason_for_neither():
@@ -109,10 +102,10 @@ def test_every_command_has_a_route_or_is_audited_or_has_a_reason_for_neither():
 
 
 @pytest.mark.parametrize(("zone", "clock"), [("JST-9", "09:00:00+09:00"), ("UTC", "00:00:00Z")])
-def test_a_time_is_local_and_its_zone_adds_no_word(monkeypatch, zone, clock):
+def test_a_time_is_local_and_names_its_zone(monkeypatch, zone, clock):
     with monkeypatch.context() as patch:
         patch.setenv("TZ", zone)
         time.tzset()
-        texts = format_time(0), format_time(0, "T")
+        text = format_time(0)
     time.tzset()
-    assert texts == (f"1970-01-01 {clock}", f"1970-01-01T{clock}")
+    assert text == f"1970-01-01 {clock}"

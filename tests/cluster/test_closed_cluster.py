@@ -105,7 +105,7 @@ def test_a_new_cluster_admits_only_its_current_machines_and_authorized_users(clo
 
     # Root needs no login, and the printed password works.
     (tmp_path / "password").write_text(re.search(r"with the password (\S+)", cloud.log("h1"))[1])
-    plasma.ok("iam", "user", "add", "dan", "--new-password-file", str(tmp_path / "password"))
+    plasma.ok("iam", "user", "create", "dan", "--new-password-file", str(tmp_path / "password"))
     plasma.ok("pki", "issue", "dan", "--client", "--dir", str(own))
     assert admitted(address, own, "dan") == []
     as_dan = ("--cacert", f"{own}/ca.crt", "--cert", f"{own}/dan.crt", "--key", f"{own}/dan.key")
@@ -160,7 +160,7 @@ def test_a_new_cluster_admits_only_its_current_machines_and_authorized_users(clo
 def test_an_open_cluster_is_closed_while_its_guest_keeps_running(open_cloud):
     plasma, address, own = open_cloud.on("h1"), open_cloud.machines["h1"].address, open_cloud.machines["h1"].pki
     pki.issue(own, "dan", client_only=True)
-    plasma.ok("vm", "launch", "ticker", "t1")
+    plasma.ok("vm", "create", "ticker", "t1")
     before = plasma.json("vm", "show", "t1")
     assert get(address, own, 7380, "/v1/vms") == 200
     assert 2379 in admitted(address, own, "dan")

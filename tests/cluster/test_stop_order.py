@@ -16,8 +16,8 @@ from plasmacloud.cluster.supervisor.policy import RoleState, Start, Stop, Superv
 from plasmacloud.cluster.supervisor.stop_rule import is_cluster_stop, needed_roles
 from plasmacloud.operations.maintenance.machine import ResyncWatch
 from plasmacloud.operations.maintenance.shutdown import start_order
-from plasmacloud.vmc.model.records import DiskServer, VmSpec
-from plasmacloud.vmc.model.storage_records import ResyncProgress
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.storage_records import DiskServer, ResyncProgress
 
 ROLES = ("store", "cluster", "pool", "host")
 

@@ -26,8 +26,9 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.last_replicas import ReplicaMachines
 from plasmacloud.vmc.model.machine_stops import MACHINE_STOPS, shutdowns_in
-from plasmacloud.vmc.model.records import Copies, DiskServer, Owner, Phase
+from plasmacloud.vmc.model.records import Owner, Phase
 from plasmacloud.vmc.model.replica_status import replica_status_in
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer
 
 
 def placed(complete, joining="", holders=""):

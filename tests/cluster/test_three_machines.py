@@ -16,7 +16,7 @@ def test_a_vm_fails_over_when_its_machine_loses_power(tmp_path, family):
         cloud.on("h2").ok("cluster", "failover", "set", "--restart-delay", "0s")
         assert cloud.on("h2").json("cluster", "failover", "show")["restart_delay_s"] == 0
         cloud.on("h2").ok("cluster", "failover", "set", "--restart-delay", "5s")  # A machine is silent only after 10 s.
-        cloud.on("h2").ok("vm", "launch", "ticker", "t1")
+        cloud.on("h2").ok("vm", "create", "ticker", "t1")
         cloud.wait_until_protected("h2")
         before = cloud.on("h2").json("vm", "show", "t1")
         victim = before["host"]

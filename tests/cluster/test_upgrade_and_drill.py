@@ -32,7 +32,7 @@ def cloud(tmp_path):
     """Return a cloud with the VM t1. The third machine only completes the store's quorum."""
     with Cloud(tmp_path, THREE_HOSTS | {"h3": roles("store")}) as cloud:
         cloud.start()
-        cloud.on("h1").ok("vm", "launch", "ticker", "t1")
+        cloud.on("h1").ok("vm", "create", "ticker", "t1")
         yield cloud
 
 

@@ -24,14 +24,14 @@ def test_the_platform_keeps_its_metrics_and_backups_in_its_own_services(tmp_path
     with Cloud(tmp_path, MACHINES) as cloud:
         cloud.start()
         plasma = cloud.on("h2")
-        (tmp_path / "keys").write_text(plasma.ok("s3", "user", "add", "backup"))
+        (tmp_path / "keys").write_text(plasma.ok("s3", "user", "create", "backup"))
         plasma.ok("s3", "bucket", "create", "safe", "--owner", "backup")
         plasma.ok("backup", "key", tmp_path / "key")
         cloud.wait_until(
             lambda: 'instance="h1"' in plasma("flaredb", "query", "plasma_s3_safe").stdout, "h1 is scraped"
         )
         cloud.wait_until(lambda: 'instance="h2"' in plasma("flaredb", "query", "up == 1").stdout, "h2 is scraped")
-        plasma.ok("vm", "launch", "ticker", "t1")
+        plasma.ok("vm", "create", "ticker", "t1")
         cloud.wait_until(lambda: boots("t1"), "the guest writes")
 
         place = "s3://safe/cloud", "--s3-credentials", tmp_path / "keys", "--key-file", tmp_path / "key"

@@ -24,7 +24,7 @@ from plasmacloud.vmc.host.qemu.nbd_connection import connections_of, placeholder
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image, snapshot_image
-from plasmacloud.vmc.model.storage_records import volume_export_name
+from plasmacloud.vmc.model.storage_records import Copies, disk_name, volume_export_name
 from plasmacloud.vmc.service.visibility import vm_of_disk
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
@@ -54,9 +54,9 @@ def test_a_qualified_name_round_trips_in_every_project(name, project, other_proj
 @few
 @given(FULL_NAMES, FULL_NAMES)
 def test_a_disk_name_resolves_to_its_vm_even_after_a_rename(vm, new_name):
-    disk = records.disk_name(vm, UUID)
+    disk = disk_name(vm, UUID)
     assert vm_of(records.COPIES + disk) == vm_of(records.OWNERS + vm) == vm_of_disk({}, disk) == vm
-    copies = records.Copies(vm=new_name, original_name=vm, uuid=UUID, pool="default", epoch=1, server="s1")
+    copies = Copies(vm=new_name, original_name=vm, uuid=UUID, pool="default", epoch=1, server="s1")
     view = {records.COPIES + copies.disk: SimpleNamespace(value=msgspec.json.encode(copies))}
     assert vm_of_disk(view, disk) == new_name
 
@@ -82,7 +82,7 @@ def test_block_node_names_resolve_to_their_volume(volumes):
 @given(FULL_NAMES, st.frozensets(VOLUMES, max_size=3))
 def test_snapshot_file_names_resolve_to_their_disk_and_volumes(vm, volumes):
     with tempfile.TemporaryDirectory() as folder:
-        files, disk = SnapshotFiles(Path(folder)), records.disk_name(vm, UUID)
+        files, disk = SnapshotFiles(Path(folder)), disk_name(vm, UUID)
         files.begin(SNAPSHOT, disk)
         for volume in volumes:
             files.path(SNAPSHOT, volume, draft=True).touch()

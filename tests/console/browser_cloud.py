@@ -49,7 +49,7 @@ class BrowserCloud(Cloud):
 
     def add_user(self, name: str, role: str, project: str) -> None:
         """Create a user with `PASSWORD` and one role."""
-        self.plasma("iam", "user", "add", name, "--new-password-file", "-", stdin=PASSWORD)
+        self.plasma("iam", "user", "create", name, "--new-password-file", "-", stdin=PASSWORD)
         self.plasma("iam", "bind", name, role, project)
 
     def host_of(self, vm: str) -> str:

@@ -6,10 +6,11 @@ import msgspec
 from vm_cluster import Cluster
 
 from plasmacloud.operations.health.overview import Overview, build_overview
-from plasmacloud.operations.health.snapshot import Member, Snapshot, SnapshotReader, StoreHealth
+from plasmacloud.operations.health.snapshot import Snapshot, SnapshotReader
 from plasmacloud.vmc.controller import reconciler
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.records import Copies, DiskServer
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, disk_name
+from plasmacloud.vmc.service.store_health import Member, StoreHealth
 
 __all__ = ["Cluster", "Story", "store"]
 
@@ -58,7 +59,7 @@ class Story:
                 replica=replica,
                 in_sync=in_sync and bool(replica),
             )
-            self.cluster.put(records.COPIES + records.disk_name(name, vm.spec.uuid), disk)
+            self.cluster.put(records.COPIES + disk_name(name, vm.spec.uuid), disk)
 
     def snapshot(self, **changes: object) -> Snapshot:
         now_ns = int(self.cluster.now_s * 1e9)

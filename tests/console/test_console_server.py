@@ -51,7 +51,7 @@ def run(page, line: str) -> str:
 @needs_chromium
 def test_a_page_that_stays_open_shows_a_failover_and_carries_out_commands(cloud: ScriptedCloud, page) -> None:
     for name in ("a", "b", "c"):
-        cloud.plasma("vm", "launch", "ticker", name)
+        cloud.plasma("vm", "create", "ticker", name)
     url = cloud.serve("console", "serve")
     page.goto(url)
     page.evaluate("window.opened = true")
@@ -105,7 +105,7 @@ def test_a_page_reports_missing_updates_and_reconnects(cloud: ScriptedCloud, pag
 
     page.evaluate("Object.defineProperty(document, 'hidden', { get: () => window.away }); window.away = true")
     wait_in_page(page, "source.readyState === EventSource.CLOSED")
-    cloud.plasma("vm", "launch", "ticker", "new")
+    cloud.plasma("vm", "create", "ticker", "new")
     page.evaluate("window.away = false; document.dispatchEvent(new Event('visibilitychange'))")
     wait_in_page(page, "document.getElementById('hosts').textContent.includes('new')")
     page.locator("#hosts .mem a").first.dispatch_event("click")
@@ -116,7 +116,7 @@ def test_a_page_reports_missing_updates_and_reconnects(cloud: ScriptedCloud, pag
 
 @needs_chromium
 def test_users_must_sign_in_and_are_limited_by_their_roles(cloud: ScriptedCloud, page) -> None:
-    cloud.plasma("vm", "launch", "ticker", "a")
+    cloud.plasma("vm", "create", "ticker", "a")
     cloud.plasma("iam", "init", "ann", "--new-password-file", "-", stdin="a long password\n")
     identities = cloud.serve("iam", "serve")
     url = cloud.serve("console", "serve", "--iam", "--iam-server", identities)
@@ -187,7 +187,7 @@ def test_a_new_vm_has_a_page_even_if_the_console_has_not_heard_of_it_yet(cloud: 
         with contextlib.closing(http.client.HTTPConnection(url.removeprefix("http://"), timeout=DEADLINE_S)) as browser:
             server.signal(signal.SIGSTOP)
             try:
-                cloud.plasma("vm", "launch", "ticker", name)
+                cloud.plasma("vm", "create", "ticker", name)
                 browser.request("GET", f"/vms/{name}")
             finally:
                 server.signal(signal.SIGCONT)

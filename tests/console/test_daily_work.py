@@ -94,7 +94,7 @@ def web(cloud: BrowserCloud, signed_in: Page) -> str:
 
 @pytest.fixture(scope="module")
 def idle(cloud: BrowserCloud) -> str:
-    cloud.plasma("vm", "launch", "ticker", "idle", "--stopped", "--tag", "spare")
+    cloud.plasma("vm", "create", "ticker", "idle", "--stopped", "--tag", "spare")
     return "idle"
 
 
@@ -119,7 +119,7 @@ def test_the_query_box_draws_and_lists_alerts(cloud: BrowserCloud, web: str) -> 
 
 
 def test_creating_a_vm_never_overwrites_one(cloud: BrowserCloud, idle: str, page: Page) -> None:
-    type_command(page, f"vm launch ticker {idle} --memory 256MiB")
+    type_command(page, f"vm create ticker {idle} --memory 256MiB")
     expect(page.locator("#answer")).to_contain_text("exists")
     go(page, "VMs")
     refused(open_form(page, "Create VM", image="ticker", name=idle, memory="256MiB"), "exists")

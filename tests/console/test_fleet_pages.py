@@ -15,6 +15,7 @@ from plasmacloud.console.web.vm_tabs import TABS
 from plasmacloud.vmc.host.usage.samples import Sample, UsageReport
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.drives import DriveStatus
+from plasmacloud.vmc.model.storage_records import DiskServer, PoolRecord
 
 
 def test_the_list_shows_address_and_load_and_an_uptime_that_survives_a_migration():
@@ -48,7 +49,7 @@ def test_the_host_page_shows_its_own_address_roles_and_drives():
     machine = machines.MachineRecord(name="h1", address="10.0.0.1", key="", roles=("store",))
     story.cluster.put(machines.MACHINES + "h1", machine)
     drive = DriveStatus(path="/mnt/ssd", free_bytes=1 << 40, total_bytes=4 << 40, problem="I/O error")
-    server = records.DiskServer(name="s1", pool="default", address="", host="h1", drives=(drive,))
+    server = DiskServer(name="s1", pool="default", address="", host="h1", drives=(drive,))
     story.cluster.put(records.SERVERS + "default/s1", server)
     parts = draw("/hosts/h1", seen_by(story, "root")).parts
     assert "10.0.0.1" in parts["facts"]
@@ -57,11 +58,11 @@ def test_the_host_page_shows_its_own_address_roles_and_drives():
 
 
 def test_the_creation_form_starts_with_a_real_image_and_a_nic():
-    story, pool = Story(), records.PoolRecord(name="default", address="", images=("caller", "linux", "blank"))
+    story, pool = Story(), PoolRecord(name="default", address="", images=("caller", "linux", "blank"))
 
     def command(user):
         story.cluster.put(records.POOLS + "default", pool)
-        return re.search("plasma vm create ([^<]*)", render_dialog(FORMS["vm launch"], seen_by(story, user), {}))[1]
+        return re.search("plasma vm create ([^<]*)", render_dialog(FORMS["vm create"], seen_by(story, user), {}))[1]
 
     assert command("root") == "linux NAME --cpus 1 --network user"
     pool = replace(pool, images=(*pool.images, "data", "ubuntu"), unbootable={"data": "no boot sector"})

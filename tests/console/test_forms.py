@@ -33,7 +33,7 @@ EACH_FORM = pytest.mark.parametrize("form", FORMS.values(), ids=list(FORMS))
 
 
 def example(form: Form, field: Field) -> str:
-    if field.name in BY_NAME and form.command != "token revoke":
+    if field.name in BY_NAME and form.command != "token delete":
         return BY_NAME[field.name]
     if isinstance(field.choices, tuple) and field.choices:
         return field.choices[-1]
@@ -121,7 +121,7 @@ def typed(line: str, scene: Any = SCENE) -> Entry:
         ("vm migrate web --to=h2", "POST", "/v1/vms/web@shop/migrate?wait=30s&to=h2", None),
         ("vm stop 'a?b#'", "POST", "/v1/vms/a%3Fb%23@shop/stop?wait=30s", None),
         (
-            "vm launch ticker new --memory 1GiB",
+            "vm create ticker new --memory 1GiB",
             *("POST", "/v1/vms", {"image": "ticker", "name": "new@shop", "memory_mib": 1024, "running": True}),
         ),
         ("vm set web --cpus 4 --tag a", "PATCH", "/v1/vms/web@shop", {"cpus": 4, "tags": ["a"]}),
@@ -160,9 +160,9 @@ def test_commands_that_only_read_open_a_page(line: str, page: str) -> None:
         ("vm stop web --now", "The console does not support --now"),
         ("vm stop web --force=no", "--force takes no value"),
         ("vm migrate web --to", "--to needs a value"),
-        ("vm launch ticker a --cpus many", "vCPUs: 'many' is not a whole number"),
-        ("vm launch ticker a --memory 1GB3", "Memory: '1GB3' is not a size"),
-        ("vm launch ticker a --disk 1G --disk 2G", "The console supports only one --disk"),
+        ("vm create ticker a --cpus many", "vCPUs: 'many' is not a whole number"),
+        ("vm create ticker a --memory 1GB3", "Memory: '1GB3' is not a size"),
+        ("vm create ticker a --disk 1G --disk 2G", "The console supports only one --disk"),
         ("vm set nobody --cpus 2", "There is no VM 'nobody'"),
         ("vm snapshot delete web ..", "'..' is not a valid name"),
         ("vm stop ../hosts", "'../hosts' is not a valid name"),

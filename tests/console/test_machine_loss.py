@@ -8,11 +8,10 @@ from hypothesis import event, given, settings
 from hypothesis import strategies as st
 from stories import Story
 
-from plasmacloud.operations.health.snapshot import Member, StoreHealth
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.failover_settings import SUSPENSION_KEY, Suspension
-from plasmacloud.vmc.model.records import Copies, DiskServer
-from plasmacloud.vmc.model.storage_records import ResyncProgress
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, ResyncProgress, disk_name
+from plasmacloud.vmc.service.store_health import Member, StoreHealth
 from plasmacloud.vmc.service.what_if import outlook
 from plasmacloud.vmc.storage.shared.images.provisioning import list_images
 
@@ -29,7 +28,7 @@ def store_disk(story, vm, complete, joining=""):
     uuid = story.cluster.vm(vm).spec.uuid
     first = {"replica": complete[1], "in_sync": True, "newcomer": joining} if complete[1:] else {"replica": joining}
     copies = Copies(vm=vm, uuid=uuid, pool="default", epoch=1, server=complete[0], others=tuple(complete[2:]), **first)
-    story.cluster.put(records.COPIES + records.disk_name(vm, uuid), copies)
+    story.cluster.put(records.COPIES + disk_name(vm, uuid), copies)
 
 
 def what_if(story, machine):
@@ -138,7 +137,7 @@ def test_a_resync_shows_its_progress():
     story = Story()
     story.run(v=1)
     progress = ResyncProgress(to="b", done_bytes=1 << 30, total_bytes=4 << 30, left_s=30)
-    serve(story, "a", host="h2", resyncs={records.disk_name("v", "uuid-of-v"): progress})
+    serve(story, "a", host="h2", resyncs={disk_name("v", "uuid-of-v"): progress})
     serve(story, "b", host="h3")
     store_disk(story, "v", "a", joining="b")
     (advice,) = story.look().advice

@@ -109,8 +109,8 @@ def test_each_role_is_offered_only_its_own_actions() -> None:
     }
     assert offered(seen_by(STORY, "oncall")) == own | operating
     of_owner, of_root = offered(seen_by(STORY, "owner")), offered(seen_by(STORY, "root"))
-    assert {"vm launch", "vm delete", "image import", "network group set", "iam bind", "vm backup restore"} <= of_owner
-    assert {"host drain", "iam user add", "iam project put", "quota set"} <= of_root - of_owner
+    assert {"vm create", "vm delete", "image import", "network group set", "iam bind", "vm backup restore"} <= of_owner
+    assert {"host drain", "iam user create", "iam project create", "quota set"} <= of_root - of_owner
     assert offered(seen_by(STORY, "root", reads_only=True)) == set()
 
 

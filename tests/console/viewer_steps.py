@@ -27,7 +27,7 @@ PAGE = b"<script>localStorage.ran = 1</script>"
 
 def add_users(cloud: BrowserCloud, vm: str) -> None:
     """Add an operator and a viewer of the VM's project, and an administrator of another project."""
-    cloud.plasma("iam", "project", "put", "elsewhere")
+    cloud.plasma("iam", "project", "create", "elsewhere")
     cloud.add_user(OPERATOR, "operator", project_of(vm))
     cloud.add_user(READER, "viewer", project_of(vm))
     cloud.add_user(OUTSIDER, "admin", "elsewhere")

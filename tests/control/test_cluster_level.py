@@ -19,6 +19,7 @@ from plasmacloud.base.release_levels import (
     level_of,
     release_of,
 )
+from plasmacloud.base.store_keys import MAINTENANCE
 from plasmacloud.client.calls import refusal
 from plasmacloud.cluster import records as machines
 from plasmacloud.common.http_api import discovery
@@ -162,7 +163,7 @@ def test_the_metrics_store_of_a_removed_machine_counts_until_its_replicas_have_m
     run(scenario)
 
 
-@pytest.mark.parametrize("obstacle", [*SERVERS, cluster_level.HOLD_KEY, cluster_level.MAINTENANCE + "/1"])
+@pytest.mark.parametrize("obstacle", [*SERVERS, cluster_level.HOLD_KEY, MAINTENANCE + "/1"])
 def test_an_old_server_a_hold_or_a_lock_that_appears_during_the_rise_prevents_it(run, obstacle):
     async def scenario(client):
         def rival():

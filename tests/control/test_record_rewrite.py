@@ -18,7 +18,8 @@ from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metadata.object_change import HeadState, ObjectChange
 from plasmacloud.lightningstor.operations import set_leaving, set_policies
 from plasmacloud.vmc.model.devices import Devices, Plugged
-from plasmacloud.vmc.model.records import COPIES, VMS, Copies, VmSpec, Volume
+from plasmacloud.vmc.model.records import COPIES, VMS, VmSpec, Volume
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.service.vms.writes import update_spec
 from plasmacloud.vmc.storage.shared.disks.record_view import RecordView
 

@@ -7,9 +7,8 @@ from pathlib import Path
 
 import click
 import pytest
-from tools.manual.assembly import MOVED, NAMED_BY_RELEASES, write_manual
 
-from support.manual import anchors, broken_links, commands, complaint, refused_commands, resolves, words_of
+from support.manual import broken_links, commands, complaint, refused_commands, resolves, words_of
 
 ROOT = Path(__file__).parents[2]
 SOURCE = ROOT / "src" / "plasmacloud"
@@ -44,7 +43,7 @@ def test_every_link_leads_to_a_page_and_a_heading(pages):
 def test_the_navigation_lists_every_page_once(manual):
     listed = re.findall(r"(?m) (\S+\.md)$", (ROOT / "mkdocs.yml").read_text().partition("\nnav:")[2])
     written = {str(page.relative_to(manual)) for page in manual.rglob("*.md") if page.parent.name != "cli"}
-    assert sorted(listed) == sorted(written - {*NAMED_BY_RELEASES} | {"reference/cli/index.md"})
+    assert sorted(listed) == sorted(written | {"reference/cli/index.md"})
 
 
 def test_pages_that_the_code_names_exist(manual):
@@ -53,17 +52,6 @@ def test_pages_that_the_code_names_exist(manual):
     named = {link for file in files for link in re.findall(r"docs/([\w/-]+\.md(?:#[\w-]+)?)", file.read_text())}
     assert named
     assert [link for link in named if not resolves(link, manual / "index.md")] == []
-
-
-def test_links_in_the_alerts_of_earlier_releases_work_in_the_package(manual):
-    assert {"no-store-backup", "plasmamachineunhealthy"} <= anchors(manual / "how-to/runbooks.md")
-
-
-def test_the_site_redirects_moved_pages_and_keeps_the_anchor(manual, tmp_path):
-    assert [old for old, new in MOVED.items() if (ROOT / "docs" / old).exists() or not (manual / new).exists()] == []
-    write_manual(tmp_path, {}, site=True)
-    redirect = (tmp_path / "how-to/runbooks.html").read_text()
-    assert 'location.replace("../protect/monitoring-and-runbooks.html" + location.hash)' in redirect
 
 
 def test_source_paths_exist(pages):

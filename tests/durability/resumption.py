@@ -13,7 +13,7 @@ from unittest import mock
 
 from replica_rig import OPEN
 
-from plasmacloud.vmc.storage.builtin.engine.link import Answer
+from plasmacloud.vmc.storage.builtin.engine.answer import Answer
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images.volume_io import data_extents
 from support.crashes import CrashHarness

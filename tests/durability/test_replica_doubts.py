@@ -11,7 +11,7 @@ from replica_rig import OPEN, write
 
 from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.vmc.model.records import Copies
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
     Attach,

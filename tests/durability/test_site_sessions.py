@@ -10,8 +10,9 @@ from disk_rig import DiskServer
 from msgspec.structs import replace
 from site_rig import LINK, Connection, content, open_disk, write
 
-from plasmacloud.vmc.model.records import Copies, Owner, Phase, VmSpec
+from plasmacloud.vmc.model.records import Owner, Phase, VmSpec
 from plasmacloud.vmc.model.site_roles import JOURNAL, Role
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import Adopt, OpenIncoming, StepDown
 from plasmacloud.vmc.storage.builtin.server import site_sessions
 from plasmacloud.vmc.storage.builtin.sites.journal import Journal

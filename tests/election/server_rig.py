@@ -10,7 +10,8 @@ from typing import Any
 from contest import new_server
 
 from plasmacloud.base.process import ManagedProcess, free_ports
-from plasmacloud.common.http_api.http_client import Answer, HttpFailed, fetch, parse_url
+from plasmacloud.common.http_api.http_client import Answer, fetch, parse_url
+from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.postgres import Binaries, PostgresServer
 from support.cli import PLASMA
 from support.wait import DEADLINE_S, wait_until

@@ -111,7 +111,7 @@ class SiteTenant:
         return next(each for each in self.cluster.status()["tenants"] if each["name"] == self.name)
 
     def forward_to(self, other):
-        self.run("forward", f"{other.cluster.url()}/api/v1/write", "--as", other.name)
+        self.run("replicate", f"{other.cluster.url()}/api/v1/write", "--as", other.name)
 
     def wait_for(self, field, text):
         wait_until(lambda: text in str(self.ask("replication")[field]), f"the {field} of {self.name} shows {text}")

@@ -313,7 +313,7 @@ def test_native_histograms_are_written_queried_exported_and_forwarded(flare, tmp
     assert post(flare, "/v1/metrics", body, Content_Type="application/json", X_Scope_OrgID=first)[1] == b"{}"
     flare.run("flaredb", "export", tmp_path / "all", "--tenant", first)
     flare.run("flaredb", "import", tmp_path / "all", "--tenant", imported)
-    flare.run("flaredb", "tenant", "forward", first, f"{flare.url()}/api/v1/write", "--as", forwarded)
+    flare.run("flaredb", "tenant", "replicate", first, f"{flare.url()}/api/v1/write", "--as", forwarded)
     wanted = {"count": "4", "sum": "9", "buckets": [[0, "1", "2", "1"], [0, "2", "4", "3"]]}
 
     def histograms(tenant):
@@ -330,7 +330,7 @@ def test_a_restored_cluster_forwards_nothing_until_it_is_resumed(flare):
     flare.write([({"__name__": "heat"}, 1000, 40)], tenant=source)
     flare.run("kv", "put", SILENT, "")
     try:
-        flare.run("flaredb", "tenant", "forward", source, f"{flare.url()}/api/v1/write", "--as", target)
+        flare.run("flaredb", "tenant", "replicate", source, f"{flare.url()}/api/v1/write", "--as", target)
         wait_until(lambda: re.search("forwarding lag [1-9]", flare.run("flaredb", "status", code=None).output))
         assert not flare.get("query", query="heat", time=2, tenant=target)["result"]
     finally:
@@ -369,7 +369,7 @@ def test_the_metrics_of_another_platform_do_not_mix_with_our_own(flare):
     healthy = {"__name__": "plasma_flaredb_safe", "job": "plasma", "instance": "far"}
     alert = {"__name__": "ALERTS", "alertname": "PlasmaHostLost", "instance": "far"}
     flare.write([(each, now_ms, 1) for each in (healthy, alert, alert | {"alertname": "PlasmaCutterHot"})], tenant=site)
-    flare.run("flaredb", "tenant", "forward", site, f"{flare.url()}/api/v1/write", "--as", "default")
+    flare.run("flaredb", "tenant", "replicate", site, f"{flare.url()}/api/v1/write", "--as", "default")
     wait_until(lambda: flare.samples('{instance="far"}'), "the samples are forwarded")
     assert flare.samples('{instance="far"}', "alertname") == {("PlasmaCutterHot", now_ms): 1}
     flare.run("flaredb", "tenant", "delete", site, "--yes")

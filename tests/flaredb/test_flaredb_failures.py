@@ -123,7 +123,7 @@ def test_a_second_cluster_converges_after_outages_of_both(tmp_path):
         here.start("n1")
         there.start("n1")
         with load(here, written):
-            here.run("flaredb", "tenant", "forward", "default", f"{there.url()}/api/v1/write")
+            here.run("flaredb", "tenant", "replicate", "default", f"{there.url()}/api/v1/write")
         wait_until(lambda: there.samples("load") == written, "the second cluster has all samples")
         there.kill_all()
         with load(here, written):

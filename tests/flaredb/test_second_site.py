@@ -70,7 +70,7 @@ def test_the_status_of_the_site_has_the_lag_of_a_forwarded_tenant(flare, first, 
 
 
 def test_a_returning_site_overwrites_nothing_and_gets_its_role_back(flare, first, second):
-    assert "never promoted" in first.run("failback", code=1)
+    assert "never promoted" in first.run("switchover", code=1)
     second.run("promote", "--yes")
     newer, unsent = {("0", 1000): -1.0, ("0", 7000): 7.0}, {("0", 6000): 6.0}
     assert second.write(newer) == first.write(unsent | {("0", 1000): 99.0}) == 204
@@ -82,13 +82,13 @@ def test_a_returning_site_overwrites_nothing_and_gets_its_role_back(flare, first
 
     second.forward_to(first)
     wait_until(lambda: first.write({}) == 503, "the standby refuses clients")
-    assert "1 samples exist only at the other site" in second.run("failback", code=1)
+    assert "1 samples exist only at the other site" in second.run("switchover", code=1)
     wait_until(lambda: second.write({}) == 204, "the refused failback has ended its pause")
     assert second.samples() == HISTORY | newer
 
-    second.run("failback", "--keep-extra")
+    second.run("switchover", "--keep-extra")
     assert second.write({}) == 503
-    second.run("failback")
+    second.run("switchover")
     later = {("1", 8000): 8.0}
     wait_until(lambda: first.write(later) == 204, "the first site accepts clients")
     wait_until(lambda: second.samples() == first.samples() == HISTORY | newer | unsent | later, "the sites are equal")
@@ -133,7 +133,7 @@ def test_prometheus_is_filled_from_two_regions_and_again_after_losing_its_disk(f
     written = {(str(n), end_ms - step * 300_000): float(step) for n in range(8) for step in range(60)}
     assert first.write(written) == 204
     prometheus.start_empty(config)
-    first.run("forward", f"{prometheus.url}/api/v1/write")
+    first.run("replicate", f"{prometheus.url}/api/v1/write")
     wait_until(lambda: prometheus.samples("load") == written, "Prometheus has five hours of history")
 
     repeated, corrected, new = {("0", end_ms - 300_000): 1.0}, {("1", end_ms): -1.0}, {("2", end_ms + 1): 1.0}
@@ -170,7 +170,7 @@ def test_prometheus_as_a_sender_loses_nothing_while_its_site_is_the_standby(flar
     second.forward_to(first)
     first.wait_for("role", "standby")
     wait_for_scrapes()
-    second.run("failback", "--keep-extra")
+    second.run("switchover", "--keep-extra")
     scraped = prometheus.samples("up").items()
     wait_until(lambda: scraped <= flare.samples("up", tenant=second.name).items(), "every scrape is at both sites")
     prometheus.stop()

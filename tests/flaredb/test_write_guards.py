@@ -13,7 +13,7 @@ from plasmacloud.flaredb.jobs import placement_driver, retention
 from plasmacloud.flaredb.jobs.region_merge import merge_regions
 from plasmacloud.flaredb.node.replica_maintenance import ReplicaMaintenance
 from plasmacloud.flaredb.records import PAUSED
-from plasmacloud.flaredb.sites import failback, promotion, write_gate
+from plasmacloud.flaredb.sites import promotion, switchover, write_gate
 
 
 @pytest.mark.parametrize(("on_disk", "marks"), [((1, 2), [5]), ((1, 2, 3), [])])
@@ -123,6 +123,6 @@ def test_a_failback_stops_at_each_sign_that_the_standby_may_lack_samples(monkeyp
         "comparable": MagicMock(),
         "replace": Mock(),
     }.items():
-        monkeypatch.setattr(failback, name, fake)
+        monkeypatch.setattr(switchover, name, fake)
     with pytest.raises(MetricsError, match=error):
-        asyncio.run(failback.Failback(client, link, None, 1, Mock())._hand_over(None, [], 2, keep_extra=True))
+        asyncio.run(switchover.Switchover(client, link, None, 1, Mock())._hand_over(None, [], 2, keep_extra=True))

@@ -87,7 +87,7 @@ class Site:
 
     def token_for(self, name: str, role: str) -> str:
         """Return the token of a service account that has this role for all VMs."""
-        self.ann.does("iam", "user", "add", name, "--machine")
+        self.ann.does("iam", "user", "create", name, "--machine")
         self.ann.does("iam", "bind", name, role, "default")
         token = self.ann.does("token", "create", "--user", name).strip()
         wait_until(lambda: self.vms.ask(token, "GET", "/v1/vms")[0] == 200, "the service accepts the token")
@@ -127,7 +127,7 @@ def test_each_role_is_allowed_exactly_its_own_requests(site: Site) -> None:
 def test_a_policy_applies_to_individual_vms(site: Site) -> None:
     token = site.token_for("careful", "operator")
     text = 'forbid(principal, action == Action::"vm.stop", resource) when { resource.name like "prod-*" };'
-    site.ann.does("iam", "policy", "put", "keep-prod", "-", input=text)
+    site.ann.does("iam", "policy", "set", "keep-prod", "-", input=text)
     wait_until(lambda: site.vms.ask(token, "POST", "/v1/vms/prod-1/stop")[0] == 403, "the policy applies")
     assert site.vms.ask(token, "POST", "/v1/vms/test-1/stop") == (404, "not-found")
     assert site.ann.plasma("iam", "can", "careful", "vm.stop", "default/prod-1").stdout == (
@@ -144,7 +144,7 @@ def test_a_forbidden_effect_is_refused_on_every_route(site: Site) -> None:
     site.write(VMS + spec.name, encode_record(spec))
     actions = '[Action::"vm.stop", Action::"vm.export"]'
     text = f'forbid(principal, action in {actions}, resource) when {{ resource.name like "keep-*" }};'
-    site.ann.does("iam", "policy", "put", "keep", "-", input=text)
+    site.ann.does("iam", "policy", "set", "keep", "-", input=text)
     try:
         wait_until(lambda: site.vms.ask(token, "POST", "/v1/vms/keep-2/stop")[0] == 403, "the policy applies")
         for call in (
@@ -177,7 +177,7 @@ def test_a_token_made_with_an_expiring_token_ends_with_it(site: Site) -> None:
         make(parent["token"], lifetime_s=601)
     refused.value.close()
     wait_until(lambda: site.vms.ask(grandchild["token"], "GET", "/v1/vms")[0] == 200, "the token is accepted")
-    site.ann.does("token", "revoke", parent["id"])
+    site.ann.does("token", "delete", parent["id"])
     wait_until(lambda: site.vms.ask(grandchild["token"], "GET", "/v1/vms")[0] == 401, "the derived token is revoked")
 
 

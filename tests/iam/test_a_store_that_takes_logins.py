@@ -44,7 +44,7 @@ class Site:
         self.ann.does("iam", "init", "ann", "--new-password-file", "-", *self._as_root, input=PASSWORD)
         self.iam.start()
         self.ann.log_in("ann", PASSWORD, self.iam.url)
-        self.ann.does("iam", "group", "put", "ops")
+        self.ann.does("iam", "group", "set", "ops")
 
     def stop(self) -> None:
         self.iam.process.stop()
@@ -52,9 +52,9 @@ class Site:
 
     def user(self, name: str, *groups: str) -> User:
         """Create a user and log them in, with credentials of their own."""
-        self.ann.does("iam", "user", "add", name, "--new-password-file", "-", input=PASSWORD)
+        self.ann.does("iam", "user", "create", name, "--new-password-file", "-", input=PASSWORD)
         for group in groups:
-            self.ann.does("iam", "group", "put", group, name)
+            self.ann.does("iam", "group", "set", group, name)
         user = User(self._directory / name, self.store)
         user.log_in(name, PASSWORD, self.iam.url)
         return user

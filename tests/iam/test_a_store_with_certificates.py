@@ -49,7 +49,7 @@ def test_a_bound_token_needs_the_certificate_of_its_name(tmp_path: Path) -> None
         iam.start()
         trusting = ("--server", iam.url, "--ca", f"{pki}/ca.crt")
         ann.does("login", "ann", *trusting, "--password-file", "-", input=PASSWORD)
-        ann.does("iam", "user", "add", "agent", "--machine")
+        ann.does("iam", "user", "create", "agent", "--machine")
         certificate = ("--cert", f"{pki}/agent.crt", "--key", f"{pki}/agent.key")
         token = ann.does("token", "workload", *trusting, *certificate).strip()
         assert read(token, "agent") == 200

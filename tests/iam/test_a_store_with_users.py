@@ -71,10 +71,10 @@ def test_a_session_continues_on_another_identity_server_after_a_crash(store: Sto
     try:
         first.start()
         ann.log_in("ann", PASSWORD, first.url, second.url)
-        ann.does("iam", "user", "add", "before", "--machine")
+        ann.does("iam", "user", "create", "before", "--machine")
         second.start()
         first.process.kill()
-        ann.does("iam", "user", "add", "after", "--machine")
+        ann.does("iam", "user", "create", "after", "--machine")
         assert {user["name"] for user in ann.plasma.json("iam", "user", "list")} == {"ann", "before", "after"}
     finally:
         first.process.kill()

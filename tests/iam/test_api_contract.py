@@ -20,7 +20,6 @@ from team_site import TeamSite
 
 from plasmacloud.client import SyncClient
 from plasmacloud.common.http_api.guard import requirement_of
-from plasmacloud.vmc.model.devices import BASE_FEATURE
 from support.wait import wait_until
 
 pytestmark = pytest.mark.extended
@@ -43,7 +42,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with socket.socket() as refusing, pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
         refusing.bind(("127.0.0.1", 0))  # Routes that contact the scripted pool must not reach anything else.
         patch.setattr("scripted_plane.POOL_ADDRESS", f"127.0.0.1:{refusing.getsockname()[1]}")
-        patch.setattr("scripted_plane.FEATURES", (BASE_FEATURE,))
+        patch.setattr("scripted_plane.FEATURES", ())
         stack.enter_context(site)
         site.start_iam()
         for project in ("shop", "blog"):

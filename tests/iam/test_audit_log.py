@@ -84,7 +84,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 
 def test_changes_and_refusals_are_logged_with_user_action_and_address(site: Site) -> None:
-    site.ann.does("iam", "user", "add", "bob", "--machine")
+    site.ann.does("iam", "user", "create", "bob", "--machine")
     site.ann.does("iam", "bind", "bob", "operator", "default")
     bob = site.ann.does("token", "create", "--user", "bob").strip()
     wait_until(lambda: site.ask(bob, "GET", "/v1/vms") == 200, "the service accepts bob")
@@ -111,7 +111,7 @@ def test_changes_and_refusals_are_logged_with_user_action_and_address(site: Site
 
 def test_the_audit_log_contains_no_secrets(site: Site) -> None:
     token = site.ann.does("token", "create").strip()
-    site.ann.plasma("token", "revoke", token)
+    site.ann.plasma("token", "delete", token)
     site.ann.plasma("login", PASSWORD, "--server", site.iam.url, "--password-file", "-", input="a slip of the hand")
     site.ask("eyJhbGciOi.eyJpc3MiOi.c2lnbmF0dXJl", "POST", f"/v1/vms/{token}/start")
     wait_until(lambda: any("vm.start" in entry["what"] for entry in site.log()), "the refusal is audited")
@@ -125,7 +125,7 @@ def test_an_export_verifies_offline_and_can_be_continued(site: Site, tmp_path: P
     file = tmp_path / "audit.jsonl"
     file.write_text(site.ann.does("audit", "export"))
     last = json.loads(file.read_text().splitlines()[-1])["number"]
-    site.ann.does("iam", "project", "put", "shop")
+    site.ann.does("iam", "project", "create", "shop")
     more = site.ann.does("audit", "export", "--after", str(last))
     assert json.loads(more.splitlines()[0])["number"] == last + 1
     file.write_text(file.read_text() + more)
@@ -164,7 +164,7 @@ def test_tampering_with_the_log_is_detected(site: Site) -> None:
     """Last of all, since nothing brings the log back."""
     printed = site.ann.does("audit", "verify", "-o", "json")
     head = json.loads(printed)["head"]
-    site.ann.does("iam", "project", "put", "late")
+    site.ann.does("iam", "project", "create", "late")
     assert site.ann.does("audit", "verify", "--known", head)
     with SyncClient(site.store.endpoints) as client:
         batches = client.get(entries.ENTRIES, prefix=True).kvs
@@ -175,7 +175,7 @@ def test_tampering_with_the_log_is_detected(site: Site) -> None:
         assert site.ann.does("audit", "verify")
 
         client.delete(entries.PREFIX, prefix=True)
-    site.ann.does("iam", "project", "put", "later")
+    site.ann.does("iam", "project", "create", "later")
     broken = site.ann.plasma("audit", "verify")
     assert (broken.exit_code, "the log had" in broken.stderr) == (ExitCode.FAILED, True), "this machine remembers"
     assert "--anew" in broken.stderr

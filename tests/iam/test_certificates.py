@@ -82,7 +82,7 @@ def test_a_workloads_token_needs_its_certificate(
     ann.plasma("iam", "user", "delete", "n1")
     get_token = ("token", "workload", *with_certificate(secure, pki, "n1"))
     assert "plasma iam user create" in ann.plasma(*get_token).stderr
-    ann.does("iam", "user", "add", "n1", "--machine")
+    ann.does("iam", "user", "create", "n1", "--machine")
     token = wait_until(lambda: ann.plasma(*get_token).stdout.strip(), "the other server knows the user")
 
     def ask(url: str, certificate: str) -> int:

@@ -26,9 +26,9 @@ def test_the_access_token_of_an_ended_session_creates_nothing(server, ann):
 
 def test_an_expiring_token_provisions_users_but_no_administrators(server, ann):
     token = ann.does("token", "create", "--lifetime", "365d").strip()
-    ann.does("iam", "group", "put", "admins")
+    ann.does("iam", "group", "set", "admins")
     ann.does("iam", "bind", "group:admins", "admin", "*")
-    ann.does("iam", "policy", "put", "later", "-", input='permit(principal == User::"eve", action, resource);')
+    ann.does("iam", "policy", "set", "later", "-", input='permit(principal == User::"eve", action, resource);')
     assert call(server, token, "POST", "/v1/users/bob", {"password": "green ladder sings twice"})[0] == 201
     assert call(server, token, "PUT", "/v1/bindings/default/bob", {"role": "operator"})[0] == 200
     assert call(server, token, "PUT", "/v1/groups/staff", {"members": ["bob"]})[0] == 200

@@ -30,7 +30,7 @@ SECRET = "battery staple"
 def bob(ann: User, server: IamServer, iam_store: Store, tmp_path: Path) -> User:
     """A user without roles, logged in."""
     ann.plasma("iam", "user", "delete", "bob")
-    ann.does("iam", "user", "add", "bob", "--new-password-file", "-", input=SECRET)
+    ann.does("iam", "user", "create", "bob", "--new-password-file", "-", input=SECRET)
     bob = User(tmp_path / "bob", iam_store)
     bob.log_in("bob", SECRET, server.url)
     return bob
@@ -49,8 +49,8 @@ def test_users_groups_projects_and_bindings_are_managed_and_logged(ann: User, bo
     denied = bob.plasma("iam", "can", "bob", "vm.delete", "default")
     assert (denied.exit_code, denied.stdout[:3]) == (ExitCode.FAILED, "no:")
 
-    ann.does("iam", "project", "put", "shop", "--description", "the web shop")
-    ann.does("iam", "group", "put", "ops", "bob")
+    ann.does("iam", "project", "create", "shop", "--description", "the web shop")
+    ann.does("iam", "group", "set", "ops", "bob")
     ann.does("iam", "bind", "group:ops", "viewer", "shop")
     assert bob.does("whoami") == "bob\n  operator of default\n  viewer of shop\n"
     listed = json.loads(ann.does("iam", "user", "list", "-o", "json"))
@@ -72,12 +72,12 @@ def test_a_projects_administrator_gives_roles_in_it_and_nowhere_else(ann: User, 
     assert bob.does("iam", "bind", "ann", "viewer", "default")
     assert bob.does("iam", "unbind", "ann", "default")
     assert bob.plasma("iam", "bind", "bob", "admin", "*").exit_code == ExitCode.NOT_EXECUTED
-    assert bob.plasma("iam", "user", "add", "eve", "--machine").exit_code == ExitCode.NOT_EXECUTED
+    assert bob.plasma("iam", "user", "create", "eve", "--machine").exit_code == ExitCode.NOT_EXECUTED
 
 
 def test_invalid_user_names_are_refused(ann: User, bob: User) -> None:
     for name in ("bob/disable", "..", "", "a b", "Bob", "a%2Fb", "ä?x"):
-        refused = ann.plasma("iam", "user", "add", name, "--machine")
+        refused = ann.plasma("iam", "user", "create", name, "--machine")
         assert "is not a valid" in refused.stderr, name
     assert bob.does("whoami") == "bob\n"
 
@@ -151,7 +151,7 @@ def test_renewing_a_token_does_not_extend_the_session(ann: User) -> None:
 def test_login_skips_an_unreachable_server(ann: User, server: IamServer) -> None:
     (nobody,) = free_ports(1)
     ann.log_in("ann", "correct horse", f"http://127.0.0.1:{nobody}", server.url)
-    assert ann.does("iam", "project", "put", "default")
+    assert ann.does("iam", "project", "create", "default")
 
 
 def test_login_over_tls_needs_the_ca(ann: User, iam_store: Store, tmp_path: Path) -> None:
@@ -194,13 +194,13 @@ def test_wrong_passwords_and_removing_the_last_administrator_are_refused(ann: Us
 
 
 def test_api_tokens_are_created_listed_without_their_secret_and_revoked(ann: User) -> None:
-    ann.does("iam", "user", "add", "backup", "--machine")
+    ann.does("iam", "user", "create", "backup", "--machine")
     token = json.loads(ann.does("token", "create", "--user", "backup", "-o", "json"))
     assert token["token"].startswith("plasma-api_")
     assert token["id"] in ann.does("token", "list")
     assert token["token"] not in ann.does("token", "list", "-o", "json")
-    ann.does("token", "revoke", token["id"])
-    assert f"API token {token['id']} does not exist" in ann.plasma("token", "revoke", token["id"]).stderr
+    ann.does("token", "delete", token["id"])
+    assert f"API token {token['id']} does not exist" in ann.plasma("token", "delete", token["id"]).stderr
     ann.does("iam", "user", "delete", "backup")
 
 

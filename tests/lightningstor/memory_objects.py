@@ -13,6 +13,7 @@ import msgspec
 from realm import Installation
 
 from plasmacloud.client.ops import missing
+from plasmacloud.common.s3_protocol.access_keys import AccessKey
 from plasmacloud.common.s3_protocol.signing import TIME_FORMAT, Signer
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api.gateway import S3Gateway, refuse_head
@@ -37,7 +38,7 @@ from plasmacloud.lightningstor.rules.policies import CANNED
 from support.memory_store import MemoryClient
 from support.wait import DEADLINE_S
 
-ROOT = records.AccessKey(id="root", secret="a secret of the tests", user="root")
+ROOT = AccessKey(id="root", secret="a secret of the tests", user="root")
 LEADERSHIP = SimpleNamespace(fence=missing("deposed"))
 
 
@@ -176,9 +177,7 @@ class Objects(contextlib.AsyncExitStack):
         await self.client.put(records.SERVERS + name, msgspec.json.encode(server))
 
     async def add_key(self, user, policy="readwrite", **fields):
-        key = records.AccessKey(
-            id=user, secret=f"secret of {user}", user=user, policies={"p": CANNED[policy]}, **fields
-        )
+        key = AccessKey(id=user, secret=f"secret of {user}", user=user, policies={"p": CANNED[policy]}, **fields)
         await self.client.put(records.ACCESS_KEYS + user.encode(), msgspec.json.encode(key))
         return key
 

@@ -40,7 +40,7 @@ class S3Cluster(ServedCluster):
         return self._clients[-1]
 
     def user(self, name, *flags):
-        made = self.ask("user", "add", name, *flags)
+        made = self.ask("user", "create", name, *flags)
         return self.client(key=(made["access_key_id"], made["secret_access_key"]))
 
     def variables(self):

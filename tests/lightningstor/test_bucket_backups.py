@@ -18,6 +18,7 @@ from plasmacloud.backup.creation import take_backup
 from plasmacloud.backup.destinations import FolderDestination, open_destination
 from plasmacloud.backup.services.buckets import BucketSource
 from plasmacloud.client import Client
+from plasmacloud.common.s3_protocol.access_keys import AccessKey
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
 from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
 from plasmacloud.lightningstor import records
@@ -270,7 +271,7 @@ def test_a_locked_destination_works_with_a_key_that_cannot_delete(objects, s3, b
     s3.put_object_lock_configuration(Bucket="vault", ObjectLockConfiguration=lock)
     actions = ["s3:ListBucket", "s3:GetObject", "s3:PutObject", "s3:GetObjectRetention", "s3:PutObjectRetention"]
     policy = {"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": actions, "Resource": "*"}]}
-    key = records.AccessKey(id="append", secret="secret", user="append", policies={"append": json.dumps(policy)})
+    key = AccessKey(id="append", secret="secret", user="append", policies={"append": json.dumps(policy)})
     call(lambda client: client.put(records.ACCESS_KEYS + b"append", msgspec.json.encode(key)))
     s3.put_object(Bucket="vault", Key="retention.json", Body=b'{"last": 1}')
     s3.put_object(Bucket=bucket, Key="a", Body=b"data")

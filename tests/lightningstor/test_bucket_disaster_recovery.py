@@ -84,7 +84,7 @@ def test_keys_and_intact_objects_of_the_chosen_time_come_back(tmp_path, webhook)
         cluster.start("n1")
         (root := cluster.client()).create_bucket(Bucket="offsite")
         root.create_bucket(Bucket="watched")
-        cluster.run("s3", "webhook", "add", "hook", f"http://127.0.0.1:{webhook.server_port}/")
+        cluster.run("s3", "webhook", "set", "hook", f"http://127.0.0.1:{webhook.server_port}/")
         events = {
             "QueueConfigurations": [{"QueueArn": "arn:minio:sqs::hook:webhook", "Events": ["s3:ObjectCreated:*"]}]
         }

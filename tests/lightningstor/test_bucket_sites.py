@@ -13,7 +13,7 @@ from plasmacloud.base.process import free_ports
 from plasmacloud.client import Client
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.metadata.catalog import Catalog
-from plasmacloud.lightningstor.sites.failback import Failback
+from plasmacloud.lightningstor.sites.switchover import Switchover
 from plasmacloud.operations.api.site_services import read_services
 from support.site_link import SiteLink
 from support.wait import DEADLINE_S, wait_until
@@ -156,9 +156,9 @@ def test_a_returning_site_loses_no_write_and_overwrites_nothing(sites):
     expected = {"both": b"second", copy: b"first", "rewritten": b"second", "new": b"second", "unsent": b"first"}
     assert second.contents() == expected
 
-    assert "is not replicated from this site" in second.run("failback", code=6)
+    assert "is not replicated from this site" in second.run("switchover", code=6)
     second.replicate_to(first)
-    second.run("failback", "--within", f"{DEADLINE_S}s")
+    second.run("switchover", "--within", f"{DEADLINE_S}s")
     assert first.contents() == second.contents() == expected
     assert first.differences("--metadata") == {}
     with refused("InvalidBucketState"):
@@ -175,11 +175,11 @@ def test_an_empty_replacement_takes_over_after_an_interrupted_failback(sites, s3
     second.run("promote", "--yes")
     second.write(deleted=None)
     second.replicate_to(first)
-    assert "does not replicate to this site" in second.run("failback", code=6)
+    assert "does not replicate to this site" in second.run("switchover", code=6)
     with monkeypatch.context() as patch:  # The second site may replicate the probe back before it is deleted.
         patch.setattr("plasmacloud.lightningstor.sites.administration._probe", lambda *_: asyncio.sleep(0, True))
         first.replicate_to(second)
-    assert "is not promoted here" in first.run("failback", code=6)
+    assert "is not promoted here" in first.run("switchover", code=6)
 
     async def interrupt(_):
         with refused("InvalidBucketState"):
@@ -187,14 +187,14 @@ def test_an_empty_replacement_takes_over_after_an_interrupted_failback(sites, s3
         raise asyncio.CancelledError
 
     async def fail_back(catalog):
-        await Failback(catalog, await catalog.bucket(second.name), print, within_s=DEADLINE_S, force=True).run()
+        await Switchover(catalog, await catalog.bucket(second.name), print, within_s=DEADLINE_S, force=True).run()
 
     with monkeypatch.context() as patch:
-        patch.setattr(Failback, "_check_refusals", interrupt)
+        patch.setattr(Switchover, "_check_refusals", interrupt)
         with pytest.raises(asyncio.CancelledError):
             second.on_catalog(fail_back)
     second.write(resumed=b"2")
-    second.run("failback", "--within", f"{DEADLINE_S}s")
+    second.run("switchover", "--within", f"{DEADLINE_S}s")
     assert first.contents() == {"history": b"1", "resumed": b"2"}
     assert [site.status()["role"] for site in sites] == ["primary", "standby"]
 

@@ -14,7 +14,7 @@ from plasmacloud.lightningstor.data.healer import Healer
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.records import Blob, BlobEpoch, Bucket, CatalogState, Hold, Site, SiteRole, Version
-from plasmacloud.lightningstor.sites import failback
+from plasmacloud.lightningstor.sites import switchover
 from plasmacloud.lightningstor.sites.outbox import Pending, Refusal
 from plasmacloud.lightningstor.sites.queue import upload_lane
 from plasmacloud.lightningstor.sites.workers import OutboxWorkers
@@ -176,13 +176,13 @@ def test_a_bucket_stays_promoted_if_the_last_step_of_its_failback_is_unsafe(run,
 
         if error == "could not be replicated":
             await client.put(records.refusal_key("bucket", "a"), records.pack(Refusal("Denied", "", 0, Pending())))
-        attempt = failback.Failback(catalog, bucket, Mock(), within_s=0, force=False)
+        attempt = switchover.Switchover(catalog, bucket, Mock(), within_s=0, force=False)
         with pytest.raises(PlasmaError, match=error):
             await attempt._hand_over(Mock(read_state=read_peer), "first")
         assert (await catalog.bucket("bucket")).site.role is SiteRole.PROMOTED
 
     status = Mock(scanning=False, pending=int(error == "waiting to be sent"), lag_s=0)
-    monkeypatch.setattr(failback, "read_status", AsyncMock(return_value=status))
-    monkeypatch.setattr(failback, "destination_of", lambda _: Mock(prefix=""))
-    monkeypatch.setattr(failback, "_LONGEST_PAUSE_S", -1)
+    monkeypatch.setattr(switchover, "read_status", AsyncMock(return_value=status))
+    monkeypatch.setattr(switchover, "destination_of", lambda _: Mock(prefix=""))
+    monkeypatch.setattr(switchover, "_LONGEST_PAUSE_S", -1)
     run(test)

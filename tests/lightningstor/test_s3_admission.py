@@ -7,6 +7,7 @@ import pytest
 from s3_cluster import keys, read, refused
 
 from plasmacloud.client import SyncClient
+from plasmacloud.common.s3_protocol.access_keys import AccessKey
 from plasmacloud.lightningstor import records
 from support.wait import DEADLINE_S
 
@@ -32,7 +33,7 @@ def ann(objects, store, bucket):
 
 
 def set_key(store, name, secret="her secret", statement=EVERYTHING):
-    key = records.AccessKey(id=name, secret=secret, user="ann", policies={"p": json.dumps({"Statement": [statement]})})
+    key = AccessKey(id=name, secret=secret, user="ann", policies={"p": json.dumps({"Statement": [statement]})})
     store.put(records.ACCESS_KEYS + name.encode(), msgspec.json.encode(key))
 
 

@@ -216,7 +216,7 @@ def test_permissions_are_enforced(objects, s3, bucket, tmp_path):
     ]
     assert http(f"{objects.url()}/bob/x", headers={"Host": f"{bucket}.s3.test"})[0] == 200
     assert outcome(bob.put_object, Bucket=bucket, Key="bob/x") == "AccessDenied"
-    objects.run("s3", "user", "remove", "ann")
+    objects.run("s3", "user", "delete", "ann")
     assert outcome(ann.list_buckets) == "InvalidAccessKeyId"
 
 

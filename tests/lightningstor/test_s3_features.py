@@ -200,7 +200,7 @@ def test_events_wait_for_a_failing_webhook_and_arrive_in_order(objects, s3, buck
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
             url = f"http://127.0.0.1:{server.server_port}/"
-            objects.run("s3", "webhook", "add", "hook", url, "--token-file", "-", input="token\n")
+            objects.run("s3", "webhook", "set", "hook", url, "--token-file", "-", input="token\n")
             s3.put_bucket_notification_configuration(Bucket=bucket, NotificationConfiguration=configuration)
             for key in ("a b.png", "ignored"):
                 s3.put_object(Bucket=bucket, Key=key)
@@ -211,16 +211,16 @@ def test_events_wait_for_a_failing_webhook_and_arrive_in_order(objects, s3, buck
         finally:
             server.shutdown()
     assert received == [("Bearer token", f"s3:Object{name}", "a+b.png") for name in ("Created:Put", "Removed:Delete")]
-    assert bucket in objects.run("s3", "webhook", "remove", "hook", code=6).output
+    assert bucket in objects.run("s3", "webhook", "delete", "hook", code=6).output
     s3.put_bucket_notification_configuration(Bucket=bucket, NotificationConfiguration={})
-    objects.run("s3", "webhook", "remove", "hook")
+    objects.run("s3", "webhook", "delete", "hook")
 
 
 def test_temporary_credentials_have_no_more_permissions_than_their_parent(objects, s3, bucket):
     s3.put_object(Bucket=bucket, Key="k", Body=b"1")
     role = {"RoleArn": "arn:aws:iam:::role/unused", "RoleSessionName": "test"}
     only_reads = connect(objects, "sts", *ROOT).assume_role(**role, Policy=policy({"Action": "s3:GetObject"}))
-    made = objects.ask("user", "add", "reader", "--policy", "readonly")
+    made = objects.ask("user", "create", "reader", "--policy", "readonly")
     sts = connect(objects, "sts", made["access_key_id"], made["secret_access_key"])
     for answer in (only_reads, sts.get_session_token(), sts.assume_role(**role, Policy=policy({"Action": "s3:*"}))):
         session = session_of(objects, answer)
@@ -235,7 +235,7 @@ def test_temporary_credentials_have_no_more_permissions_than_their_parent(object
         other = sessions.token_of(sessions.Session(b"", expires_s, "", parent=ROOT[0]))
         with refused(code):
             read(connect(objects, "s3", sessions.access_key_of(other), secret, other), bucket, "k")
-    objects.run("s3", "user", "remove", "reader")
+    objects.run("s3", "user", "delete", "reader")
     with refused("InvalidAccessKeyId"):
         read(session, bucket, "k")
 

@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 from realm import Installation
 
+from plasmacloud.common.s3_protocol.access_keys import AccessKey
 from plasmacloud.identity import records as iam
 from plasmacloud.identity import secret_tokens
 from plasmacloud.lightningstor import records
@@ -21,7 +22,7 @@ from plasmacloud.lightningstor.api.object_writes import bypasses_governance
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.metadata.catalog import Records
-from plasmacloud.lightningstor.records import AccessKey, Bucket, Version
+from plasmacloud.lightningstor.records import Bucket, Version
 from plasmacloud.lightningstor.rules.values import iso_time
 
 BUCKET = Bucket(name="bucket", owner="ann", created_ms=1)

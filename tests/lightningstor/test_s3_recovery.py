@@ -18,6 +18,7 @@ from plasmacloud.base.errors import StorageError
 from plasmacloud.base.files.identity import accept_replacement
 from plasmacloud.client import Client
 from plasmacloud.client import ClientError as StoreError
+from plasmacloud.common.s3_protocol.access_keys import AccessKey
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.recovery.catalog_sync import CatalogSync
@@ -138,7 +139,7 @@ def test_a_restored_and_then_a_wiped_store_are_rebuilt_from_the_disks(tmp_path):
         cluster.store.start()
         wait_until(lambda: all(map(cluster.is_ready, NAMES)), "it serves again")
 
-        cluster.run("s3", "user", "remove", "bob")
+        cluster.run("s3", "user", "delete", "bob")
         ann = cluster.user("ann", "--policy", "readonly")
         complete()
         s3.delete_object(Bucket="plain", Key="deleted later")
@@ -259,7 +260,7 @@ def test_objects_from_before_the_catalog_are_converted(alone):
 
 def test_a_leased_access_key_never_reaches_the_disks(alone):
     async def lend(client):
-        key = records.AccessKey(id="lent", secret="for a backup", user="backup")
+        key = AccessKey(id="lent", secret="for a backup", user="backup")
         lease = await client.lease_grant(600)
         await client.put(records.ACCESS_KEYS + b"lent", msgspec.json.encode(key), lease=lease.id)
         return lease.id

@@ -4,7 +4,7 @@ Typical use::
 
     with Cloud(tmp_path, {"h1": roles("store", "pool", "host")}) as cloud:
         cloud.start()
-        cloud.on("h1").ok("vm", "launch", "ticker", "t1")
+        cloud.on("h1").ok("vm", "create", "ticker", "t1")
 """
 
 import asyncio

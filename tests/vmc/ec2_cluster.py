@@ -78,10 +78,10 @@ class Ec2Cluster:
         self._launch("api", "vm", "serve", "--iam", "--listen", api, *store, data=False)
         self.wait("the identity server answers", lambda: _answers(f"http://{iam}/readyz"))
         self.plasma("login", "ann", "--server", f"http://{iam}", "--password-file", "-", text=password)
-        self.plasma("iam", "project", "put", PROJECT)
-        self.plasma("iam", "user", "add", "deploy", "--machine")
+        self.plasma("iam", "project", "create", PROJECT)
+        self.plasma("iam", "user", "create", "deploy", "--machine")
         self.plasma("iam", "bind", "deploy", "admin", PROJECT)
-        self.keys = json.loads(self.plasma("s3", "user", "add", "deploy", "--iam", "-o", "json"))
+        self.keys = json.loads(self.plasma("s3", "user", "create", "deploy", "--iam", "-o", "json"))
         self.endpoint = f"http://{api}/ec2/{PROJECT}"
         self.wait("the API answers", lambda: _answers(f"http://{api}/readyz"))
         self.wait("the hosts are ready", lambda: self.plasma("host", "list").count(" ready ") == len(self._hosts))

@@ -17,16 +17,15 @@ from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
 from plasmacloud.vmc.model.records import (
     Departure,
-    Export,
     HostLease,
     HostRecord,
     Owner,
     Phase,
-    PoolRecord,
     Report,
     RunState,
     encode_record,
 )
+from plasmacloud.vmc.model.storage_records import Export, PoolRecord
 from plasmacloud.vmc.service.vms import PREFIXES, read_inventory
 from support.wait import DEADLINE_S, wait_until_async
 

@@ -14,19 +14,9 @@ from plasmacloud.vmc.controller import ownership, task
 from plasmacloud.vmc.controller.reconciler import Controller
 from plasmacloud.vmc.model.invariant_alerts import InvariantError, raise_alert
 from plasmacloud.vmc.model.invariants import Grounds, Invariant, Violation, judge
-from plasmacloud.vmc.model.records import (
-    COPIES,
-    PREFIX,
-    VMS,
-    Copies,
-    Departure,
-    Export,
-    Owner,
-    Phase,
-    VmSpec,
-    encode_record,
-)
+from plasmacloud.vmc.model.records import COPIES, PREFIX, VMS, Departure, Owner, Phase, VmSpec, encode_record
 from plasmacloud.vmc.model.site_roles import Role, SiteLink
+from plasmacloud.vmc.model.storage_records import Copies, Export
 from plasmacloud.vmc.service import promotion
 from plasmacloud.vmc.storage.builtin.decisions.state import PoolView, ReplicaState
 from plasmacloud.vmc.storage.builtin.decisions.steps import next_step

@@ -12,18 +12,9 @@ from plasmacloud.base.release_levels import LEVEL
 from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.hardware import NEWEST
-from plasmacloud.vmc.model.records import (
-    Copies,
-    DiskServer,
-    Export,
-    ImageServer,
-    Owner,
-    Phase,
-    PoolRecord,
-    VmSpec,
-    Volume,
-)
+from plasmacloud.vmc.model.records import ImageServer, Owner, Phase, VmSpec, Volume
 from plasmacloud.vmc.model.snapshots import Snapshot
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, Export, PoolRecord
 from plasmacloud.vmc.storage.shared.images import protocol, rounds
 from support.memory_store import VirtualClient
 from support.virtual_time import listen

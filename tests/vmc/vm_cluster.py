@@ -4,7 +4,7 @@ from plasmacloud.sim.vms import cluster
 from plasmacloud.sim.vms.cluster import MemoryStore
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import InventoryReader
-from plasmacloud.vmc.model.records import Export
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
 
 __all__ = ["Cluster", "MemoryStore"]

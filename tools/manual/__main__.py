@@ -1,4 +1,4 @@
-"""Write the complete manual: the pages of docs/, the references generated from the code, and the redirects."""
+"""Write the complete manual: the pages of docs/, and the references generated from the code."""
 
 import argparse
 from pathlib import Path
@@ -22,8 +22,7 @@ def generated_pages() -> dict[str, str]:
 
 parser = argparse.ArgumentParser(prog="python -m tools.manual", description=__doc__)
 parser.add_argument("folder", type=Path, help="a folder that does not exist yet")
-parser.add_argument("--site", action="store_true", help="write the redirects as HTML, for MkDocs")
 given = parser.parse_args()
 if given.folder.exists():
     parser.error(f"{given.folder} already exists; remove it or name another folder")
-write_manual(given.folder, generated_pages(), site=given.site)
+write_manual(given.folder, generated_pages())

@@ -2,7 +2,6 @@
 
 import posixpath
 import re
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -10,20 +9,10 @@ ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 INCLUDED = {"../CHANGELOG.md": "changelog.md", "../CONTRIBUTING.md": "contributing.md"}
 """The files outside docs/ that become pages of the manual."""
-_REDIRECTS = tomllib.loads(Path(__file__).with_name("redirects.toml").read_text())
-MOVED: dict[str, str] = {f"{old}.md": f"{new}.md" for new, olds in _REDIRECTS["moved"].items() for old in olds}
-NAMED_BY_RELEASES: list[str] = _REDIRECTS["named-by-releases"]
 _LINK_PATH = re.compile(r"(?<=\]\()[\w./-]+(?=[#)])")
-_REDIRECT = """\
-<!doctype html>
-<meta charset="utf-8">
-<title>This page has moved</title>
-<script>location.replace("{url}" + location.hash)</script>
-<a href="{url}">This page has moved.</a>
-"""
 
 
-def write_manual(folder: Path, generated: Mapping[str, str], *, site: bool) -> None:
+def write_manual(folder: Path, generated: Mapping[str, str]) -> None:
     """Write all pages and images. The files do not inherit the permissions that they have in the checkout."""
     sources = {str(file.relative_to(DOCS)): file.read_text() for file in DOCS.rglob("*.md")}
     sources |= {name: (DOCS / name).read_text() for name in INCLUDED}
@@ -31,10 +20,6 @@ def write_manual(folder: Path, generated: Mapping[str, str], *, site: bool) -> N
     for source, text in sources.items():
         name = INCLUDED.get(source, source)
         pages[name] = relocated(text, source, name)
-    if site:
-        pages |= {_html(old): _REDIRECT.format(url=_html(_link(old, new))) for old, new in MOVED.items()}
-    else:
-        pages |= {old: relocated(pages[MOVED[old]], MOVED[old], old) for old in NAMED_BY_RELEASES}
     files = {name: text.encode() for name, text in pages.items()}
     files |= {str(file.relative_to(DOCS)): file.read_bytes() for file in DOCS.glob("images/*")}
     for name, content in files.items():
@@ -54,7 +39,3 @@ def relocated(text: str, source: str, destination: str) -> str:
 
 def _link(page: str, target: str) -> str:
     return posixpath.relpath(DOCS / target, (DOCS / page).parent)
-
-
-def _html(page: str) -> str:
-    return page.removesuffix(".md") + ".html"

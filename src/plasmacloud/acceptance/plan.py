@@ -15,7 +15,7 @@ from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.maintenance.machine import NotNow
 from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.model.replica_status import ip_of
-from plasmacloud.vmc.service.protection import join_names
+from plasmacloud.vmc.service.machine_loss import join_names
 from plasmacloud.vmc.service.restart_outlook import RestartOutlook, describe_restarts, restart_outlook
 
 

@@ -72,13 +72,13 @@ class ProjectManager:
         await self._client.put(ACCEPTANCE, msgspec.json.encode(project))
         for vm in (project.guest, project.restored):
             await self._client.put(f"{EXCLUDED}vms/{vm}", "")
-        await self._plasma("iam", "project", "put", project.name, "--description", "plasma lab accept")
+        await self._plasma("iam", "project", "create", project.name, "--description", "plasma lab accept")
         await self._plasma(
             "image", "import", str(image), "--as", project.image, "--pool", project.pool, "--no-cloud-init"
         )
         await self._plasma("network", "create", project.network, "--subnet", "10.20.0.0/24", "--backend", "socket")
         await self._plasma(
-            *("vm", "launch", project.image, project.guest, "--pool", project.pool, "--memory", f"{MEMORY_MIB}MiB"),
+            *("vm", "create", project.image, project.guest, "--pool", project.pool, "--memory", f"{MEMORY_MIB}MiB"),
             *(
                 "--disk",
                 "0",

@@ -7,7 +7,6 @@ from plasmacloud.backup.records import EXCLUDED, LOST, Defects, Report
 from plasmacloud.flaredb.records import HEALTH_TENANT, USAGE_TENANT
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.origins import RESTORE_PREFIX
-from plasmacloud.vmc.model.records import BOOT_CHECK_PREFIX as BOOT_CHECK_PREFIX
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 
 DAY_S: Final = 86400

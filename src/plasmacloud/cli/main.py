@@ -87,7 +87,6 @@ def _show_all(ctx: click.Context, _parameter: click.Parameter, is_wanted: bool) 
 
 @click.group(
     cls=PlasmaGroup,
-    aliases="",
     lazy={name: command for commands in COMMANDS_BY_TOPIC.values() for name, command in commands.items()},
     context_settings={"auto_envvar_prefix": "PLASMA", "help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog=examples(

@@ -42,8 +42,6 @@ SITES: Final = PREFIX + "sites/"
 """Key prefix of the `SiteRecord` of each tenant that has taken part in a promotion."""
 PAUSED: Final = PREFIX + "paused/"
 """Key prefix of the tenants whose writes are paused for a failback. The keys have leases."""
-FORMAT: Final = 2
-"""The version of commands, files and tenant settings that this release understands. Release 0.2.0 has version 1."""
 
 PRIVATE: Final = "/flaredb/v1/"
 SECRET: Final = PRIVATE + "secret"
@@ -256,7 +254,6 @@ class MetricsStore(msgspec.Struct, frozen=True, kw_only=True):
     backfill_full: bool = False  # its disk is too full for a new replica
     places: bool = False
     replicas: dict[int, ReplicaReport] = {}
-    format: int = FORMAT  # a constant that only API clients read
     zone: str = ""
     problems: tuple[str, ...] = ()
     site_revision: int = 0

@@ -11,7 +11,7 @@ import msgspec
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.client import Client, Mirror, Txn, delete, exists, missing, mod_revision, put
 from plasmacloud.common.http_api.service_reports import ObjectsReport
-from plasmacloud.common.s3_protocol.access_keys import SERVICES
+from plasmacloud.common.s3_protocol.access_keys import SERVICES, AccessKey
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.identity.records import USERS, User, check_name
 from plasmacloud.lightningstor import records
@@ -22,7 +22,7 @@ from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metadata.limits import check_hold
 from plasmacloud.lightningstor.metadata.listing import scan_slowly
 from plasmacloud.lightningstor.metadata.settings import write_settings
-from plasmacloud.lightningstor.records import ACCESS_KEYS, AccessKey, ObjectDisk, Rebuild
+from plasmacloud.lightningstor.records import ACCESS_KEYS, ObjectDisk, Rebuild
 from plasmacloud.lightningstor.sites.status import summary_in
 
 _SAMPLED_BLOBS = 5000

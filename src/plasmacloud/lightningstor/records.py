@@ -14,7 +14,7 @@ import msgspec
 from plasmacloud.base import store_keys
 from plasmacloud.client import KeyValue
 from plasmacloud.common.s3_protocol import access_keys
-from plasmacloud.common.s3_protocol.access_keys import AccessKey as AccessKey
+from plasmacloud.common.s3_protocol.access_keys import AccessKey
 from plasmacloud.common.s3_protocol.accounts import S3Account
 from plasmacloud.lightningstor.errors import S3Error
 
@@ -255,10 +255,6 @@ class ObjectServer(msgspec.Struct, frozen=True, kw_only=True):
     hour: int = 0
     shortage: str = ""
     key_ids: tuple[str, ...] = ()
-    # Only API clients read these constants.
-    last_call: int = 12
-    knows_roles: bool = True
-    authenticates: bool = True
 
 
 class HealTally(msgspec.Struct, kw_only=True):

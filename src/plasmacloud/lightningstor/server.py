@@ -20,6 +20,7 @@ from plasmacloud.common.audit.writer import open_audit
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.listener import bind
 from plasmacloud.common.http_api.peer_access import PeerAccess
+from plasmacloud.common.s3_protocol.access_keys import AccessKey
 from plasmacloud.control.cluster_level import check_release, keep_level
 from plasmacloud.control.duties import announce, repeat, run_as_leader, this_hour, wait_for_store
 from plasmacloud.control.record_rewrite import rewrite
@@ -42,7 +43,7 @@ from plasmacloud.lightningstor.leader import LeaderConfig, LeaderJobs
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metadata.quotas import Quotas
 from plasmacloud.lightningstor.metrics import collect
-from plasmacloud.lightningstor.records import AccessKey, Installation, ObjectDisk, ObjectServer
+from plasmacloud.lightningstor.records import Installation, ObjectDisk, ObjectServer
 from plasmacloud.lightningstor.recovery.store_guard import StoreGuard, found_installation
 from plasmacloud.lightningstor.recovery.store_link import Connect, link_store, metadata_store, publish_state
 from plasmacloud.rpc.bulk import serve_bulk

@@ -15,7 +15,8 @@ import msgspec
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.restart_policy import BACKOFF_FIRST_S, Ending
-from plasmacloud.common.http_api.http_client import HttpFailed, fetch, parse_url
+from plasmacloud.common.http_api.http_client import fetch, parse_url
+from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.local_cluster.plan import HOST, check_port
 from plasmacloud.local_cluster.reporter import Reporter, Table
 from plasmacloud.local_cluster.stages import Stage

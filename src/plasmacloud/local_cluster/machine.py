@@ -14,7 +14,8 @@ from plasmacloud.local_cluster.supervised_process import SupervisedProcess
 from plasmacloud.sandbox.cloud.plan import MachinePlan
 from plasmacloud.sandbox.cloud.server import Server
 from plasmacloud.sandbox.network.machines import Machines
-from plasmacloud.vmc.model.records import HOSTS, SERVERS, DiskServer, HostRecord, decode_record
+from plasmacloud.vmc.model.records import HOSTS, SERVERS, HostRecord, decode_record
+from plasmacloud.vmc.model.storage_records import DiskServer
 
 BOOT_S: Final = 15.0
 """The reboot delay after a power loss, long enough for the machine's VMs to fail over."""

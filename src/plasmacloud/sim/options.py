@@ -66,11 +66,6 @@ class FaultKind(Enum):
         """The key that seeds this kind's random generator. It never changes, so that seeds stay reproducible."""
         return _SEED_KEYS.get(self, self.value)
 
-    @classmethod
-    def _missing_(cls, value: object) -> "FaultKind | None":
-        """Accept the former names of fault kinds, which older case files use."""
-        return next((kind for kind, key in _SEED_KEYS.items() if key == value), None)
-
 
 _SEED_KEYS = {
     FaultKind.KILL_LEADER_AFTER_COMMIT: "widow",

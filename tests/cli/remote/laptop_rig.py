@@ -87,7 +87,7 @@ class Rig:
         for api in self.apis.values():
             wait_until(lambda api=api: "serving" in api.log_path.read_text(), "an API server starts")  # type: ignore[misc]
         self.admin = self.log_in("admin")
-        self.admin.ok("iam", "project", "put", "shop")
+        self.admin.ok("iam", "project", "create", "shop")
         self.sam = self.add_user("sam", "admin", "shop")
         wait_until(
             lambda: [host["state"] for host in self.root.json("host", "list")] == ["ready"] * 2, "both hosts are ready"
@@ -100,7 +100,7 @@ class Rig:
         self.store.stop()
 
     def add_user(self, name: str, role: str, project: str) -> Shell:
-        self.admin.ok("iam", "user", "add", name, "--new-password-file", "-", input=PASSWORD)
+        self.admin.ok("iam", "user", "create", name, "--new-password-file", "-", input=PASSWORD)
         self.admin.ok("iam", "bind", name, role, project)
         return self.log_in(name)
 

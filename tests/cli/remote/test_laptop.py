@@ -34,7 +34,7 @@ def rig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rig]:
     rig = Rig(tmp_path_factory.mktemp("laptop"))
     try:
         rig.start()
-        rig.root.ok("vm", "launch", "ticker", "payroll", *SMALL, "--stopped")
+        rig.root.ok("vm", "create", "ticker", "payroll", *SMALL, "--stopped")
         yield rig
     finally:
         rig.stop()
@@ -50,9 +50,9 @@ def _session(shell: Shell, directory: Path, *flags: str) -> list[tuple[str, int,
         image import {directory}/own.raw --as own --sha256 {hashlib.sha256(IMAGE).hexdigest()}
         image import {directory}/own.raw --as own
         image list
-        vm launch own web --memory 16MiB --tag a
-        vm launch own web
-        vm launch absent other
+        vm create own web --memory 16MiB --tag a
+        vm create own web
+        vm create absent other
         vm set web --priority -5 --tag b --untag a
         vm pause web
         vm resume web
@@ -62,7 +62,7 @@ def _session(shell: Shell, directory: Path, *flags: str) -> list[tuple[str, int,
         vm snapshot rollback web clean
         vm clone web copy --snapshot clean --stopped
         vm rename copy twin
-        vm disk add twin 1MiB --name data
+        vm disk create twin 1MiB --name data
         vm disk grow twin data +1MiB
         vm disk detach twin data
         vm disk attach twin data
@@ -123,8 +123,8 @@ def test_a_project_admin_gets_the_same_results_as_direct_access(rig: Rig, tmp_pa
     assert [(one, other) for one, other in zip(remote, direct, strict=True) if one != other] == []
     assert [line for line, code, _ in remote if code] == [
         f"image import {tmp_path}/own.raw --as own",
-        "vm launch own web",
-        "vm launch absent other",
+        "vm create own web",
+        "vm create absent other",
         "vm delete web",
         "vm disk grow twin absent 1GiB",
         "vm start absent",
@@ -157,7 +157,7 @@ def test_only_an_administrator_manages_buckets_and_tenants_from_a_laptop(rig: Ri
         "s3 bucket promote photos --yes": "is promoted",
         "s3 bucket replication photos": "photos  promoted",
         "s3 bucket compare photos": "is not replicated from this site",
-        "s3 bucket failback photos": "is not replicated from this site",
+        "s3 bucket switchover photos": "is not replicated from this site",
         "s3 heal --accept-orphans": "after their quarantine\nerror: no S3 server",
         "s3 rebuild --within 1ms": "not finished",
         "backup resume": "not silent",
@@ -180,7 +180,7 @@ def test_only_an_administrator_manages_buckets_and_tenants_from_a_laptop(rig: Ri
         "flaredb tenant promote shop --yes": "waiting for 3 stores",
         "flaredb tenant replication shop --clear-refused": "waiting for 3 stores",
         "flaredb tenant compare shop": "waiting for 3 stores",
-        "flaredb tenant failback shop": "waiting for 3 stores",
+        "flaredb tenant switchover shop": "waiting for 3 stores",
         "flaredb tenant delete shop --yes": "deleted",
         "flaredb tenant delete hourly --yes": "deleted",
         "flaredb status": "REGION",
@@ -212,7 +212,7 @@ def _assert_same_view(rig: Rig, read) -> None:
 
 
 def test_an_administrator_manages_hosts_and_sees_what_root_sees(rig: Rig) -> None:
-    rig.sam.ok("vm", "launch", "ticker", "mobile", *SMALL)
+    rig.sam.ok("vm", "create", "ticker", "mobile", *SMALL)
     for command in (
         *("host list", "host show h1", "host what-if", "host what-if h2", "host drain h1 --dry-run"),
         *("host balance --dry-run", "vm show mobile@shop", "vm list", "network status", "pool rebalance"),
@@ -243,7 +243,7 @@ def test_an_administrator_manages_hosts_and_sees_what_root_sees(rig: Rig) -> Non
         assert result.stdout, command
         assert "payroll" not in result.output, command
     assert rig.sam("status").stdout.startswith("✓ Your VMs: 1 of 1 running; it would survive")
-    rig.root.ok("vm", "launch", "ticker", "filler", "--memory", "1010MiB")  # This takes the spare capacity.
+    rig.root.ok("vm", "create", "ticker", "filler", "--memory", "1010MiB")  # This takes the spare capacity.
     assert rig.sam.json("vm", "list") == rig.root.json("vm", "list", "--project", "shop")
     exposed = rig.sam("status")
     assert (exposed.exit_code, "1 would not survive" in exposed.stdout) == (ExitCode.FAILED, True), exposed.output
@@ -273,7 +273,7 @@ def test_a_broken_upload_leaves_no_image(rig: Rig) -> None:
 
 
 def test_a_project_admin_backs_up_and_restores_a_vm(rig: Rig) -> None:
-    rig.sam.ok("vm", "launch", "ticker", "db", *SMALL)
+    rig.sam.ok("vm", "create", "ticker", "db", *SMALL)
     made = rig.sam.json("vm", "backup", "create", "db")
     assert made["verified"]
     for command in ("hold", "release"):
@@ -290,7 +290,7 @@ def test_a_project_admin_backs_up_and_restores_a_vm(rig: Rig) -> None:
 
 def test_consoles_and_commands_survive_an_api_server_and_end_with_the_permission(rig: Rig, tmp_path: Path) -> None:
     olga = rig.add_user("olga", "operator", "shop")
-    rig.sam.ok("vm", "launch", "ticker", "desk", *SMALL, "--screen", "--network", "office")
+    rig.sam.ok("vm", "create", "ticker", "desk", *SMALL, "--screen", "--network", "office")
     olga.ok("vm", "screen", "desk", "--screenshot", tmp_path / "desk.png")
     assert (tmp_path / "desk.png").read_bytes().startswith(b"\x89PNG")
     first = rig.apis[rig.servers_of(olga)[0]]

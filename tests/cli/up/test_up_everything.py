@@ -36,12 +36,12 @@ def test_an_image_from_s3_boots_and_shows_its_screen_in_the_console(tmp_path, mo
 
     with Up(tmp_path, "--vms", "--s3", "--flaredb") as up, ExitStack() as stack:
         facts = up.ready()
-        for name, value in json.loads(up.plasma.ok("s3", "user", "add", "ann", "-o", "json")).items():
+        for name, value in json.loads(up.plasma.ok("s3", "user", "create", "ann", "-o", "json")).items():
             monkeypatch.setenv(f"AWS_{name.upper()}", value)
         monkeypatch.delenv("AWS_ENDPOINT_URL_S3", raising=False)
         asyncio.run(upload())
         up.plasma.ok("image", "import", "s3://images/painter", "--as", "painter")
-        up.plasma.ok("vm", "launch", "painter", "p", "--screen")
+        up.plasma.ok("vm", "create", "painter", "p", "--screen")
         tab = stack.enter_context(new_page(stack.enter_context(chromium())))
         tab.goto(facts["page"] + "/vms/p/console")
         screen = "document.querySelector('.screen canvas')"

@@ -38,14 +38,14 @@ def calls_received(up, vm):
 
 @pytest.mark.skipif(not os.access("/dev/net/tun", os.R_OK | os.W_OK), reason="this user may not open /dev/net/tun")
 def test_a_vm_is_placed_only_on_a_host_that_has_its_bridge(up):
-    up.plasma.fails("vm", "launch", "caller", "c", "--network", "bridge:br0", "--within", "1s", exit_code=1)
+    up.plasma.fails("vm", "create", "caller", "c", "--network", "bridge:br0", "--within", "1s", exit_code=1)
     reason = "no available host has the bridge br0"
     wait_until(lambda: show(up, "c")["reason"] == reason, reason)
     assert "h2 has no bridge br0" in show(up, "c")["why"]
 
     on_h2 = [sys.executable, "-I", "-S", enter.__file__, str(up.machine_pid("h2"))]
     subprocess.run([*on_h2, "ip", "link", "add", "br0", "up", "type", "bridge"], check=True, env=environment())
-    up.plasma.ok("vm", "launch", "caller", "d", "--network", "bridge:br0")
+    up.plasma.ok("vm", "create", "caller", "d", "--network", "bridge:br0")
     wait_until(lambda: show(up, "c")["state"] == "running", "the waiting VM starts")
     assert [show(up, vm)["host"] for vm in "cd"] == ["h2", "h2"]
     assert "has no bridge br0" in up.plasma.fails("vm", "migrate", "c", exit_code=1)
@@ -56,7 +56,7 @@ def test_a_vm_is_placed_only_on_a_host_that_has_its_bridge(up):
 
 def test_guests_stay_connected_through_a_migration_and_a_failover(up, tmp_path):
     for vm in "ab":
-        up.plasma.ok("vm", "launch", "caller", vm, "--network", "lan", "--screen")
+        up.plasma.ok("vm", "create", "caller", vm, "--network", "lan", "--screen")
     (free,) = {"h1", "h2", "h3"} - {show(up, vm)["host"] for vm in "ab"}
     wait_until(lambda: calls_received(up, "a") and calls_received(up, "b"), "the guests reach each other")
 

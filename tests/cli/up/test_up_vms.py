@@ -52,7 +52,7 @@ def test_a_vm_survives_power_cuts_and_a_second_run(plasma, tmp_path: Path) -> No
             lambda: [machine["state"] for machine in up.plasma.json("cluster", "members")] == ["ready"] * 5,
             "`plasma server` reports from every machine",
         )
-        up.plasma.ok("vm", "launch", "ticker", "t1")
+        up.plasma.ok("vm", "create", "ticker", "t1")
         wait_until(lambda: b"t1" in http(facts["page"])[1], "page with the VM")
         first = vm("t1")["host"]
         wait_until(lambda: any(data.glob("storage/pool/disks/t1-*.raw")) and ticks_of_boot(data, 1), "tick")

@@ -6,8 +6,9 @@ import contextlib
 import pytest
 
 from plasmacloud.base.process import free_ports
-from plasmacloud.common.http_api.http_client import HttpFailed, fetch, parse_url, reusing_connections
+from plasmacloud.common.http_api.http_client import fetch, parse_url, reusing_connections
 from plasmacloud.common.http_api.http_download import download
+from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.lab.engine.http_connection import HttpLink
 from support.wait import DEADLINE_S
 

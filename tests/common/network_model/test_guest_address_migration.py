@@ -84,7 +84,7 @@ def test_connections_over_ipv6_and_a_shared_address_survive_live_migrations(clou
             explain=lambda: f"silent: {silent_since(now_ns)}\n{plasma('vm', 'console', 'vm', '--log')}",
         )
 
-    plasma("vm", "launch", "linux", "vm", "--memory", "128MiB", "--network", "lan")
+    plasma("vm", "create", "linux", "vm", "--memory", "128MiB", "--network", "lan")
     logs = {(on, to): cloud.spawn(on, to, sys.executable, "-I", stream.__file__, "echo", to) for on, to in FLOWS}
     wait_for_echoes()
     for host in sorted(GUESTS.keys() - {*cloud.settle().members["vm"].hosts}):

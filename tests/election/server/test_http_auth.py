@@ -15,7 +15,8 @@ from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.problems import Problem
 from plasmacloud.common.http_api.access import make_access
 from plasmacloud.common.http_api.authentication import Authenticator, check_operator, subject_of
-from plasmacloud.common.http_api.http_client import HttpFailed, client_tls
+from plasmacloud.common.http_api.http_client import client_tls
+from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.common.http_api.token_file import read_token
 from support.wait import DEADLINE_S, wait_until
 

@@ -42,7 +42,7 @@ class Site:
 
     def token_for(self, server: ElectionServer, name: str, role: str) -> dict[str, str]:
         """Return the authorization header of a machine account that has this role globally."""
-        self.ann.does("iam", "user", "add", name, "--machine")
+        self.ann.does("iam", "user", "create", name, "--machine")
         self.ann.does("iam", "bind", name, role, "*")
         header = {"authorization": f"Bearer {self.ann.does('token', 'create', '--user', name).strip()}"}
         nodes = f"{server.url}/v1/ha/nodes"

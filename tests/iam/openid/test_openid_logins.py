@@ -44,7 +44,7 @@ def corp(ann: User, provider: OpenIdProvider) -> Iterator[OpenIdProvider]:
 
 def put(ann: User, provider: OpenIdProvider, *flags: str) -> str:
     args = ("--issuer", provider.url, "--client-id", CLIENT, "--client-secret-file", "-", *flags)
-    return ann.does("iam", "provider", "put", "corp", *args, input=SECRET)
+    return ann.does("iam", "provider", "set", "corp", *args, input=SECRET)
 
 
 class Login:
@@ -119,7 +119,7 @@ def test_the_first_provider_login_creates_a_user(
 
 
 def test_groups_follow_the_provider(corp: OpenIdProvider, ann: User, carol: User, server: IamServer) -> None:
-    ann.does("iam", "group", "put", "ops", "ann")
+    ann.does("iam", "group", "set", "ops", "ann")
     put(ann, corp, "--make-users", "--group", "Cloud Team=ops")
     for theirs, ours in ((["Cloud Team", "ann"], ["ann", "carol"]), ([], ["ann"])):
         corp.person["groups"] = theirs
@@ -132,7 +132,7 @@ def test_groups_follow_the_provider(corp: OpenIdProvider, ann: User, carol: User
 def test_a_matching_name_does_not_take_over_a_local_user(
     corp: OpenIdProvider, ann: User, carol: User, server: IamServer
 ) -> None:
-    ann.does("iam", "user", "add", "carol", "--new-password-file", "-", input="a local user")
+    ann.does("iam", "user", "create", "carol", "--new-password-file", "-", input="a local user")
     code, output = log_in(carol, server)
     assert (code, "user carol exists but is not linked to corp" in output) == (ExitCode.NOT_EXECUTED, True)
     wait_until(lambda: "log in at corp" in ann.does("audit"), "the refusal is audited")
@@ -151,7 +151,7 @@ def test_without_make_users_only_existing_users_log_in(
 ) -> None:
     put(ann, corp)
     assert "plasma iam user create carol --provider corp" in log_in(carol, server)[1]
-    ann.does("iam", "user", "add", "carol", "--provider", "corp")
+    ann.does("iam", "user", "create", "carol", "--provider", "corp")
     assert log_in(carol, server)[0] == ExitCode.OK
     ann.does("iam", "user", "disable", "carol")
     assert "disabled" in log_in(carol, server)[1]
@@ -205,7 +205,7 @@ def test_the_callback_port_can_be_fixed(corp: OpenIdProvider, carol: User, serve
 
 
 def test_a_login_ends_on_timeout_or_ctrl_c(corp: OpenIdProvider, carol: User, server: IamServer) -> None:
-    with logging_in(carol, server, "--wait", "100ms") as login:
+    with logging_in(carol, server, "--within", "100ms") as login:
         code, output = login.end()
         assert (code, "not completed within 0.1 s" in output) == (ExitCode.NOT_EXECUTED, True)
     with logging_in(carol, server) as login:

@@ -21,6 +21,7 @@ from plasmacloud.vmc.api.metrics import Metrics, get_metrics
 from plasmacloud.vmc.model import inventory, records
 from plasmacloud.vmc.model.assessment import SUMMARY
 from plasmacloud.vmc.model.replica_status import SERVER_REPORTS
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.service import machine_loss, vms
 from plasmacloud.vmc.service.projects.allocation import in_turn
 from plasmacloud.vmc.service.protection import read_protections
@@ -35,7 +36,7 @@ class Cluster(VirtualClient):
 
     def __init__(self, monkeypatch, hosts=3):
         super().__init__(recorded_cluster([""] * hosts))
-        self.write(records.POOLS + "default", records.PoolRecord(name="default", address="", images=("ticker",)))
+        self.write(records.POOLS + "default", PoolRecord(name="default", address="", images=("ticker",)))
         self.counts = Counter()
         for module, name in (machine_loss, "predict_failover"), (inventory, "_decode"):
             monkeypatch.setattr(module, name, self._counting(name, getattr(module, name)))

@@ -11,7 +11,7 @@ from plasmacloud.cli.status.doctor import doctor
 from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.cluster.supervisor.machine_state import RoleReport
 from plasmacloud.operations.health.doctor_checks import DAY_S, DoctorInputs, Space, run_checks
-from plasmacloud.vmc.model.records import DiskServer
+from plasmacloud.vmc.model.storage_records import DiskServer
 
 NOW_S = 1_800_000_000.0
 GIB = 2**30

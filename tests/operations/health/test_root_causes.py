@@ -30,8 +30,8 @@ from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.diagnosis import diagnose, needs_survey, without_store
 from plasmacloud.operations.health.verdict import Level, judge_vms
 from plasmacloud.vmc.model.drives import FileSystemUsage
-from plasmacloud.vmc.model.records import COPIES, SERVERS, DiskServer
-from plasmacloud.vmc.model.storage_records import ResyncProgress
+from plasmacloud.vmc.model.records import COPIES, SERVERS
+from plasmacloud.vmc.model.storage_records import DiskServer, ResyncProgress
 
 NOW_S = 1_800_000_000.0
 CARRIER = Condition(kind="carrier", message="has lost its network link: there is no carrier on eno1")

@@ -5,9 +5,10 @@ from stories import GIB, Story, store
 
 from plasmacloud.cluster.records import MACHINES, MachineRecord
 from plasmacloud.operations.health.incidents import RecoveryState, steps
-from plasmacloud.operations.health.snapshot import StoreHealth
 from plasmacloud.vmc.model.drives import DriveStatus
-from plasmacloud.vmc.model.records import SERVERS, DiskServer
+from plasmacloud.vmc.model.records import SERVERS
+from plasmacloud.vmc.model.storage_records import DiskServer
+from plasmacloud.vmc.service.store_health import StoreHealth
 
 
 def calm(health: StoreHealth | None = None) -> Story:

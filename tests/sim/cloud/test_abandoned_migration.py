@@ -11,7 +11,8 @@ from plasmacloud.sim.cloud.hosts.qemu_migration import Migration
 from plasmacloud.sim.kernel import Kernel, current_process
 from plasmacloud.vmc.host.agent import agent
 from plasmacloud.vmc.host.progress import watch
-from plasmacloud.vmc.model.records import ARRIVALS, COPIES, DEPARTURES, OWNERS, Copies, Owner, Phase
+from plasmacloud.vmc.model.records import ARRIVALS, COPIES, DEPARTURES, OWNERS, Owner, Phase
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.service import vms
 
 MOMENTS = {

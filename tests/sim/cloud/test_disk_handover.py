@@ -20,15 +20,13 @@ from plasmacloud.vmc.model.records import (
     REPORTS,
     SERVERS,
     VMS,
-    Copies,
-    DiskServer,
-    Export,
     Owner,
     Report,
     RunState,
     VmSpec,
     encode_record,
 )
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, Export
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.events import events_between
 from plasmacloud.vmc.storage.builtin.decisions.state import Attach

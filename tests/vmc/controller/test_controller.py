@@ -9,7 +9,8 @@ from vm_cluster import Cluster
 from plasmacloud.vmc.controller.next_step import Change, HostState, Rules, Step, Wait, next_step
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import InventoryReader, Vm
-from plasmacloud.vmc.model.records import Export, Owner, Phase, VmSpec
+from plasmacloud.vmc.model.records import Owner, Phase, VmSpec
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.service.events import events_between
 from plasmacloud.vmc.service.vm_state import reason_of
 

@@ -19,7 +19,8 @@ from plasmacloud.vmc.controller.placement import (
 )
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import InventoryReader
-from plasmacloud.vmc.model.records import Copies, DiskServer, PoolRecord, VmSpec
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, PoolRecord
 
 
 def room(host: str, memory_mib: int = 1000, taken_mib: int = 0, cpus: int = 4) -> HostCapacity:

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 from vm_cluster import Cluster
 
-from plasmacloud.control.cluster_level import MAINTENANCE
+from plasmacloud.base.store_keys import MAINTENANCE
 from plasmacloud.control.zone_records import ZONES, encode_zone
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.snapshot import SnapshotReader

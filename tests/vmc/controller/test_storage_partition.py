@@ -6,6 +6,7 @@ from vm_cluster import Cluster
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, disk_name
 from plasmacloud.vmc.service.protection import Protections
 
 
@@ -78,15 +79,15 @@ def test_a_vm_on_ovn_waits_for_a_host_with_it():
 def test_a_vm_whose_only_disk_is_on_its_host_is_not_protected():
     cluster = running()
     vm, inventory = cluster.vm("web"), InventoryReader().read(cluster.store.view)
-    servers = {name: records.DiskServer(name=name, pool="default", address="", host=name) for name in ("h1", "h2")}
+    servers = {name: DiskServer(name=name, pool="default", address="", host=name) for name in ("h1", "h2")}
     for in_sync in (False, True):
-        copies = records.Copies(vm="web", uuid="", pool="default", epoch=1, server="h1", replica="h2", in_sync=in_sync)
-        places = ReplicaStatus(servers, {records.disk_name("web", vm.spec.uuid): copies})
+        copies = Copies(vm="web", uuid="", pool="default", epoch=1, server="h1", replica="h2", in_sync=in_sync)
+        places = ReplicaStatus(servers, {disk_name("web", vm.spec.uuid): copies})
         assert Protections(inventory, (), places).of(vm).protected == in_sync
 
 
 def register(cluster, host):
-    server = records.DiskServer(name=host, pool="default", address=f"{host}:1", host=host)
+    server = DiskServer(name=host, pool="default", address=f"{host}:1", host=host)
     cluster.put(f"{records.SERVERS}default/{host}", server)
 
 
@@ -94,9 +95,7 @@ def lost_with_primary(*, in_sync):
     """Return a cluster in which h1 has just lost its lease. It has the VM and its primary; h2 has the secondary."""
     cluster = running()
     spec = cluster.vm("web").spec
-    copies = records.Copies(
-        vm="web", uuid=spec.uuid, pool="default", epoch=1, server="h1", replica="h2", in_sync=in_sync
-    )
+    copies = Copies(vm="web", uuid=spec.uuid, pool="default", epoch=1, server="h1", replica="h2", in_sync=in_sync)
     cluster.put(records.COPIES + spec.disk, copies)
     register(cluster, "h1")
     register(cluster, "h2")

@@ -26,7 +26,6 @@ from plasmacloud.identity.project_limits import LIMITS, ProjectLimits
 from plasmacloud.identity.verifier import open_verifier
 from plasmacloud.vmc.ec2.app import Ec2Api
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.devices import BASE_FEATURE
 from plasmacloud.vmc.model.hardware import NEWEST
 from plasmacloud.vmc.service.vms.live_inventory import share_mirror
 from support.store import Store
@@ -53,13 +52,11 @@ class Cloud:
 
     async def start(self, client) -> None:
         for kv in await client.get(records.HOSTS, prefix=True):
-            features = (BASE_FEATURE, "projects")
+            features = ()
             more = {"features": features, "hardware": NEWEST, "ovn": True, "tunnels": True, "memory_mib": 1 << 20}
             more |= {"bridges": ("vmbr0",)}
             await client.put(kv.key, msgspec.json.encode(msgspec.json.decode(kv.value) | more))
-        await client.put(
-            network.HOSTS + "h1", msgspec.json.encode(network.Host("127.0.0.1", "127.0.0.1", projects=True))
-        )
+        await client.put(network.HOSTS + "h1", msgspec.json.encode(network.Host("127.0.0.1", "127.0.0.1")))
         await client.put(LEVEL_KEY, str(LEVEL))  # The OVN host has no process that could accept the release.
         await self._stack.enter_async_context(share_mirror(client))
         self._verifier = await self._stack.enter_async_context(open_verifier(client))

@@ -42,9 +42,9 @@ from plasmacloud.vmc.ec2 import images, jobs, termination, termination_protectio
 from plasmacloud.vmc.ec2.authentication import read_key
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.cloud_init import stored_seed
-from plasmacloud.vmc.model.configuration import Configuration
 from plasmacloud.vmc.model.ec2_keys import PREFIX, prefix_of
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
+from plasmacloud.vmc.model.settings import Configuration
 from plasmacloud.vmc.model.site_roles import Role, SiteLink
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.task_history import TaskFilter, read_history

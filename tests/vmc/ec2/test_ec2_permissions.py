@@ -19,6 +19,7 @@ from plasmacloud.vmc.ec2.actions import ACTIONS, is_read_only
 from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.ec2_keys import PREFIX
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from support.permissions import DENIAL, denied
 
 pytestmark = [pytest.mark.slow]
@@ -50,7 +51,7 @@ NEEDS = {
 def requests_for_all_actions(cloud, project):
     """Create one resource of each kind, and return valid parameters for each action that needs any."""
     ec2 = cloud.ec2(project)
-    pool = records.PoolRecord(name="default", address="127.0.0.1:10809", images=("ticker", f"own@{project}"))
+    pool = PoolRecord(name="default", address="127.0.0.1:10809", images=("ticker", f"own@{project}"))
     cloud.put(records.POOLS + "default", pool)
     lan = subnet(ec2)
     add_router(cloud, project)

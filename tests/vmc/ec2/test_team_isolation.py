@@ -28,9 +28,9 @@ from plasmacloud.identity.records import API_TOKENS, CHANGES, PROJECTS, ApiToken
 from plasmacloud.vmc.ec2 import call as calls
 from plasmacloud.vmc.ec2.records import derived_id
 from plasmacloud.vmc.model import associations
-from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
 from plasmacloud.vmc.model.ec2_keys import prefix_of
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
+from plasmacloud.vmc.model.settings import Configuration, WantedDisk
 from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.projects.limits import LimitsChange, change_limits, read_quota

@@ -24,7 +24,8 @@ from plasmacloud.guests import ticker
 from plasmacloud.vmc.host.data_dir import run_stem
 from plasmacloud.vmc.host.qemu.accelerator import find_accelerator
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.records import Export, Owner, Phase, Report, VmSpec
+from plasmacloud.vmc.model.records import Owner, Phase, Report, VmSpec
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
 from support.cli import PLASMA, Cli
 from support.store import Store

@@ -45,7 +45,8 @@ from plasmacloud.vmc.host.qemu.command_line import Program, qemu_command
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
 from plasmacloud.vmc.host.qemu.monitor import connect
 from plasmacloud.vmc.model.devices import Devices, Nic
-from plasmacloud.vmc.model.records import Export, VmSpec
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.network.bridges import has_kernel_datapath
 from plasmacloud.vmc.qemu_programs import find_qemu
 

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 
 from plasmacloud.vmc.host.qemu.command_line import Program, UnusableSpecError, hardware_of_command, qemu_command
 from plasmacloud.vmc.model.devices import Devices, Disk
-from plasmacloud.vmc.model.records import Export, VmSpec
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.storage_records import Export
 
 UUID = "0b4ba9f0-8bd9-4ed8-a1ba-0d7a27dfb7a5"
 PROGRAM = Program(path=Path("/usr/bin/qemu-system-x86_64"), arguments=("-L", "/firmware"))

@@ -81,7 +81,7 @@ def db(cloud: Cloud) -> Iterator[str]:
 
 
 def test_devices_are_plugged_in_grown_migrated_and_removed(cloud: Cloud, db: str) -> None:
-    assert "added the disk data" in cloud.plasma("vm", "disk", "add", db, "32MiB", "--name", "data")
+    assert "added the disk data" in cloud.plasma("vm", "disk", "create", db, "32MiB", "--name", "data")
     data = cloud.disk(db, "data")
     cloud.shell(db, f"mke2fs -q {data} >/dev/null && mount -t ext4 {data} /mnt && echo one >/mnt/file && sync")
     cloud.plasma("vm", "disk", "grow", db, "data", "+32MiB")
@@ -104,7 +104,7 @@ def test_devices_are_plugged_in_grown_migrated_and_removed(cloud: Cloud, db: str
     cloud.plasma("vm", "set", db, "--driver-cdrom", "cd")
     drivers = label.replace("1f.2", "19.0")
     cloud.shell(db, f"until {drivers}; do sleep 0.5; done")
-    cloud.plasma("vm", "disk", "add", db, "8MiB", "--name", "log", "--bus", "scsi")
+    cloud.plasma("vm", "disk", "create", db, "8MiB", "--name", "log", "--bus", "scsi")
     cloud.shell(db, "until [ -b /dev/sda ]; do sleep 0.2; done; echo scsi | dd of=/dev/sda conv=fsync")
     cloud.plasma("vm", "disk", "grow", db, "log", "16MiB")
     cloud.shell(db, f"until [ $(blockdev --getsize64 /dev/sda) = {16 << 20} ]; do sleep 0.2; done")
@@ -136,7 +136,7 @@ def test_the_guest_agent_tells_addresses_freezes_and_sets_the_clock(cloud: Cloud
     cloud.shell(db, "ifconfig eth0 192.0.2.7 up")
     cloud.until(db, "guest_addresses", ["192.0.2.7"])
     cloud.until(db, "health", "healthy")
-    cloud.plasma("vm", "disk", "add", db, "8MiB", "--name", "frost")
+    cloud.plasma("vm", "disk", "create", db, "8MiB", "--name", "frost")
     device = cloud.disk(db, "frost")
     cloud.shell(db, f"mkdir /frost && mke2fs -q {device} >/dev/null && mount -t ext4 {device} /frost")
 
@@ -186,7 +186,7 @@ def test_a_hung_guest_is_reset_but_not_while_its_storage_stalls(cloud: Cloud, db
 @pytest.mark.release("scenarios")
 def test_a_guest_whose_tcp_port_closes_is_reset_also_after_a_migration(cloud: Cloud) -> None:
     options = ("--memory", MEMORY, "--network", "front", "--health-check", "tcp:80,timeout=6s")
-    cloud.plasma("vm", "launch", "shell", "web", *options)
+    cloud.plasma("vm", "create", "shell", "web", *options)
     cloud.wait_for_boot("web", 1)
     lease = cloud.shell("web", "ifconfig eth0 up; udhcpc -i eth0 -q -n -t 20 -T 1 -s /bin/true")
     (address,) = re.findall(r"lease of (\S+) obtained", lease)
@@ -223,7 +223,7 @@ def launch(cloud: Cloud, feature: str, *arguments: str) -> None:
     if feature not in host_features():
         pytest.skip(f"this machine does not provide {feature}; install ovmf and swtpm")
     cloud.wait_ready()
-    cloud.plasma("vm", "launch", *arguments)
+    cloud.plasma("vm", "create", *arguments)
     cloud.wait_for_boot(arguments[1], 1)
 
 

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from plasmacloud.base.process import free_ports
 from plasmacloud.guests.ticker import Tick, find_flaws, read_disk
 from plasmacloud.vmc.host.qemu.nbd_connection import stale_connections
-from plasmacloud.vmc.model.records import EXPORTS, Export, Phase, RunState, decode_record, encode_record
+from plasmacloud.vmc.model.records import EXPORTS, Phase, RunState, decode_record, encode_record
+from plasmacloud.vmc.model.storage_records import Export
 from support.store import Store
 from support.wait import wait_until
 
@@ -88,7 +89,7 @@ def test_a_guest_keeps_running_when_its_primary_is_killed_or_frozen(store: Store
 
     with HostCluster(tmp_path, store, pools=["a"]) as cluster:
         plasma, pools = cluster.plasma, {**cluster.pools, "b": cluster.storage_server("b")}
-        plasma("vm", "launch", "ticker", "clock")
+        plasma("vm", "create", "ticker", "clock")
         with running(pools["b"]):
             wait_until(lambda: "in sync on" in plasma("vm", "show", "clock"), "the secondary is in sync")
             wait_until(lambda: counter("b") > 5, "the guest ticks on both")

@@ -34,7 +34,7 @@ def test_a_linux_guest_grows_uses_its_new_size_migrates_and_fails_over(tmp_path:
         cloud.plasma("image", "import", ensure_images()[0], "--as", "shell")
         sizes = ("--memory", f"{MEMORY_MIB}MiB", "--max-cpus", "4", "--max-memory", "2GiB")
         cloud.plasma(
-            "vm", "launch", "shell", "db", *sizes, "--cloud-init", seed, "--disk", "0", "--disk", "8MiB,name=data"
+            "vm", "create", "shell", "db", *sizes, "--cloud-init", seed, "--disk", "0", "--disk", "8MiB,name=data"
         )
         cloud.wait_for_boot("db", 1)
         assert cloud.disk("db", "data") == "/dev/vdb"
@@ -77,7 +77,7 @@ def test_a_vm_fails_over_to_the_only_host_with_a_spare_device(tmp_path: Path) ->
         return "dev: edu" in ask_monitor(str(monitor), "human-monitor-command", **{"command-line": "info qtree"})
 
     with Etcd(tmp_path) as store, ShellCluster(tmp_path, store, hosts=("h1", "h2", "h3"), options=options) as cloud:
-        launch = ("vm", "launch", "ticker", "--host-devices", "gpu")
+        launch = ("vm", "create", "ticker", "--host-devices", "gpu")
         assert "quota for the host device gpu" in cloud.cli(*launch, "render").output
         cloud.plasma("quota", "set", "default", "--host-device", "gpu=2")
         cloud.plasma(*launch, "render")

@@ -20,7 +20,8 @@ from plasmacloud.vmc.host.progress.virtio_queues import busy_queues
 from plasmacloud.vmc.host.qemu import migration_ca
 from plasmacloud.vmc.host.qemu.monitor import connect
 from plasmacloud.vmc.model.hardware import NEWEST
-from plasmacloud.vmc.model.records import DISK_STALL, EXPORTS, QEMU_STALL, Export, Phase, RunState
+from plasmacloud.vmc.model.records import DISK_STALL, EXPORTS, QEMU_STALL, Phase, RunState
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.storage.shared.tls import PoolTls
 from support.wait import DEADLINE_S, wait_until
 

@@ -15,7 +15,8 @@ from plasmacloud.vmc.host.qemu.nic_options import TapMode, tap_mode
 from plasmacloud.vmc.host.qemu.platform_options import generation_id, processor_option
 from plasmacloud.vmc.model.devices import DISK_SLOTS, NIC_SLOTS, Devices, Disk, Nic, TapFeatures, for_clone, hot_plugged
 from plasmacloud.vmc.model.hardware_changes import keep_nic_address
-from plasmacloud.vmc.model.records import EXPORTS, VMS, Export, Phase, RunState, VmSpec, encode_record
+from plasmacloud.vmc.model.records import EXPORTS, VMS, Phase, RunState, VmSpec, encode_record
+from plasmacloud.vmc.model.storage_records import Export
 from support.wait import wait_until
 
 UUID = "0b4ba9f0-8bd9-4ed8-a1ba-0d7a27dfb7a5"

@@ -19,7 +19,8 @@ from plasmacloud.vmc.host.qemu.platform_options import processor_option
 from plasmacloud.vmc.model.board import Board, Size
 from plasmacloud.vmc.model.devices import Devices, Disk
 from plasmacloud.vmc.model.host_devices import parse_devices
-from plasmacloud.vmc.model.records import Export, VmSpec
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.storage_records import Export
 from support.wait import DEADLINE_S
 
 UUID = "0b4ba9f0-8bd9-4ed8-a1ba-0d7a27dfb7a5"

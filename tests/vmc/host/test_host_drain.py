@@ -21,7 +21,7 @@ def test_a_drain_migrates_a_running_guest_and_keeps_its_hardware_version(store: 
 
     with HostCluster(tmp_path, store, hosts=("h1", "h2")) as cluster:
         plasma = cluster.cli.ok
-        plasma("vm", "launch", "ticker", "clock")
+        plasma("vm", "create", "ticker", "clock")
         wait_until(lambda: ticks().ring, "the guest ticks")
         plasma("vm", "set", "clock", "--hardware", "1")
 

@@ -60,7 +60,7 @@ def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Plane]:
         Etcd(directory) as store,
         Plane(directory, store, Path(programs)) as plane,
     ):
-        plane.plasma("vm", "launch", "ticker", "clock")
+        plane.plasma("vm", "create", "ticker", "clock")
         plane.assert_undisturbed()
         yield plane
 
@@ -115,7 +115,7 @@ def test_nothing_moves_while_failover_is_suspended(plane: Plane) -> None:
         os.kill(keeper, signal.SIGSTOP)
         try:
             wait_until(lambda: not client.get(ALIVE + "h1").kvs, "the lease has expired")
-            plane.plasma("vm", "launch", "ticker", "other")  # The controller has acted since the lease expired.
+            plane.plasma("vm", "create", "ticker", "other")  # The controller has acted since the lease expired.
         finally:
             os.kill(keeper, signal.SIGCONT)
         wait_until(lambda: client.get(ALIVE + "h1").kvs, "the host is back")

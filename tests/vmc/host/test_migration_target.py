@@ -10,7 +10,8 @@ from plasmacloud.guests.ticker import find_flaws, read_disk
 from plasmacloud.vmc.host.data_dir import run_stem
 from plasmacloud.vmc.host.qemu.command_line import Program, qemu_command
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.records import Export, MigrationTarget, Owner, Phase, RunState, VmSpec
+from plasmacloud.vmc.model.records import MigrationTarget, Owner, Phase, RunState, VmSpec
+from plasmacloud.vmc.model.storage_records import Export
 from support.wait import wait_until
 
 

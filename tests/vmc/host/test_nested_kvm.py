@@ -83,7 +83,7 @@ def test_a_guest_boots_migrates_and_fails_over_under_kvm(store: Store, tmp_path:
         assert all(host.cpu_models for host in hosts)
 
         windows = ("--guest-type", "windows", "--firmware", "bios", "--memory", "64MiB")  # KVM must accept its options.
-        plasma("vm", "launch", "ticker", "clock", *windows, "--within", "5m")
+        plasma("vm", "create", "ticker", "clock", *windows, "--within", "5m")
         ticks_on("h1", boot=1)
         spec = records.decode_record(client.get(records.VMS + "clock").kvs[0].value, records.VmSpec)
         assert spec.hardware == 5

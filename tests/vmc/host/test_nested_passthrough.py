@@ -127,7 +127,7 @@ def test_a_guest_writes_to_a_pool_on_luks_and_to_a_drive_that_the_agent_passes_t
     assert machine.cli.json("host", "show", "h1")["accelerator"] == "kvm"
     plasma("quota", "set", "default", "--host-device", "fast=1", "--host-device", "stick=1")
     windows = ("--guest-type", "windows", "--firmware", "bios", "--memory", "64MiB")
-    plasma("vm", "launch", "ticker", "clock", *windows, "--host-devices", "fast,stick", "--boot", "fast", *within)
+    plasma("vm", "create", "ticker", "clock", *windows, "--host-devices", "fast,stick", "--boot", "fast", *within)
     ticks_on_nvme(boot=1)
     status = machine.shell("cat /proc/$(pidof qemu-system-x86_64)/status")
     assert "Uid:\t0" not in status

@@ -43,9 +43,9 @@ def test_projects_have_separate_networks_images_quotas_and_backups(store: Store,
     with cluster:
         plasma("quota", "set", "shop", "--disk", "3MiB")
         plasma("image", "import", image, "--as", "gold@shop")
-        plasma("vm", "launch", "gold", "web@shop", "--network", "lan", "--cloud-init", seed)
+        plasma("vm", "create", "gold", "web@shop", "--network", "lan", "--cloud-init", seed)
         assert b"local-hostname: web\n" in next(files.glob("web@shop-*.seed")).read_bytes()
-        plasma("vm", "launch", "caller", LONGEST, "--network", "lan")
+        plasma("vm", "create", "caller", LONGEST, "--network", "lan")
         plasma("vm", "nic", "add", LONGEST, "n" * 32)
         plasma("vm", "clone", "web@shop", "copy")
         wait_until(lambda: heard("web@shop") and heard("copy@shop"), "the guests of one project hear each other")

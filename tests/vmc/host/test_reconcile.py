@@ -14,7 +14,8 @@ from plasmacloud.vmc.host.agent.reconcile import (
     shutdown_timeout_s,
 )
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
-from plasmacloud.vmc.model.records import Departure, Export, MigrationTarget, Owner, Phase, Report, RunState, VmSpec
+from plasmacloud.vmc.model.records import Departure, MigrationTarget, Owner, Phase, Report, RunState, VmSpec
+from plasmacloud.vmc.model.storage_records import Export
 
 OWNER = Owner(uuid="u", generation=3, phase=Phase.RUNNING, host="h1", incarnation="life")
 EXPORT = Export(uuid="u", generation=3, name="web-u.g3", address="127.0.0.1:10809")

@@ -27,8 +27,8 @@ def test_a_restored_vm_keeps_its_identity_volumes_and_groups(store: Store, tmp_p
     (tmp_path / "user-data").write_text("#cloud-config\n")
     with cluster:
         plasma("network", "group", "create", "db", "--member", "erp", "--allow", "tcp/22", "--no-wait")
-        plasma("vm", "launch", "ticker", "erp", "--cloud-init", tmp_path / "user-data", "--stopped")
-        plasma("vm", "disk", "add", "erp", "8M", "--name", "data")
+        plasma("vm", "create", "ticker", "erp", "--cloud-init", tmp_path / "user-data", "--stopped")
+        plasma("vm", "disk", "create", "erp", "8M", "--name", "data")
         plasma("vm", "start", "erp")
         wait_until(lambda: any(read_disk(disk).state for disk in disks.glob("erp-*.raw")), "its first boot is on disk")
         before = identity("erp")

@@ -14,19 +14,8 @@ from plasmacloud.vmc.host.agent.disk_failover import DiskFollower
 from plasmacloud.vmc.host.agent.keeper_client import KeeperRefused
 from plasmacloud.vmc.host.protocol import Confirm, End, Pause, Resume, SetLease
 from plasmacloud.vmc.model.grants import GRANT_S
-from plasmacloud.vmc.model.records import (
-    ALIVE,
-    COPIES,
-    EXPORTS,
-    OWNERS,
-    REPORTS,
-    SERVERS,
-    VMS,
-    Copies,
-    DiskServer,
-    HostLease,
-    Phase,
-)
+from plasmacloud.vmc.model.records import ALIVE, COPIES, EXPORTS, OWNERS, REPORTS, SERVERS, VMS, HostLease, Phase
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer
 from support.virtual_time import in_virtual_time
 
 

@@ -99,7 +99,7 @@ def test_disks_consoles_migration_and_failover_work_over_tls(tmp_path: Path, pki
     with chainfire, running(first, *hosts.values()):
         wait_until(lambda: "ticker" in plasma("pool", "list", exit_code=None), "the pool is there")
         wait_until(lambda: plasma("host", "list").count(" ready ") == 3, "the hosts are there")
-        plasma("vm", "launch", "ticker", "clock")
+        plasma("vm", "create", "ticker", "clock")
         wait_until(lambda: counter("a") > 5, "it ticks")
         assert "h3 has no certificate, and the disk requires TLS" in plasma("vm", "show", "clock")
         with pytest.raises((ConnectionError, EOFError)):
@@ -139,7 +139,7 @@ def test_disks_consoles_migration_and_failover_work_over_tls(tmp_path: Path, pki
 
         plasma("vm", "snapshot", "create", "clock", "early")
         plasma("image", "create", "base", "--from-vm", "clock", "--snapshot", "early")
-        plasma("vm", "launch", "ticker", "other")  # so that two resyncs begin together
+        plasma("vm", "create", "ticker", "other")  # so that two resyncs begin together
         with running(second):
             wait_until(lambda: "2, 2 in sync" in plasma("pool", "list"), "both disks are in sync")
             assert "resync failed" not in (tmp_path / "a.log").read_text()
@@ -147,7 +147,7 @@ def test_disks_consoles_migration_and_failover_work_over_tls(tmp_path: Path, pki
             wait_until(lambda: any((tmp_path / "b" / "snapshots").glob("*[!w]/root.raw")), "the snapshot follows")
             plasma("vm", "stop", "clock", "--force")
             asyncio.run(rename_clock())
-            plasma("vm", "launch", "ticker", "clock", "--stopped")  # The old name is free again.
+            plasma("vm", "create", "ticker", "clock", "--stopped")  # The old name is free again.
             before = counter("a")
             plasma("vm", "start", "watch")
             wait_until(lambda: counter("a") > before + 5, "it ticks under its new name")

@@ -28,7 +28,8 @@ from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
 from plasmacloud.vmc.host.progress.watch import ProgressWatch
 from plasmacloud.vmc.host.protocol import Start, UseGrants
 from plasmacloud.vmc.model.grants import LOCAL_SERVER, GrantReply
-from plasmacloud.vmc.model.records import EXPORTS, OWNERS, VMS, Export, Owner, Phase, VmSpec
+from plasmacloud.vmc.model.records import EXPORTS, OWNERS, VMS, Owner, Phase, VmSpec
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.storage.shared.tls import PoolTls
 from support.memory_store import VirtualClient
 from support.virtual_time import running

@@ -107,7 +107,7 @@ def test_cloud_init_configures_a_guest_its_clone_and_its_restored_copy(up, debia
     plasma.ok("image", "import", debian / "root.raw", "--as", "debian")
     options = ["--guest-user", "ann", "--guest-password-file", "-", "--ssh-key", debian / "key.pub", "--network", "lan"]
     options += ["--ip", "192.0.2.50/24", "--gateway", "192.0.2.254", "--dns", "192.0.2.53"] if static else []
-    plasma.ok("vm", "launch", "debian", "101", "--memory", "512MiB", "--within", "10m", *options, input="0123\n")
+    plasma.ok("vm", "create", "debian", "101", "--memory", "512MiB", "--within", "10m", *options, input="0123\n")
     assert in_guest("101", "hostname", "ann") == "101\n"
     assert bcrypt.checkpw(b"0123", in_guest("101", "getent shadow ann").split(":")[1].encode())
     network = "ip -4 address; ip route; cat /run/systemd/network/*.network"

@@ -20,7 +20,7 @@ from plasmacloud.vmc.service.importing.description import SourceError
 from plasmacloud.vmc.service.importing.disk_data import DiskData
 from plasmacloud.vmc.service.importing.disk_files import FileRange, inspect_disk
 from plasmacloud.vmc.service.importing.transfer import DiskWrite, ImportHeader, frame, import_vm
-from plasmacloud.vmc.service.requests.vm_requests import NewVm
+from plasmacloud.vmc.service.vms.creation import NewVm
 from support.cli import Cli, start_process
 from support.wait import wait_until
 
@@ -257,10 +257,10 @@ def test_cloud_init_options_reach_the_record_and_change_separately(cli, vm_store
             return [json.loads(client.get(prefix + "101").first.value) for prefix in (VMS, SEEDS)]
 
     launch, password = ("--stopped", "--network", "bridge:br0", "--ip", "192.0.2.5/24"), ("--guest-password-file", "-")
-    cli.ok("vm", "launch", "ticker", "101", *launch, "--guest-user", "ann", *password, input="0123\n")
+    cli.ok("vm", "create", "ticker", "101", *launch, "--guest-user", "ann", *password, input="0123\n")
     spec, seed = stored()
     assert bcrypt.checkpw(b"0123", seed["password_hash"].encode())
-    assert "101 already has the address" in cli.fails("vm", "launch", "ticker", "102", *launch)
+    assert "101 already has the address" in cli.fails("vm", "create", "ticker", "102", *launch)
     cli.ok("vm", "set", "101", "--ip", "192.0.2.6/24", *password, input="0123\n")
     assert stored() == [spec | {"ip": ["192.0.2.6/24"]}, seed]
     (tmp_path / "user-data").write_text("#cloud-config\n")

@@ -55,7 +55,7 @@ def test_oversized_or_non_utf_8_cloud_init_data_is_refused(tmp_path: Path) -> No
 def test_cloud_init_data_is_stored_and_deleted_with_its_vm(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
     file = tmp_path / "web.yaml"
     file.write_text(USER_DATA)
-    launched = plasma("vm", "launch", "ticker", "web1", "--cloud-init", str(file), "--network", "user")
+    launched = plasma("vm", "create", "ticker", "web1", "--cloud-init", str(file), "--network", "user")
     assert launched.exit_code == ExitCode.OK, launched.output
     stored = plane.do(lambda plane: plane.client.get(SEEDS + "web1")).first
     assert stored is not None

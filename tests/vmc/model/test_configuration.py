@@ -7,11 +7,13 @@ from hypothesis import strategies as st
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.host.agent.reconcile import startable_devices
-from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, WantedNic, configuration_of, configure
+from plasmacloud.vmc.model.configuration import configuration_of, configure
 from plasmacloud.vmc.model.devices import Devices, Disk, hot_plugged
 from plasmacloud.vmc.model.health_check import HealthCheck, HealthTracker, parse_check
 from plasmacloud.vmc.model.network_names import lacking_for
-from plasmacloud.vmc.model.records import Export, VmSpec
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.settings import Configuration, WantedDisk, WantedNic
+from plasmacloud.vmc.model.storage_records import Export
 
 MIB = 1 << 20
 SPEC = VmSpec(name="db", uuid="0b4ba9f0-8bd9-4ed8-a1ba-0d7a27dfb7a5", image="debian", hardware=3, network="user")

@@ -6,15 +6,8 @@ import msgspec
 import pytest
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.vmc.model.network_names import (
-    NetworkName,
-    StoredNetwork,
-    bridge_of,
-    ip_address,
-    mac_address,
-    new_uuid,
-    stored,
-)
+from plasmacloud.common.network_model.nics import mac_address
+from plasmacloud.vmc.model.network_names import NetworkName, StoredNetwork, bridge_of, ip_address, new_uuid, stored
 from plasmacloud.vmc.model.records import VmSpec, decode_record, encode_record
 
 

@@ -11,15 +11,16 @@ from click.testing import CliRunner
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.cloud.command import CloudSettings
 from plasmacloud.cli.main import cli
-from plasmacloud.cli.vm.launch import launch
+from plasmacloud.cli.vm.create import create
 from plasmacloud.cli.vm.update import set_vm
-from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, WantedNic, configure
+from plasmacloud.vmc.model.configuration import configure
 from plasmacloud.vmc.model.declarations import Unit
 from plasmacloud.vmc.model.records import VmSpec
-from plasmacloud.vmc.model.settings import CHANGEABLE_SETTINGS
+from plasmacloud.vmc.model.settings import CHANGEABLE_SETTINGS, Configuration, WantedDisk, WantedNic
 from plasmacloud.vmc.model.spec import WantedVm
-from plasmacloud.vmc.service.requests.vm_requests import NewVm, VmPatch
 from plasmacloud.vmc.service.spec_file import describe, read_descriptions, toml_value
+from plasmacloud.vmc.service.vms.changes import VmPatch
+from plasmacloud.vmc.service.vms.creation import NewVm
 
 SPEC = configure(
     VmSpec(name="a", uuid="0" * 32, image="debian", cpus=4, memory_mib=1536, disk_bytes=3 << 30, segment="bridge:br0"),
@@ -35,7 +36,7 @@ SPEC = configure(
 
 def test_every_changeable_setting_has_options_and_a_patch_field():
     flags = {setting.flag for setting in CHANGEABLE_SETTINGS.values() if setting.kind is not dict}
-    for command in (launch, set_vm):
+    for command in (create, set_vm):
         assert flags <= {flag for parameter in command.params for flag in parameter.opts}
     assert {getattr(VmPatch(), name) for name in CHANGEABLE_SETTINGS} == {None}
 
@@ -104,12 +105,12 @@ def request_of(command, line, monkeypatch):
     return cloud.mock_calls[0].args[-2]
 
 
-def test_launch_and_set_convert_options_alike_and_send_only_those_given(monkeypatch):
+def test_create_and_set_convert_options_alike_and_send_only_those_given(monkeypatch):
     line = "--memory 1GB --disk 2GiB --boot cdrom,root --no-tpm --stop-timeout 5m --network lan,model=e1000 --after b"
     expected = {"memory_mib": 954, "disk_bytes": 2 << 30, "boot": ("cdrom", "root"), "tpm": False, "after": ("b",)}
     expected |= {"stop_timeout_s": 300.0, "network": "lan", "nic_model": "e1000"}
-    assert request_of("launch", "x a", monkeypatch) == NewVm(name="a", image="x")
-    assert request_of("launch", f"x a {line}", monkeypatch) == NewVm(name="a", image="x", **expected)
+    assert request_of("create", "x a", monkeypatch) == NewVm(name="a", image="x")
+    assert request_of("create", f"x a {line}", monkeypatch) == NewVm(name="a", image="x", **expected)
     assert request_of("set", f"a {line} --tag t", monkeypatch) == VmPatch(**expected, add_tags=("t",))
 
 

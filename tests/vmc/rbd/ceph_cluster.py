@@ -2,7 +2,8 @@
 
 from host_rig import HostCluster, ask_monitor
 
-from plasmacloud.vmc.model.records import EXPORTS, REPORTS, Export, Report, decode_record
+from plasmacloud.vmc.model.records import EXPORTS, REPORTS, Report, decode_record
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.storage.shared.ceph.librbd import open_image
 from support.wait import wait_until
 

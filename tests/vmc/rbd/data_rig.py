@@ -14,14 +14,13 @@ from plasmacloud.vmc.model.records import (
     EXPORTS,
     OWNERS,
     VMS,
-    Export,
     Owner,
     Phase,
     VmSpec,
     decode_record,
     encode_record,
 )
-from plasmacloud.vmc.model.storage_records import ROOT, volume_export_name
+from plasmacloud.vmc.model.storage_records import ROOT, Export, volume_export_name
 from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.snapshots.operations import read_spec
 from plasmacloud.vmc.storage.shared.ceph import close_guard

@@ -12,8 +12,8 @@ from rbd_servers import administrator, connect_as, rbd_servers
 
 from plasmacloud.client import Client
 from plasmacloud.guests import ticker
-from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS, Phase, Volume, disk_name, export_name
-from plasmacloud.vmc.model.storage_records import ROOT, volume_export_name
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS, Phase, Volume, export_name
+from plasmacloud.vmc.model.storage_records import ROOT, disk_name, volume_export_name
 from plasmacloud.vmc.service.adoption import adopt_disk
 from plasmacloud.vmc.service.vms import VmError, read_inventory
 from plasmacloud.vmc.storage.shared.ceph.disk_record import register_guest, update_record

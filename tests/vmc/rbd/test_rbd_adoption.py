@@ -16,7 +16,7 @@ from plasmacloud.vmc.model.quotas import image_refusals
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, VmSpec, Volume
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.importing.transfer import END, ImportHeader, frame, import_vm
-from plasmacloud.vmc.service.requests.vm_requests import NewVm
+from plasmacloud.vmc.service.vms.creation import NewVm
 from plasmacloud.vmc.storage.rbd.data.adoption import adopt_image, inspect_image
 from plasmacloud.vmc.storage.shared.ceph.librbd import Group, create_image, name_of_image, open_image, remove_image
 from support.cli import Cli, start_process

@@ -13,7 +13,8 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.host.agent.lease_support import LeaseSupport
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.ceph_pools import CANNOT_CREATE_USERS, CephPool
-from plasmacloud.vmc.model.records import DISK_STALL, POOLS, REPORTS, Copies, Owner, Phase, PoolRecord, VmSpec, Volume
+from plasmacloud.vmc.model.records import DISK_STALL, POOLS, REPORTS, Owner, Phase, VmSpec, Volume
+from plasmacloud.vmc.model.storage_records import Copies, PoolRecord
 from plasmacloud.vmc.service import ceph_pools
 from plasmacloud.vmc.service.ceph_files import read_client_options, read_keyring
 from plasmacloud.vmc.storage.rbd.guest_users import grant

@@ -10,7 +10,8 @@ from rbd_servers import administrator
 from plasmacloud.base.process_tree import family, relations, send
 from plasmacloud.guests import ticker
 from plasmacloud.lab.targets.vmc.failovers import printed_ticks
-from plasmacloud.vmc.model.records import ALIVE, EXPORTS, REPORTS, Export, Report
+from plasmacloud.vmc.model.records import ALIVE, EXPORTS, REPORTS, Report
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.storage.shared.ceph.disk_record import read_record
 from support.store import ChainFire
 from support.wait import wait_until
@@ -19,7 +20,7 @@ from support.wait import wait_until
 def test_a_guest_whose_host_hangs_is_fenced_and_restarts_with_all_its_writes(ceph, vm_store, tmp_path):
     with administrator(ceph) as admin, CephCluster(tmp_path, vm_store, admin) as cluster:
         cluster.plasma(*ceph.pool_add_command("default"))
-        cluster.plasma("vm", "launch", "ticker", "clock")
+        cluster.plasma("vm", "create", "ticker", "clock")
         old = cluster.record(REPORTS, Report)
         (console,), (monitor,) = (tmp_path.glob(f"{old.host}/vms/clock-*.{kind}") for kind in ("console", "qmp"))
         wait_until(lambda: printed_ticks(console.read_bytes()), "the guest ticks", explain=cluster.logs)
@@ -57,7 +58,7 @@ def test_a_guest_with_a_plain_key_outlasts_an_outage_of_the_store_and_then_migra
         assert "every QEMU will get this key" in cluster.plasma(
             "pool", "add", "plain", *files, "--ceph-pool", ceph.pool
         )
-        cluster.plasma("vm", "launch", "ticker", "clock", "--pool", "plain")
+        cluster.plasma("vm", "create", "ticker", "clock", "--pool", "plain")
         cluster.wait_for_writes()
         before, disk = cluster.record(REPORTS, Report), cluster.record(EXPORTS, Export).rbd.disk
         (monitor,) = tmp_path.glob(f"{before.host}/vms/clock-*.qmp")

@@ -8,7 +8,8 @@ from device_guest import ensure_images
 from guest_shell import DEFINE_INDEX, INDEX, OWNER, READ_INDEX, VARIABLE, ShellCluster, tpm
 
 from plasmacloud.guests import ticker
-from plasmacloud.vmc.model.records import COPIES, EXPORTS, REPORTS, Copies, Export, Report, decode_record
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, REPORTS, Report, decode_record
+from plasmacloud.vmc.model.storage_records import Copies, Export
 from plasmacloud.vmc.storage.shared.ceph import close_guard
 from plasmacloud.vmc.storage.shared.ceph.pool_files import socket_name
 from support.wait import DEADLINE_S, wait_until
@@ -61,8 +62,8 @@ def test_an_imported_vm_is_cloned_backed_up_and_restored(cluster, ceph, tmp_path
     cluster.wait_for_disk("db", "disk1")
     assert cluster.exported("db", "--disk", "disk1") == data.read_bytes()
     cluster.plasma("image", "create", "golden", "--from-vm", "db")
-    cluster.plasma("vm", "launch", "golden", "clock")
-    cluster.plasma("vm", "disk", "add", "clock", "2TiB", "--name", "large")
+    cluster.plasma("vm", "create", "golden", "clock")
+    cluster.plasma("vm", "disk", "create", "clock", "2TiB", "--name", "large")
     cluster.plasma("backup", "run", backups)
     cluster.plasma("vm", "clone", "clock", "twin")
     cluster.plasma("vm", "stop", "clock", "--force")
@@ -89,7 +90,7 @@ def test_an_imported_vm_is_cloned_backed_up_and_restored(cluster, ceph, tmp_path
 
 
 def test_features_of_the_built_in_pool_are_refused_by_name(cluster):
-    launch = "vm", "launch", "ticker", "refused"
+    launch = "vm", "create", "ticker", "refused"
     for feature, command in {
         "replicas": (*launch, "--replicas", "3"),
         "disk-class": (*launch, "--disk", "8MiB,class=ssd"),
@@ -120,9 +121,9 @@ def test_disks_uefi_variables_and_the_tpm_follow_a_migration_and_a_rollback(clus
 
     cluster.plasma("image", "import", ensure_images()[1], "--as", "installer")
     options = "--memory", "512MiB", "--disk", "8MiB", "--cdrom", "installer", "--firmware", "uefi", "--tpm"
-    cluster.plasma("vm", "launch", "blank", "safe", *options)
+    cluster.plasma("vm", "create", "blank", "safe", *options)
     boot(1)
-    cluster.plasma("vm", "disk", "add", "safe", "32MiB", "--name", "data")
+    cluster.plasma("vm", "disk", "create", "safe", "32MiB", "--name", "data")
     cluster.plasma("vm", "disk", "grow", "safe", "data", "64MiB")
     assert cluster.shell("safe", DEFINE_INDEX)[12:20] == "00000000"
     write("1111")
@@ -145,9 +146,9 @@ def test_a_disk_is_closed_only_once_the_server_lends_its_lock(cluster):
 
     cluster.plasma("image", "import", ensure_images()[1], "--as", "shell")
     options = "--memory", "512MiB", "--disk", "8MiB", "--cdrom", "shell", "--firmware", "uefi"
-    cluster.plasma("vm", "launch", "blank", "web", *options)
+    cluster.plasma("vm", "create", "blank", "web", *options)
     cluster.wait_for_boot("web", 1)
-    cluster.plasma("vm", "disk", "add", "web", "8MiB", "--name", "data")
+    cluster.plasma("vm", "disk", "create", "web", "8MiB", "--name", "data")
     cluster.shell("web", f"echo kept | dd of={cluster.disk('web', 'data')} conv=fsync")
     with cluster.store.client() as client:
         disk = decode_record(client.get(EXPORTS + "web").first.value, Export).rbd.disk

@@ -6,7 +6,8 @@ import pytest
 from ceph_cluster import MIB, CephCluster
 from rbd_servers import administrator
 
-from plasmacloud.vmc.model.records import EXPORTS, REPORTS, Export, Report
+from plasmacloud.vmc.model.records import EXPORTS, REPORTS, Report
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.storage.rbd.guest_users import read_key
 from support.wait import wait_until
 
@@ -24,7 +25,7 @@ def cluster(ceph, vm_store, tmp_path_factory):
         added = cluster.plasma("pool", "add", "vms", *cluster.files)
         assert "h1: ok" in added
         assert "h2: ok" in added
-        cluster.plasma("vm", "launch", "ticker", "clock", "--pool", "vms", "--disk", "8MiB")
+        cluster.plasma("vm", "create", "ticker", "clock", "--pool", "vms", "--disk", "8MiB")
         cluster.wait_for_writes()
         yield cluster
 
@@ -69,7 +70,7 @@ def test_an_unreachable_ceph_is_reported_and_restarts_nothing(cluster, ceph):
     try:
         wait_until(lambda: "Ceph is unavailable for the pool vms" in cluster.cli("status").output, explain=cluster.logs)
         wait_until(lambda: cluster.record(REPORTS, Report).stall == "disk", explain=cluster.logs)
-        assert "Ceph does not respond" in cluster.cli.fails("vm", "launch", "ticker", "second", "--pool", "vms")
+        assert "Ceph does not respond" in cluster.cli.fails("vm", "create", "ticker", "second", "--pool", "vms")
     finally:
         ceph.thaw()
     cluster.wait_for_writes()

@@ -21,8 +21,8 @@ from plasmacloud.operations.api.app import make_app
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.controller.task import run_controller
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.devices import BASE_FEATURE
-from plasmacloud.vmc.model.records import DiskServer, HostRecord, PoolRecord
+from plasmacloud.vmc.model.records import HostRecord
+from plasmacloud.vmc.model.storage_records import DiskServer, PoolRecord
 from plasmacloud.vmc.service.vms.live_inventory import share_mirror
 from support.store import Store
 from support.wait import DEADLINE_S
@@ -101,7 +101,7 @@ async def _cloud(store: Store) -> AsyncIterator[Cloud]:
             async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1:7380") as http:
                 cloud = Cloud(plane, http, tokens, lambda user: Actor.of(user, lambda: verifier.directory))
                 await cloud.advertise()
-                await cloud.set_features(BASE_FEATURE)
+                await cloud.set_features()
                 controller = asyncio.create_task(run_controller(client, "h1"))
                 try:
                     yield cloud

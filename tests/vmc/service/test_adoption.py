@@ -9,7 +9,8 @@ from unreliable_client import spec_of, with_client
 
 from plasmacloud.common.network_model.records import TOPOLOGY
 from plasmacloud.common.network_model.topology import Network, SecurityGroup, Topology
-from plasmacloud.vmc.model.records import POOLS, SERVERS, Copies, DiskServer, PoolRecord, VmSpec, Volume, encode_record
+from plasmacloud.vmc.model.records import POOLS, SERVERS, VmSpec, Volume, encode_record
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, PoolRecord
 from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.adoption import adopt_disk

@@ -10,10 +10,11 @@ from vm_cluster import Cluster
 from plasmacloud.sim.vms.layouts import score
 from plasmacloud.vmc.controller.capacity import host_capacities
 from plasmacloud.vmc.controller.placement import fullness
-from plasmacloud.vmc.controller.repair.planner import Goal
+from plasmacloud.vmc.controller.repair.planner import TOLERANCE, Goal
 from plasmacloud.vmc.model.inventory import Host, Inventory, InventoryReader, Vm
-from plasmacloud.vmc.model.records import HostLease, HostRecord, Owner, Phase, PoolRecord, Report, RunState, VmSpec
-from plasmacloud.vmc.service.balance import TOLERANCE, next_move, plan, vms_in_transition
+from plasmacloud.vmc.model.records import HostLease, HostRecord, Owner, Phase, Report, RunState, VmSpec
+from plasmacloud.vmc.model.storage_records import PoolRecord
+from plasmacloud.vmc.service.balance import next_move, plan, vms_in_transition
 from plasmacloud.vmc.service.protection import vms_without_failover
 
 

@@ -82,7 +82,7 @@ def test_a_host_with_a_long_lease_that_has_just_renewed_it_may_be_alive(plane: R
 
 @pytest.mark.parametrize("lease_s", [10])
 def test_the_command_refuses_a_live_host_and_fails_over_a_dead_one(plane: RunningPlane, plasma: Plasma) -> None:
-    plasma("vm", "launch", "ticker", "web1")
+    plasma("vm", "create", "ticker", "web1")
     refused = plasma("host", "confirm-dead", "h1", "--reason", "no power")
     assert refused.exit_code == ExitCode.NOT_EXECUTED
     assert (

@@ -2,8 +2,9 @@
 
 import pytest
 
-from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, configuration_of, configure
+from plasmacloud.vmc.model.configuration import configuration_of, configure
 from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.settings import Configuration, WantedDisk
 from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.service.snapshots.copies import clone_template, with_pending_changes
 from plasmacloud.vmc.service.snapshots.upload import created_from

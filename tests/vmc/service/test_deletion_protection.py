@@ -7,7 +7,7 @@ import pytest
 from unreliable_client import spec_of, with_client
 
 from plasmacloud.backup.services import disk_restore
-from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
+from plasmacloud.vmc.model.settings import Configuration, WantedDisk
 from plasmacloud.vmc.model.spec import WantedVm
 from plasmacloud.vmc.service import apply, vm_devices, vms
 from plasmacloud.vmc.service.snapshots.rollback import request_rollback

@@ -57,7 +57,7 @@ def test_repeated_flags_give_several_devices_that_survive_export_and_apply(
     upgraded: RunningPlane, plasma: Plasma, tmp_path: Path
 ) -> None:
     flags = "--disk 1GiB --disk 2GiB --disk 3GiB,name=logs,bus=sata --network inside --network bridge:br0,vlan=20"
-    ok(plasma, f"launch ticker db --stopped {flags} --replicas 3 --firmware uefi --cdrom ticker --tag b --tag a=1")
+    ok(plasma, f"create ticker db --stopped {flags} --replicas 3 --firmware uefi --cdrom ticker --tag b --tag a=1")
     exported = ok(plasma, "export")
     assert tomllib.loads(exported)["vm"]["db"] == {
         "image": "ticker",
@@ -90,8 +90,8 @@ def test_repeated_flags_give_several_devices_that_survive_export_and_apply(
 
 
 def test_refusals_change_nothing(upgraded: RunningPlane, plasma: Plasma) -> None:
-    ok(plasma, "launch ticker other --stopped --network lan,mac=02:00:00:00:00:01")
-    ok(plasma, "launch ticker db --stopped --disk 2GiB --disk 1GiB")
+    ok(plasma, "create ticker other --stopped --network lan,mac=02:00:00:00:00:01")
+    ok(plasma, "create ticker db --stopped --disk 2GiB --disk 1GiB")
     before = spec_of(upgraded, "db")
     for line, message in {
         "set db --disk 1GiB": "cannot shrink",
@@ -104,8 +104,8 @@ def test_refusals_change_nothing(upgraded: RunningPlane, plasma: Plasma) -> None
         "disk add db 1GiB --name disk1": "already has a disk",
         "disk detach db root": "always attached",
         "disk delete db disk1": "is attached",
-        "launch blank new": "a blank disk needs a size",
-        "launch ticker new --disk 1GiB,name=data": "the first --disk is the root disk",
+        "create blank new": "a blank disk needs a size",
+        "create ticker new --disk 1GiB,name=data": "the first --disk is the root disk",
     }.items():
         assert message in refused(plasma, line), line
     assert spec_of(upgraded, "db") == before
@@ -120,8 +120,8 @@ def test_apply_checks_the_whole_file_first(upgraded: RunningPlane, plasma: Plasm
 
 
 def test_tags_filter_the_list(upgraded: RunningPlane, plasma: Plasma) -> None:
-    ok(plasma, "launch ticker a --stopped --tag prod --tag web")
-    ok(plasma, "launch ticker b --stopped --tag web")
+    ok(plasma, "create ticker a --stopped --tag prod --tag web")
+    ok(plasma, "create ticker b --stopped --tag web")
     ok(plasma, "set b --tag prod --untag web")
 
     def names(flags: str) -> list[str]:
@@ -141,8 +141,8 @@ def test_ssh_keys_and_user_data_change_independently(upgraded: RunningPlane, pla
     (tmp_path / "id.pub").write_text(f"{KEY}\n")
     (tmp_path / "id").write_text("-----BEGIN OPENSSH PRIVATE KEY-----\nsecret\n")
     (tmp_path / "web.yaml").write_text("#cloud-config\n")
-    assert "is a private key" in refused(plasma, "launch ticker web --ssh-key", str(tmp_path / "id"))
-    ok(plasma, "launch ticker web --stopped --ssh-key", str(tmp_path / "id.pub"))
+    assert "is a private key" in refused(plasma, "create ticker web --ssh-key", str(tmp_path / "id"))
+    ok(plasma, "create ticker web --stopped --ssh-key", str(tmp_path / "id.pub"))
     first, _ = seen_by_the_guest()
     ok(plasma, "set web --cloud-init", str(tmp_path / "web.yaml"))
     second, _ = seen_by_the_guest()
@@ -175,7 +175,7 @@ def test_devices_are_added_changed_and_removed_through_the_api(upgraded: Running
 
 
 def test_a_windows_guest_needs_version_4_on_all_hosts_and_gets_its_defaults(upgraded: RunningPlane, plasma: Plasma):
-    launch = "launch ticker win --guest-type windows --no-wait"
+    launch = "create ticker win --guest-type windows --no-wait"
     assert "needs hardware version 4" in plasma("vm", *launch.split()).output
     for host in upgraded.do(lambda it: read_inventory(it.client)).hosts.values():
         changes = {"hardware": 4, "features": ("devices", "uefi-secure", "tpm"), "memory_mib": 8192}
@@ -184,4 +184,4 @@ def test_a_windows_guest_needs_version_4_on_all_hosts_and_gets_its_defaults(upgr
     spec = spec_of(upgraded, "win")
     assert (spec.hardware, spec.devices.firmware, spec.devices.tpm, spec.memory_mib) == (4, "uefi-secure", True, 4096)
     assert "needs hardware version 4" in plasma("vm", "set", "win", "--hardware", "3").output
-    assert "only Windows guests" in plasma("vm", "launch", "ticker", "web", "--driver-cdrom", "ticker").output
+    assert "only Windows guests" in plasma("vm", "create", "ticker", "web", "--driver-cdrom", "ticker").output

@@ -4,7 +4,8 @@ import pytest
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.records import Copies, DiskServer, Export, VmSpec, decode_record, encode_record
+from plasmacloud.vmc.model.records import VmSpec, decode_record, encode_record
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, Export
 
 
 @pytest.fixture

@@ -10,8 +10,9 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.model.cloud_init import describe_key, stored_seed
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry, next_entry
 from plasmacloud.vmc.model.login_script import STILL_BOOTING, login_script
-from plasmacloud.vmc.model.records import POOLS, CloudInit, LoginChanges, PoolRecord
+from plasmacloud.vmc.model.records import POOLS, CloudInit, LoginChanges
 from plasmacloud.vmc.model.spec import WantedVm
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.model.vendor_data import vendor_data_of
 from plasmacloud.vmc.service import apply, vms
 from plasmacloud.vmc.service.spec_file import read_descriptions

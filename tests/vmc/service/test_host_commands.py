@@ -34,7 +34,7 @@ def test_a_host_is_drained_and_undrained(plane: RunningPlane, plasma: Plasma, mo
     monkeypatch.setattr(_DrainWatcher, "_say", release_when_reported)
     plane.plane.obstinate.add("a")
     for name, memory in (("a", "300MiB"), ("b", "300MiB"), ("c", "300MiB"), ("d", "100MiB")):
-        assert plasma("vm", "launch", "ticker", name, "--memory", memory).exit_code == ExitCode.OK
+        assert plasma("vm", "create", "ticker", name, "--memory", memory).exit_code == ExitCode.OK
     assert hosts(plasma)["h1"] == ("ready", ["a", "d"])
 
     planned = plasma("host", "drain", "h1", "--dry-run")
@@ -67,7 +67,7 @@ def test_a_drain_reports_a_vm_that_left_before_the_request_was_answered(plane, p
         await wait_until_async(has_moved)
 
     monkeypatch.setattr("plasmacloud.vmc.service.hosts.record_request", until_moved)
-    plasma.ok("vm", "launch", "ticker", "a")
+    plasma.ok("vm", "create", "ticker", "a")
     drained = plasma("host", "drain", "h1")
     assert drained.stderr.splitlines()[0].endswith("h1  draining; VMs to move: a")
     assert "restarted instead of migrated: a" in drained.stdout
@@ -75,7 +75,7 @@ def test_a_drain_reports_a_vm_that_left_before_the_request_was_answered(plane, p
 
 def test_bring_back_returns_only_the_vms_that_the_drain_moved(alike_plane: RunningPlane, plasma: Plasma) -> None:
     for name in ("a", "b", "c", "d", "e", "f", "g"):
-        assert plasma("vm", "launch", "ticker", name, "--memory", "100MiB").exit_code == ExitCode.OK
+        assert plasma("vm", "create", "ticker", name, "--memory", "100MiB").exit_code == ExitCode.OK
     assert hosts(plasma)["h1"] == ("ready", ["a", "d", "g"])
     assert plasma("vm", "migrate", "g", "--to", "h2").exit_code == ExitCode.OK  # before the drain
     assert plasma("host", "drain", "h1").exit_code == ExitCode.OK
@@ -94,7 +94,7 @@ def test_vms_move_until_the_hosts_are_about_equally_full(alike_plane: RunningPla
     for host in ("h2", "h3"):
         assert plasma("host", "drain", host).exit_code == ExitCode.OK
     for name in ("a", "b", "c", "d", "e", "f"):
-        assert plasma("vm", "launch", "ticker", name, "--memory", "100MiB").exit_code == ExitCode.OK
+        assert plasma("vm", "create", "ticker", name, "--memory", "100MiB").exit_code == ExitCode.OK
     for host in ("h2", "h3"):
         assert plasma("host", "undrain", host).exit_code == ExitCode.OK
 
@@ -112,7 +112,7 @@ def test_vms_move_until_the_hosts_are_about_equally_full(alike_plane: RunningPla
 
 def test_vms_that_cannot_go_back_are_named(plane: RunningPlane, plasma: Plasma) -> None:
     for name in ("a", "b", "c", "d"):
-        plasma("vm", "launch", "ticker", name)
+        plasma("vm", "create", "ticker", name)
     assert plasma("host", "drain", "h1").exit_code == ExitCode.OK
     stayed = plasma("host", "undrain", "h1", "--bring-back")
     assert stayed.exit_code == ExitCode.INCOMPLETE
@@ -124,7 +124,7 @@ def test_vms_that_cannot_go_back_are_named(plane: RunningPlane, plasma: Plasma) 
 
 def test_vms_that_fit_nowhere_else_stay_and_the_exit_code_says_so(plane: RunningPlane, plasma: Plasma) -> None:
     for name in ("a", "b", "c"):
-        plasma("vm", "launch", "ticker", name, "--memory", "900MiB")
+        plasma("vm", "create", "ticker", name, "--memory", "900MiB")
     planned = plasma("host", "drain", "h1", "--dry-run", "-o", "json")
     assert planned.exit_code == ExitCode.INCOMPLETE
     why = "h2 has 124 of 1024 MiB free, 900 are needed; h3 has 124 of 1024 MiB free, 900 are needed"
@@ -145,14 +145,14 @@ def test_vms_that_fit_nowhere_else_stay_and_the_exit_code_says_so(plane: Running
 
 
 def test_what_if_checks_the_loss_of_each_host(plane: RunningPlane, plasma: Plasma) -> None:
-    plasma("vm", "launch", "ticker", "a", "--memory", "600MiB")
+    plasma("vm", "create", "ticker", "a", "--memory", "600MiB")
     yes = plasma("host", "what-if")
     assert (yes.exit_code, yes.stdout.splitlines()[-1]) == (ExitCode.OK, "any one of the hosts may die: yes")
     assert yes.stdout.splitlines()[1].split()[:3] == ["h1", "a", "h2"]
 
-    plasma("vm", "launch", "ticker", "b", "--memory", "600MiB")
-    plasma("vm", "launch", "ticker", "c", "--memory", "300MiB")
-    plasma("vm", "launch", "ticker", "d", "--memory", "200MiB", "--prefer-hosts", "h3")
+    plasma("vm", "create", "ticker", "b", "--memory", "600MiB")
+    plasma("vm", "create", "ticker", "c", "--memory", "300MiB")
+    plasma("vm", "create", "ticker", "d", "--memory", "200MiB", "--prefer-hosts", "h3")
     one = plasma("host", "what-if", "h3")
     assert (one.exit_code, one.stdout.splitlines()[-1]) == (ExitCode.OK, "h3 is safe to lose: yes")
     no = plasma("host", "what-if", "h1", "-o", "json")
@@ -169,7 +169,7 @@ def test_what_if_checks_the_loss_of_each_host(plane: RunningPlane, plasma: Plasm
 
 def test_what_if_reports_a_lost_host_whose_vms_do_not_fit(plane: RunningPlane, plasma: Plasma) -> None:
     for name in ("a", "b", "c"):
-        plasma("vm", "launch", "ticker", name, "--memory", "900MiB")
+        plasma("vm", "create", "ticker", name, "--memory", "900MiB")
     plane.do(lambda plane: plane.power_off("h3"))
     plane.do(lambda plane: plane.until(lambda now: now.hosts["h3"].lease is None))
     lost = plasma("host", "what-if", "h3")
@@ -200,9 +200,9 @@ def while_draining(output: Path, act: Callable[[subprocess.Popen[bytes]], object
 
 
 def test_a_drain_continues_after_its_command_ends(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
-    plasma("vm", "launch", "ticker", "a")
+    plasma("vm", "create", "ticker", "a")
     plane.plane.obstinate.add("a")
-    late = plasma("host", "drain", "h1", "--wait", "300ms")
+    late = plasma("host", "drain", "h1", "--within", "300ms")
     assert late.exit_code == ExitCode.FAILED
     assert "h1 is not empty after 300.0ms: a not moved yet" in late.stderr
 
@@ -213,12 +213,12 @@ def test_a_drain_continues_after_its_command_ends(plane: RunningPlane, plasma: P
     assert (code, output[-1]) == (ExitCode.FAILED, "error: the drain of h1 was cancelled by another request")
 
     plane.plane.obstinate.clear()
-    assert plasma("host", "drain", "h1", "--reason", "new disks", "--wait", "0").stdout == "h1: drain requested\n"
+    assert plasma("host", "drain", "h1", "--reason", "new disks", "--within", "0").stdout == "h1: drain requested\n"
     plane.do(lambda plane: plane.until(lambda now: (owner := now.vms["a"].owner) is not None and owner.host == "h2"))
 
 
 def test_only_a_lost_and_empty_host_can_be_removed(plane: RunningPlane, plasma: Plasma) -> None:
-    plasma("vm", "launch", "ticker", "a")
+    plasma("vm", "create", "ticker", "a")
     assert "h1 still has VMs: a" in plasma("host", "remove", "h1").stderr
     assert plasma("host", "drain", "h1").exit_code == ExitCode.OK
     refused = plasma("host", "remove", "h1")
@@ -231,7 +231,7 @@ def test_only_a_lost_and_empty_host_can_be_removed(plane: RunningPlane, plasma: 
 
 
 def test_a_vm_follows_the_tag_that_it_requires(alike_plane: RunningPlane, plasma: Plasma) -> None:
-    launch_licensed = ("vm", "launch", "ticker", "a", "--hosts", "tag:licensed")
+    launch_licensed = ("vm", "create", "ticker", "a", "--hosts", "tag:licensed")
     assert "matches no host" in plasma(*launch_licensed).stderr
     assert plasma("host", "set", "h3", "--tags", "licensed").stdout == "h3 has the tags licensed\n"
     assert plasma(*launch_licensed).exit_code == ExitCode.OK

@@ -4,8 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from plasmacloud.vmc.model.inventory import Inventory, Vm
-from plasmacloud.vmc.model.records import DiskServer, PoolRecord, VmSpec, Volume
+from plasmacloud.vmc.model.records import VmSpec, Volume
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
+from plasmacloud.vmc.model.storage_records import DiskServer, PoolRecord
 from plasmacloud.vmc.service.pool_capacity import PoolFull, judge_capacity
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 

@@ -55,14 +55,14 @@ def test_a_new_server_gets_its_share_and_is_refused_without_its_disk(tmp_path, p
     wait_until(lambda: len(pool()["servers"]) == 3, "three servers")
     assert len(json.loads(plasma("pool", "rebalance", "--dry-run", "-o", "json").stdout)["moves"]) == 4
     assert replicas() == [6, 6]
-    done = plasma("pool", "rebalance", "--wait", "100s")
+    done = plasma("pool", "rebalance", "--within", "100s")
     assert done.exit_code == ExitCode.OK, done.output
     assert replicas() == [4, 4, 4]
     assert "no move would improve" in plasma("pool", "rebalance").stdout
     assert "rebalance/" not in plasma("task", "list").stdout
     wait_until(lambda: len(list(tmp_path.glob("h?/disks/*.raw"))) == 12, "the old replicas are deleted")
 
-    refused = plasma("vm", "launch", "ticker", "huge", "--disk", "10000TiB", "--no-wait")
+    refused = plasma("vm", "create", "ticker", "huge", "--disk", "10000TiB", "--no-wait")
     assert refused.exit_code == ExitCode.NOT_EXECUTED
     assert "the overcommit limit is 3 times the capacity" in refused.output
 
@@ -71,6 +71,6 @@ def test_a_new_server_gets_its_share_and_is_refused_without_its_disk(tmp_path, p
     third = serve("h3")
     wait_until(lambda: not third.running, "the server exits")
     assert (third.returncode, (tmp_path / "h3").exists()) == (ExitCode.CONFIG, False)
-    assert plasma("disk", "replaced", str(tmp_path / "h3")).exit_code == ExitCode.OK
+    assert plasma("drive", "replaced", str(tmp_path / "h3")).exit_code == ExitCode.OK
     serve("h3")
     wait_until((tmp_path / "h3" / "server").exists, "the new disk is in use")

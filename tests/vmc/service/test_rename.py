@@ -14,8 +14,9 @@ from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import SecurityGroup, Topology
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.cloud_init import stored_seed
-from plasmacloud.vmc.model.records import CloudInit, Copies, DiskServer, Move, Owner, Phase, encode_record
+from plasmacloud.vmc.model.records import CloudInit, Move, Owner, Phase, encode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.events import events_between
 from plasmacloud.vmc.service.requests.rename import rename

@@ -33,13 +33,13 @@ def three_members(tmp_path: Path) -> Iterator[tuple[RunningPlane, Plasma]]:
 @pytest.mark.slow
 def test_the_exit_code_is_0_only_while_any_one_host_may_die(three_members: tuple[RunningPlane, Plasma]) -> None:
     plane, plasma = three_members
-    assert plasma("vm", "launch", "ticker", "a", "--memory", "600MiB").exit_code == ExitCode.OK
+    assert plasma("vm", "create", "ticker", "a", "--memory", "600MiB").exit_code == ExitCode.OK
     calm = plasma("status")
     assert (calm.exit_code, calm.stdout.splitlines()[0]) == (ExitCode.OK, "✓ Any one host may die")
     assert all(len(line) <= 80 for line in calm.stdout.splitlines())
 
-    plasma("vm", "launch", "ticker", "b", "--memory", "600MiB")
-    plasma("vm", "launch", "ticker", "c", "--memory", "600MiB")
+    plasma("vm", "create", "ticker", "b", "--memory", "600MiB")
+    plasma("vm", "create", "ticker", "c", "--memory", "600MiB")
     full = plasma("status", "-o", "json")
     said = json.loads(full.stdout)
     assert (full.exit_code, said["may_die"]) == (ExitCode.FAILED, False)

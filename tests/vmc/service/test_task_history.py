@@ -43,6 +43,7 @@ from plasmacloud.vmc.model.scrubs import (
     ScrubStatus,
     ScrubSubject,
 )
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer
 from plasmacloud.vmc.service import task_history, vm_devices
 from plasmacloud.vmc.service.task_history import TaskFilter, history_in, read_history, read_task, visible_tasks
 from plasmacloud.vmc.tasks import goals
@@ -84,10 +85,10 @@ class TrackedCluster(Cluster):
         self.record(kind, "web", goals.VmGoal(*(getattr(spec, field) for field in goals.VmGoal.__struct_fields__)))
 
     def report(self, **fields):
-        self.put(records.SERVERS + "default/s1", records.DiskServer(name="s1", pool="default", address="", **fields))
+        self.put(records.SERVERS + "default/s1", DiskServer(name="s1", pool="default", address="", **fields))
 
     def replicate(self, **fields):
-        copies = records.Copies(vm="web", uuid="0", pool="default", epoch=1, server="s1", size_bytes=1, **fields)
+        copies = Copies(vm="web", uuid="0", pool="default", epoch=1, server="s1", size_bytes=1, **fields)
         self.put(records.COPIES + "web-0", copies)
 
     def results(self):
@@ -200,7 +201,7 @@ def test_a_requested_disk_move_is_one_task_of_its_user(monkeypatch, later_class,
     cluster = TrackedCluster()
     cluster.order("web", disk_class="ssd")
     spec = cluster.vm("web").spec
-    copies = records.Copies(vm="web", uuid=spec.uuid, pool="default", epoch=1, server="s1", size_bytes=1)
+    copies = Copies(vm="web", uuid=spec.uuid, pool="default", epoch=1, server="s1", size_bytes=1)
     cluster.put(records.COPIES + spec.disk, copies)
     monkeypatch.setattr(vm_devices.vms, "change", AsyncMock(return_value=spec))
     monkeypatch.setattr(goals, "commit", AsyncMock(side_effect=lambda _, txn, __: cluster.store.commit(txn)))

@@ -35,11 +35,11 @@ def test_a_start_without_capacity_is_listed_watched_and_cancelled(plane, vm_stor
     def plasma(*words):
         return invoke("--endpoints", vm_store.address, "--timeout", "60s", *words)
 
-    plasma("vm", "launch", "ticker", "huge", "--memory", "100GiB", "--no-wait")
+    plasma("vm", "create", "ticker", "huge", "--memory", "100GiB", "--no-wait")
     assert [task["id"] for task in json.loads(plasma("task", "list", "-o", "json").stdout)] == ["start/huge"]
-    assert "is still running after" in plasma("task", "watch", "start/huge", "--wait", "300ms").stderr
+    assert "is still running after" in plasma("task", "watch", "start/huge", "--within", "300ms").stderr
     assert plasma("task", "cancel", "start/huge").stdout == "start/huge is cancelled\n"
-    plasma("task", "watch", "start/huge", "--wait", "60s")
+    plasma("task", "watch", "start/huge", "--within", "60s")
     assert plasma("task", "list").stdout == "no tasks are running\n"
     assert plasma("task", "cancel", "start/huge").exit_code == ExitCode.FAILED
 
@@ -48,7 +48,7 @@ def test_a_request_gets_its_result_after_its_client_has_exited(plane, plasma) ->
     def finished():
         return [it for it in json.loads(plasma("task", "history", "late", "-o", "json").stdout) if it["ended_ns"]]
 
-    plasma("vm", "launch", "ticker", "late", "--no-wait")
+    plasma("vm", "create", "ticker", "late", "--no-wait")
     (task,) = wait_until(finished)
     assert (task["kind"], task["state"], task["via"]) == ("create", "succeeded", "cli")
     assert task["id"] in plasma("task", "history").stdout

@@ -22,7 +22,7 @@ def vm(plasma: Plasma, name: str) -> dict[str, Any]:
 
 
 def test_a_vm_is_launched_managed_and_deleted_from_the_command_line(plane: RunningPlane, plasma: Plasma) -> None:
-    launched = plasma("vm", "launch", "ticker", "web1", "--memory", "128MiB")
+    launched = plasma("vm", "create", "ticker", "web1", "--memory", "128MiB")
     assert launched.exit_code == ExitCode.OK
     assert launched.stdout.startswith("web1 is running on h1 after ")
     assert "runs on h1" in launched.stderr
@@ -42,7 +42,7 @@ def test_a_vm_is_launched_managed_and_deleted_from_the_command_line(plane: Runni
 
 
 def test_vm_show_reports_the_host_the_reason_and_the_failover_timings(plane: RunningPlane, plasma: Plasma) -> None:
-    plasma("vm", "launch", "ticker", "web1")
+    plasma("vm", "create", "ticker", "web1")
     plane.do(lambda plane: plane.power_off("h1"))
     plane.do(lambda plane: plane.until(lambda now: now.vms["web1"].owner is not None and _on(now, "web1") == "h2"))
     moved = vm(plasma, "web1")
@@ -63,7 +63,7 @@ def test_vm_show_reports_the_host_the_reason_and_the_failover_timings(plane: Run
 
 
 def test_a_refused_live_migration_keeps_the_vm_in_place_and_says_why(plane: RunningPlane, plasma: Plasma) -> None:
-    plasma("vm", "launch", "ticker", "web1")
+    plasma("vm", "create", "ticker", "web1")
     refused = plasma("vm", "migrate", "web1", "--to", "h2")
     assert refused.exit_code == ExitCode.FAILED
     assert "web1 stays on h1: h2 emulates with QEMU 7.3, h1 with 7.2" in refused.stderr
@@ -77,7 +77,7 @@ def test_a_refused_live_migration_keeps_the_vm_in_place_and_says_why(plane: Runn
 
 def test_unprotected_vms_are_reported_immediately(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
     for name in ("a", "b"):
-        assert "must not die" not in plasma("vm", "launch", "ticker", name, "--memory", "600MiB").stderr
+        assert "must not die" not in plasma("vm", "create", "ticker", name, "--memory", "600MiB").stderr
     assert vm(plasma, "a")["protected"] is True
     assert "protected   yes" in plasma("vm", "show", "a").stdout
 
@@ -86,7 +86,7 @@ def test_unprotected_vms_are_reported_immediately(plane: RunningPlane, plasma: P
         "(see `plasma host what-if`)"
     )
     for arguments in (("--no-wait",), ()):
-        launched = plasma("vm", "launch", "ticker", "c", "--memory", "600MiB", *arguments)
+        launched = plasma("vm", "create", "ticker", "c", "--memory", "600MiB", *arguments)
         assert (launched.exit_code, launched.stderr.splitlines()[-1]) == (ExitCode.OK, output)
         assert plasma("vm", "delete", "c", "--force").exit_code == ExitCode.OK
     file = tmp_path / "vms.toml"
@@ -104,7 +104,7 @@ def test_unprotected_vms_are_reported_immediately(plane: RunningPlane, plasma: P
 
 
 def test_host_list_shows_state_and_resource_usage(plane: RunningPlane, plasma: Plasma) -> None:
-    plasma("vm", "launch", "ticker", "web1", "--cpus", "2")
+    plasma("vm", "create", "ticker", "web1", "--cpus", "2")
     plane.do(lambda plane: plane.power_off("h3"))
     plane.do(lambda plane: plane.until(lambda now: now.hosts["h3"].lease is None))
 
@@ -120,7 +120,7 @@ def test_host_list_shows_state_and_resource_usage(plane: RunningPlane, plasma: P
 
 
 def test_host_show_lists_capabilities_and_failover_targets(plane: RunningPlane, plasma: Plasma) -> None:
-    plasma("vm", "launch", "ticker", "web1", "--cpus", "2")
+    plasma("vm", "create", "ticker", "web1", "--cpus", "2")
     shown = json.loads(plasma("host", "show", "h1", "-o", "json").stdout)
     assert (shown["state"], shown["accelerator"], shown["vms"]) == ("ready", "tcg", ["web1"])
     assert [(each["name"], each["to"]) for each in shown["if_it_died"]] == [("web1", "h2")]
@@ -170,7 +170,7 @@ def _on(inventory: Any, name: str) -> str:
 
 
 def test_a_vm_that_fits_nowhere_reports_what_each_host_lacks(plane: RunningPlane, plasma: Plasma) -> None:
-    late = plasma("vm", "launch", "ticker", "big", "--memory", "5GiB", "--within", "300ms")
+    late = plasma("vm", "create", "ticker", "big", "--memory", "5GiB", "--within", "300ms")
     assert late.exit_code == ExitCode.FAILED
     wait_until(lambda: vm(plasma, "big")["state"] == "waiting", "the controller has tried to place the VM")
     late = plasma("vm", "start", "big", "--within", "300ms")
@@ -182,7 +182,7 @@ def test_a_vm_that_fits_nowhere_reports_what_each_host_lacks(plane: RunningPlane
 
 def test_ctrl_c_reports_that_the_request_continues(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
     output = tmp_path / "output"
-    argv = [*PLASMA, "vm", "launch", "ticker", "big", "--memory", "5GiB"]
+    argv = [*PLASMA, "vm", "create", "ticker", "big", "--memory", "5GiB"]
     with output.open("wb") as file, launch(argv, stderr=file, start_new_session=True) as launching:
         try:
             wait_until(lambda: "is waiting: no host has capacity" in output.read_text(), explain=output.read_text)
@@ -194,21 +194,21 @@ def test_ctrl_c_reports_that_the_request_continues(plane: RunningPlane, plasma: 
 
 
 def test_vm_list_filters_by_host(plane: RunningPlane, plasma: Plasma) -> None:
-    plasma("vm", "launch", "ticker", "web1")
+    plasma("vm", "create", "ticker", "web1")
     assert [vm["name"] for vm in json.loads(plasma("vm", "list", "--host", "h1", "-o", "json").stdout)] == ["web1"]
     assert json.loads(plasma("vm", "list", "--host", "h2", "-o", "json").stdout) == []
     assert "there is no host 'h33'" in plasma("vm", "list", "--host", "h33").stderr
 
 
 def test_a_vm_can_be_launched_stopped_and_started_later(plane: RunningPlane, plasma: Plasma) -> None:
-    assert plasma("vm", "launch", "ticker", "later", "--stopped").stdout == "later: requested\n"
+    assert plasma("vm", "create", "ticker", "later", "--stopped").stdout == "later: requested\n"
     assert vm(plasma, "later")["state"] == "stopped"
     assert plasma("vm", "start", "later", "--no-wait").stdout == "later: requested\n"
     assert plasma("vm", "start", "later").stdout.startswith("later is running on h1 after ")
 
 
 def test_a_vm_is_paused_wherever_it_runs_until_it_is_resumed(plane: RunningPlane, plasma: Plasma) -> None:
-    plasma("vm", "launch", "ticker", "web1")
+    plasma("vm", "create", "ticker", "web1")
     assert plasma("vm", "pause", "web1").stdout.startswith("web1 is paused on h1 after ")
     shown = vm(plasma, "web1")
     assert (shown["state"], shown["wanted"], shown["reason"]) == ("paused", "paused", "paused by the user")
@@ -218,7 +218,7 @@ def test_a_vm_is_paused_wherever_it_runs_until_it_is_resumed(plane: RunningPlane
     assert vm(plasma, "web1")["host"] == "h2"
     assert plasma("vm", "resume", "web1").stdout.startswith("web1 is running on h2 after ")
 
-    assert plasma("vm", "suspend", "web1").stdout.startswith("web1 is paused on h2 after ")
+    assert plasma("vm", "pause", "web1").stdout.startswith("web1 is paused on h2 after ")
     assert plasma("vm", "restart", "web1").stdout.startswith("web1 is running on h2 after ")
     plasma("vm", "pause", "web1")
     assert plasma("vm", "stop", "web1").stdout.startswith("web1 is stopped after ")
@@ -233,19 +233,19 @@ def test_a_vm_is_paused_wherever_it_runs_until_it_is_resumed(plane: RunningPlane
     ("arguments", "code", "says"),
     [
         (
-            ("launch", "tiker", "new"),
+            ("create", "tiker", "new"),
             ExitCode.NOT_EXECUTED,
             "the pool 'default' has no image 'tiker'\nhint: available: t",
         ),
         (
-            ("launch", "ticker", "new", "--pool", "x"),
+            ("create", "ticker", "new", "--pool", "x"),
             ExitCode.NOT_EXECUTED,
             "'x' is offline or does not exist\nhint: online pools: def",
         ),
-        (("launch", "ticker", "web1"), ExitCode.NOT_EXECUTED, "VM 'web1' already exists"),
-        (("launch", "ticker", "We b"), ExitCode.USAGE, "'We b' is not a valid VM name"),
-        (("launch", "ticker", "../x"), ExitCode.USAGE, "'../x' is not a valid VM name"),
-        (("launch", "ticker", "x", "--memory", "7"), ExitCode.USAGE, "'7' is not a size"),
+        (("create", "ticker", "web1"), ExitCode.NOT_EXECUTED, "VM 'web1' already exists"),
+        (("create", "ticker", "We b"), ExitCode.USAGE, "'We b' is not a valid VM name"),
+        (("create", "ticker", "../x"), ExitCode.USAGE, "'../x' is not a valid VM name"),
+        (("create", "ticker", "x", "--memory", "7"), ExitCode.USAGE, "'7' is not a size"),
         (("stop", "web"), ExitCode.FAILED, "there is no VM 'web'\nhint: did you mean 'web1'?"),
         (("show", "else"), ExitCode.FAILED, "there is no VM 'else'\nhint: see `plasma vm list`"),
         (("destroy", "--now", "web1"), ExitCode.USAGE, "hint: `plasma vm stop --force NAME` powers a VM off"),
@@ -254,7 +254,7 @@ def test_a_vm_is_paused_wherever_it_runs_until_it_is_resumed(plane: RunningPlane
 def test_an_impossible_request_fails_with_its_reason_and_exit_code(
     plane: RunningPlane, plasma: Plasma, arguments: tuple[str, ...], code: ExitCode, says: str
 ) -> None:
-    plasma("vm", "launch", "ticker", "web1", "--stopped")
+    plasma("vm", "create", "ticker", "web1", "--stopped")
     result = plasma("vm", *arguments)
     assert says in result.stderr
     assert (result.exit_code, result.stdout) == (code, "")
@@ -271,7 +271,7 @@ def test_control_characters_from_the_store_do_not_reach_the_terminal(plane: Runn
 
 
 def test_watch_prints_the_events_of_a_failover(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
-    plasma("vm", "launch", "ticker", "web1")
+    plasma("vm", "create", "ticker", "web1")
     output = tmp_path / "output"
     argv = [*PLASMA, "vm", "list", "--watch"]
     with output.open("wb") as file, launch(argv, stdout=file, start_new_session=True) as watching:
@@ -312,8 +312,8 @@ def test_vm_apply_launches_and_updates_the_vms_of_a_file(plane: RunningPlane, pl
 
 
 def test_vm_set_changes_the_given_settings_and_refuses_invalid_ones(plane: RunningPlane, plasma: Plasma) -> None:
-    plasma("vm", "launch", "ticker", "web1", "--stopped")
-    plasma("vm", "launch", "ticker", "db1", "--stopped")
+    plasma("vm", "create", "ticker", "web1", "--stopped")
+    plasma("vm", "create", "ticker", "db1", "--stopped")
     assert (
         plasma("vm", "set", "web1", "--memory", "1GiB", "--after", "db1", "--spread", "web").stdout == "web1: changed\n"
     )

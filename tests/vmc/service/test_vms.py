@@ -9,7 +9,8 @@ from unreliable_client import UnreliableClient, spec_of, with_client
 
 from plasmacloud.client import Client, OutcomeUnknown
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.records import Owner, Phase, PoolRecord, encode_record
+from plasmacloud.vmc.model.records import Owner, Phase, encode_record
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.service import vms
 from support.store import Store
 

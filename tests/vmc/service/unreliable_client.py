@@ -6,7 +6,8 @@ from typing import Any
 
 from plasmacloud.client import Client, OutcomeUnknown, Txn, TxnResult, Unavailable
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.records import PoolRecord, VmSpec, encode_record
+from plasmacloud.vmc.model.records import VmSpec, encode_record
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.service import vms
 from support.store import Store
 from support.wait import DEADLINE_S

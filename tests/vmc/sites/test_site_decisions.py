@@ -15,9 +15,10 @@ from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.vmc.model.devices import Devices, Disk, Nic
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.network_names import ip_address, network_of, nics_of, uses_switch
-from plasmacloud.vmc.model.records import DiskServer, Owner, Phase, VmSpec, Volume
+from plasmacloud.vmc.model.records import Owner, Phase, VmSpec, Volume
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.model.site_roles import Role, SiteLink, after_report, with_survivors
+from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.service.visibility import _visible_value
 from plasmacloud.vmc.service.vms import VmError
 from plasmacloud.vmc.sites import operations, records, rehearsal, standbys

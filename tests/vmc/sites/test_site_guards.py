@@ -9,8 +9,9 @@ from msgspec.structs import replace
 
 from plasmacloud.client import KeyValue, RangeResult, Txn, mod_revision
 from plasmacloud.vmc.model.live_restores import ARRIVALS
-from plasmacloud.vmc.model.records import VMS, Copies, Owner, Phase, VmSpec, Volume, encode_record
+from plasmacloud.vmc.model.records import VMS, Owner, Phase, VmSpec, Volume, encode_record
 from plasmacloud.vmc.model.site_roles import JOURNAL, Role, SiteLink
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.sites import standbys
 from plasmacloud.vmc.sites.records import SiteError
 from plasmacloud.vmc.storage.builtin.decisions.state import Condition, MirrorState, MirrorView, ReplicaState

@@ -73,7 +73,7 @@ class Site:
         (image := self.cloud.directory / "image").write_bytes(disk)
         self.ok("image", "import", image, "--as", "guest", "--no-cloud-init")
         self.ok("vm", "create", *(options or ("guest", "db")))
-        self.ok("site", "add", "db")
+        self.ok("site", "replicate", "db")
         self.wait_for(other_role="standby", problem="")
 
     def wait_until_in_sync(self):
@@ -119,7 +119,7 @@ def test_a_selected_vm_gets_a_standby_on_the_mapped_network_that_cannot_be_start
     token = a.run("site", "token").stdout.strip()
     b.ok("site", "pair", token, "--network", "lan=far")
     assert "used or expired" in b.run("site", "pair", token).output
-    a.ok("site", "add", "--tag", "prod")
+    a.ok("site", "replicate", "--tag", "prod")
     assert "1.0 MiB/s" in a.ok("site", "set", "--bandwidth", "1MiB", "--lag-target", "1m")
     (image := tmp_path / "scribe.raw").write_bytes(scribe.disk_content())
     a.ok("image", "import", image, "--as", "scribe", "--no-cloud-init")
@@ -157,7 +157,7 @@ def test_replication_continues_through_changed_disks_a_migration_and_a_rollback(
     a, b = sites
     a.wait_until_in_sync()
     a.ok("vm", "snapshot", "create", "db", "before")
-    a.ok("vm", "disk", "add", "db", "4MiB", "--name", "data")
+    a.ok("vm", "disk", "create", "db", "4MiB", "--name", "data")
     a.ok("vm", "disk", "grow", "db", "root", "8MiB")
     a.ok("vm", "migrate", "db")
     b.wait(
@@ -223,16 +223,16 @@ def test_a_promotion_fences_the_running_primary_until_it_is_demoted(sites):
 
 def test_a_source_that_is_added_again_continues_its_history_with_a_disk_that_has_become_smaller(sites):
     a, b = sites
-    a.ok("vm", "disk", "add", "db", "4MiB", "--name", "spare")
+    a.ok("vm", "disk", "create", "db", "4MiB", "--name", "spare")
     b.wait("the standby has the disk", lambda: b.spec()["devices"].get("disks"))
-    assert "selected by its tag" in a.run("site", "remove", "db", "--yes").output
-    a.ok("site", "remove", "--tag", "prod", "--yes")
+    assert "selected by its tag" in a.run("site", "replicate", "--stop", "db", "--yes").output
+    a.ok("site", "replicate", "--stop", "--tag", "prod", "--yes")
     a.ok("vm", "stop", "db", "--force")
     a.ok("vm", "disk", "detach", "db", "spare")
     a.ok("vm", "disk", "delete", "db", "spare")
     a.ok("vm", "start", "db")
-    a.wait("the name is free", lambda: not a.run("vm", "disk", "add", "db", "2MiB", "--name", "spare").exit_code)
-    a.ok("site", "add", "db")
+    a.wait("the name is free", lambda: not a.run("vm", "disk", "create", "db", "2MiB", "--name", "spare").exit_code)
+    a.ok("site", "replicate", "db")
     b.wait("the standby has the new disk", lambda: b.copies()["volumes"].get("spare") == 2 << 20)
     b.wait_until_equal()
 
@@ -325,7 +325,7 @@ def test_a_site_that_is_rebuilt_from_backups_keeps_replicated_vms_off_until_an_o
     a.replicate(scribe.disk_content())
     a.ok("vm", "create", "guest", "late")
     a.ok("backup", "run", place := tmp_path / "nas")
-    a.ok("site", "add", "late")  # Only the store's backup knows that this VM is replicated.
+    a.ok("site", "replicate", "late")  # Only the store's backup knows that this VM is replicated.
     a.ok("backup", "run", place, "--store-only")
     a.cloud.__exit__()
     b.ok("site", "promote", "db", "--yes", "--within", "60s")

@@ -3,8 +3,9 @@
 from collections import Counter
 
 from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
-from plasmacloud.vmc.model.records import Copies, DiskServer, Drain, Owner, Phase, PoolRecord, VmSpec, disk_name
+from plasmacloud.vmc.model.records import Drain, Owner, Phase, VmSpec
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, PoolRecord, disk_name
 from plasmacloud.vmc.storage.shared.disks.copy_schedule import MoveQueue
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 

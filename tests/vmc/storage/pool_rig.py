@@ -20,16 +20,14 @@ from plasmacloud.vmc.model.records import (
     IMAGE_SERVERS,
     OWNERS,
     VMS,
-    Copies,
-    Export,
     Owner,
     Phase,
     VmSpec,
     Volume,
     decode_record,
-    disk_name,
     encode_record,
 )
+from plasmacloud.vmc.model.storage_records import Copies, Export, disk_name
 from plasmacloud.vmc.storage.builtin.engine import change_log
 from plasmacloud.vmc.storage.builtin.files.crc_file import read_record
 from plasmacloud.vmc.storage.shared.images.image_files import STORED

@@ -12,7 +12,8 @@ from plasmacloud.base.address import Address
 from plasmacloud.base.process import free_ports
 from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
 from plasmacloud.vmc.storage.builtin.disk.receiver import Receiver
-from plasmacloud.vmc.storage.builtin.engine.link import Answer, Link, dial
+from plasmacloud.vmc.storage.builtin.engine.answer import Answer
+from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.files.crc_file import write_record

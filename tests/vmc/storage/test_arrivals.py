@@ -8,7 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from plasmacloud.vmc.model.live_restores import ARRIVALS, LiveRestore, parse_live_restore
-from plasmacloud.vmc.model.records import Copies, VmSpec
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import Commit, OpenArrivals, ReplicaState
 from plasmacloud.vmc.storage.builtin.decisions.volume_steps import (
     next_volume_step,

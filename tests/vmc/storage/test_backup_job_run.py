@@ -37,7 +37,7 @@ def test_a_job_runs_once_without_its_excluded_disk(store, tmp_path, monkeypatch)
             runners = [JobRunner(pool.client, each, {"nas": lambda: place}) for each in schedules]
             await runners[0].step()
             wait_until(lambda: job("list").exit_code == 0, "the API answers", explain=lambda: job("list").output)
-            put = ("put", "nightly", "--at", f"{(time.gmtime().tm_hour + 12) % 24}:00", "--exclude-disk", "data")
+            put = ("set", "nightly", "--at", f"{(time.gmtime().tm_hour + 12) % 24}:00", "--exclude-disk", "data")
             assert "no machine has" in job.fails(*put, "--destination", tmp_path)
             job.ok(*put, "--destination", "nas")
             job.ok("run", "nightly")

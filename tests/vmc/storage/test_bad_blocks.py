@@ -14,7 +14,7 @@ from volume_files import SIZE
 from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.storage.builtin.engine import moment, volume_checksums, volume_repair
 from plasmacloud.vmc.storage.builtin.engine.recent_writes import Knowledge, new_point
-from plasmacloud.vmc.storage.builtin.engine.volume import Fault
+from plasmacloud.vmc.storage.builtin.engine.volume_checksums import Fault
 from plasmacloud.vmc.storage.builtin.engine.volume_repair import read_local, recover_chunk, share_findings
 from plasmacloud.vmc.storage.builtin.files import drive_reads
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs

@@ -12,7 +12,7 @@ from pool_rig import stored
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.guests import caller, scribe, ticker
-from plasmacloud.vmc.model.records import PoolRecord
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.builtin.images.scanner import ImageScanner
 from plasmacloud.vmc.storage.shared.images.boot_check import UnbootableImageError, check_disk_head

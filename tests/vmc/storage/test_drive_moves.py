@@ -17,8 +17,8 @@ from drive_rig import DATA, SIZE, Server
 from replica_rig import OPEN, BadSectors, checksum, write
 
 from plasmacloud.base.files.identity import accept_replacement
-from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.model.snapshots import new_snapshot_id
+from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.storage.builtin.drives import move
 from plasmacloud.vmc.storage.builtin.drives.mover import Mover
 from plasmacloud.vmc.storage.builtin.engine.sidecar_copy import SidecarCopy

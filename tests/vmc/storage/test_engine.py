@@ -22,7 +22,7 @@ from plasmacloud.vmc.storage.builtin.engine.fingerprint import fingerprint
 from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.engine.moment import parse_checkpoint
-from plasmacloud.vmc.storage.builtin.engine.volume import Fault
+from plasmacloud.vmc.storage.builtin.engine.volume_checksums import Fault
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.replication.hangs import HUNG_S, LOCAL, TICK_S, HangDetector
 from plasmacloud.vmc.storage.builtin.replication.staged_resync import StagedResync

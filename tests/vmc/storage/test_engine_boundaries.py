@@ -10,10 +10,9 @@ from volume_files import opened
 
 from plasmacloud.vmc.storage.builtin.disk.rollback import restore_volume
 from plasmacloud.vmc.storage.builtin.engine.moment import parse_checkpoint
-from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.replication.staged_resync import StagedResync
-from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, CHUNK_BYTES, REGION_BYTES
 from support.boundaries import ranges_at
 
 OPEN = SimpleNamespace(closed=False)

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 from plasmacloud.operations.api.state import changes_between
 from plasmacloud.vmc.model import replica_status
 from plasmacloud.vmc.model.drives import FileSystemUsage
-from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, Copies, DiskServer, VmSpec, encode_record
-from plasmacloud.vmc.model.storage_records import ResyncProgress
+from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, VmSpec, encode_record
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, ResyncProgress
 from plasmacloud.vmc.storage.builtin.server import registration
 from plasmacloud.vmc.storage.builtin.server.figures import differs_only_in_figures
 from plasmacloud.vmc.storage.builtin.settings import PoolSettings

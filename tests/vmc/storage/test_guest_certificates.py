@@ -23,7 +23,8 @@ from plasmacloud.vmc.host.agent.tls import HostTls, NoCertificate, Run, open_aut
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.guest_files import remove_leftovers
 from plasmacloud.vmc.host.qemu.confinement import guest_user
-from plasmacloud.vmc.model.records import Export, MigrationTarget
+from plasmacloud.vmc.model.records import MigrationTarget
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.sandbox import can_become
 from plasmacloud.vmc.storage.builtin.engine.channel import Channel
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport

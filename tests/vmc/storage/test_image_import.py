@@ -22,7 +22,8 @@ from pool_rig import Pool, serving
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.guests import ticker
-from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, PoolRecord, decode_record
+from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, decode_record
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.shared.images.image_files import files_of
 from plasmacloud.vmc.storage.shared.images.listener import serving_requests

@@ -16,7 +16,7 @@ from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.process import free_ports
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.vmc.host.agent.tls import HostTls, Run, open_authority
-from plasmacloud.vmc.model.records import Export
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.storage.builtin.engine.channel import Channel
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
@@ -55,7 +55,7 @@ def test_over_tls_a_guest_lists_only_its_own_export_and_disconnects_cleanly(tmp_
     init_authority(tmp_path / "pki")
     issue(tmp_path / "pki", "n1", ["127.0.0.1"])
     machine, address = TlsFiles.of(tmp_path / "pki", "n1"), Address("127.0.0.1", free_ports(1)[0])
-    export = Export(uuid="", generation=1, name="web.g1", tls=True, guest_certificates=True)
+    export = Export(uuid="", generation=1, name="web.g1", tls=True)
     credentials = HostTls("n1", machine, tmp_path, required=True).for_disk(Run("web", "a" * 32, 1), export)
     with contextlib.closing(NbdListener(address, DiskTls(machine))) as listener:
         listener.trust_guests_of([open_authority(machine, tmp_path).certificate])

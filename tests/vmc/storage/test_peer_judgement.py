@@ -10,8 +10,9 @@ from plasmacloud.vmc.host.agent.storage_reachability import ProbeTargets, condit
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.failover_settings import FailoverSettings, Suspension
 from plasmacloud.vmc.model.inventory import Host, Inventory
-from plasmacloud.vmc.model.records import ConfirmedDeath, Copies, DiskServer, Drain, HostRecord, Owner, Phase
+from plasmacloud.vmc.model.records import ConfirmedDeath, Drain, HostRecord, Owner, Phase
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer
 from plasmacloud.vmc.storage.builtin.decisions.state import PoolView, Remedy, ReplicaState
 from plasmacloud.vmc.storage.builtin.peers.disk_peers import DiskPeers
 from plasmacloud.vmc.storage.builtin.peers.peers import Peers

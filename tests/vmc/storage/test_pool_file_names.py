@@ -8,7 +8,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from plasmacloud.identity.projects import qualify
-from plasmacloud.vmc.model.records import disk_name
+from plasmacloud.vmc.model.storage_records import disk_name
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
 
 # The names are prefixes of each other, and some end like the name of a disk.

@@ -12,7 +12,7 @@ from pool_rig import stored
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.guests import linux, ticker
-from plasmacloud.vmc.model.records import PoolRecord
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.builtin.images.scanner import ImageScanner

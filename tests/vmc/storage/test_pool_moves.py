@@ -12,8 +12,8 @@ from plasmacloud.base.process import free_ports
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client, OutcomeUnknown, Txn, put
 from plasmacloud.vmc.controller.task import run_controller
-from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, IMAGE_SERVERS, OWNERS, POOLS, SERVERS, VMS, encode_record
+from plasmacloud.vmc.model.settings import Configuration, WantedDisk
 from plasmacloud.vmc.model.vm_definitions import ORPHANS
 from plasmacloud.vmc.service import tasks, vms
 from plasmacloud.vmc.service.disk_reader import find_copies, open_disk
@@ -22,8 +22,8 @@ from plasmacloud.vmc.service.moving import plan
 from plasmacloud.vmc.service.moving.operation import move_vm
 from plasmacloud.vmc.service.moving.staging import cancel_move
 from plasmacloud.vmc.service.requests.rename import rename
-from plasmacloud.vmc.service.requests.vm_requests import NewVm
 from plasmacloud.vmc.service.snapshots.operations import create_snapshot
+from plasmacloud.vmc.service.vms.creation import NewVm
 from plasmacloud.vmc.service.vms.reads import read_keys
 from support.cli import Cli, start_process
 from support.wait import DEADLINE_S, wait_until_async

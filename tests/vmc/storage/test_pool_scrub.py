@@ -25,7 +25,7 @@ BAD_AT = 2 * CHUNK_BYTES
 
 async def scrub(pool, *flags):
     """Run a scrub, and return the exit code, the number of repaired chunks, and the kinds of damaged files."""
-    result = await asyncio.to_thread(pool.cli, "pool", "scrub", "--wait", f"{DEADLINE_S}s", "-o", "json", *flags)
+    result = await asyncio.to_thread(pool.cli, "pool", "scrub", "--within", f"{DEADLINE_S}s", "-o", "json", *flags)
     servers = json.loads(result.stdout)["servers"].values()
     damaged = {damage["subject"]["kind"] for server in servers for damage in server["damage"]}
     return result.exit_code, sum(server["last"]["repaired_chunks"] for server in servers), damaged
@@ -93,7 +93,7 @@ async def check_lost_checksums(first, second, tmp_path):
     for words in (
         ("vm", "snapshot", "rollback", "web", "one"),
         ("vm", "export-disk", "web", tmp_path / "lost.raw", "--disk=data", "--snapshot=one"),
-        ("pool", "scrub", "--wait", f"{DEADLINE_S}s"),
+        ("pool", "scrub", "--within", f"{DEADLINE_S}s"),
     ):
         result = await asyncio.to_thread(first.cli, *words)
         assert (result.exit_code != 0, "has lost its checksums" in result.stdout + result.stderr) == (True, True)

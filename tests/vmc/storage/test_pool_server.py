@@ -11,7 +11,8 @@ from pool_rig import UUID, serving
 
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.guests import ticker
-from plasmacloud.vmc.model.records import COPIES, EXPORTS, POOLS, Phase, PoolRecord, decode_record
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, POOLS, Phase, decode_record
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from support.cli import PLASMA
 from support.wait import DEADLINE_S, wait_until_async
 

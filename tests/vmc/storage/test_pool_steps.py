@@ -5,7 +5,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from plasmacloud.vmc.model.records import Export, Owner, Phase, VmSpec
+from plasmacloud.vmc.model.records import Owner, Phase, VmSpec
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.storage.shared.disks.steps import (
     Close,
     DiskState,

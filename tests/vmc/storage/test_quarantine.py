@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 from virtual_cloud import COPIES_KEY, UUID, VirtualCloud, edit
 
-from plasmacloud.vmc.model.records import DiskServer
+from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory

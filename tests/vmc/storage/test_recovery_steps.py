@@ -10,7 +10,8 @@ from plasmacloud.vmc.controller import next_step as controller
 from plasmacloud.vmc.model import inventory
 from plasmacloud.vmc.model.devices import CD_PREFIX, Devices
 from plasmacloud.vmc.model.disk_history import MAX_BRANCHES, extended, includes, spliced, supersedes
-from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec, Volume
+from plasmacloud.vmc.model.records import Owner, Phase, VmSpec, Volume
+from plasmacloud.vmc.model.storage_records import Copies, Export
 from plasmacloud.vmc.service.promotion import plan_promotion
 from plasmacloud.vmc.service.vms import VmError
 from plasmacloud.vmc.storage.builtin.decisions.state import (

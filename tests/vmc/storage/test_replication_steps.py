@@ -4,8 +4,9 @@ import pytest
 from msgspec.structs import replace
 from pool_views import amended
 
-from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec, Volume
+from plasmacloud.vmc.model.records import Owner, Phase, VmSpec, Volume
 from plasmacloud.vmc.model.site_roles import JOURNAL, Role, SiteLink
+from plasmacloud.vmc.model.storage_records import Copies, Export
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
     CloseIncoming,

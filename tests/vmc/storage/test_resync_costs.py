@@ -17,9 +17,10 @@ from replica_rig import BLOCK, DATA, OPEN, Replicas, flip, write
 
 from plasmacloud.vmc.model.records import copy_name
 from plasmacloud.vmc.storage.builtin.decisions.state import Attach, MirrorState
+from plasmacloud.vmc.storage.builtin.engine.answer import ANSWER_S
 from plasmacloud.vmc.storage.builtin.engine.comparison import prefetch
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
-from plasmacloud.vmc.storage.builtin.engine.link import ANSWER_S, Link, dial
+from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.engine.recent_writes import Knowledge, RecentWrites, Saved, new_point
 from plasmacloud.vmc.storage.builtin.files.block_crcs import block_crcs

@@ -4,8 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from plasmacloud.vmc.model.records import COPIES, SERVERS, Copies, encode_record
+from plasmacloud.vmc.model.records import COPIES, SERVERS, encode_record
 from plasmacloud.vmc.model.snapshots import Snapshot
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, similar_files
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 

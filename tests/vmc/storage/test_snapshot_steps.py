@@ -4,8 +4,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from plasmacloud.vmc.model.records import Copies, VmSpec, Volume
+from plasmacloud.vmc.model.records import VmSpec, Volume
 from plasmacloud.vmc.model.snapshots import Snapshot, imported_snapshot_id, snapshot_image
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.snapshots.space import rollback_bytes
 from plasmacloud.vmc.storage.shared.disks.snapshot_steps import Commit, Fetch, Remove, find_uses, next_step
 

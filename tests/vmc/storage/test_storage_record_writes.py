@@ -11,18 +11,8 @@ from vm_cluster import Cluster
 
 from plasmacloud.base.boot_id import boot_id
 from plasmacloud.client.timeline import Timeline
-from plasmacloud.vmc.model.records import (
-    COPIES,
-    EXPORTS,
-    OWNERS,
-    SERVERS,
-    VMS,
-    Copies,
-    DiskServer,
-    Export,
-    VmSpec,
-    disk_name,
-)
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, SERVERS, VMS, VmSpec
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, Export, disk_name
 from plasmacloud.vmc.model.store_identity import ROLLBACK_MARK
 from plasmacloud.vmc.storage.builtin.decisions.state import Commit
 from plasmacloud.vmc.storage.builtin.server import grant_server

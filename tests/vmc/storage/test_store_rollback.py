@@ -6,7 +6,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from plasmacloud.sim.cloud.store_client import StoreClient
-from plasmacloud.vmc.model.records import COPIES, Copies
+from plasmacloud.vmc.model.records import COPIES
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.model.store_identity import ROLLBACK_MARK, RollbackMarker, read_store_id
 from plasmacloud.vmc.storage.builtin.server.serials import Serials
 from plasmacloud.vmc.storage.shared.disks.record_view import RecordView

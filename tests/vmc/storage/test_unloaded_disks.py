@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from pool_views import amended
 
 from plasmacloud.client import Client
-from plasmacloud.vmc.model.records import COPIES, Copies, encode_record
+from plasmacloud.vmc.model.records import COPIES, encode_record
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.decisions.primary_steps import hand_over_unloaded
 from plasmacloud.vmc.storage.builtin.decisions.state import PoolView
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk

@@ -32,9 +32,10 @@ from plasmacloud.vmc.model.snapshots import snapshot_image
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.disk.rollback import restore_volume
 from plasmacloud.vmc.storage.builtin.engine import moment, volume_checksums, volume_file
+from plasmacloud.vmc.storage.builtin.engine.answer import Answer
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
-from plasmacloud.vmc.storage.builtin.engine.link import Answer, Link, dial
-from plasmacloud.vmc.storage.builtin.engine.volume import Fault
+from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
+from plasmacloud.vmc.storage.builtin.engine.volume_checksums import Fault
 from plasmacloud.vmc.storage.builtin.engine.volume_repair import share_findings
 from plasmacloud.vmc.storage.builtin.files import crc_file, damage_log, sharing_copy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles

@@ -13,7 +13,7 @@ from plasmacloud.base.files.sparse_files import punch_hole
 from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
-from plasmacloud.vmc.storage.builtin.engine.volume import Fault
+from plasmacloud.vmc.storage.builtin.engine.volume_checksums import Fault
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES
 from plasmacloud.vmc.storage.shared.nbd import wire
 

@@ -39,7 +39,7 @@ def set_up_networks(cluster: Cluster) -> None:
     first.run("plasma image import /mnt/nas/web.img --as web")
     first.run(f"plasma network create lan --subnet 10.10.0.0/24 --dns {REMOTE_SERVER}")
     for vm in ("web1", "web2"):
-        first.run(f"plasma vm launch web {vm} --memory 128MiB --network lan --spread web")
+        first.run(f"plasma vm create web {vm} --memory 128MiB --network lan --spread web")
     first.run(f"plasma network router create gw --network lan --address {_ROUTER}/24 --via {UPSTREAM_ROUTER}")
     allowed = f"--allow tcp/22 --allow tcp/80 --allow tcp/{_ECHO_PORT} --allow icmp"
     first.run(f"plasma network group create web --member web1 {allowed}")

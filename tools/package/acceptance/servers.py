@@ -30,7 +30,7 @@ def install(cluster: Cluster) -> None:
     first.run("plasma cluster members")
     expect("/lib/systemd/system/" in first.run("systemctl show plasma -p FragmentPath"), "the package's unit is unused")
     first.run("plasma image import /mnt/nas/database.img --as database")
-    first.run("plasma vm launch database db1 --memory 128MiB")  # The package may be older than `vm create`.
+    first.run("plasma vm create database db1 --memory 128MiB")  # The package may be older than `vm create`.
     last_commit(first, "db1")
     cluster.wait_until_protected()
 

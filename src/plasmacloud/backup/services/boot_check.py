@@ -11,7 +11,6 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidHandshake
 
 from plasmacloud.backup.chunks.reader import ChunkReader
-from plasmacloud.backup.coverage import BOOT_CHECK_PREFIX
 from plasmacloud.backup.services.vm_restore import isolated
 from plasmacloud.backup.services.vms import SavedVm, VmSource
 from plasmacloud.backup.services.volume_upload import VolumeUpload
@@ -22,6 +21,7 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.identity.projects import project_of, qualify
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.records import BOOT_CHECK_PREFIX
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.console_location import locate_vm
 

@@ -10,7 +10,8 @@ from plasmacloud.backup.services.vms import SavedVm
 from plasmacloud.backup.services.volume_upload import VolumeUpload
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.tasks.recorder import recording
-from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, disks_of
+from plasmacloud.vmc.model.configuration import disks_of
+from plasmacloud.vmc.model.settings import Configuration, WantedDisk
 from plasmacloud.vmc.model.snapshots import Snapshot, snapshot_image
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.disk_reader import find_copies

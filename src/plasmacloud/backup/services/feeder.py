@@ -29,7 +29,8 @@ from plasmacloud.base.units import format_size
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, KeyValue
 from plasmacloud.vmc.model.live_restores import LiveRestore, parse_live_restore
-from plasmacloud.vmc.model.records import SERVERS, DiskServer, decode_record
+from plasmacloud.vmc.model.records import SERVERS, decode_record
+from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.storage.shared.block_set import BlockSet, grouped, pieces
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, Range, joined

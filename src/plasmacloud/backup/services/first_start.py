@@ -7,7 +7,8 @@ from typing import Final
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Client
 from plasmacloud.client.errors import after_commit
-from plasmacloud.vmc.model.records import EXPORTS, OWNERS, Export, Owner, Phase, VmSpec
+from plasmacloud.vmc.model.records import EXPORTS, OWNERS, Owner, Phase, VmSpec
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.service.convergence import NotConverging
 from plasmacloud.vmc.service.record_changes import watching
 

@@ -11,6 +11,7 @@ import msgspec
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client
+from plasmacloud.common.s3_protocol.access_keys import AccessKey
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
 from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
 from plasmacloud.lightningstor import records
@@ -47,7 +48,7 @@ async def explain_failure(s3: S3Client, path: S3Path, error: S3Failed) -> str:
 @contextlib.asynccontextmanager
 async def own_s3(metadata: Client, tls: TlsFiles | None) -> AsyncIterator[S3Client]:
     """Connect to the cluster's S3 service with an access key that expires when this process ends."""
-    key = records.AccessKey(
+    key = AccessKey(
         id=f"PL{secrets.token_hex(9).upper()}",
         secret=secrets.token_hex(20),
         user="plasma-backup",

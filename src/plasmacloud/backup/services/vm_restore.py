@@ -23,6 +23,7 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, Txn
 from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.common.network_model.nics import mac_address
 from plasmacloud.common.network_model.references import Reference, unassigned
 from plasmacloud.common.network_model.topology import SecurityGroup, Topology
 from plasmacloud.common.tasks.recorder import recording
@@ -32,7 +33,7 @@ from plasmacloud.vmc.model.associations import begin_associations
 from plasmacloud.vmc.model.devices import for_clone
 from plasmacloud.vmc.model.guest_copies import is_bound_to_one_vm, with_own_addresses
 from plasmacloud.vmc.model.guest_network import address_conflicts
-from plasmacloud.vmc.model.network_names import mac_address, new_uuid
+from plasmacloud.vmc.model.network_names import new_uuid
 from plasmacloud.vmc.model.origins import is_same_vm, with_origins
 from plasmacloud.vmc.model.quotas import allowance_refusals
 from plasmacloud.vmc.model.records import VmSpec

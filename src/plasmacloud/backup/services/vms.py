@@ -29,6 +29,7 @@ from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import CloudInit, VmSpec, decode_record
 from plasmacloud.vmc.model.site_roles import JOURNAL
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.disk_reader import find_copies, open_disk
 from plasmacloud.vmc.storage.shared.chunks import joined
@@ -126,9 +127,7 @@ class VmSource:
         )
 
 
-def check_complete(
-    spec: VmSpec, copies: records.Copies, sizes: Mapping[str, int], excluded: tuple[str, ...] = ()
-) -> None:
+def check_complete(spec: VmSpec, copies: Copies, sizes: Mapping[str, int], excluded: tuple[str, ...] = ()) -> None:
     """Raise `ImageRefused` unless ``sizes`` covers every volume that the pool has recorded for the VM.
 
     A standby is read between two rounds, without its journal.

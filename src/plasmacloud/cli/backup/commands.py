@@ -171,7 +171,6 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
 
 @click.group(
     cls=LazyGroup,
-    aliases="backup",
     supervised="serve",
     lazy={
         "status": Lazy("plasmacloud.cli.backup.coverage:status", "Show what has a recent backup."),
@@ -183,7 +182,9 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
         "verify": Lazy("plasmacloud.cli.backup.verify:verify", "Read back stored backups, and record any damage."),
         "prune": Lazy("plasmacloud.cli.backup.prune:prune", "Delete expired backups without taking one."),
         "hold": Lazy("plasmacloud.cli.backup.prune:hold", "Keep a backup from being pruned, or release it."),
-        "restore-store": Lazy("plasmacloud.cli.backup.restore:restore", "Restore the store into a new directory."),
+        "restore-store": Lazy(
+            "plasmacloud.cli.backup.restore:restore_store", "Restore the store into a new directory."
+        ),
         "restore-vm": Lazy("plasmacloud.cli.backup.restore_vm:restore_vm", "Restore a VM, as a new one or in place."),
         "attach-disk": Lazy("plasmacloud.cli.backup.restore_vm:attach_disk", "Add one disk of a backup to a VM."),
         "restore-bucket": Lazy("plasmacloud.cli.backup.restore:restore_bucket", "Restore the objects of a bucket."),

@@ -4,13 +4,13 @@ import click
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, format_time, table
 
 
 @click.command(epilog=examples("plasma backup status"))
-@store_first_command
+@cloud_command
 def status(settings: CloudSettings) -> int:
     """List each VM, bucket and metrics tenant with its newest verified backup.
 
@@ -55,7 +55,7 @@ def status(settings: CloudSettings) -> int:
     is_flag=True,
     help="Keep backing up these buckets, and accept that their backups lack objects that need a client's key.",
 )
-@store_first_command
+@cloud_command
 def exclude(settings: CloudSettings, sources: tuple[str, ...], only_sse_c: bool) -> None:
     """Leave vms/NAME, buckets/NAME, metrics/TENANT or images/POOL out of backups, and stop warning about it.
 
@@ -67,7 +67,7 @@ def exclude(settings: CloudSettings, sources: tuple[str, ...], only_sse_c: bool)
 
 @click.command(epilog=examples("plasma backup include vms/scratch"))
 @click.argument("sources", nargs=-1, required=True, metavar="WHAT...")
-@store_first_command
+@cloud_command
 def include(settings: CloudSettings, sources: tuple[str, ...]) -> None:
     """Undo `plasma backup exclude`."""
     _set_excluded(settings, sources, excluded=False)

@@ -16,7 +16,6 @@ from plasmacloud.cli.common.output import emit, print_result, safe, table
 
 @click.group(
     cls=LazyGroup,
-    aliases="backup job",
     epilog=examples("plasma backup job set nightly --at 02:30", "plasma backup job list"),
 )
 def job() -> None:

@@ -61,7 +61,7 @@ def _find_backup(
 @KEY
 @CREDENTIALS
 @cluster_command
-def restore(
+def restore_store(
     settings: Settings,
     place: str,
     name: str | None,

@@ -2,14 +2,14 @@
 
 import click
 
-from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.confirmation import confirm, yes_option
 from plasmacloud.cli.common.lazy import examples
 
 
 @click.command(epilog=examples("plasma backup resume"))
 @yes_option
-@store_first_command
+@cloud_command
 def resume(settings: CloudSettings, *, yes: bool) -> None:
     """Let a restored cluster take the original's place: resume its backups, replication and notifications.
 

@@ -5,7 +5,7 @@ import time
 import click
 
 from plasmacloud.base.units import format_duration
-from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit, printable
@@ -26,7 +26,7 @@ def failover() -> None:
 
 
 @failover.command(epilog=examples("plasma cluster failover show -o json"))
-@store_first_command
+@cloud_command
 def show(settings: CloudSettings) -> None:
     """Show the restart delay, the cluster's lease, and whether failover is suspended."""
     _request(settings)
@@ -42,7 +42,7 @@ def show(settings: CloudSettings) -> None:
     help="How long VMs wait for a silent host after its lease, from 0s to 1h.",
 )
 @option("--lease", type=Duration(), help="How long a host may be silent before its lease ends, from 2s to 1h.")
-@store_first_command
+@cloud_command
 def set_lease(settings: CloudSettings, lease: float | None, restart_delay: float | None = None) -> None:
     """Set the restart delay or the lease of all hosts, without restarting guests.
 
@@ -59,7 +59,7 @@ def set_lease(settings: CloudSettings, lease: float | None, restart_delay: float
 
 
 @failover.command(epilog=examples("plasma cluster failover reset"))
-@store_first_command
+@cloud_command
 def reset(settings: CloudSettings) -> None:
     """Remove the cluster's lease, so that each host uses its own (3 s by default)."""
     _request(settings, lease_s=None)
@@ -68,7 +68,7 @@ def reset(settings: CloudSettings) -> None:
 @failover.command(epilog=examples('plasma cluster failover suspend --for 30m --reason "new switch"'))
 @option("--for", "for_s", type=Duration(), default="1h", help="Resume by itself after this.")
 @option("--reason", default="", help="A note for other operators.")
-@store_first_command
+@cloud_command
 def suspend(settings: CloudSettings, for_s: float, reason: str) -> None:
     """Suspend failover for planned network work.
 
@@ -79,7 +79,7 @@ def suspend(settings: CloudSettings, for_s: float, reason: str) -> None:
 
 
 @failover.command(epilog=examples("plasma cluster failover resume"))
-@store_first_command
+@cloud_command
 def resume(settings: CloudSettings) -> None:
     """Resume failover. The VMs of hosts that are still unreachable restart elsewhere at once."""
     _request(settings, suspend_for_s=None)

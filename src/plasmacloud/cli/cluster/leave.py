@@ -122,10 +122,11 @@ async def _forget_roles(client: "Client", name: str) -> None:
     from plasmacloud.common.network_model.errors import UnknownName
     from plasmacloud.operations.maintenance.departure import forget_directories_of
     from plasmacloud.vmc.service import hosts
+    from plasmacloud.vmc.service.vms import NoSuchHost
 
     try:
         await hosts.remove(client, name)
-    except hosts.NoSuchHost:
+    except NoSuchHost:
         pass  # never a host, or already removed
     with contextlib.suppress(UnknownName):
         await remove_host(client, name)

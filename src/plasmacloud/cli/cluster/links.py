@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
-from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cluster.links.model import Fault, LinkFault, Network
@@ -23,7 +23,7 @@ class _Row(msgspec.Struct, frozen=True):
 
 
 @click.command(epilog=examples("plasma cluster links", "plasma cluster links -o json"))
-@store_first_command
+@cloud_command
 def links(settings: CloudSettings) -> None:
     """List each machine's networks, and the peers that it has trouble reaching on them.
 

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, format_time, table
 
@@ -16,7 +16,7 @@ _WARN_DAYS = 30
 
 
 @click.command(epilog=examples("plasma cluster members", "plasma cluster members -o json"))
-@store_first_command
+@cloud_command
 def members(settings: CloudSettings) -> None:
     """List the machines and their roles.
 
@@ -51,5 +51,5 @@ def _cells(machine: "ListedMachine") -> tuple[str, ...]:
     until = datetime.fromtimestamp(status.certificate_until_ns / 1e9, UTC)
     left = (until - datetime.now(UTC)).days
     soon = f" (in {left} days)" if left < _WARN_DAYS else ""
-    certificate = f"{format_time(until.timestamp(), 'T')}{soon}" if status.certificate_until_ns else "-"
+    certificate = f"{format_time(until.timestamp())}{soon}" if status.certificate_until_ns else "-"
     return machine.name, machine.address, machine.state, ", ".join(runs), status.program, certificate

@@ -4,7 +4,7 @@ import click
 from msgspec.structs import replace
 
 from plasmacloud.base.units import format_size
-from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Size
@@ -19,7 +19,7 @@ def migration() -> None:
 
 
 @migration.command(epilog=examples("plasma cluster migration show -o json"))
-@store_first_command
+@cloud_command
 def show(settings: CloudSettings) -> None:
     """Show the bandwidth limit, and when VMs migrate without a request."""
     _request(settings)
@@ -46,7 +46,7 @@ def show(settings: CloudSettings) -> None:
     help="Migrate VMs automatically. rules restores failover capacity, anti-affinity groups, and required and "
     "preferred hosts; full also evens out the load, and gives a new storage server its share of the disks.",
 )
-@store_first_command
+@cloud_command
 def change(
     settings: CloudSettings, bandwidth: int | None, on_host_stop: str | None, auto_repair: str | None = None
 ) -> None:

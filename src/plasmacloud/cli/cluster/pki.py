@@ -124,7 +124,7 @@ def list_(ctx: click.Context, directory: Path, output: str | None) -> None:
     columns: Columns[_Row] = {
         "NAME": lambda row: row.name,
         "HOSTS": lambda row: ", ".join(row.hosts),
-        "EXPIRES": lambda row: format_time(row.expires.timestamp(), "T"),
+        "EXPIRES": lambda row: format_time(row.expires.timestamp()),
         "DAYS LEFT": lambda row: f"{row.days_left:.0f}",
         "STATE": lambda row: row.state,
     }

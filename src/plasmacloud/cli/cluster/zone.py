@@ -3,14 +3,13 @@
 import click
 
 from plasmacloud.base.zones import check_zone_name
-from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import print_result
 
 
 @click.group(
     cls=LazyGroup,
-    aliases="cluster zone",
     epilog=examples("plasma cluster zone set room-a n1 n2", "plasma host what-if --zones"),
 )
 def zone() -> None:
@@ -23,7 +22,7 @@ def zone() -> None:
 @zone.command("set", epilog=examples("plasma cluster zone set room-a n1 n2"))
 @click.argument("name", metavar="ZONE")
 @click.argument("machines", metavar="MACHINE...", nargs=-1, required=True)
-@store_first_command
+@cloud_command
 def set_zone(settings: CloudSettings, name: str, machines: tuple[str, ...]) -> None:
     """Put machines into a zone.
 
@@ -39,8 +38,8 @@ def set_zone(settings: CloudSettings, name: str, machines: tuple[str, ...]) -> N
 
 @zone.command("remove", epilog=examples("plasma cluster zone remove n1 n2"))
 @click.argument("machines", metavar="MACHINE...", nargs=-1, required=True)
-@store_first_command
-def unset(settings: CloudSettings, machines: tuple[str, ...]) -> None:
+@cloud_command
+def remove(settings: CloudSettings, machines: tuple[str, ...]) -> None:
     """Remove machines from their zones."""
     _assign(settings, "", machines)
 

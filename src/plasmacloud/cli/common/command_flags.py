@@ -6,7 +6,6 @@ from typing import Any
 
 import click
 
-from plasmacloud.base.command_names import ALIASES, SYNONYMS
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.text_file import decode_text, invisible_cause
 
@@ -124,7 +123,4 @@ def _defaults(
             if many and len(value) != 1 and isinstance(flag.type, click.Path):
                 raise ConfigError(f"{place}: {key} takes a single path, not a list")
             defaults[flag.name] = ",".join(map(str, value)) if many else value
-    for former, current in ALIASES.get(" ".join(section), {}).items():
-        if former in defaults and former not in SYNONYMS:
-            defaults[current] = defaults[former] | defaults.get(current, {})
     return defaults

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 import click
 from click.core import ParameterSource
 
-from plasmacloud.base.command_names import ALIASES
 from plasmacloud.cli.common.user_path import expand_paths_of
 
 _USUAL_VERBS = {"ls": "list", "info": "show", "config": "show", "reboot": "restart", "rm": "delete", "edit": "set"}
@@ -25,7 +24,7 @@ class Lazy(NamedTuple):
     path: str
     summary: str
     hidden: bool = False
-    """Whether the command is listed elsewhere, and remains here for earlier scripts."""
+    """Whether the help omits the command, because only the product itself calls it."""
 
     @property
     def module(self) -> str:
@@ -46,32 +45,27 @@ class Lazy(NamedTuple):
 class LazyGroup(click.Group):
     """A click group that knows some of its commands by import path only.
 
-    ``aliases`` is its key in `ALIASES`. ``supervised`` names a server that `plasma server` starts, and help omits.
+    ``supervised`` names a server that `plasma server` starts, and help omits.
     """
 
     def __init__(
         self,
         *args: Any,
         lazy: Mapping[str, Lazy] | None = None,
-        aliases: str | None = None,
         supervised: str = "",
         **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)
         self.lazy = dict(lazy or {})
-        self._aliases = {} if aliases is None else ALIASES[aliases]
         self._supervised = supervised
         expand_paths_of(self)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the command names in definition order, and then the aliases."""
-        return [*(name for name in self.commands if name not in self.lazy), *self.lazy, *self._aliases]
+        """Return the command names in definition order."""
+        return [*(name for name in self.commands if name not in self.lazy), *self.lazy]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return the command, importing it on first use."""
-        if cmd_name in self._aliases and (alias := copy.copy(self.get_command(ctx, self._aliases[cmd_name]))):
-            alias.hidden = True
-            return alias
         if cmd_name not in self.commands and cmd_name in self.lazy:
             self.add_command(self.lazy[cmd_name].load(), cmd_name)
         return self.commands.get(cmd_name)
@@ -98,10 +92,7 @@ class LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the command list of the help text without importing any command."""
-        hidden = {name for name, command in self.commands.items() if command.hidden} | {
-            *self._aliases,
-            self._supervised,
-        }
+        hidden = {name for name, command in self.commands.items() if command.hidden} | {self._supervised}
         rows = [(name, self._summary(name)) for name in self.list_commands(ctx) if name not in hidden]
         rows.sort(key=lambda row: _HELP_ORDER.index(row[0] if row[0] in _HELP_ORDER else "*"))
         if rows:

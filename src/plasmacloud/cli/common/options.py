@@ -1,6 +1,5 @@
 """The building blocks of option declarations."""
 
-import copy
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -29,15 +28,6 @@ def option(*names: str, **attributes: Any) -> Decorator:
 
 
 address_option = partial(option, metavar="HOST:PORT")
-
-
-class RenamedOption(click.Option):
-    """An option whose later names are former ones. They are still accepted, but the help omits them."""
-
-    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
-        shown = copy.copy(self)
-        shown.opts = self.opts[:1]
-        return click.Option.get_help_record(shown, ctx)
 
 
 def options(*decorators: Callable[[Any], Any]) -> Decorator:

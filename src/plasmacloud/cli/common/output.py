@@ -71,14 +71,11 @@ def plain(data: bytes) -> str | dict[str, str]:
         return {"base64": base64.b64encode(data).decode("ascii")}
 
 
-def format_time(at_s: float | None, separator: str = " ") -> str:
-    """Format a Unix time for a table, as in RFC 3339 and in the local time zone.
-
-    Scripts split rows at spaces, so a column must keep its number of words. The separator ``T`` makes one word.
-    """
+def format_time(at_s: float | None) -> str:
+    """Format a Unix time for a table, as in RFC 3339 and in the local time zone."""
     if at_s is None:
         return "-"
-    text = time.strftime(f"%Y-%m-%d{separator}%H:%M:%S%z", time.localtime(at_s))
+    text = time.strftime("%Y-%m-%d %H:%M:%S%z", time.localtime(at_s))
     return f"{text[:-2]}:{text[-2:]}".replace("+00:00", "Z")
 
 

@@ -8,7 +8,7 @@ from click.core import ParameterSource
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.extras import need_flaredb
-from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
 from plasmacloud.cli.common.options import EXISTING_FOLDER, FILE, FOLDER, option
@@ -151,7 +151,7 @@ def _monitoring(settings: Settings) -> "Monitoring":
 
 
 @flaredb.command(epilog=examples("plasma flaredb status", "plasma flaredb status -o json"))
-@store_first_command
+@cloud_command
 def status(settings: CloudSettings) -> None:
     """Show the regions and their stores. A star marks each region's leader.
 
@@ -174,7 +174,7 @@ def status(settings: CloudSettings) -> None:
 @flaredb.command(epilog=examples("plasma flaredb drain n4", "plasma flaredb drain n4 --undo"))
 @click.argument("name")
 @option("--undo", is_flag=True, help="Allow the store to hold regions again.")
-@store_first_command
+@cloud_command
 def drain(settings: CloudSettings, name: str, *, undo: bool) -> None:
     """Move all regions off a store without downtime.
 

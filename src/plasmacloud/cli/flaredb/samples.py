@@ -103,7 +103,7 @@ def query(settings: Settings, expression: str, at: str, **given: Any) -> None:
     found = answer["data"]["result"]
     series = found if answer["data"]["resultType"] in ("vector", "matrix") else [{"metric": {}, "value": found}]
     rows = [
-        [describe(make_key(each["metric"])), format_time(at_s, "T"), _value_text(value)]
+        [describe(make_key(each["metric"])), format_time(at_s), _value_text(value)]
         for each in series
         for at_s, value in sorted(_points(each), key=lambda point: point[0])
     ]

@@ -8,9 +8,9 @@ from typing import Any
 import click
 
 from plasmacloud.base.errors import ExitCode
-from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.options import FILE, RenamedOption, option
+from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import emit, format_time, print_result, printable, table
 from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.identity.api_paths import at
@@ -22,7 +22,7 @@ _token_file = option("--token-file", type=FILE, help="Without --api: file with t
 @click.command(epilog=examples("plasma flaredb tenant replication shop"))
 @click.argument("name")
 @option("--clear-refused", is_flag=True, help="Forget the refused samples, so that status stops reporting them.")
-@store_first_command
+@cloud_command
 def replication(settings: CloudSettings, name: str, *, clear_refused: bool) -> None:
     """Show a tenant's role, forwarding lag and refused samples.
 
@@ -37,7 +37,7 @@ def replication(settings: CloudSettings, name: str, *, clear_refused: bool) -> N
         emit(status, settings.output)
     else:
         lag = "-" if status.lag_s is None else f"{status.lag_s:.1f} s"
-        backfill = format_time(status.backfill_ms and status.backfill_ms / 1000, "T")
+        backfill = format_time(status.backfill_ms and status.backfill_ms / 1000)
         row = [name, status.role, status.epoch, status.destination or "-", lag, backfill]
         table(["TENANT", "ROLE", "EPOCH", "DESTINATION", "LAG", "BACKFILL AT"], [row])
         if status.error:
@@ -71,7 +71,7 @@ def _parse_time(_context: click.Context, _parameter: click.Parameter, text: str 
 @option("--start", metavar="TIME", callback=_parse_time, help="Compare from this time.  [default: the retention]")
 @option("--end", metavar="TIME", callback=_parse_time, help="Compare up to this time.  [default: now]")
 @_token_file
-@store_first_command
+@cloud_command
 def compare(settings: CloudSettings, name: str, **given: Any) -> None:
     """Compare a tenant with its destination.
 
@@ -96,7 +96,7 @@ def compare(settings: CloudSettings, name: str, **given: Any) -> None:
     prompt="The tenant will refuse everything that other sites forward to it. Continue?",
     help="Do not ask for confirmation.",
 )
-@store_first_command
+@cloud_command
 def promote(settings: CloudSettings, name: str) -> None:
     """Make this site the primary of a tenant.
 
@@ -113,16 +113,14 @@ def promote(settings: CloudSettings, name: str) -> None:
 @option("--keep-extra", is_flag=True, help="Accept samples that only the other site has, and copy them here.")
 @duration_option(
     "--within",
-    "--wait",
     "wait_s",
-    cls=RenamedOption,
     default="10m",
     help="How long to wait for the other site to catch up.",
 )
 @_match
 @_token_file
-@store_first_command
-def failback(settings: CloudSettings, name: str, **given: Any) -> None:
+@cloud_command
+def switchover(settings: CloudSettings, name: str, **given: Any) -> None:
     """Hand a tenant back to the other site.
 
     Run this at the promoted site, once each site forwards the tenant to the other. The command compares the sites,

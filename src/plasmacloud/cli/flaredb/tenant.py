@@ -9,7 +9,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.text_file import decode_text, read_text_file
 from plasmacloud.base.units import parse_duration
 from plasmacloud.cli.common import confirmation
-from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.options import EXISTING_FILE, option
 from plasmacloud.cli.common.output import emit, table
@@ -23,14 +23,13 @@ if TYPE_CHECKING:
 
 @click.group(
     cls=LazyGroup,
-    aliases="flaredb tenant",
     lazy={
         "replication": Lazy(
             "plasmacloud.cli.flaredb.sites:replication", "Show a tenant's role, forwarding lag and refused samples."
         ),
         "compare": Lazy("plasmacloud.cli.flaredb.sites:compare", "Compare a tenant with its destination."),
         "promote": Lazy("plasmacloud.cli.flaredb.sites:promote", "Make this site the primary of a tenant."),
-        "switchover": Lazy("plasmacloud.cli.flaredb.sites:failback", "Hand a tenant back to the other site."),
+        "switchover": Lazy("plasmacloud.cli.flaredb.sites:switchover", "Hand a tenant back to the other site."),
     },
     epilog=examples("plasma flaredb tenant set default --retention 90d", "plasma flaredb tenant list"),
 )
@@ -49,7 +48,7 @@ def tenant() -> None:
     default="last",
     help="Which of two samples for one series and timestamp wins.",
 )
-@store_first_command
+@cloud_command
 def create(settings: CloudSettings, name: str, duplicates: str) -> None:
     """Create a tenant with the same replica count as the tenant `default`."""
     settings.call("POST", "/v1/flaredb/tenants", object, {"name": name, "last_wins": duplicates == "last"})
@@ -93,7 +92,7 @@ def create(settings: CloudSettings, name: str, duplicates: str) -> None:
 @option("--dry-run", is_flag=True, help="Check the settings and show what they would delete; change nothing.")
 @option("--yes", is_flag=True, help="Do not ask before a shorter retention deletes samples.")
 @option("--token-file", type=EXISTING_FILE, help="File with the bearer token for counting those samples.")
-@store_first_command
+@cloud_command
 def set_tenant(
     settings: CloudSettings,
     name: str,
@@ -142,7 +141,7 @@ def set_tenant(
 
 
 @tenant.command("list", epilog=examples("plasma flaredb tenant list"))
-@store_first_command
+@cloud_command
 def list_tenants(settings: CloudSettings) -> None:
     """Show all tenants, with the number of series that have had samples in the last hour."""
     import msgspec
@@ -170,7 +169,7 @@ def list_tenants(settings: CloudSettings) -> None:
 @tenant.command(epilog=examples("plasma flaredb tenant rules default rules.yml"))
 @click.argument("name")
 @click.argument("file", type=EXISTING_FILE)
-@store_first_command
+@cloud_command
 def rules(settings: CloudSettings, name: str, file: Path) -> None:
     """Replace a tenant's recording and alerting rules with those in a Prometheus rule file.
 
@@ -244,7 +243,7 @@ def replicate(
 @click.confirmation_option(
     prompt="All samples of the tenant will be deleted. Continue?", help="Do not ask for confirmation."
 )
-@store_first_command
+@cloud_command
 def delete(settings: CloudSettings, name: str) -> None:
     """Delete a tenant and all its samples. The tenant `default` is recreated immediately, empty."""
     settings.call("DELETE", at("flaredb", "tenants", name), object)

@@ -103,7 +103,8 @@ class HaClient:
     async def _send(
         self, url: "Url", method: str, path: str, data: bytes | None, headers: Mapping[str, str], timeout_s: float
     ) -> Any:
-        from plasmacloud.common.http_api.http_client import HttpFailed, fetch, parse_url
+        from plasmacloud.common.http_api.http_client import fetch, parse_url
+        from plasmacloud.common.http_api.http_session import HttpFailed
 
         target, headers = parse_url(url.text + path), {**self._headers, **headers}
         try:

@@ -11,7 +11,7 @@ from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.errors import Incomplete
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.options import RenamedOption, is_default, option
+from plasmacloud.cli.common.options import is_default, option
 from plasmacloud.cli.common.output import emit, print_result, safe, table
 from plasmacloud.cli.common.settings import Duration
 from plasmacloud.cli.vm.progress import WaitTimeout
@@ -44,9 +44,7 @@ class _Wait(Duration):
 @option("--dry-run", is_flag=True, help="Only show where each VM would go, and how long that takes.")
 @option(
     "--within",
-    "--wait",
     "wait_s",
-    cls=RenamedOption,
     type=_Wait(),
     default="1h",
     metavar="SECONDS",
@@ -80,8 +78,7 @@ def drain(settings: CloudSettings, name: str, reason: str, keep_disks: bool, dry
 def _print_plan(settings: CloudSettings, name: str, *, keep_disks: bool) -> int:
     from plasmacloud.vmc.model.replica_status import replica_status_in
     from plasmacloud.vmc.service.drain_forecast import forecast_drain
-    from plasmacloud.vmc.service.hosts import no_such_host
-    from plasmacloud.vmc.service.vms import VmError
+    from plasmacloud.vmc.service.vms import VmError, no_such_host
     from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
     state = settings.run(lambda cloud: cloud.state("inventory", "replicas"))

@@ -7,7 +7,7 @@ from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import format_time
-from plasmacloud.iam.client.session import at
+from plasmacloud.identity.api_paths import at
 
 
 @click.group(

@@ -4,12 +4,11 @@ import click
 
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.iam.client.session import at
+from plasmacloud.identity.api_paths import at
 
 
 @click.group(
     cls=LazyGroup,
-    aliases="iam group",
     epilog=examples("plasma iam group set ops ann bob", "plasma iam bind group:ops viewer default"),
 )
 def group() -> None:
@@ -42,9 +41,7 @@ def list_groups(client: IamClient) -> None:
     client.print_list("/v1/groups", {"GROUP": "name", "MEMBERS": lambda it: ", ".join(it["members"])})
 
 
-@click.group(
-    cls=LazyGroup, aliases="iam project", epilog=examples("plasma iam project create shop --description 'the web shop'")
-)
+@click.group(cls=LazyGroup, epilog=examples("plasma iam project create shop --description 'the web shop'"))
 def project() -> None:
     """Create and delete projects, which own VMs, images, networks and buckets, and in which roles are granted."""
 

@@ -15,7 +15,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.cli.common.errors import Incomplete, say
 from plasmacloud.cli.common.iam_session import CA_OPTION, SERVER_OPTION, IamClient, iam_command, split_servers
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.options import FILE, PORT, RenamedOption, option
+from plasmacloud.cli.common.options import FILE, PORT, option
 from plasmacloud.cli.common.output import format_time
 from plasmacloud.cli.common.password_input import ask_password
 from plasmacloud.cli.common.settings import Settings, duration_option
@@ -27,12 +27,12 @@ from plasmacloud.iam.client.session import (
     Credentials,
     ask,
     ask_as_user,
-    at,
     forget_credentials,
     keep_tokens,
     read_credentials,
     write_credentials,
 )
+from plasmacloud.identity.api_paths import at
 from plasmacloud.identity.projects import PROJECT_PATTERN, check_project
 
 _PROVIDER_S: Final = 20.0
@@ -61,7 +61,7 @@ _END_ALL: Final = "to revoke any copies, log in again once a server answers, the
 @option("--provider", metavar="NAME", help="Log in through an OpenID provider (plasma iam provider).")
 @option("--device", is_flag=True, help="With --provider: use a browser on another machine.")
 @option("--callback-port", type=PORT, help="With --provider: local port for the browser redirect.")
-@duration_option("--within", "--wait", "wait", cls=RenamedOption, default="5m", help="With --provider: login timeout.")
+@duration_option("--within", "wait", default="5m", help="With --provider: login timeout.")
 @click.pass_obj
 def login(
     settings: Settings,

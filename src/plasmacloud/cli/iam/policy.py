@@ -8,12 +8,11 @@ from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE
-from plasmacloud.iam.client.session import at
+from plasmacloud.identity.api_paths import at
 
 
 @click.group(
     cls=LazyGroup,
-    aliases="iam policy",
     epilog=examples("plasma iam policy set keep-prod keep-prod.cedar", "plasma iam policy list"),
 )
 def policy() -> None:
@@ -33,7 +32,7 @@ def policy() -> None:
 @click.argument("name")
 @click.argument("file", type=FILE)
 @iam_command
-def put(client: IamClient, name: str, file: Path) -> None:
+def set_policy(client: IamClient, name: str, file: Path) -> None:
     """Create or update a policy from FILE; - for standard input."""
     text = read_text_file(file)
     client.report(f"policy {name} is in effect", client.call("PUT", at("policies", name), {"text": text}))

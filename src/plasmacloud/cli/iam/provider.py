@@ -11,12 +11,12 @@ from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.password_input import read_password
 from plasmacloud.cli.common.settings import duration_option
-from plasmacloud.iam.client.session import at
+from plasmacloud.identity.api_paths import at
 
 _PUT = "plasma iam provider set corp --issuer https://login.example --client-id plasma --client-secret-file secret"
 
 
-@click.group(cls=LazyGroup, aliases="iam provider", epilog=examples(_PUT, "plasma login --provider corp"))
+@click.group(cls=LazyGroup, epilog=examples(_PUT, "plasma login --provider corp"))
 def provider() -> None:
     """Let users log in through an OpenID provider, such as Keycloak, Entra ID or Google.
 

@@ -10,12 +10,11 @@ from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import format_time
 from plasmacloud.cli.common.settings import Settings, duration_option
-from plasmacloud.iam.client.session import ask, at, good_credentials
+from plasmacloud.iam.client.session import ask, good_credentials
+from plasmacloud.identity.api_paths import at
 
 
-@click.group(
-    cls=LazyGroup, aliases="token", epilog=examples("plasma token create --user backup > token", "plasma token list")
-)
+@click.group(cls=LazyGroup, epilog=examples("plasma token create --user backup > token", "plasma token list"))
 def token() -> None:
     """Create and revoke API tokens."""
 
@@ -38,7 +37,7 @@ def create(client: IamClient, whose: str, description: str, lifetime: float | No
 @token.command("delete", epilog=examples("plasma token delete 0f3a9c0e52b6d1a7c4e8f012"))
 @click.argument("token_id", metavar="ID")
 @iam_command
-def revoke(client: IamClient, token_id: str) -> None:
+def delete(client: IamClient, token_id: str) -> None:
     """Revoke an API token. All services reject it within a second."""
     client.call("DELETE", at("api-tokens", token_id))
     client.report(f"API token {token_id} revoked", {"id": token_id})
@@ -53,8 +52,8 @@ def list_tokens(client: IamClient) -> None:
         {
             "ID": "id",
             "USER": "user",
-            "CREATED": lambda it: format_time(it["created_s"] or None, "T"),
-            "EXPIRES": lambda it: format_time(it["expires_s"] or None, "T"),
+            "CREATED": lambda it: format_time(it["created_s"] or None),
+            "EXPIRES": lambda it: format_time(it["expires_s"] or None),
             "DESCRIPTION": "description",
         },
     )

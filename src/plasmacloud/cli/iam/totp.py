@@ -12,7 +12,7 @@ from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.password_input import ask_password
 from plasmacloud.iam.client.errors import Refused
-from plasmacloud.iam.client.session import at
+from plasmacloud.identity.api_paths import at
 
 _PATH: Final = "/v1/second-factor"
 _TRIES: Final = 3

@@ -9,7 +9,8 @@ from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.password_input import ask_password
 from plasmacloud.cli.common.user_options import new_password
-from plasmacloud.iam.client.session import at, read_credentials
+from plasmacloud.iam.client.session import read_credentials
+from plasmacloud.identity.api_paths import at
 
 _NEW_PASSWORD = option(
     "--new-password-file", type=FILE, metavar="FILE", help="File with the new password; - for standard input."
@@ -18,7 +19,6 @@ _NEW_PASSWORD = option(
 
 @click.group(
     cls=LazyGroup,
-    aliases="iam user",
     epilog=examples("plasma iam user create bob", "plasma iam user create backup --machine"),
 )
 def user() -> None:
@@ -31,7 +31,7 @@ def user() -> None:
 @option("--provider", metavar="NAME", help="Log in through this OpenID provider, without a password.")
 @_NEW_PASSWORD
 @iam_command
-def add(client: IamClient, name: str, machine: bool, provider: str | None, new_password_file: Path | None) -> None:
+def create(client: IamClient, name: str, machine: bool, provider: str | None, new_password_file: Path | None) -> None:
     """Create a user, initially without any roles."""
     body: dict[str, object] = {"provider": provider} if provider else {}
     if machine:

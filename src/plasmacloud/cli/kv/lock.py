@@ -15,7 +15,7 @@ import click
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.options import RenamedOption, option
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import printable
 from plasmacloud.cli.common.settings import Settings, cluster_command, duration_option
 from plasmacloud.cli.kv.formatting import KEY
@@ -70,9 +70,7 @@ class WrapperCommand(click.Command):
 @click.argument("name", type=KEY)
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @duration_option("--ttl", default="10s", help="If this machine fails, the lock is released after this long.")
-@duration_option(
-    "--within", "--timeout", "wait_s", cls=RenamedOption, help="Maximum time to wait for the lock. [default: no limit]."
-)
+@duration_option("--within", "wait_s", help="Maximum time to wait for the lock. [default: no limit].")
 @option("--no-wait", is_flag=True, help="Do not wait for the lock at all.")
 @partial(cluster_command, own_timeout=True)
 def lock(

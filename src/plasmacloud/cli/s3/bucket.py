@@ -6,7 +6,7 @@ from typing import Any, cast
 import click
 
 from plasmacloud.base.units import format_size
-from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.options import FILE, option
@@ -26,13 +26,12 @@ _OBJECTS = "Limit on the number of object versions; 0 means none."
 
 @click.group(
     cls=LazyGroup,
-    aliases="s3 bucket",
     lazy={
         "replication": Lazy(f"{_SITES}:replication", "Show the role, lag and refused objects of replicated buckets."),
         "compare": Lazy(f"{_SITES}:compare", "Compare a bucket with its replication destination."),
         "promote": Lazy(f"{_SITES}:promote", "Let this site take over buckets from the site that replicates to it."),
         "demote": Lazy(f"{_SITES}:demote", "Make buckets standbys, which only replication can change."),
-        "switchover": Lazy(f"{_SITES}:failback", "Hand promoted buckets back to the first site."),
+        "switchover": Lazy(f"{_SITES}:switchover", "Hand promoted buckets back to the first site."),
     },
     epilog=examples("plasma s3 bucket create photos --owner ann", "plasma s3 bucket list"),
 )
@@ -47,7 +46,7 @@ def bucket() -> None:
 @click.option("--quota", "quota_bytes", type=Size(), default="0B", help=_QUOTA)
 @option("--max-objects", "quota_objects", type=click.IntRange(0, 2**62), default=0, metavar="N", help=_OBJECTS)
 @option("--versioning", is_flag=True, help="Keep old versions of overwritten and deleted objects.")
-@store_first_command
+@cloud_command
 def create(settings: CloudSettings, name: str, *, versioning: bool, **given: Any) -> None:
     """Create a bucket."""
     _check(given)
@@ -60,7 +59,7 @@ def create(settings: CloudSettings, name: str, *, versioning: bool, **given: Any
 
 
 @bucket.command("list", epilog=examples("plasma s3 bucket list"))
-@store_first_command
+@cloud_command
 def list_buckets(settings: CloudSettings) -> None:
     """List buckets with their usage and replication backlog."""
     if ceph := ceph_account():
@@ -91,7 +90,7 @@ def list_buckets(settings: CloudSettings) -> None:
 @option("--project", help=_PROJECT)
 @option("--quota", "quota_bytes", type=Size(), help=_QUOTA)
 @option("--max-objects", "quota_objects", type=click.IntRange(0, 2**62), metavar="N", help=_OBJECTS)
-@store_first_command
+@cloud_command
 def set_bucket(settings: CloudSettings, name: str, **given: Any) -> None:
     """Change a bucket's owner, project or quota."""
     changes = {field: value for field, value in given.items() if value is not None}
@@ -107,7 +106,7 @@ def set_bucket(settings: CloudSettings, name: str, **given: Any) -> None:
 
 @bucket.command(epilog=examples("plasma s3 bucket delete photos"))
 @click.argument("name")
-@store_first_command
+@cloud_command
 def delete(settings: CloudSettings, name: str) -> None:
     """Delete an empty bucket."""
     if ceph := ceph_account():

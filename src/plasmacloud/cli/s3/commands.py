@@ -8,7 +8,7 @@ import click
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.units import format_size
-from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
@@ -171,7 +171,7 @@ def serve(
 
 
 @s3.command(epilog=examples("plasma s3 status", "plasma s3 status -o json"))
-@store_first_command
+@cloud_command
 def status(settings: CloudSettings) -> None:
     """Show disks and healing progress. Exit code 0 only if the loss of any one machine is tolerated."""
     if (ceph := ceph_account()) is None:
@@ -190,7 +190,7 @@ def status(settings: CloudSettings) -> None:
     help="Resume garbage collection: the data that belongs to no object is deleted after its quarantine.",
 )
 @duration_option("--within", "within_s", default="24h", help="How long to follow the progress.")
-@store_first_command
+@cloud_command
 def heal(settings: CloudSettings, **given: Any) -> None:
     """Check and heal all objects now. Servers also heal automatically, and continue after Ctrl-C."""
     _show(settings.output, settings.follow("/v1/s3/heal", given))
@@ -199,7 +199,7 @@ def heal(settings: CloudSettings, **given: Any) -> None:
 @s3.command(epilog=examples("plasma s3 rebuild", "plasma s3 rebuild --force      # two machines are lost permanently"))
 @option("--force", is_flag=True, help="Proceed although offline disks may hold newer changes.")
 @duration_option("--within", "within_s", default="24h", help="How long to follow the progress.")
-@store_first_command
+@cloud_command
 def rebuild(settings: CloudSettings, **given: Any) -> None:
     """Rebuild the metadata from the disks, after the store was lost or restored from a backup.
 
@@ -221,7 +221,7 @@ def rebuild(settings: CloudSettings, **given: Any) -> None:
 
 
 @s3.command(epilog=examples("plasma s3 lost -o json"))
-@store_first_command
+@cloud_command
 def lost(settings: CloudSettings) -> None:
     """List up to 100 objects with no readable copy. An offline disk may still hold them."""
     rows = settings.call("GET", "/v1/s3/lost-objects", list[list[str]], within_s=3600.0)
@@ -234,7 +234,7 @@ def lost(settings: CloudSettings) -> None:
 @s3.command(epilog=examples("plasma s3 remove n4", "plasma s3 remove 5be1c07a92d4 --undo"))
 @click.argument("name", metavar="DISK|MACHINE")
 @option("--undo", is_flag=True, help="Cancel the removal.")
-@store_first_command
+@cloud_command
 def remove(settings: CloudSettings, name: str, *, undo: bool) -> None:
     """Drain all objects from a disk or machine, whether online or not.
 

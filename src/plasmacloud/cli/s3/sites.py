@@ -7,7 +7,7 @@ import click
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.units import format_duration
-from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.confirmation import confirm, yes_option
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
@@ -25,7 +25,7 @@ _LIMIT = option("--limit", type=click.IntRange(1), default=100, metavar="N", hel
 @click.command(epilog=examples("plasma s3 bucket replication", "plasma s3 bucket replication photos"))
 @click.argument("name", required=False)
 @_LIMIT
-@store_first_command
+@cloud_command
 def replication(settings: CloudSettings, name: str | None, limit: int) -> None:
     """Show the role, lag and refused objects of replicated buckets.
 
@@ -49,7 +49,7 @@ def replication(settings: CloudSettings, name: str | None, limit: int) -> None:
 @option("--repair", is_flag=True, help="Send missing and different objects again. Nothing is deleted.")
 @option("--overwrite", is_flag=True, help="With --repair, also replace objects that are newer at the other site.")
 @_LIMIT
-@store_first_command
+@cloud_command
 def compare(settings: CloudSettings, name: str, **given: Any) -> None:
     """Compare a bucket with its replication destination.
 
@@ -75,7 +75,7 @@ def compare(settings: CloudSettings, name: str, **given: Any) -> None:
 @click.command(epilog=examples("plasma s3 bucket promote photos logs --yes"))
 @_NAMES
 @yes_option
-@store_first_command
+@cloud_command
 def promote(settings: CloudSettings, names: tuple[str, ...], *, yes: bool) -> None:
     """Let this site take over buckets from the site that replicates to it.
 
@@ -93,7 +93,7 @@ def promote(settings: CloudSettings, names: tuple[str, ...], *, yes: bool) -> No
 @click.command(epilog=examples("plasma s3 bucket demote photos --yes"))
 @_NAMES
 @yes_option
-@store_first_command
+@cloud_command
 def demote(settings: CloudSettings, names: tuple[str, ...], *, yes: bool) -> None:
     """Make buckets standbys, which only replication can change."""
     if not yes:
@@ -105,8 +105,8 @@ def demote(settings: CloudSettings, names: tuple[str, ...], *, yes: bool) -> Non
 @_NAMES
 @option("--force", is_flag=True, help="Proceed although SSE-C objects cannot be replicated.")
 @duration_option("--within", "within_s", default="24h", help="How long the other site may take to catch up.")
-@store_first_command
-def failback(settings: CloudSettings, names: tuple[str, ...], **given: Any) -> None:
+@cloud_command
+def switchover(settings: CloudSettings, names: tuple[str, ...], **given: Any) -> None:
     """Hand promoted buckets back to the first site.
 
     Run this at the promoted site, once each site replicates to the other. It compares the sites, pauses writes, sends

@@ -8,7 +8,7 @@ import click
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.text_file import decode_text
-from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import emit, table
@@ -32,9 +32,7 @@ _SERVICE = option(
 )
 
 
-@click.group(
-    cls=LazyGroup, aliases="s3 user", epilog=examples('eval "$(plasma s3 user create ann)"', "plasma s3 user list")
-)
+@click.group(cls=LazyGroup, epilog=examples('eval "$(plasma s3 user create ann)"', "plasma s3 user list"))
 def user() -> None:
     """Manage users and their access keys. Changes apply to the next request on every server."""
 
@@ -54,7 +52,7 @@ def user() -> None:
 @option("--access-key", default="", help="Use this access key ID instead of a random one.")
 @option("--secret-file", type=FILE, metavar="FILE", help="Read the secret key from FILE; - is standard input.")
 @cluster_command
-def add(
+def create(
     settings: Settings,
     name: str,
     *,
@@ -99,7 +97,7 @@ def add(
 
 
 @user.command("list", epilog=examples("plasma s3 user list"))
-@store_first_command
+@cloud_command
 def list_users(settings: CloudSettings) -> None:
     """List all access keys, without their secrets."""
     keys: list[AccessKeyRow]
@@ -145,8 +143,8 @@ def set_user(settings: Settings, name: str, policies: tuple[str, ...], services:
 
 @user.command("delete", epilog=examples("plasma s3 user delete ann"))
 @click.argument("name", metavar="USER|KEY")
-@store_first_command
-def remove(settings: CloudSettings, name: str) -> None:
+@cloud_command
+def delete(settings: CloudSettings, name: str) -> None:
     """Revoke a key, or all keys of a user. The user's buckets are kept."""
     if ceph := ceph_account():
         gone = [(key.access_key, key.user) for key in on_ceph(ceph, lambda gateway: gateway.remove_keys(name))]

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
 @click.group(
     cls=LazyGroup,
-    aliases="s3 webhook",
     epilog=examples("plasma s3 webhook set indexer https://indexer.example.org/events"),
 )
 def webhook() -> None:

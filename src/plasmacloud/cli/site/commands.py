@@ -57,9 +57,7 @@ _CA = option(
 )
 
 
-@click.group(
-    cls=LazyGroup, aliases="site", epilog=examples("plasma site replicate --tag production", "plasma site status")
-)
+@click.group(cls=LazyGroup, epilog=examples("plasma site replicate --tag production", "plasma site status"))
 def site() -> None:
     """Replicate VMs to a second cluster, and fail over to it."""
 
@@ -146,14 +144,6 @@ def replicate(settings: CloudSettings, selection: object, *, stop: bool, yes: bo
         return
     names = request(settings, "POST", "/add", list[str], selection)
     show(settings, names, f"replicating {', '.join(names) or 'no VM yet'}; `plasma site status` shows the first copy")
-
-
-@site.command(hidden=True)
-@YES
-@selecting_command
-def remove(settings: CloudSettings, selection: object, *, yes: bool) -> None:
-    """Stop replicating VMs, like `plasma site replicate --stop`."""
-    _stop_replicating(settings, selection, yes=yes)
 
 
 def _stop_replicating(settings: CloudSettings, selection: object, *, yes: bool) -> None:

@@ -5,7 +5,7 @@ from typing import TextIO
 import click
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import PORT, option
@@ -86,7 +86,7 @@ def add(
 
 @click.command(epilog=examples("plasma pool remove ceph"))
 @click.argument("name")
-@store_first_command
+@cloud_command
 def remove(settings: CloudSettings, name: str) -> None:
     """Remove the Ceph pool NAME, which must have no VMs. Nothing is deleted in Ceph."""
     settings.call("DELETE", at("pools", name), object)

@@ -7,13 +7,12 @@ import click
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.options import RenamedOption
 from plasmacloud.cli.common.output import emit, print_result, safe, table
 from plasmacloud.cli.common.settings import duration_option
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.model.drives import DriveStatus
-    from plasmacloud.vmc.model.records import DiskServer
+    from plasmacloud.vmc.model.storage_records import DiskServer
 
 
 @click.group(
@@ -72,7 +71,7 @@ def _row(server: "DiskServer", status: "DriveStatus") -> list[str]:
 @drive.command(epilog=examples("plasma pool drive drain n1 /mnt/hdd1 --within 8h"))
 @click.argument("server")
 @click.argument("path")
-@duration_option("--within", "--wait", "wait_s", cls=RenamedOption, help="Wait up to this long for an empty drive.")
+@duration_option("--within", "wait_s", help="Wait up to this long for an empty drive.")
 @cloud_command
 def drain(settings: CloudSettings, server: str, path: str, wait_s: float | None) -> None:
     """Move all volumes off the drive PATH of SERVER, which is a storage server or its host.

@@ -9,8 +9,8 @@ from plasmacloud.cli.common.output import safe
 from plasmacloud.cli.vm.progress import WaitTimeout
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.inventory import InventoryReader
-from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.model.replica_status import ReplicaStatus, replica_status_in
+from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.storage.shared.disks.drive_classes import misplaced_volumes
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 

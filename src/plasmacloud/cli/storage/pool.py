@@ -9,7 +9,7 @@ import click
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.options import FOLDER, PORT, RenamedOption, address_option, option
+from plasmacloud.cli.common.options import FOLDER, PORT, address_option, option
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.param_type import Parsed
 from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command, duration_option
@@ -234,7 +234,7 @@ def list_pools(settings: CloudSettings) -> None:
 @pool.command(epilog=examples("plasma pool rebalance --dry-run", "plasma pool rebalance fast --within 8h"))
 @click.argument("name", default="default")
 @option("--dry-run", is_flag=True, help="Only show which replicas would move.")
-@duration_option("--within", "--wait", "wait_s", cls=RenamedOption, help="Follow the task for up to this long.")
+@duration_option("--within", "wait_s", help="Follow the task for up to this long.")
 @cloud_command
 def rebalance(settings: CloudSettings, name: str, dry_run: bool, wait_s: float | None) -> None:
     """Move replicas so that each server of the pool NAME holds a share that matches its capacity.

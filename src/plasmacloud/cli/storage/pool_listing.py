@@ -8,9 +8,9 @@ import msgspec
 
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common.output import emit, safe, table
-from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.model.replica_status import ReplicaMove
 from plasmacloud.vmc.model.scrubs import describe_scrub
+from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.service.space_outlook import space_of
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 

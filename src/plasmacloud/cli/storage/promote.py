@@ -11,8 +11,8 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.identity.api_paths import at
 
 if TYPE_CHECKING:
-    from plasmacloud.vmc.model.records import Copies
     from plasmacloud.vmc.model.replica_status import ReplicaStatus
+    from plasmacloud.vmc.model.storage_records import Copies
 
 _CONSENT = click.option(
     "--accept-data-loss", "--yes", is_flag=True, help="Do it. Without this flag, the command only checks."

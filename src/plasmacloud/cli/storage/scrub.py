@@ -5,7 +5,6 @@ import click
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.options import RenamedOption
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.identity.api_paths import at
@@ -15,7 +14,7 @@ from plasmacloud.identity.api_paths import at
     epilog=examples("plasma pool scrub", "plasma pool scrub fast --within 12h", "plasma pool scrub --status")
 )
 @click.argument("name", default="default")
-@duration_option("--within", "--wait", "wait_s", cls=RenamedOption, help="Follow the scrub for up to this long.")
+@duration_option("--within", "wait_s", help="Follow the scrub for up to this long.")
 @click.option("--status", is_flag=True, help="Show the progress or the last result, and start nothing.")
 @click.option("--cancel", is_flag=True, help="Stop the running scrub.")
 @cloud_command

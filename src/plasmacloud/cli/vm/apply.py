@@ -14,7 +14,7 @@ from plasmacloud.cli.vm.progress import warn_of_risk
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
-    from plasmacloud.vmc.model.configuration import WantedDisk, WantedNic
+    from plasmacloud.vmc.model.settings import WantedDisk, WantedNic
     from plasmacloud.vmc.service.apply import Step
 
 
@@ -117,7 +117,7 @@ def _value(value: object) -> str:
 
 
 def _settings(device: "WantedDisk | WantedNic") -> str:
-    from plasmacloud.vmc.model.configuration import WantedDisk
+    from plasmacloud.vmc.model.settings import WantedDisk
 
     if isinstance(device, WantedDisk):
         size = format_size(device.size_bytes) if device.size_bytes else device.image

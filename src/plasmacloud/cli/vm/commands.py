@@ -36,10 +36,9 @@ if TYPE_CHECKING:
 
 @click.group(
     cls=LazyGroup,
-    aliases="vm",
     supervised="serve",
     lazy={
-        "create": Lazy("plasmacloud.cli.vm.launch:launch", "Create a VM from an image, and start it."),
+        "create": Lazy("plasmacloud.cli.vm.create:create", "Create a VM from an image, and start it."),
         "list": Lazy("plasmacloud.cli.vm.listing:list_vms", "List VMs; --watch follows their events."),
         "show": Lazy("plasmacloud.cli.vm.show:show", "Show a VM's state, placement and recent moves."),
         "console": Lazy("plasmacloud.cli.vm.console:console", "Connect to a VM's serial console."),

@@ -10,7 +10,7 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.options import RenamedOption, option
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import Columns, emit, print_listing, print_result, safe, table
 from plasmacloud.cli.common.settings import Size, duration_option
 from plasmacloud.cli.vm import losses
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
 @click.group(
     cls=LazyGroup,
-    aliases="vm disk",
     epilog=examples(
         "plasma vm disk create db1 100GiB --name data",
         "plasma vm disk grow db1 root +10GiB",
@@ -114,7 +113,7 @@ def grow_disk(settings: CloudSettings, vm: str, name: str, size: str, **waiting:
 @vm_argument
 @click.argument("name")
 @option("--class", "drive_class", required=True, metavar="CLASS", help="A drive class, such as ssd; or any.")
-@duration_option("--within", "--wait", "wait_s", cls=RenamedOption, help="Follow the move for up to this long.")
+@duration_option("--within", "wait_s", help="Follow the move for up to this long.")
 @project_command("vm")
 def move_disk(settings: CloudSettings, vm: str, name: str, drive_class: str, wait_s: float | None) -> None:
     """Move all replicas of the disk NAME to drives of another class, while the VM keeps running.
@@ -300,7 +299,7 @@ def eject(settings: CloudSettings, vm: str, **waiting: Any) -> None:
 
 
 def _change_cd(vm: str, image: str) -> Order:
-    from plasmacloud.vmc.service.requests.vm_requests import VmPatch
+    from plasmacloud.vmc.service.vms.changes import VmPatch
 
     return lambda cloud: cloud.patch(vm, VmPatch(cdrom=image), errors.say)
 

@@ -124,7 +124,7 @@ def set_user_data(settings: CloudSettings, vm: str, file: Path | None, repeat_fi
 
 
 def _change(settings: CloudSettings, vm: str, *, wait: bool, within: float, **fields: Any) -> None:
-    from plasmacloud.vmc.service.requests.vm_requests import VmPatch
+    from plasmacloud.vmc.service.vms.changes import VmPatch
 
     spec = settings.run(lambda cloud: cloud.patch(vm, VmPatch(**fields), errors.say))
     state = settings.run(lambda cloud: follow_login(cloud, spec, within)) if wait else "changed"

@@ -227,7 +227,8 @@ def _device_facts(vm: "Vm", spec: "VmSpec") -> list[tuple[str, str]]:
 
 def _network(spec: "VmSpec", inventory: "Inventory") -> str:
     """Describe the VM's network, addresses and peers. Return "" if it has no NIC."""
-    from plasmacloud.vmc.model.network_names import ip_address, mac_address, requested_network
+    from plasmacloud.common.network_model.nics import mac_address
+    from plasmacloud.vmc.model.network_names import ip_address, requested_network
 
     if requested_network(spec) == "none":
         return ""

@@ -10,7 +10,7 @@ from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.options import RenamedOption, option
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import Columns, emit, format_time, print_listing, print_result, safe, table
 from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.cli.vm.progress import WaitTimeout
@@ -109,7 +109,7 @@ def _fields(record: "TaskRecord") -> dict[str, str]:
 
 @task.command()
 @click.argument("name", metavar="TASK")
-@duration_option("--within", "--wait", "wait_s", cls=RenamedOption, default="1h", help="Timeout.")
+@duration_option("--within", "wait_s", default="1h", help="Timeout.")
 @project_command()
 def watch(settings: CloudSettings, name: str, wait_s: float) -> None:
     """Follow TASK until it ends, whether it succeeds or fails. Ctrl-C does not cancel the task."""

@@ -19,7 +19,8 @@ from plasmacloud.base.address import Address
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.cluster.supervisor.machine_state import MachineState
-from plasmacloud.common.http_api.http_client import Answer, HttpFailed, client_tls, fetch, parse_url
+from plasmacloud.common.http_api.http_client import Answer, client_tls, fetch, parse_url
+from plasmacloud.common.http_api.http_session import HttpFailed
 
 ANSWER_S = 2.0
 _SLOW_S = 10.0

@@ -18,8 +18,7 @@ import msgspec
 
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.errors import ConfigError, reported_as
-from plasmacloud.common.http_api.http_session import Attempt, open_session
-from plasmacloud.common.http_api.http_session import HttpFailed as HttpFailed
+from plasmacloud.common.http_api.http_session import Attempt, HttpFailed, open_session
 
 MAX_ANSWER_BYTES = 64 << 20
 _EXAMPLE = "for example http://127.0.0.1:8997"

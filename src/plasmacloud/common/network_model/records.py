@@ -78,7 +78,6 @@ class Host(msgspec.Struct, frozen=True):
     address: str
     tunnel_address: str
     uplinks: tuple[str, ...] = ()
-    projects: bool = True  # a constant that only API clients read
     zone: str = ""
     failed_uplinks: tuple[str, ...] = ()
     mtu: int = 0

@@ -17,7 +17,8 @@ from plasmacloud.base.problems import (
     ProblemOutcome,
 )
 from plasmacloud.common.http_api.circuit_breaker import CircuitBreaker
-from plasmacloud.common.http_api.http_client import Answer, HttpFailed, Url, fetch
+from plasmacloud.common.http_api.http_client import Answer, Url, fetch
+from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.console.server.browser_sessions import Tokens
 
 _WITHIN_S: Final = 20.0

@@ -46,7 +46,7 @@ def backups_page(scene: PageContext) -> Page:
     summary = components.status(Level.WARN if uncovered else Level.PASS, said) if created else None
     restore = actions(
         button(scene, "backup destination create", name="" if "default" in scene.backup_destinations else "default"),
-        button(scene, "backup job put", "Add a job") if scene.backup_destinations else None,
+        button(scene, "backup job set", "Add a job") if scene.backup_destinations else None,
         button(scene, "vm backup restore", "Restore a deleted VM") if scene.backup_destinations else None,
     )
     advice = "Add a job to back up VMs on a schedule." if scene.sees_cluster and not jobs else ""
@@ -116,7 +116,7 @@ def _jobs(scene: PageContext) -> Markup:
             components.status(level, state) if job.finished_ns or job.problem else state,
             actions(
                 button(scene, "backup job run", job=job.name),
-                None if job.table else button(scene, "backup job put", "Edit", **values),
+                None if job.table else button(scene, "backup job set", "Edit", **values),
                 None if job.table else button(scene, "backup job delete", job=job.name),
             ),
         ]

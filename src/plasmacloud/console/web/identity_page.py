@@ -28,14 +28,14 @@ def identity_page(scene: PageContext) -> Page:
             each.name,
             ", ".join(each.members) or "–",
             actions(
-                button(scene, "iam group put", "Edit", name=each.name, members="\n".join(each.members)),
+                button(scene, "iam group set", "Edit", name=each.name, members="\n".join(each.members)),
                 button(scene, "iam group delete", name=each.name),
             ),
         ]
         for each in directory.groups.values()
     ]
     policies: list[list[Child]] = [[each.name, el("code", each.text)] for each in directory.policies.values()]
-    create = actions(button(scene, "iam user add"), button(scene, "iam group put", "Create group"))
+    create = actions(button(scene, "iam user create"), button(scene, "iam group set", "Create group"))
     return Page(
         title="Users",
         at="/identity",
@@ -84,7 +84,7 @@ def _tokens(scene: PageContext, tokens: Iterable[ApiToken]) -> Markup:
             each.user,
             each.description or "–",
             components.moment(int(each.expires_s * 1e9)) if each.expires_s else "never",
-            actions(button(scene, "token revoke", id=each.id) if manages or each.user == scene.actor.name else None),
+            actions(button(scene, "token delete", id=each.id) if manages or each.user == scene.actor.name else None),
         ]
         for each in tokens
     ]

@@ -10,7 +10,7 @@ from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.identity.projects import project_of, short_name
 from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.vmc.model.image_catalog import IMAGES, decode_entry
-from plasmacloud.vmc.model.records import PoolRecord
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.storage.shared.images.provisioning import BUILT_IN
 
 _BUILT_IN = (*BUILT_IN, BLANK)
@@ -32,7 +32,7 @@ def images_page(scene: PageContext) -> Page:
         values |= {"pool": pool.name} if pool.name != "default" else {}
         installer = {"image": BLANK, "cdrom": short_name(name), "screen": "true", "disk": "32GiB"}
         values |= installer if name in pool.isos else {"image": short_name(name)}
-        launch = button(scene, "vm launch", **values) if name in pool.isos or name not in pool.unbootable else None
+        launch = button(scene, "vm create", **values) if name in pool.isos or name not in pool.unbootable else None
         delete = button(scene, "image delete", name=name, pool=pool.name) if name not in _BUILT_IN else None
         entry = decode_entry(scene.view.get(f"{IMAGES}{pool.name}/{name}"))
         return [

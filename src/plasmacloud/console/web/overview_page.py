@@ -8,9 +8,10 @@ from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.incidents import Incident
 from plasmacloud.operations.health.outages import Outage, format_length
 from plasmacloud.operations.health.overview import MachineLine
-from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
+from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.verdict import format_elapsed, judge_vms
 from plasmacloud.vmc.service.space_outlook import space_of
+from plasmacloud.vmc.service.store_health import StoreHealth
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 _SHOWN = 8
@@ -65,7 +66,7 @@ def _project_overview(scene: PageContext) -> Page:
         hint="vm list",
         top={
             "verdict": components.banner(verdict.level, verdict.headline, count),
-            "actions": actions(button(scene, "vm launch"), button(scene, "image import")),
+            "actions": actions(button(scene, "vm create"), button(scene, "image import")),
         },
         columns=(
             {"advice": components.panel("Advice", components.advice_list(scene, advice, "Nothing to do."))},

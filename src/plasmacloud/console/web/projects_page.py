@@ -17,7 +17,7 @@ _QUOTAS: Final = {"vms": "VMs", "cpus": "vCPUs", "memory_mib": "memory", "disk_b
 def projects_page(scene: PageContext) -> Page:
     """Render the projects whose quotas the user may read."""
     projects = [name for name in scene.projects("quota.read") if scene.project in ("", name)]
-    create = button(scene, "iam project put") if scene.directory is not None else None
+    create = button(scene, "iam project create") if scene.directory is not None else None
     return Page(
         title="Projects",
         at="/projects",

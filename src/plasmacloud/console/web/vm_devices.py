@@ -47,7 +47,7 @@ def disks_panel(scene: PageContext, found: Vm, spec: VmSpec) -> Markup:
     if drivers := configuration_of(spec).driver_cdrom:
         rows.append(["Driver CD drive", drivers, "sata", ""])
     table = components.listing("Disks", ["disk", "size", "bus", components.ACTIONS], rows, "")
-    return join([table, actions(button(scene, "vm disk add", vm=vm), button(scene, "vm cdrom insert", vm=vm))])
+    return join([table, actions(button(scene, "vm disk create", vm=vm), button(scene, "vm cdrom insert", vm=vm))])
 
 
 def nics_panel(scene: PageContext, vm: Vm) -> Markup:

@@ -64,7 +64,7 @@ def vms_page(scene: PageContext) -> Page:
         assets=("bulk.js",),
         top={
             "verdict": components.heading("VMs", summary),
-            "tools": el("div", search, actions(button(scene, "vm launch")), class_="tools"),
+            "tools": el("div", search, actions(button(scene, "vm create")), class_="tools"),
             "bulk": bulk,
             "vms": paging.paged_table(
                 scene,

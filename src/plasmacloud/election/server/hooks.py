@@ -20,7 +20,8 @@ import msgspec
 from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
-from plasmacloud.common.http_api.http_client import HttpFailed, Url, fetch, parse_url
+from plasmacloud.common.http_api.http_client import Url, fetch, parse_url
+from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.election.server.hook_command import run_command
 
 DEFAULT_TIMEOUT_S = 5.0

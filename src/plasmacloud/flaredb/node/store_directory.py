@@ -21,12 +21,15 @@ from plasmacloud.base.files.directories import contents
 from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory, write_durably
 from plasmacloud.base.files.identity import accept_command
 from plasmacloud.flaredb.groups.group_log import GroupWrite
-from plasmacloud.flaredb.records import FORMAT, STORE_BITS, ReplicaOrigin
+from plasmacloud.flaredb.records import STORE_BITS, ReplicaOrigin
 from plasmacloud.raft_storage.wal import Wal
 from plasmacloud.raft_storage.wal_format import Identity
 
 _LABEL: Final = "store.json"
 _SEGMENT_BYTES: Final = 16 << 20
+
+FORMAT: Final = 2
+"""The version of a store's files."""
 
 
 class StoreLabel(msgspec.Struct):

@@ -8,7 +8,8 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.logging import get_logger
-from plasmacloud.common.http_api.http_client import HttpFailed, Url, client_tls, fetch
+from plasmacloud.common.http_api.http_client import Url, client_tls, fetch
+from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.flaredb.labels import read_key
 from plasmacloud.flaredb.rules.alerts import Notice
 

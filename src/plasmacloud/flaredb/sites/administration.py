@@ -17,10 +17,10 @@ from plasmacloud.flaredb.promql.syntax import matchers_of, parse
 from plasmacloud.flaredb.remote import MetricsRemote, own_store
 from plasmacloud.flaredb.sites.comparison import Comparer, Comparison, comparable
 from plasmacloud.flaredb.sites.destination import Destination
-from plasmacloud.flaredb.sites.failback import Failback
 from plasmacloud.flaredb.sites.promotion import account_of, flush
 from plasmacloud.flaredb.sites.roles import Role
 from plasmacloud.flaredb.sites.state import Link, read_link
+from plasmacloud.flaredb.sites.switchover import Switchover
 
 _FLUSH_S: Final = 30.0
 
@@ -56,7 +56,7 @@ class BothSites(NamedTuple):
         """Make the other site the primary, and return its URL."""
         selectors = self._selectors()
         async with self._connected() as (link, local, destination):
-            await Failback(self.client, link, destination, wait_s, progress).run(
+            await Switchover(self.client, link, destination, wait_s, progress).run(
                 local, selectors, keep_extra=keep_extra
             )
             return destination.account.url

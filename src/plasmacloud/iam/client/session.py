@@ -15,7 +15,8 @@ from typing import Any, Final
 import msgspec
 
 from plasmacloud.common.http_api.circuit_breaker import CircuitBreaker
-from plasmacloud.common.http_api.http_client import HttpFailed, client_tls, fetch, parse_url
+from plasmacloud.common.http_api.http_client import client_tls, fetch, parse_url
+from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.iam.client.credentials import (
     Credentials,
     credentials_path,
@@ -24,7 +25,7 @@ from plasmacloud.iam.client.credentials import (
     write_credentials,
 )
 from plasmacloud.iam.client.errors import NotLoggedIn, Refused, Unanswered
-from plasmacloud.identity.api_paths import at as at
+from plasmacloud.identity.api_paths import at
 
 __all__ = [
     "Credentials",

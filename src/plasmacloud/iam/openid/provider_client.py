@@ -15,7 +15,8 @@ import msgspec
 
 from plasmacloud.base.errors import reported_as
 from plasmacloud.base.stored_json import decode_or_none
-from plasmacloud.common.http_api.http_client import Answer, HttpFailed, Url, fetch, parse_url
+from plasmacloud.common.http_api.http_client import Answer, Url, fetch, parse_url
+from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.iam.openid.cached import Cached
 from plasmacloud.iam.openid.id_tokens import Expected, UnknownKey, read_id_token, read_keys
 from plasmacloud.iam.openid.metadata import Metadata, ProviderFailed, metadata_url, read_metadata

@@ -16,13 +16,14 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from plasmacloud.common.s3_protocol.access_keys import AccessKey
 from plasmacloud.common.s3_protocol.signing import ALGORITHM, TIME_FORMAT, UNSIGNED, Signer, canonical_request, same
 from plasmacloud.lightningstor import sessions
 from plasmacloud.lightningstor.api.bodies import read_unverified
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.http.message_head import by_names
-from plasmacloud.lightningstor.records import AccessKey, decode_access_key
+from plasmacloud.lightningstor.records import decode_access_key
 from plasmacloud.lightningstor.rules.values import integer
 
 SKEW_S: Final = 900

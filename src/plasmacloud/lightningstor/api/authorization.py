@@ -4,12 +4,13 @@ import functools
 from typing import Final
 from urllib.parse import parse_qsl
 
+from plasmacloud.common.s3_protocol.access_keys import AccessKey
 from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.identity.verifier import Caller
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.encryption import BY_CUSTOMER, BY_SERVER
 from plasmacloud.lightningstor.errors import S3Error
-from plasmacloud.lightningstor.records import AccessKey, Bucket, Version, now_ms
+from plasmacloud.lightningstor.records import Bucket, Version, now_ms
 from plasmacloud.lightningstor.rules import acl, object_lock
 from plasmacloud.lightningstor.rules.actions import Permission, permission_of
 from plasmacloud.lightningstor.rules.bucket_projects import choose_project

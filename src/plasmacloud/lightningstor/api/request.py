@@ -8,6 +8,7 @@ from urllib.parse import unquote_to_bytes
 
 from plasmacloud.base.tasks import in_background
 from plasmacloud.client import Client
+from plasmacloud.common.s3_protocol.access_keys import AccessKey
 from plasmacloud.common.s3_protocol.documents import DECLARATION, Xml, document
 from plasmacloud.common.s3_protocol.signing import Signer, split_query
 from plasmacloud.identity.verifier import Verifier
@@ -23,7 +24,7 @@ from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metadata.events import Origin, emit
 from plasmacloud.lightningstor.metadata.object_change import HeadState, ModRevisions, ObjectChange
 from plasmacloud.lightningstor.metadata.quotas import Quotas
-from plasmacloud.lightningstor.records import AccessKey, Bucket, Version
+from plasmacloud.lightningstor.records import Bucket, Version
 from plasmacloud.lightningstor.rules import notifications
 from plasmacloud.lightningstor.sessions import Session
 from plasmacloud.lightningstor.sites.precedence import ReplicatedWrite

@@ -166,9 +166,9 @@ def _fitting(path: str, bucket: str | None) -> Iterator[Target]:
     fixed, star, _ = path.partition("*")  # The first star can stand for the rest of the name and the start of a key.
     if bucket:
         start = f"{bucket}/"
-        fits = is_like(start[: len(fixed)], fixed[: len(start)]) and (star or len(fixed) > len(start))
+        fits = is_like(start[: len(fixed)], fixed[: len(start)]) and bool(star or len(fixed) > len(start))
     else:
         name, _, key = fixed.partition("/")
-        fits = (not fixed or _BUCKET_PATTERN.fullmatch(name)) and (star or key)
+        fits = bool(not fixed or _BUCKET_PATTERN.fullmatch(name)) and bool(star or key)
     if fits:
         yield Target.OBJECT

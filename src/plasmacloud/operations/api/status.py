@@ -10,10 +10,10 @@ from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.causes import RootCause
 from plasmacloud.operations.health.outages import Outage
 from plasmacloud.operations.health.overview import MachineLine, Overview
-from plasmacloud.operations.health.risks import Risk
 from plasmacloud.operations.health.verdict import VMS_UNKNOWN, Figure, Level, is_down_or_restarting
 from plasmacloud.operations.health.zones import ZoneOutlook
 from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.service.machine_loss import Risk
 from plasmacloud.vmc.service.protection import Protection
 from plasmacloud.vmc.service.restart_outlook import RestartOutlook
 from plasmacloud.vmc.service.store_health import StoreHealth

@@ -19,7 +19,6 @@ from plasmacloud.lightningstor.sites.status import summary_in
 from plasmacloud.operations.health.conditions import find_conditions
 from plasmacloud.operations.health.incidents import Incident, RecoveryState
 from plasmacloud.operations.health.pool_backends import backend_problems
-from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.sites import SITE
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.space import space_conditions
@@ -31,8 +30,8 @@ from plasmacloud.vmc.controller.restart.absences import unexplained_absences
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.model.replica_status import format_time_left
-from plasmacloud.vmc.service.machine_loss import MachineLosses
-from plasmacloud.vmc.service.protection import join_names, once_placed, vms_without_failover
+from plasmacloud.vmc.service.machine_loss import Kind, MachineLosses, Risk, join_names
+from plasmacloud.vmc.service.protection import once_placed, vms_without_failover
 from plasmacloud.vmc.service.space_outlook import has_ample_room, rebuild_outlook
 from plasmacloud.vmc.service.vm_state import is_too_large, reason_of, state_of
 from plasmacloud.vmc.storage.shared.disks.copy_schedule import repair_time_s

@@ -15,7 +15,7 @@ from plasmacloud.operations.health.advice import ABSENT_MEMBER, Advice
 from plasmacloud.operations.health.conditions import find_conditions
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.space import space_conditions
-from plasmacloud.vmc.service.protection import join_names
+from plasmacloud.vmc.service.machine_loss import join_names
 
 
 class RootCause(msgspec.Struct, frozen=True):

@@ -14,7 +14,7 @@ from plasmacloud.operations.health.causes import explain, unreachable
 from plasmacloud.operations.health.links import NO_ANSWER, link_conditions, locked_out
 from plasmacloud.operations.health.overview import MachineLine, Overview
 from plasmacloud.operations.health.verdict import Level, Verdict, format_elapsed
-from plasmacloud.vmc.service.protection import join_names
+from plasmacloud.vmc.service.machine_loss import join_names
 
 
 def needs_survey(overview: Overview) -> bool:

@@ -17,8 +17,8 @@ from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.host_setups import check_hosts
 from plasmacloud.vmc.model.inventory import Inventory
-from plasmacloud.vmc.model.records import DiskServer
-from plasmacloud.vmc.service.protection import join_names
+from plasmacloud.vmc.model.storage_records import DiskServer
+from plasmacloud.vmc.service.machine_loss import join_names
 
 DAY_S: Final = 86_400.0
 CLOCK_S: Final = 3.0

@@ -20,7 +20,8 @@ from plasmacloud.lightningstor.recovery.store_link import metadata_store
 from plasmacloud.operations.health.doctor_checks import DoctorInputs, Space
 from plasmacloud.vmc.model.failover_settings import LEASE_KEY, failover_settings_in
 from plasmacloud.vmc.model.migration_settings import HostStop, lacks_host_stop, read_host_stop
-from plasmacloud.vmc.model.records import SERVERS, DiskServer
+from plasmacloud.vmc.model.records import SERVERS
+from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.service.store_health import store_health_if_known
 from plasmacloud.vmc.service.vms import read_inventory
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.operations.health.snapshot import Snapshot
-from plasmacloud.vmc.model.records import DiskServer
+from plasmacloud.vmc.model.storage_records import DiskServer
 
 
 def drive_conditions(snapshot: Snapshot) -> Iterator[Condition]:

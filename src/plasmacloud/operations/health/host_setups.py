@@ -10,7 +10,7 @@ from plasmacloud.vmc.host.keeper.stop_deadline import StopDeadline
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import HostRecord, HostSetup
 from plasmacloud.vmc.service.drain_forecast import expected_bytes, forecast_drain, measured_rate
-from plasmacloud.vmc.service.protection import join_names
+from plasmacloud.vmc.service.machine_loss import join_names
 
 
 def check_hosts(

@@ -8,7 +8,7 @@ from plasmacloud.cluster.conditions import RENEWAL
 from plasmacloud.cluster.links.model import PROBE_PORT, Fault, LinkFault, LinkReport, Network
 from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.operations.health.snapshot import Snapshot
-from plasmacloud.vmc.service.protection import join_names
+from plasmacloud.vmc.service.machine_loss import join_names
 
 _COMMAND: Final = "plasma cluster links"
 NO_ANSWER: Final = (Fault.SILENT, Fault.UNANSWERED)

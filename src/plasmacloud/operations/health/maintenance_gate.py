@@ -9,13 +9,14 @@ from typing import Final
 from plasmacloud.control.conditions import Condition
 from plasmacloud.operations.health.conditions import VM_DEVICE
 from plasmacloud.operations.health.incidents import find_incidents
-from plasmacloud.operations.health.risks import Kind, Risk, find_risks
+from plasmacloud.operations.health.risks import find_risks
 from plasmacloud.operations.health.sites import SITE
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.verdict import judge
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.lifecycle import Cause
 from plasmacloud.vmc.model.records import Phase, VmSpec
+from plasmacloud.vmc.service.machine_loss import Kind, Risk
 
 _WITHOUT_GUEST: Final = (Phase.WAITING, Phase.FENCING, Phase.STARTING, Phase.FAILED)
 _OWN_CAUSES: Final = {

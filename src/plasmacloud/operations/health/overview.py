@@ -12,14 +12,16 @@ from plasmacloud.operations.health.causes import RootCause, explain, recorded_fa
 from plasmacloud.operations.health.conditions import find_conditions
 from plasmacloud.operations.health.incidents import Incident, RecoveryState, find_incidents
 from plasmacloud.operations.health.outages import Outage, find_outages
-from plasmacloud.operations.health.risks import Risk, find_risks
-from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
+from plasmacloud.operations.health.risks import find_risks
+from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.verdict import Verdict, format_elapsed, is_down, judge
 from plasmacloud.operations.health.zones import ZoneOutlook, judge_zones, zone_advice
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.service.host_status import HostStatus, host_statuses
+from plasmacloud.vmc.service.machine_loss import Risk
 from plasmacloud.vmc.service.protection import Protection
 from plasmacloud.vmc.service.restart_outlook import RestartOutlook, restart_outlook
+from plasmacloud.vmc.service.store_health import StoreHealth
 from plasmacloud.vmc.service.vm_state import state_of
 
 

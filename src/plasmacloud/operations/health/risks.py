@@ -1,8 +1,7 @@
 """Single points of failure: the machines that the cluster cannot lose now."""
 
 from plasmacloud.operations.health.snapshot import Snapshot
-from plasmacloud.vmc.service.machine_loss import Kind as Kind
-from plasmacloud.vmc.service.machine_loss import Risk as Risk
+from plasmacloud.vmc.service.machine_loss import Kind, Risk
 from plasmacloud.vmc.service.protection import once_placed
 
 

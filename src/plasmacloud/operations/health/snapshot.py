@@ -23,13 +23,12 @@ from plasmacloud.vmc.model.failover_settings import FAILOVER, SUSPENSION_KEY
 from plasmacloud.vmc.model.interruptions import INTERRUPTIONS, InterruptionLog
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, View
 from plasmacloud.vmc.model.lease_terms import LEASE_TERMS
-from plasmacloud.vmc.model.records import Copies, DiskServer, Move
+from plasmacloud.vmc.model.records import Move
 from plasmacloud.vmc.model.replica_status import REBALANCES, SERVER_REPORTS, Rebalance, ReplicaStatus, latest_version
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.protection import Protections
-from plasmacloud.vmc.service.store_health import Member as Member
-from plasmacloud.vmc.service.store_health import StoreHealth as StoreHealth
-from plasmacloud.vmc.service.store_health import read_store_health as read_store_health
+from plasmacloud.vmc.service.store_health import StoreHealth
 from plasmacloud.vmc.sites.records import PREFIX as SITES
 from plasmacloud.vmc.sites.records import SiteState
 from plasmacloud.vmc.storage.shared.disks.placement import Placement

@@ -8,15 +8,9 @@ from typing import TYPE_CHECKING, Final, Self
 
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import ClientError
-from plasmacloud.operations.health.snapshot import (
-    PREFIXES,
-    Snapshot,
-    SnapshotReader,
-    StoreHealth,
-    read_last,
-    read_store_health,
-)
+from plasmacloud.operations.health.snapshot import PREFIXES, Snapshot, SnapshotReader, read_last
 from plasmacloud.vmc.model.lease_terms import LEASE_TERMS, RENEWED_WITHIN_S, Term, wait_for_renewals, without_unrenewed
+from plasmacloud.vmc.service.store_health import StoreHealth, read_store_health
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client, Mirror

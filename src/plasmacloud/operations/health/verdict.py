@@ -14,11 +14,12 @@ from plasmacloud.lightningstor.health import object_health
 from plasmacloud.operations.health.conditions import find_conditions
 from plasmacloud.operations.health.incidents import Incident, awaits_restart
 from plasmacloud.operations.health.pool_backends import backend_problems
-from plasmacloud.operations.health.risks import Kind, Risk
-from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
+from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.space import space_conditions
 from plasmacloud.vmc.model.inventory import Inventory, Vm
-from plasmacloud.vmc.service.protection import Protection, join_names
+from plasmacloud.vmc.service.machine_loss import Kind, Risk, join_names
+from plasmacloud.vmc.service.protection import Protection
+from plasmacloud.vmc.service.store_health import StoreHealth
 from plasmacloud.vmc.service.vm_state import is_too_large, reason_of, state_of
 
 VMS_UNKNOWN: Final = "The state of your VMs is unknown"

@@ -9,9 +9,9 @@ from plasmacloud.cluster.join.admission import STORE, check_unused
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.members import ListedMachine, list_machines
 from plasmacloud.cluster.roles import CLUSTER_PORT
-from plasmacloud.operations.health.risks import Kind, find_risks
+from plasmacloud.operations.health.risks import find_risks
 from plasmacloud.operations.maintenance.machine import NotNow, Site
-from plasmacloud.vmc.service.protection import join_names
+from plasmacloud.vmc.service.machine_loss import Kind, join_names
 
 _CONNECT_S: Final = 5.0
 

@@ -14,7 +14,7 @@ from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.maintenance.machine import NotNow, Site
 from plasmacloud.vmc.model.records import Phase
-from plasmacloud.vmc.service.protection import join_names
+from plasmacloud.vmc.service.machine_loss import join_names
 
 _GONE_S: Final = 10.0
 

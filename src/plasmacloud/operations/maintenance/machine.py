@@ -15,12 +15,13 @@ from plasmacloud.cluster.records import MAINTENANCE
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state, running_supervisor
 from plasmacloud.cluster.supervisor.releases import release_in_force
 from plasmacloud.operations.health.maintenance_gate import binding_risks, why_not_now
-from plasmacloud.operations.health.risks import Kind
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher
 from plasmacloud.operations.health.verdict import unsafe_data
 from plasmacloud.vmc.controller.migration import MigrationWatch
-from plasmacloud.vmc.model.records import HAS_GUEST, DiskServer
+from plasmacloud.vmc.model.records import HAS_GUEST
+from plasmacloud.vmc.model.storage_records import DiskServer
+from plasmacloud.vmc.service.machine_loss import Kind
 
 LAPSE_S: Final = 30.0
 """How long a problem may be the passing effect of a stall, after which servers renew their lapsed leases."""

@@ -34,7 +34,7 @@ from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.convergence import NotConverging, has_moved, has_stayed
 from plasmacloud.vmc.service.drain_forecast import forecast_drain
 from plasmacloud.vmc.service.evacuated_vms import read_evacuated_vms
-from plasmacloud.vmc.service.protection import join_names
+from plasmacloud.vmc.service.machine_loss import join_names
 
 REASON: Final = "plasma upgrade"
 """The reason recorded for an upgrade's drain. A drain with any other reason is the operator's, and is kept."""

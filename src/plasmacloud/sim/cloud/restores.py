@@ -29,7 +29,8 @@ from plasmacloud.sim.cloud.storage import StorageServer
 from plasmacloud.sim.cloud.storage_steps import duration_s
 from plasmacloud.sim.kernel import Machine, Process
 from plasmacloud.vmc.model.live_restores import ARRIVALS
-from plasmacloud.vmc.model.records import COPIES, Copies
+from plasmacloud.vmc.model.records import COPIES
+from plasmacloud.vmc.model.storage_records import Copies
 
 _TOP = "/backups"
 _HEADER_BYTES, _REGION_BYTES = 64 << 10, 64 << 20

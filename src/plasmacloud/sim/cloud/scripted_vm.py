@@ -16,20 +16,8 @@ from plasmacloud.sim.cloud.guest import Guest
 from plasmacloud.sim.cloud.oracle import AREAS, DATA, DATA_BYTES, DISK_BYTES, DiskOracle, Write
 from plasmacloud.sim.cloud.storage import IMAGE_NAME
 from plasmacloud.sim.kernel import Machine, Process
-from plasmacloud.vmc.model.records import (
-    COPIES,
-    EXPORTS,
-    OWNERS,
-    VMS,
-    Copies,
-    Export,
-    Owner,
-    Phase,
-    VmSpec,
-    Volume,
-    encode_record,
-)
-from plasmacloud.vmc.model.storage_records import volume_export_name
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS, Owner, Phase, VmSpec, Volume, encode_record
+from plasmacloud.vmc.model.storage_records import Copies, Export, volume_export_name
 from plasmacloud.vmc.service.disk_reader import open_snapshot
 from plasmacloud.vmc.service.snapshots.operations import create_snapshot, find_snapshot, read_spec
 from plasmacloud.vmc.service.snapshots.rollback import request_rollback

@@ -13,7 +13,8 @@ from plasmacloud.sim.kernel import Machine
 from plasmacloud.sim.kernel.drive import Drive, Inode
 from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.model.live_restores import parse_live_restore
-from plasmacloud.vmc.model.records import COPIES, VMS, Copies, VmSpec
+from plasmacloud.vmc.model.records import COPIES, VMS, VmSpec
+from plasmacloud.vmc.model.storage_records import Copies
 
 
 def duration_s(rng: random.Random) -> float:

@@ -15,17 +15,16 @@ from plasmacloud.vmc.model.inventory import InventoryReader, Vm
 from plasmacloud.vmc.model.records import (
     Departure,
     Drain,
-    Export,
     HostLease,
     HostRecord,
     Move,
     Owner,
     Phase,
-    PoolRecord,
     Report,
     RunState,
     VmSpec,
 )
+from plasmacloud.vmc.model.storage_records import Export, PoolRecord
 
 
 class MemoryStore:

@@ -11,7 +11,8 @@ from plasmacloud.sim.vms.ownership import (
 )
 from plasmacloud.vmc.controller.next_step import Rules
 from plasmacloud.vmc.controller.reconciler import Controller
-from plasmacloud.vmc.model.records import DRAINS, Export, Owner, Phase, decode_record, encode_record
+from plasmacloud.vmc.model.records import DRAINS, Owner, Phase, decode_record, encode_record
+from plasmacloud.vmc.model.storage_records import Export
 
 
 def patient() -> Controller:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from plasmacloud.sim.vms.grants import Rules
 from plasmacloud.vmc.host.keeper.lease_guard import FenceActions, HeldLease, LeaseGuard
 from plasmacloud.vmc.model.grants import Instance
-from plasmacloud.vmc.model.records import Copies, Export
+from plasmacloud.vmc.model.storage_records import Copies, Export
 from plasmacloud.vmc.storage.builtin.server.grant_ledger import GrantLedger, Known
 
 

@@ -17,7 +17,8 @@ from msgspec.structs import replace
 
 from plasmacloud.vmc.host.keeper.lease_guard import GuardTimes, HeldLease, LeaseGuard, has_time
 from plasmacloud.vmc.model.grants import GRANT_S, PROMISE_S, Instance, is_covered
-from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase
+from plasmacloud.vmc.model.records import Owner, Phase
+from plasmacloud.vmc.model.storage_records import Copies, Export
 from plasmacloud.vmc.storage.builtin.server.grant_ledger import GrantLedger, Known
 
 _VM: Final = "web"

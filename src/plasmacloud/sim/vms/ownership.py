@@ -24,18 +24,17 @@ from plasmacloud.vmc.model.lifecycle import Cause
 from plasmacloud.vmc.model.records import (
     Departure,
     Drain,
-    Export,
     HostLease,
     HostRecord,
     Owner,
     Phase,
-    PoolRecord,
     Report,
     RunState,
     VmSpec,
     decode_record,
     encode_record,
 )
+from plasmacloud.vmc.model.storage_records import Export, PoolRecord
 
 VM = "web"
 UUID = "u"

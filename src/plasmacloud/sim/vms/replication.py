@@ -15,8 +15,8 @@ from typing import Any, NamedTuple, Self
 import msgspec
 
 from plasmacloud.vmc.model.invariants import Violation
-from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec, Volume, export_name
-from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.records import Owner, Phase, VmSpec, Volume, export_name
+from plasmacloud.vmc.model.storage_records import ROOT, Copies, Export
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
     Attach,

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from plasmacloud.sim.vms import replication, volume_tasks
 from plasmacloud.sim.vms.replication import NAMES, Decide, World
 from plasmacloud.sim.vms.volume_tasks import missing_at_rest
-from plasmacloud.vmc.model.records import Copies
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import Commit, MirrorState, PoolView, Remedy, ReplicaState, Step
 from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
 from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Vm

@@ -13,11 +13,14 @@ from plasmacloud.client import Client
 from plasmacloud.common.http_api.guard import lists, needs, require
 from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.identity.request_notes import current_notes
-from plasmacloud.vmc.model.configuration import WantedNic
+from plasmacloud.vmc.model.settings import WantedNic
 from plasmacloud.vmc.model.spec import WantedVm
 from plasmacloud.vmc.service import apply, vm_devices, vms
 from plasmacloud.vmc.service.requests import vm_requests
-from plasmacloud.vmc.service.requests.vm_requests import DiskPatch, NewDisk, NewVm, VmChange, VmPatch
+from plasmacloud.vmc.service.requests.vm_requests import DiskPatch, NewDisk, VmChange
+from plasmacloud.vmc.service.vms import creation
+from plasmacloud.vmc.service.vms.changes import VmPatch
+from plasmacloud.vmc.service.vms.creation import NewVm
 
 MAX_CHECKED_VMS = 5000
 _MAX_CHECKED_OBJECTS = 40 * MAX_CHECKED_VMS
@@ -32,7 +35,7 @@ async def create_vm(data: NewVm, client: Client, scope: Scope) -> VmChange:
     if data.running:
         require(scope, "vm.start", data.name)
     warnings: list[str] = []
-    spec = await vm_requests.launch_vm(client, data, warnings.append)
+    spec = await creation.create_vm(client, data, warnings.append)
     return VmChange(name=spec.name, uuid=spec.uuid, warnings=warnings)
 
 

@@ -8,7 +8,7 @@ from plasmacloud.common.http_api.guard import needs
 from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.vmc.api.bodies import CdRequest, NicPatch, VmAnswer
 from plasmacloud.vmc.api.vm_actions import UNDER_WAY, VmActions, Wait
-from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, WantedNic
+from plasmacloud.vmc.model.settings import Configuration, WantedDisk, WantedNic
 from plasmacloud.vmc.service import vm_devices, vms
 from plasmacloud.vmc.service.convergence import has_devices
 from plasmacloud.vmc.service.vm_devices import DiskAnswer, NicAnswer

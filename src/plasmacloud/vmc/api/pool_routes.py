@@ -13,8 +13,8 @@ from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.identity.request_notes import current_notes
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.model.bad_blocks import BadBlocks, Resolution
-from plasmacloud.vmc.model.records import PoolRecord
 from plasmacloud.vmc.model.scrubs import ScrubRequest
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.service.adoption import adopt_disk, list_orphans
 from plasmacloud.vmc.service.bad_blocks import ask_primary
 from plasmacloud.vmc.service.promotion import promote_replica

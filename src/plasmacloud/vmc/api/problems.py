@@ -3,9 +3,8 @@
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.problems import INVALID, NOT_FOUND, STORE
 from plasmacloud.common.http_api.problems import answer_refusals
-from plasmacloud.vmc.service.hosts import NoSuchHost
 from plasmacloud.vmc.service.snapshots.operations import NoSuchSnapshot
-from plasmacloud.vmc.service.vms import BadName, NoSuchDevice, NoSuchVm
+from plasmacloud.vmc.service.vms import BadName, NoSuchDevice, NoSuchHost, NoSuchVm
 from plasmacloud.vmc.storage.shared.images.protocol import ServerWithoutStore
 
 answer_refusal = answer_refusals(

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.vmc.controller.observed_times import FirstSeen, Moment
 from plasmacloud.vmc.model.inventory import Inventory, Vm
-from plasmacloud.vmc.model.records import DiskServer
+from plasmacloud.vmc.model.storage_records import DiskServer
 
 _SETTLE_S: Final = 5.0
 """The leases of one machine's roles end, and return, within this time of each other."""

@@ -3,9 +3,9 @@
 import asyncio
 from collections.abc import Callable
 
+from plasmacloud.base.store_keys import MAINTENANCE
 from plasmacloud.base.tasks import cancel_all, in_background
 from plasmacloud.client import Client, ClientError, Leadership, Mirror, RequestRefused, StatusCode
-from plasmacloud.control.cluster_level import MAINTENANCE
 from plasmacloud.control.loop import Companion, ElectedLoop
 from plasmacloud.vmc.controller.reconciler import Controller
 from plasmacloud.vmc.controller.restart.absences import Absences, Observer

@@ -28,14 +28,14 @@ from plasmacloud.vmc.ec2.volumes import GIB, ROOT_DEVICES, Device, SizeGib, Volu
 from plasmacloud.vmc.model.admission import host_refusals
 from plasmacloud.vmc.model.associations import begin_associations
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_options
-from plasmacloud.vmc.model.configuration import WantedDisk
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.ec2_keys import instance_id
 from plasmacloud.vmc.model.network_names import ip_address
 from plasmacloud.vmc.model.records import CloudInit, VmSpec
 from plasmacloud.vmc.model.references import full_network, relative_network
+from plasmacloud.vmc.model.settings import WantedDisk
 from plasmacloud.vmc.service import vms
-from plasmacloud.vmc.service.vms.creation import NewVm, launch_vm
+from plasmacloud.vmc.service.vms.creation import NewVm, create_vm
 from plasmacloud.vmc.service.vms.errors import TooLarge
 
 MAX_COUNT: Final = 50
@@ -286,7 +286,7 @@ class _Launch:
             if earlier := call.created_before(asked.client_token, index):
                 return earlier, None
             try:
-                spec = await launch_vm(
+                spec = await create_vm(
                     call.client,
                     NewVm(name=name, **self._settings | parameters),
                     preferred_address=self._address,

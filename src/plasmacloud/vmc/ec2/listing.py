@@ -51,7 +51,7 @@ def select(
     for name in ids:
         if name not in documents:
             raise not_found(kind, name)
-    after = _position(asked.next_token, documents)
+    after = _position(asked.next_token)
     names = [
         name
         for name in sorted(set(ids or documents))
@@ -66,13 +66,13 @@ def _token(last_id: str) -> str:
     return f"{last_id}!{zlib.crc32(last_id.encode()):08x}"
 
 
-def _position(token: str, documents: Mapping[str, Document]) -> str:
-    """Return the ID after which a page begins. The tokens of release 0.3.0 were plain IDs."""
+def _position(token: str) -> str:
+    """Return the ID after which a page begins."""
     if token == _token(last_id := token.rpartition("!")[0]):
         return last_id
-    if token and token not in documents:
+    if token:
         raise Ec2Error("InvalidPaginationToken", "NextToken is not a token that an earlier response has returned")
-    return token
+    return ""
 
 
 def _matches(document: Document, wanted: Filter, paths: Mapping[str, str]) -> bool:

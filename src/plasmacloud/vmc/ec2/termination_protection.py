@@ -14,9 +14,9 @@ from plasmacloud.control.record_migration import migrate_records
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.ec2.view import Instance
-from plasmacloud.vmc.model.configuration import Configuration
 from plasmacloud.vmc.model.ec2_keys import PREFIX
 from plasmacloud.vmc.model.records import VMS, VmSpec
+from plasmacloud.vmc.model.settings import Configuration
 from plasmacloud.vmc.service import vms
 
 

@@ -21,9 +21,10 @@ from plasmacloud.vmc.ec2.records import Record, random_id
 from plasmacloud.vmc.ec2.retained_volumes import delete_empty_holders, taking_disk
 from plasmacloud.vmc.ec2.tags import Tagged, tag_set
 from plasmacloud.vmc.ec2.view import Volume, find
-from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, disks_of
+from plasmacloud.vmc.model.configuration import disks_of
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.settings import Configuration, WantedDisk
 from plasmacloud.vmc.model.snapshots import snapshot_image
 from plasmacloud.vmc.service import vm_devices, vms
 from plasmacloud.vmc.service.snapshots.operations import volume_named

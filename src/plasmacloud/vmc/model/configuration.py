@@ -19,10 +19,7 @@ from plasmacloud.vmc.model.network_names import stored as check_network
 from plasmacloud.vmc.model.origins import has_lost_origin, is_image_of
 from plasmacloud.vmc.model.records import VmSpec, Volume
 from plasmacloud.vmc.model.references import full_image, full_network, relative_image, relative_network
-from plasmacloud.vmc.model.settings import CONFIGURATION_SETTINGS, check_mac
-from plasmacloud.vmc.model.settings import Configuration as Configuration
-from plasmacloud.vmc.model.settings import WantedDisk as WantedDisk
-from plasmacloud.vmc.model.settings import WantedNic as WantedNic
+from plasmacloud.vmc.model.settings import CONFIGURATION_SETTINGS, Configuration, WantedDisk, WantedNic, check_mac
 
 _SECTOR: Final = 512
 _MIN_DISK_BYTES: Final = 1 << 20

@@ -52,9 +52,6 @@ VARIABLES_BYTES: Final = 528 << 10
 TPM_VOLUME: Final = "tpm-state"
 TPM_BYTES: Final = 1 << 20
 
-BASE_FEATURE: Final = "devices"
-"""Every host has this feature. Only API clients read it."""
-
 STATE_PROCESS_DIED: Final = (
     "the process that stores its UEFI variables and TPM state has exited, so the guest cannot change them; "
     "restart the VM"

@@ -6,10 +6,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from plasmacloud.vmc.model.configuration import Configuration
 from plasmacloud.vmc.model.devices import DEFAULT_NIC_ADDRESS, ROOT_DISK
 from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, FIRST_RESIZABLE
 from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.settings import Configuration
 
 WINDOWS_MEMORY_MIB: Final = 4096
 

@@ -7,8 +7,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.common.network_model.nics import INTEGRATION_BRIDGE, is_on_ovn
-from plasmacloud.control.conditions import UPLINK as UPLINK
-from plasmacloud.control.conditions import Condition, Effect
+from plasmacloud.control.conditions import UPLINK, Condition, Effect
 from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.network_names import bridge_of
 from plasmacloud.vmc.model.records import PREFIX

@@ -14,8 +14,9 @@ from typing import TypeVar
 import msgspec
 
 from plasmacloud.vmc.model.disk_history import History, includes
-from plasmacloud.vmc.model.records import HAS_GUEST, Copies, Departure, Export, Owner, Phase
+from plasmacloud.vmc.model.records import HAS_GUEST, Departure, Owner, Phase
 from plasmacloud.vmc.model.site_roles import ACTIVE, PASSIVE, TABLE, Role, SiteLink, is_ahead
+from plasmacloud.vmc.model.storage_records import Copies, Export
 
 Judged = TypeVar("Judged", Copies, Owner, SiteLink)
 _ROLE_CHANGES = {(role, following) for (role, _), following in TABLE.items()}

@@ -11,7 +11,7 @@ import msgspec
 
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client.types import KeyValue
-from plasmacloud.control.conditions import CONDITIONS, Condition, Effect, decode_reports
+from plasmacloud.control.conditions import CONDITIONS, UPLINK, Condition, Effect, decode_reports
 from plasmacloud.control.zone_records import ZONES, decode_zones
 from plasmacloud.vmc.model import host_health, records, shutdowns
 from plasmacloud.vmc.model.board import Board
@@ -29,21 +29,18 @@ from plasmacloud.vmc.model.migration_settings import (
 )
 from plasmacloud.vmc.model.records import (
     ConfirmedDeath,
-    Copies,
     Departure,
-    DiskServer,
     Drain,
-    Export,
     HostLease,
     HostRecord,
     MigrationTarget,
     Owner,
-    PoolRecord,
     Report,
     RunState,
     VmSpec,
 )
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, Export, PoolRecord
 
 View = Mapping[str, KeyValue]
 
@@ -396,7 +393,7 @@ def _history(view: View, host: str) -> HostHistory | None:
 def _with_conditions(inventory: Inventory, reports: Mapping[str, Mapping[str, tuple[Condition, ...]]]) -> Inventory:
     """Add the reported conditions, and those that follow from a missing heartbeat or from a host's history."""
     conditions = {machine: [it for each in sources.values() for it in each] for machine, sources in reports.items()}
-    if any(it.kind == host_health.UPLINK for each in conditions.values() for it in each):
+    if any(it.kind == UPLINK for each in conditions.values() for it in each):
         used = {bridge for vm in inventory.vms.values() for bridge in vm.bridges}  # Other bridges are not ours.
         conditions = {machine: host_health.affecting(each, used, Effect.NOTE) for machine, each in conditions.items()}
     hosts = dict(inventory.hosts)

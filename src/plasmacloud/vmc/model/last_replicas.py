@@ -9,7 +9,7 @@ from enum import Enum
 
 import msgspec
 
-from plasmacloud.vmc.model.records import Copies, DiskServer
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer
 
 
 class ReplicaMachines(msgspec.Struct, frozen=True):

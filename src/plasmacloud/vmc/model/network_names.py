@@ -13,8 +13,7 @@ from typing import Annotated, Final, Literal, Protocol
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.common.network_model.nics import is_on_ovn, parse_nic, vm_interface
-from plasmacloud.common.network_model.nics import mac_address as mac_address
+from plasmacloud.common.network_model.nics import is_on_ovn, mac_address, parse_nic, vm_interface
 from plasmacloud.identity.projects import SUFFIX_PATTERN
 from plasmacloud.vmc.model.devices import Devices, Nic
 from plasmacloud.vmc.model.guest_addresses import address_of

@@ -19,9 +19,10 @@ from plasmacloud.vmc.model.host_devices import reserved_devices
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.model.inventory import Inventory, View, Vm
 from plasmacloud.vmc.model.network_names import bridge_of, is_switched, network_of, nics_of
-from plasmacloud.vmc.model.records import Copies, PoolRecord, VmSpec
+from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.references import is_named_network
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots, parse_snapshot_image
+from plasmacloud.vmc.model.storage_records import Copies, PoolRecord
 
 PREFIXES: Final = (records.VMS, records.OWNERS, records.POOLS, records.COPIES, IMAGES)
 """The key prefixes from which a `ProjectUsage` is computed."""

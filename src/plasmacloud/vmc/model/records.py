@@ -55,11 +55,7 @@ from plasmacloud.identity.projects import project_of
 from plasmacloud.vmc.model.board import Size
 from plasmacloud.vmc.model.devices import CD_PREFIX, Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.site_roles import Role, SiteLink
-from plasmacloud.vmc.model.storage_records import Copies as Copies
-from plasmacloud.vmc.model.storage_records import DiskServer as DiskServer
-from plasmacloud.vmc.model.storage_records import Export as Export
-from plasmacloud.vmc.model.storage_records import PoolRecord as PoolRecord
-from plasmacloud.vmc.model.storage_records import disk_name as disk_name
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, Export, PoolRecord, disk_name
 
 PREFIX = store_keys.VM_STATE
 """The prefix includes the format version. A record that older readers would misread needs a new version."""
@@ -198,10 +194,6 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     links: HostLinks = HostLinks()
     stopping: bool = False  # this incarnation has been told to stop, and may have stopped; see `controller.host_stops`
     started_ns: int = 0
-    # Only API clients read these constants.
-    confirms_outages: bool = True
-    failover_settings: bool = True
-    heartbeat: bool = True
 
 
 class GapKind(Enum):

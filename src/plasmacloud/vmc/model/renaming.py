@@ -8,7 +8,8 @@ from plasmacloud.client import Txn, delete, put
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import View
-from plasmacloud.vmc.model.records import Copies, VmSpec
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.model.transactions import unchanged
 
 _MOVED: Final = (records.OWNERS, records.EXPORTS, records.REPORTS, records.SEEDS)

@@ -12,8 +12,8 @@ from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.units import format_size
 from plasmacloud.client import KeyValue, RangeResult, Txn, get
 from plasmacloud.vmc.model.live_restores import ARRIVALS, RestoreProgress, parse_live_restore
-from plasmacloud.vmc.model.records import COPIES, PREFIX, SERVERS, VMS, Copies, DiskServer, VmSpec, disk_name
-from plasmacloud.vmc.model.storage_records import ResyncProgress
+from plasmacloud.vmc.model.records import COPIES, PREFIX, SERVERS, VMS, VmSpec
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, ResyncProgress, disk_name
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

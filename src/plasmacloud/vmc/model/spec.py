@@ -6,14 +6,14 @@ import msgspec
 
 from plasmacloud.identity.projects import qualify, relative_name
 from plasmacloud.vmc.model.cloud_init import digest
-from plasmacloud.vmc.model.configuration import Configuration, configuration_of, configure
+from plasmacloud.vmc.model.configuration import configuration_of, configure
 from plasmacloud.vmc.model.cpu_models import names_model
 from plasmacloud.vmc.model.declarations import DeclaredSetting
 from plasmacloud.vmc.model.network_names import requested_network, stored
 from plasmacloud.vmc.model.origins import has_lost_origin, is_image_of
 from plasmacloud.vmc.model.records import CloudInit, VmSpec
 from plasmacloud.vmc.model.references import full_network, relative_image, relative_network
-from plasmacloud.vmc.model.settings import BASIC_SETTINGS, VmSettings
+from plasmacloud.vmc.model.settings import BASIC_SETTINGS, Configuration, VmSettings
 
 
 class WantedVm(VmSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):

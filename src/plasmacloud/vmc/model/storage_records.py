@@ -94,10 +94,6 @@ class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
     moving: VolumeMove | None = None
     stranded: dict[str, str] = {}  # by disk, or "snapshots on PATH": why it cannot move to another of its drives
     backend: str = ""  # the system, such as Ceph, that stores the data; any server of the pool can then serve any disk
-    # Only API clients read these constants.
-    protocol: int = 2
-    renames: bool = True
-    histories: bool = True
 
     def is_failing_for(self, disk: str) -> bool:
         """Return whether a drive is failing on which this server's replica of a disk depends."""
@@ -218,7 +214,6 @@ class Export(msgspec.Struct, frozen=True, kw_only=True):
     name: str  # see `export_name`; empty if no export is open
     address: str = ""  # host:port of the NBD server
     tls: bool = False  # whether the server requires TLS
-    guest_certificates: bool = True  # a constant that only API clients read
     closed: tuple[str, ...] = ()  # the exports that were closed to make way for this one
     closed_ns: int = 0
     opened_ns: int = 0

@@ -6,7 +6,8 @@ import msgspec
 
 from plasmacloud.base import store_keys
 from plasmacloud.common.network_model.topology import SecurityGroup
-from plasmacloud.vmc.model.records import CloudInit, Copies, VmSpec
+from plasmacloud.vmc.model.records import CloudInit, VmSpec
+from plasmacloud.vmc.model.storage_records import Copies
 
 ORPHANS: Final = store_keys.VMC + "orphans/v1/"
 """The prefix of the keys ``SERVER/DISK``, each of which holds an `Orphan`. Storage servers write them."""

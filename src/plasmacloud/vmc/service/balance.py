@@ -3,7 +3,6 @@
 from collections.abc import Collection
 from typing import Final
 
-from plasmacloud.vmc.controller.repair.planner import TOLERANCE as TOLERANCE
 from plasmacloud.vmc.controller.repair.planner import PlannedMove, Scope, after_move, find_move
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.records import Phase

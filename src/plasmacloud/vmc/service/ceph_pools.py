@@ -13,8 +13,9 @@ from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, Txn, delete, mod_revision, put
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.ceph_pools import CANNOT_CREATE_USERS, CEPH_CANDIDATES, CEPH_CHECKS, CEPH_POOLS, CephPool
-from plasmacloud.vmc.model.records import POOLS, SERVERS, PoolRecord, decode_record
+from plasmacloud.vmc.model.records import POOLS, SERVERS, decode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.service.machine_loss import join_names
 from plasmacloud.vmc.service.pool_capacity import POOL_ALLOCATIONS
 from plasmacloud.vmc.service.vms import NoSuchPool, VmError, read_inventory

@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Final
 from plasmacloud.client import LeaseNotFound, Txn, missing, put
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import ConfirmedDeath
-from plasmacloud.vmc.service.hosts import no_such_host
-from plasmacloud.vmc.service.vms import VmError, read_inventory
+from plasmacloud.vmc.service.vms import VmError, no_such_host, read_inventory
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

@@ -10,8 +10,9 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.waiting import Polling, wait_for_event
 from plasmacloud.client import ClientError
 from plasmacloud.vmc.model.live_restores import ARRIVALS, STILL_RESTORING
-from plasmacloud.vmc.model.records import COPIES, SERVERS, Copies, VmSpec, decode_record
+from plasmacloud.vmc.model.records import COPIES, SERVERS, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import Snapshot, is_rollback_pending
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.service.freeze import while_frozen
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.storage.shared.images.connection import (

@@ -14,9 +14,7 @@ from plasmacloud.vmc.model.host_selectors import HOST_TAGS, HostTags
 from plasmacloud.vmc.model.interruptions import INTERRUPTIONS
 from plasmacloud.vmc.model.records import Drain
 from plasmacloud.vmc.model.settings import check_tags
-from plasmacloud.vmc.service.vms import NoSuchHost as NoSuchHost
-from plasmacloud.vmc.service.vms import VmError, read_inventory
-from plasmacloud.vmc.service.vms import no_such_host as no_such_host
+from plasmacloud.vmc.service.vms import VmError, no_such_host, read_inventory
 from plasmacloud.vmc.tasks.goals import DrainGoal, record_request
 
 if TYPE_CHECKING:

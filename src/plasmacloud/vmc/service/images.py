@@ -21,9 +21,14 @@ from plasmacloud.vmc.service.importing.description import SourceVm
 from plasmacloud.vmc.service.importing.ova import Appliance, OvaReader, is_archive
 from plasmacloud.vmc.service.importing.ovf import describe_appliance
 from plasmacloud.vmc.service.importing.unpacking import ByteStream, decompressed
-from plasmacloud.vmc.storage.shared.images.connection import Connection, commit, failure_of_change, open_volumes
-from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint as ImageEndpoint
-from plasmacloud.vmc.storage.shared.images.connection import ask as ask
+from plasmacloud.vmc.storage.shared.images.connection import (
+    Connection,
+    ImageEndpoint,
+    ask,
+    commit,
+    failure_of_change,
+    open_volumes,
+)
 from plasmacloud.vmc.storage.shared.images.protocol import (
     HOLE,
     Answer,

@@ -14,19 +14,10 @@ from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.disk_history import merged
 from plasmacloud.vmc.model.invariant_alerts import refuse
 from plasmacloud.vmc.model.invariants import Grounds, judge
-from plasmacloud.vmc.model.records import (
-    COPIES,
-    EXPORTS,
-    OWNERS,
-    VMS,
-    Copies,
-    Export,
-    Owner,
-    VmSpec,
-    decode_record,
-)
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS, Owner, VmSpec, decode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.model.snapshots import next_rollback, rollback_number
+from plasmacloud.vmc.model.storage_records import Copies, Export
 from plasmacloud.vmc.service.vms import VmError
 from plasmacloud.vmc.service.vms.checks import check_pool_supports
 from plasmacloud.vmc.storage.shared.disks.membership import in_epoch_above, in_new_term

@@ -21,8 +21,7 @@ from plasmacloud.vmc.model.failover_settings import SUSPENSION_KEY
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Owner, Phase
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
-from plasmacloud.vmc.service.machine_loss import MachineLosses
-from plasmacloud.vmc.service.machine_loss import join_names as join_names
+from plasmacloud.vmc.service.machine_loss import MachineLosses, join_names
 from plasmacloud.vmc.service.store_health import StoreHealth, store_health_if_known
 from plasmacloud.vmc.service.vms.live_inventory import read_cluster
 

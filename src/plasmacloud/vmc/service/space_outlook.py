@@ -7,8 +7,8 @@ import msgspec
 
 from plasmacloud.base.files.free_space import Fullness
 from plasmacloud.base.units import format_size
-from plasmacloud.vmc.model.records import Copies, DiskServer
 from plasmacloud.vmc.model.space_ledger import SpaceLedger
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer
 from plasmacloud.vmc.storage.shared.disks.placement import Placement, promised_by_class
 
 

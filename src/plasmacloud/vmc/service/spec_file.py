@@ -30,12 +30,11 @@ from plasmacloud.base.files.documents import load_yaml
 from plasmacloud.base.files.text_file import invisible_cause
 from plasmacloud.vmc.model.cloud_init import check_size, read_seed, read_ssh_keys
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_options
-from plasmacloud.vmc.model.configuration import WantedDisk, WantedNic
 from plasmacloud.vmc.model.declarations import DeclaredSetting, Unit, unwrap
 from plasmacloud.vmc.model.devices import Bus
 from plasmacloud.vmc.model.guest_login import check_password_hash
 from plasmacloud.vmc.model.records import CloudInit
-from plasmacloud.vmc.model.settings import SETTINGS
+from plasmacloud.vmc.model.settings import SETTINGS, WantedDisk, WantedNic
 from plasmacloud.vmc.model.spec import WantedVm, default_value
 from plasmacloud.vmc.service.vms import BadName, check_name
 

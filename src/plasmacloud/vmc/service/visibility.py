@@ -22,11 +22,11 @@ from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE, HISTORIES, HostH
 from plasmacloud.vmc.model.host_selectors import HOST_TAGS
 from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import Inventory, View
-from plasmacloud.vmc.model.records import Copies, DiskServer, PoolRecord
 from plasmacloud.vmc.model.replica_status import REBALANCES, SERVER_REPORTS, Rebalance, ReplicaStatus
 from plasmacloud.vmc.model.scrubs import ScrubRun, ScrubStatus
 from plasmacloud.vmc.model.site_roles import OBSERVATIONS
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, PoolRecord
 from plasmacloud.vmc.service.events import InventoryEvent
 
 _BY_VM: Final = (

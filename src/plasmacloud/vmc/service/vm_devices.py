@@ -11,12 +11,13 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.common.tasks.records import new_task
-from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, WantedNic, disks_of, further_nics_of
+from plasmacloud.vmc.model.configuration import disks_of, further_nics_of
 from plasmacloud.vmc.model.devices import NIC_SLOTS, ROOT_DISK, Bus
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.network_names import derived_address, ip_address, network_of, nics_of, uses_switch
-from plasmacloud.vmc.model.records import HAS_GUEST, Copies, Owner, Phase, VmSpec
-from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.records import HAS_GUEST, Owner, Phase, VmSpec
+from plasmacloud.vmc.model.settings import Configuration, WantedDisk, WantedNic
+from plasmacloud.vmc.model.storage_records import ROOT, Copies
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.vms import NoSuchDevice, VmError, Warn
 from plasmacloud.vmc.service.vms.errors import refuse_if_protected

@@ -9,12 +9,12 @@ import msgspec
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.service.double_loss import DoubleLoss, double_loss
-from plasmacloud.vmc.service.hosts import no_such_host
 from plasmacloud.vmc.service.machine_loss import Kind, MachineLosses, Risk
 from plasmacloud.vmc.service.protection import once_placed, read_protections
 from plasmacloud.vmc.service.restart_outlook import RestartOutlook, restart_outlook
 from plasmacloud.vmc.service.space_outlook import RebuildOutlook, rebuild_outlook
 from plasmacloud.vmc.service.store_health import StoreHealth
+from plasmacloud.vmc.service.vms import no_such_host
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 if TYPE_CHECKING:

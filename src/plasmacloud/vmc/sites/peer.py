@@ -12,7 +12,8 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidStatus, WebSocketException
 
 from plasmacloud.base.errors import ConfigError, reported_as
-from plasmacloud.common.http_api.http_client import HttpFailed, fetch, parse_url
+from plasmacloud.common.http_api.http_client import fetch, parse_url
+from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.vmc.sites.records import SiteError
 from plasmacloud.vmc.storage.shared.images.rounds import MAX_FRAME_BYTES
 

@@ -29,20 +29,9 @@ from plasmacloud.vmc.model.invariant_alerts import refuse
 from plasmacloud.vmc.model.invariants import Grounds, judge
 from plasmacloud.vmc.model.lifecycle import has_powered_off
 from plasmacloud.vmc.model.network_names import network_of, stored
-from plasmacloud.vmc.model.records import (
-    COPIES,
-    NO_IMAGE,
-    OWNERS,
-    SEEDS,
-    VMS,
-    Copies,
-    Owner,
-    VmSpec,
-    Volume,
-    encode_record,
-)
+from plasmacloud.vmc.model.records import COPIES, NO_IMAGE, OWNERS, SEEDS, VMS, Owner, VmSpec, Volume, encode_record
 from plasmacloud.vmc.model.site_roles import JOURNAL, NicNetworks, Role, SiteLink
-from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.storage_records import ROOT, Copies
 from plasmacloud.vmc.model.store_identity import (
     read_store_id,
 )

@@ -8,8 +8,9 @@ from plasmacloud.common.tasks.origin import CLUSTER, SCHEDULE
 from plasmacloud.common.tasks.records import OpenTask, new_task
 from plasmacloud.vmc.model.inventory import View
 from plasmacloud.vmc.model.lifecycle import Cause
-from plasmacloud.vmc.model.records import COPIES, MOVES, SERVERS, Copies, DiskServer, Move
+from plasmacloud.vmc.model.records import COPIES, MOVES, SERVERS, Move
 from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer
 from plasmacloud.vmc.tasks.goals import (
     DriveClassGoal,
     Goal,

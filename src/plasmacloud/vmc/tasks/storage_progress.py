@@ -4,9 +4,10 @@ from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.common.tasks.records import TaskState
 from plasmacloud.vmc.model.drives import drain_key
 from plasmacloud.vmc.model.inventory import View
-from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, Copies, DiskServer, VmSpec
+from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, VmSpec
 from plasmacloud.vmc.model.replica_status import REBALANCES, format_progress, latest_version
 from plasmacloud.vmc.model.scrubs import SCRUB_REQUESTS, ScrubRequest, describe_scrub
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer
 from plasmacloud.vmc.storage.shared.disks.drive_classes import misplaced_volumes
 from plasmacloud.vmc.tasks.goals import (
     DriveClassGoal,

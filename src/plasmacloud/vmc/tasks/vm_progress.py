@@ -8,9 +8,10 @@ from plasmacloud.vmc.controller.drain import progress
 from plasmacloud.vmc.controller.migration import was_booted
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Inventory, View
-from plasmacloud.vmc.model.records import Copies, Departure, Export, Move, Owner, Phase, Report, VmSpec
+from plasmacloud.vmc.model.records import Departure, Move, Owner, Phase, Report, VmSpec
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.model.shutdowns import NOT_SHUT_DOWN, has_missed_shutdown
+from plasmacloud.vmc.model.storage_records import Copies, Export
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 from plasmacloud.vmc.tasks.goals import DrainGoal, MoveGoal, VmGoal
 from plasmacloud.vmc.tasks.observation import Observation

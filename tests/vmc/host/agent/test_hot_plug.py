@@ -18,7 +18,8 @@ from plasmacloud.vmc.host.qemu.monitor import CommandRefused
 from plasmacloud.vmc.model.devices import Devices, Disk
 from plasmacloud.vmc.model.hardware import NEWEST
 from plasmacloud.vmc.model.inventory import Vm
-from plasmacloud.vmc.model.records import Export, Owner, Phase, Report, RunState, VmSpec, Volume
+from plasmacloud.vmc.model.records import Owner, Phase, Report, RunState, VmSpec, Volume
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.service.convergence import has_devices
 from plasmacloud.vmc.service.vm_devices import list_disks
 from plasmacloud.vmc.storage.shared.ceph.close_guard import ImageBusy

@@ -8,8 +8,9 @@ from plasmacloud.vmc.host.agent.host_stop import Remaining, remaining_work
 from plasmacloud.vmc.host.keeper.stop_deadline import StopDeadline
 from plasmacloud.vmc.host.protocol import stop_stall_s
 from plasmacloud.vmc.model.inventory import InventoryReader
-from plasmacloud.vmc.model.records import COPIES, OWNERS, SERVERS, Copies, DiskServer, Owner, Phase
+from plasmacloud.vmc.model.records import COPIES, OWNERS, SERVERS, Owner, Phase
 from plasmacloud.vmc.model.replica_status import replica_status_in
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer
 
 
 @pytest.mark.parametrize(("own_s", "expected_s"), [(0, 30), (5, 5), (600, 600), (86400, 1200)])

@@ -17,7 +17,8 @@ from plasmacloud.vmc.host.keeper.guest_process import Guest
 from plasmacloud.vmc.host.keeper.lease_guard import FenceActions, GuardTimes, HeldLease, LeaseGuard
 from plasmacloud.vmc.host.protocol import Start
 from plasmacloud.vmc.model.grants import GRANT_S, GrantReply, GrantRequest, Instance, is_covered
-from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, Copies, Export, Owner, Phase
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, Owner, Phase
+from plasmacloud.vmc.model.storage_records import Copies, Export
 from plasmacloud.vmc.storage.builtin.server.grant_server import GrantServer
 from support.virtual_time import in_virtual_time
 

@@ -5,15 +5,12 @@
 3. ``--endpoints`` selects the store, and so does a readable key on a machine of the cluster.
 4. A login that knows API servers selects them.
 5. Otherwise the store is expected at its default address.
-
-A `store_first_command` asks `has_store` before these rules.
 """
 
 import asyncio
 import contextlib
 import functools
 import os
-import socket
 import ssl
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -41,19 +38,6 @@ def choose_api(settings: "Settings") -> "ApiTarget | None":
     if not settings.own_cluster and _is_refused_person(settings):
         return _target(settings, _api_beside(settings.endpoint_list), None)
     return None
-
-
-def has_store(settings: "Settings") -> bool:
-    """Return whether the user has a store: this machine's, a configured one, or one at the default address."""
-    if settings.own_cluster:
-        return _can_read_key(settings)
-    if not settings.endpoints_given:
-        default = parse_address(settings.endpoints)
-        try:
-            socket.create_connection((default.host, default.port), settings.timeout_s).close()
-        except OSError:
-            return False
-    return not _is_refused_person(settings)
 
 
 def own_api(settings: "Settings") -> "ApiTarget | None":

@@ -29,17 +29,16 @@ THROUGH_API: Final = "works_through_api"
 class CloudSettings:
     """The settings of one invocation. ``project`` is empty unless the user has chosen one."""
 
-    def __init__(self, settings: Settings, project: str | None = None, *, store_first: bool = False) -> None:
-        self._store_first = store_first
+    def __init__(self, settings: Settings, project: str | None = None) -> None:
         self._settings = settings
         self._given_project = project or settings.project
         self.output = settings.output
 
     @functools.cached_property
     def _api(self) -> "ApiTarget | None":
-        from plasmacloud.cli.common.cloud.choice import choose_api, has_store
+        from plasmacloud.cli.common.cloud.choice import choose_api
 
-        return None if self._store_first and has_store(self._settings) else choose_api(self._settings)
+        return choose_api(self._settings)
 
     @functools.cached_property
     def project(self) -> str:
@@ -47,6 +46,10 @@ class CloudSettings:
 
         project = self._given_project or (self._api.project if self._api is not None else "")
         return "" if project in ("", "*") else check_project(project)
+
+    def in_project(self, project: str | None) -> "CloudSettings":
+        """Return these settings with the project that the command's own ``--project`` has selected."""
+        return CloudSettings(self._settings, project)
 
     @property
     def store(self) -> Settings | None:
@@ -133,27 +136,17 @@ def run_remotely(target: "ApiTarget", work: "Callable[[ApiConnection], Awaitable
     return asyncio.run(main())
 
 
-def cloud_command(command: Command, *, store_first: bool = False) -> Command:
+def cloud_command(command: Command) -> Command:
     """Pass `CloudSettings` to a command as its first argument, and let it accept the shared options."""
 
     @functools.wraps(command)
     def with_cloud(settings: Settings, *args: Any, api: str | None, **kwargs: Any) -> Any:
-        project = None if store_first else kwargs.pop("project", None)  # A bucket's --project is one of its settings.
         settings.api = api or settings.api
-        return command(CloudSettings(settings, project, store_first=store_first and not api), *args, **kwargs)
+        return command(CloudSettings(settings), *args, **kwargs)
 
     setattr(with_cloud, THROUGH_API, True)
     option = click.option("--api", metavar="URL,…", help="API servers to connect to.", allow_from_autoenv=False)
     return option(cluster_command(with_cloud))  # type: ignore[return-value]
-
-
-def store_first_command(command: Command) -> Command:
-    """Like `cloud_command`, but prefer the user's store unless ``--api`` follows the command.
-
-    Up to release 0.4.0, these commands ignored the login and the global ``--api``, which may have fewer permissions
-    or belong to another cluster.
-    """
-    return cloud_command(command, store_first=True)
 
 
 def project_command(*names: str) -> Callable[[Command], Command]:
@@ -161,7 +154,8 @@ def project_command(*names: str) -> Callable[[Command], Command]:
 
     def decorate(command: Command) -> Command:
         @functools.wraps(command)
-        def with_full_names(settings: CloudSettings, *args: Any, **kwargs: Any) -> Any:
+        def with_full_names(settings: CloudSettings, *args: Any, project: str | None, **kwargs: Any) -> Any:
+            settings = settings.in_project(project)
             return command(settings, *args, **kwargs | {name: settings.qualify(kwargs[name]) for name in names})
 
         option = click.option("--project", metavar="NAME", help="The project to work in.", allow_from_autoenv=False)

@@ -5,7 +5,6 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 from urllib.parse import quote
 
-from plasmacloud.base.command_names import current_name
 from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.console.web.forms.catalog import FORMS
 from plasmacloud.console.web.forms.model import ARGUMENT, YES, Entry, Field, Form, Kind
@@ -22,7 +21,6 @@ _PAGES: Final[Mapping[str, str]] = {
     **dict.fromkeys(("task list", "task history"), "/activity"),
     "backup status": "/backups",
 }
-_BY_NAME: Final = {current_name(command): form for command, form in FORMS.items()}
 _TYPED: Final = (Kind.PASSWORD, Kind.DOCUMENT, Kind.FILE)
 
 
@@ -32,11 +30,11 @@ def parse_command(line: str, scene: PageContext) -> str | Entry:
         words = shlex.split(line)
     words = words[1:] if words[:1] == ["plasma"] else words
     for length in (3, 2):
-        if (form := _BY_NAME.get(current_name(" ".join(words[:length])))) is not None:
+        if (form := FORMS.get(" ".join(words[:length]))) is not None:
             try:
                 return _entry(form, words[length:], scene)
             except ConfigError as error:
-                raise ConfigError(str(error), hint=f"See `plasma {current_name(form.command)} --help`") from None
+                raise ConfigError(str(error), hint=f"See `plasma {form.command} --help`") from None
     page, names = _PAGES.get(" ".join(words[:2])), words[2:]
     if page is not None and not names:
         return page

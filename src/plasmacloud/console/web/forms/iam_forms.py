@@ -47,7 +47,7 @@ def _quota(scene: PageContext, values: Values) -> Values:
 
 IAM_FORMS: Final = (
     Form(
-        command="iam user add",
+        command="iam user create",
         button="Create user",
         title="Create a user",
         about="A new user can do nothing until you grant them a role.",
@@ -98,7 +98,7 @@ IAM_FORMS: Final = (
         done="Removed the second factor of {name}",
     ),
     Form(
-        command="iam group put",
+        command="iam group set",
         button="Save group",
         title="Set the members of a group",
         about="The group is created if it does not exist.",
@@ -123,7 +123,7 @@ IAM_FORMS: Final = (
         done="Deleted the group {name}",
     ),
     Form(
-        command="iam project put",
+        command="iam project create",
         button="Create project",
         title="Create a project",
         action="iam.change",
@@ -230,7 +230,7 @@ IAM_FORMS: Final = (
         secret="token",
     ),
     Form(
-        command="token revoke",
+        command="token delete",
         button="Revoke",
         title="Revoke the API token {id}",
         warning="Programs that use this token lose their access at once.",

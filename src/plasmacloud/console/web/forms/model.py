@@ -12,7 +12,6 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from plasmacloud.base.command_names import current_name
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import parse_duration, parse_size
 from plasmacloud.console.web.page_context import PageContext
@@ -195,7 +194,7 @@ class Entry:
                 options += self._options(each, value)
         dashes = ["--"] if any(word.startswith("-") for word in arguments) else []
         words = [*options, *dashes, *arguments] if dashes else [*arguments, *options]
-        return f"plasma {current_name(self.form.command)} {shlex.join(words)}".rstrip()
+        return f"plasma {self.form.command} {shlex.join(words)}".rstrip()
 
     def request(self) -> ApiRequest:
         """Return the API request. Raises `ConfigError` if a value is missing or cannot be converted to its type."""

@@ -59,7 +59,7 @@ _DRIVES: Final = (
 
 _DEVICES: Final = (
     Form(
-        command="vm disk add",
+        command="vm disk create",
         button="Add disk",
         title="Add a disk to {vm}",
         action="vm.put",
@@ -423,7 +423,7 @@ _BACKUPS: Final = (
         done="Released the backup {backup} of {vm}",
     ),
     Form(
-        command="backup job put",
+        command="backup job set",
         button="Save job",
         title="Create or change a backup job",
         action="cluster.change",

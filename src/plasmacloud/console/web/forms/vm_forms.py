@@ -39,7 +39,7 @@ def _control(verb: str, about: str, *fields: Field) -> Form:
 
 VM_FORMS: Final = (
     Form(
-        command="vm launch",
+        command="vm create",
         button="Create VM",
         title="Create a VM",
         action="vm.put",

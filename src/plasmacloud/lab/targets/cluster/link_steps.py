@@ -29,7 +29,7 @@ async def drive_links(rig: ClusterRig) -> None:
     await rig.init_and_join(rig.roles_flag, own=own)
     await rig.plasma("h3", "cluster", "migration", "set", "--bandwidth", "50MiB")
     for vm, host in _VMS.items():
-        await rig.plasma("h3", "vm", "launch", "ticker", vm)
+        await rig.plasma("h3", "vm", "create", "ticker", vm)
         if (await rig.ask("h3", "vm", "show", vm))["host"] != host:
             await rig.plasma("h3", "vm", "migrate", vm, "--to", host)
     await rig.until_protected()

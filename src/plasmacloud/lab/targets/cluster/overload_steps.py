@@ -28,7 +28,7 @@ _MOST_CONNECTIONS: Final = 2.0
 async def drive_overload(rig: ClusterRig) -> None:
     await rig.init_and_join(())
     for vm in _VMS:
-        await rig.plasma("h1", "vm", "launch", "ticker", vm)
+        await rig.plasma("h1", "vm", "create", "ticker", vm)
     await rig.until_protected()
     idle = await _connection_rate(rig, _SAMPLE_S)
 

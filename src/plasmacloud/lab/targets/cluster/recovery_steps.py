@@ -74,9 +74,9 @@ async def _populate(rig: ClusterRig) -> None:
     await rig.plasma("h1", "image", "import", image, "--as", "golden", "--no-cloud-init")
     await rig.plasma("h1", "iam", "init", "ann", "--again", "--new-password-file", password)
     await rig.plasma("h1", "network", "create", "lan", "--subnet", "10.9.0.0/24", "--backend", "socket")
-    await rig.plasma("h1", "vm", "launch", "ticker", "unused", "--network", "lan", "--stopped")
-    await rig.plasma("h1", "vm", "launch", "ticker", "db", "--network", "lan")
-    (rig.data / "s3-keys").write_text(await rig.plasma("h1", "s3", "user", "add", "ann"))
+    await rig.plasma("h1", "vm", "create", "ticker", "unused", "--network", "lan", "--stopped")
+    await rig.plasma("h1", "vm", "create", "ticker", "db", "--network", "lan")
+    (rig.data / "s3-keys").write_text(await rig.plasma("h1", "s3", "user", "create", "ann"))
     keys = [line for line in (rig.data / "s3-keys").read_text().splitlines() if line.startswith("export ")]
     (rig.data / "s3-keys").write_text("\n".join(keys))
     await rig.plasma("h1", "s3", "bucket", "create", "photos", "--owner", "ann")

@@ -30,7 +30,7 @@ async def drive_scale(rig: ClusterRig) -> None:
     (image := rig.data.absolute() / "scribe.raw").write_bytes(disk_content(boot_sector=SLOW_BOOT_SECTOR))
     await rig.plasma("h1", "image", "import", image, "--as=scribe", "--no-cloud-init")
     for vm in vms:
-        await rig.plasma("h1", "vm", "launch", "scribe", vm, *_SMALL, "--within=3m")
+        await rig.plasma("h1", "vm", "create", "scribe", vm, *_SMALL, "--within=3m")
     await _until_running(rig, vms)
 
     await rig.cut_power(_LOST)

@@ -13,9 +13,9 @@ async def drive_shutdown(rig: ClusterRig) -> None:
     await rig.start_cluster()
     (image := rig.data / "slow.raw").write_bytes(slow_guest.IMAGE)
     await rig.plasma("h1", "image", "import", image, "--as", "slow", "--no-cloud-init")
-    await rig.plasma("h1", "vm", "launch", "ticker", "db")
-    await rig.plasma("h1", "vm", "launch", "slow", "web", "--after", "db")
-    await rig.plasma("h1", "vm", "launch", "ticker", "idle", "--stopped")
+    await rig.plasma("h1", "vm", "create", "ticker", "db")
+    await rig.plasma("h1", "vm", "create", "slow", "web", "--after", "db")
+    await rig.plasma("h1", "vm", "create", "ticker", "idle", "--stopped")
     await rig.until_protected()
     placed = _placement(rig)
 

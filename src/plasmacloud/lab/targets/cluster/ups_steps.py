@@ -24,7 +24,7 @@ async def drive_ups(rig: ClusterRig) -> None:
     (image := rig.data / "slow.raw").write_bytes(slow_guest.IMAGE)
     await rig.plasma("h1", "image", "import", image, "--as", "slow", "--no-cloud-init")
     for vm in (*_SLOW_VMS, _TICKER):
-        await rig.plasma("h1", "vm", "launch", "slow" if vm in _SLOW_VMS else "ticker", vm, "--memory", "32MiB")
+        await rig.plasma("h1", "vm", "create", "slow" if vm in _SLOW_VMS else "ticker", vm, "--memory", "32MiB")
     await _until_booted(rig, dict.fromkeys(_SLOW_VMS, 0))
     recorded = dict.fromkeys(_SLOW_VMS, 0)
     for name in rig.plan.options[ORDERS].split(","):

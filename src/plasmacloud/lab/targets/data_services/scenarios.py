@@ -146,7 +146,7 @@ class FlareCrossCluster(_MachineFailure):
 
     async def before(self, rig: Rig) -> str:
         if rig.trial == 1:
-            await operate(rig, "tenant", "forward", "default", f"{self._far['n1'].spec.client.url}/api/v1/write")
+            await operate(rig, "tenant", "replicate", "default", f"{self._far['n1'].spec.client.url}/api/v1/write")
         self._far.kill_all()
         return await super().before(rig)
 

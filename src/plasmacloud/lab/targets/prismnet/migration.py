@@ -77,7 +77,7 @@ class MigrationRig(CloudRig):
         await self.plug("h1")
         await self.plug("h3")
         self.doing("booting Linux")
-        await self.plasma("vm", "launch", "linux", VM, "--memory", "128MiB", "--network", "lan")
+        await self.plasma("vm", "create", "linux", VM, "--memory", "128MiB", "--network", "lan")
         state = await settled(self.client)
         inner, outer, db = _BALANCERS.values()
         ends = (("a", state.members[VM].address), (OUTSIDE, _FLOATING), ("a", inner.address), (OUTSIDE, outer.address))

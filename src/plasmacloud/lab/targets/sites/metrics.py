@@ -7,7 +7,8 @@ from urllib.parse import urlencode
 import msgspec
 
 from plasmacloud.base.errors import reported_as
-from plasmacloud.common.http_api.http_client import Answer, HttpFailed, client_tls, fetch, parse_url
+from plasmacloud.common.http_api.http_client import Answer, client_tls, fetch, parse_url
+from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.sites.rig import METRICS_PORT, Site, SitesRig
 from plasmacloud.lab.targets.sites.service import SiteService

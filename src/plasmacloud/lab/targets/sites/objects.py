@@ -41,7 +41,7 @@ class ObjectService(SiteService):
             file.touch(0o600)
             file.write_text(text)
         # This command bypasses the operator's log, because it prints the secret.
-        added = await site.cloud.run("s3", "user", "add", _USER, "--access-key", _USER, "--secret-file", secret_file)
+        added = await site.cloud.run("s3", "user", "create", _USER, "--access-key", _USER, "--secret-file", secret_file)
         if added.status:
             raise WaitTimeout(f"plasma s3 user create failed at site {site.name}: {added.output.strip()[-500:]}")
         await site.plasma(*self.command, "create", self.subject, "--owner", _USER)

@@ -41,7 +41,7 @@ async def drive_round_trip(rig: VmSitesRig) -> None:
     is_silent = printed == [_console(first, uuid) for uuid in vms.values()]
     rig.observe("fenced", "the first site has started no VM after the new pairing", ok=is_silent)
 
-    await second.plasma("site", "add", "--all")
+    await second.plasma("site", "replicate", "--all")
     await first.plasma("site", "demote", "--all", "--yes")
     await _wait_for(rig, second, vms, problem="", other_role="standby")
     await second.plasma("site", "switchover", "--all", "--yes")
@@ -63,7 +63,7 @@ async def _create_and_change(rig: VmSitesRig) -> None:
     vms: dict[str, dict[str, Any]] = {f"vm{it}": {**_SCRIBE, "network": f"lan{it % 2}"} for it in range(19)}
     vms["uefi"] = {**_SCRIBE, **_UEFI, "memory": f"{uefi_ticker.MEMORY_MIB}MiB"}
     vms["vm5"] |= {"after": ["vm6"], "priority": 10}
-    await first.plasma("site", "add", "--in-project", "default")
+    await first.plasma("site", "replicate", "--in-project", "default")
     await apply()
     await first.plasma("vm", "stop", "vm0", "vm1", "--force")
     for name, new_name in (("vm0", "swap"), ("vm1", "vm0"), ("swap", "vm1"), ("uefi", "secure")):

@@ -9,8 +9,8 @@ from plasmacloud.lab.targets.sites.rig import Site, SitesRig
 class SiteService(ABC):
     """A service as a map of numbers to numbers. Failures raise `WaitTimeout`.
 
-    ``command`` is the group of the commands ``replication``, ``compare``, ``promote`` and ``failback``, and ``subject``
-    the tenant or bucket that they take.
+    ``command`` is the group of the commands ``replication``, ``compare``, ``promote`` and ``switchover``,
+    and ``subject`` the tenant or bucket that they take.
     """
 
     name: ClassVar[str]
@@ -49,7 +49,7 @@ class SiteService(ABC):
         await site.plasma(*self.command, "promote", self.subject, "--yes")
 
     async def fail_back(self, promoted: Site, replacement: Site) -> None:
-        await promoted.plasma(*self.command, "failback", self.subject)
+        await promoted.plasma(*self.command, "switchover", self.subject)
 
     async def compares_equal(self, site: Site) -> bool:
         return (await site.run(*self.command, "compare", self.subject)).status == 0

@@ -137,7 +137,7 @@ async def _replicate(rig: VmSitesRig) -> None:
         "vm", "create", "database", _VM, "--memory", f"{linux.MEMORY_MIB}MiB", "--network", "lan", *disks
     )
     await second.cloud.plasma("site", "pair", (await first.cloud.plasma("site", "token")).strip())  # not in the log
-    await first.plasma("site", "add", _VM)
+    await first.plasma("site", "replicate", _VM)
     await rig.wait_for_commits()
     await rig.wait_for_status(first, "the first copy is complete", problem="", activity="")
     await rig.wait_for_commits()

@@ -63,7 +63,7 @@ class Drain(Migrate):
 
     async def inject(self, rig: VmRig) -> int:
         at_ns = rig.record_fault(self.name, rig.victim)
-        said = await _on_host(rig, "drain", rig.victim, "--wait", "0")
+        said = await _on_host(rig, "drain", rig.victim, "--within", "0")
         landed = await rig.store.until(
             lambda: rig.victim in rig.store.names("drains"), timeout=rig.deadline_s(_BEGINS_S)
         )

@@ -98,7 +98,7 @@ class VmRig(BaseRig):
         await self.all_settled()
 
     async def launch_vms(self) -> None:
-        await self._run_together(("vm", "launch", self.image, vm) for vm in self.vms)
+        await self._run_together(("vm", "create", self.image, vm) for vm in self.vms)
 
     async def _run_together(self, commands: Iterable[Sequence[str]]) -> None:
         for transcript in await asyncio.gather(*(self.plasma(*words) for words in commands)):

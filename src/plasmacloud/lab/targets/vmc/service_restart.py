@@ -9,7 +9,8 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.common.http_api.http_client import Answer, HttpFailed, client_tls, fetch, parse_url
+from plasmacloud.common.http_api.http_client import Answer, client_tls, fetch, parse_url
+from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.guest_faults import kill_processes

@@ -21,9 +21,9 @@ from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.operations import read_layout
 from plasmacloud.lightningstor.records import HOLDS, OPERATOR, refusal_key
 from plasmacloud.lightningstor.sites import administration, comparison
-from plasmacloud.lightningstor.sites.failback import Failback
 from plasmacloud.lightningstor.sites.outbox import Cause, decode_refusal
 from plasmacloud.lightningstor.sites.status import is_replicated, read_receipt, read_status
+from plasmacloud.lightningstor.sites.switchover import Switchover
 from plasmacloud.operations.api.administration.access import CHANGE, READ, Seconds
 from plasmacloud.operations.api.administration.s3_routes import open_metadata, require_bucket_admin
 from plasmacloud.operations.api.follower import Follower
@@ -114,7 +114,7 @@ class BucketSiteRoutes(Controller):
         current_notes().details = msgspec.json.encode(data).decode()
         async with _administering(name, client, pools, request, task="failback") as (catalog, follower):
             bucket, progress = await catalog.bucket(name), _progress_of(name, follower)
-            attempt = Failback(catalog, bucket, progress, within_s=data.within_s, force=data.force)
+            attempt = Switchover(catalog, bucket, progress, within_s=data.within_s, force=data.force)
             await attempt.run()
             return {**await _read_role(catalog, name), "warnings": attempt.warnings}
 

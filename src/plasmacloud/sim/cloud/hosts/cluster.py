@@ -24,6 +24,7 @@ from plasmacloud.sim.cloud.storage_steps import duration_s
 from plasmacloud.sim.cloud.store import Backup
 from plasmacloud.sim.kernel import Kernel, Process
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.service.what_if import simulate_host_loss
 
 _COMMAND_S = 10.0
@@ -76,7 +77,7 @@ class HostCloud(ServerCloud):
     def _unregistered(self) -> str:
         leases, hosts = self.records(records.ALIVE, records.HostLease), self.records(records.HOSTS, records.HostRecord)
         current = [name for name in leases.keys() & hosts.keys() if leases[name].incarnation == hosts[name].incarnation]
-        has_image = any(IMAGE_NAME in pool.images for pool in self.records(records.POOLS, records.PoolRecord).values())
+        has_image = any(IMAGE_NAME in pool.images for pool in self.records(records.POOLS, PoolRecord).values())
         return "" if has_image and len(current) == len(self.hosts) else "a host or the pool has not registered"
 
     async def launch(self, *names: str) -> None:

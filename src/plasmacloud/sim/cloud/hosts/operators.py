@@ -17,20 +17,10 @@ from plasmacloud.sim.cloud.oracle import DATA, DATA_BYTES, DISK_BYTES
 from plasmacloud.sim.cloud.storage import IMAGE_NAME
 from plasmacloud.sim.cloud.storage_steps import duration_s
 from plasmacloud.sim.cloud.store_client import StoreClient
-from plasmacloud.vmc.model.configuration import WantedDisk, disks_of
-from plasmacloud.vmc.model.records import (
-    COPIES,
-    DRAINS,
-    OWNERS,
-    SERVERS,
-    VMS,
-    Copies,
-    DiskServer,
-    Drain,
-    Owner,
-    Phase,
-    VmSpec,
-)
+from plasmacloud.vmc.model.configuration import disks_of
+from plasmacloud.vmc.model.records import COPIES, DRAINS, OWNERS, SERVERS, VMS, Drain, Owner, Phase, VmSpec
+from plasmacloud.vmc.model.settings import WantedDisk
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer
 from plasmacloud.vmc.service import failover, hosts, vm_devices, vms
 from plasmacloud.vmc.service.confirm_dead import confirm_dead
 from plasmacloud.vmc.service.promotion import promote_replica

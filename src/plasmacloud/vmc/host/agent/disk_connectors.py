@@ -8,7 +8,7 @@ from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.protocol import GuestView
 from plasmacloud.vmc.host.qemu.monitor import GuestMonitor
 from plasmacloud.vmc.host.qemu.nbd_connection import Connector, NbdConnector
-from plasmacloud.vmc.model.records import Export
+from plasmacloud.vmc.model.storage_records import Export
 
 
 class DiskConnectors:

@@ -34,15 +34,8 @@ from plasmacloud.vmc.host.qemu.nic_slots import write_slot_table
 from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import Devices, Plugged
-from plasmacloud.vmc.model.records import (
-    COPIES,
-    Copies,
-    Export,
-    Owner,
-    Report,
-    VmSpec,
-)
-from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.records import COPIES, Owner, Report, VmSpec
+from plasmacloud.vmc.model.storage_records import ROOT, Copies, Export
 from plasmacloud.vmc.qemu_programs import Qemu
 
 _WRITABLE_WITHIN_S = 20.0

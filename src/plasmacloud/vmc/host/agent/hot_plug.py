@@ -41,7 +41,8 @@ from plasmacloud.vmc.model.board import GROWTH_STEP, Size
 from plasmacloud.vmc.model.devices import NIC_SLOTS, Devices, Disk, Nic, hot_plugged, in_order
 from plasmacloud.vmc.model.hardware import VERSIONS, has_hot_plug
 from plasmacloud.vmc.model.network_names import bridge_of, tap_name, uses_switch
-from plasmacloud.vmc.model.records import Export, Owner, VmSpec
+from plasmacloud.vmc.model.records import Owner, VmSpec
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.storage.shared.ceph.close_guard import ImageBusy
 
 RELEASE_WITHIN_S: Final = 20.0

@@ -19,8 +19,9 @@ from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.failover_settings import FAILOVER, failover_settings_in
 from plasmacloud.vmc.model.grants import LOCAL_SERVER
-from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, SERVERS, VMS, Copies, DiskServer, Owner, Phase
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, SERVERS, VMS, Owner, Phase
 from plasmacloud.vmc.model.replica_status import find_disk
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, Export
 from plasmacloud.vmc.storage.shared.ceph.pool_files import socket_name
 from plasmacloud.vmc.storage.shared.tls import address_of
 
@@ -111,7 +112,7 @@ def _should_run(view: View, guest: GuestView) -> bool:
     """Return whether nothing but a lost lease or a disk error is a reason for the guest to be paused."""
     owner = decode_or_none(view.get(OWNERS + guest.vm), Owner)
     spec = decode_or_none(view.get(VMS + guest.vm), records.VmSpec)
-    export = decode_or_none(view.get(EXPORTS + guest.vm), records.Export)
+    export = decode_or_none(view.get(EXPORTS + guest.vm), Export)
     if owner is None or spec is None or export is None:
         return False
     return owner.phase is Phase.RUNNING and not spec.paused and not export.moving

@@ -15,7 +15,6 @@ from plasmacloud.vmc.model.records import (
     REPORTS,
     VMS,
     Departure,
-    Export,
     Freeze,
     MigrationTarget,
     Owner,
@@ -24,6 +23,7 @@ from plasmacloud.vmc.model.records import (
     VmSpec,
     decode_record,
 )
+from plasmacloud.vmc.model.storage_records import Export
 
 
 class LocalVms:

@@ -34,7 +34,6 @@ from plasmacloud.vmc.model.records import (
     HOST_STOPPED,
     POWER_CUT,
     Departure,
-    Export,
     Freeze,
     MigrationTarget,
     Owner,
@@ -44,6 +43,7 @@ from plasmacloud.vmc.model.records import (
     VmSpec,
 )
 from plasmacloud.vmc.model.shutdowns import attempt_number, cuts_power, is_drained
+from plasmacloud.vmc.model.storage_records import Export
 
 Record = TypeVar("Record", MigrationTarget, Departure)
 

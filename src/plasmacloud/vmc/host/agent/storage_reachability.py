@@ -19,7 +19,8 @@ from plasmacloud.client import Client, KeyValue
 from plasmacloud.control.condition_publisher import publish_conditions
 from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.control.zone_records import ZONES, decode_zones
-from plasmacloud.vmc.model.records import COPIES, HOSTS, OWNERS, SERVERS, Copies, DiskServer, HostRecord, Owner
+from plasmacloud.vmc.model.records import COPIES, HOSTS, OWNERS, SERVERS, HostRecord, Owner
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer
 from plasmacloud.vmc.storage.shared.nbd.peer_probe import PeerProbes
 from plasmacloud.vmc.storage.shared.tls import PoolTls, address_of
 

@@ -22,7 +22,8 @@ from plasmacloud.vmc.host.data_dir import run_stem
 from plasmacloud.vmc.host.guest_files import CREDENTIALS
 from plasmacloud.vmc.host.qemu import migration_ca
 from plasmacloud.vmc.host.qemu.confinement import guest_user
-from plasmacloud.vmc.model.records import Export, MigrationTarget
+from plasmacloud.vmc.model.records import MigrationTarget
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.qemu_programs import GUEST_GROUP
 from plasmacloud.vmc.tls_credentials import FFDHE2048, FLAGS, add_credentials, credentials_object, is_complete
 

@@ -14,7 +14,7 @@ from plasmacloud.vmc.host.qemu.device_options import Drive, volume_suffix
 from plasmacloud.vmc.host.qemu.monitor import CommandRefused, GuestMonitor, MonitorError
 from plasmacloud.vmc.host.qemu.nbd_connection import Node, access_options, close_drive, node_prefix, node_sizes
 from plasmacloud.vmc.model.ceph_pools import Admission, Reply
-from plasmacloud.vmc.model.records import Export
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.storage.shared.ceph import close_guard
 from plasmacloud.vmc.storage.shared.ceph.pool_files import socket_name
 from plasmacloud.vmc.tls_credentials import add_credentials

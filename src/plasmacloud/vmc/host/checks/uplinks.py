@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterable
 
 from plasmacloud.base.network_links import Link, read_links
-from plasmacloud.control.conditions import Condition, Effect
-from plasmacloud.vmc.model.host_health import BRIDGE, UPLINK
+from plasmacloud.control.conditions import UPLINK, Condition, Effect
+from plasmacloud.vmc.model.host_health import BRIDGE
 
 
 def plain_bridges() -> tuple[str, ...]:

@@ -21,9 +21,8 @@ from plasmacloud.vmc.host.firmware.tpm import swtpm_command
 from plasmacloud.vmc.host.guest_files import private_directory
 from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
-from plasmacloud.vmc.model.devices import STATE_PROCESS_DIED as STATE_PROCESS_DIED
 from plasmacloud.vmc.model.devices import VARIABLES_VOLUMES, Devices
-from plasmacloud.vmc.model.records import Export
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.storage.shared.ceph.pool_files import pool_directory
 
 """The process cannot be replaced under a running guest, because the TPM's volatile state has ended with it."""

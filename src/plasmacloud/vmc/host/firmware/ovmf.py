@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from plasmacloud.vmc.model.devices import BASE_FEATURE, VARIABLES_BYTES, VARIABLES_VOLUMES, Firmware
+from plasmacloud.vmc.model.devices import VARIABLES_BYTES, VARIABLES_VOLUMES, Firmware
 
 DESCRIPTOR_DIRECTORIES: Final = (Path("/etc/qemu/firmware"), Path("/usr/share/qemu/firmware"))
 SWTPM: Final = "swtpm"
@@ -47,4 +47,4 @@ def find_ovmf(firmware: Firmware) -> Ovmf | None:
 def host_features() -> tuple[str, ...]:
     """Return `HostRecord.features`."""
     firmwares = [firmware for firmware in VARIABLES_VOLUMES if find_ovmf(firmware)]
-    return (BASE_FEATURE, *firmwares, *(["tpm"] if shutil.which(SWTPM) else []))
+    return (*firmwares, *(["tpm"] if shutil.which(SWTPM) else []))

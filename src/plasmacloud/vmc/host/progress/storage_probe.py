@@ -5,8 +5,7 @@ from typing import Final
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.model.live_restores import ARRIVALS
-from plasmacloud.vmc.model.records import DiskServer, Export
-from plasmacloud.vmc.model.storage_records import ROOT, volume_export_name
+from plasmacloud.vmc.model.storage_records import ROOT, DiskServer, Export, volume_export_name
 from plasmacloud.vmc.storage.shared.nbd import handshake, wire
 from plasmacloud.vmc.storage.shared.nbd.client import greeted
 from plasmacloud.vmc.storage.shared.tls import PoolTls, address_of

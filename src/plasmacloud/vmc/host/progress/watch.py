@@ -21,7 +21,8 @@ from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError
 from plasmacloud.vmc.model.devices import Nic
 from plasmacloud.vmc.model.live_restores import ARRIVALS
 from plasmacloud.vmc.model.network_names import bridge_of, tap_name
-from plasmacloud.vmc.model.records import DISK_STALL, QEMU_STALL, Export
+from plasmacloud.vmc.model.records import DISK_STALL, QEMU_STALL
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.network.tap_repair import repair_tap
 from plasmacloud.vmc.storage.shared.tls import PoolTls
 

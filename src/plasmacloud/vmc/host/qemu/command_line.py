@@ -36,7 +36,8 @@ from plasmacloud.vmc.model.board import MAX_CPUS, Board
 from plasmacloud.vmc.model.devices import MAC_ADDRESS, VOLUME_NAME, Devices, Firmware, TapFeatures
 from plasmacloud.vmc.model.hardware import FIRST_WITH_HOT_PLUG, NEWEST, OLDEST, VERSIONS, Hardware
 from plasmacloud.vmc.model.network_names import network_of, nics_of, stored
-from plasmacloud.vmc.model.records import Export, VmSpec
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.storage_records import Export
 
 GUEST_AGENT_PORT: Final = "qga"
 """The ID of the guest agent's serial port and of its character device."""

@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from plasmacloud.base.address import parse_address
 from plasmacloud.vmc.host.qemu.device_options import IO_THREAD, Drive, volume_suffix
-from plasmacloud.vmc.model.records import Export
-from plasmacloud.vmc.model.storage_records import volume_export_name
+from plasmacloud.vmc.model.storage_records import Export, volume_export_name
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.host.qemu.monitor import GuestMonitor

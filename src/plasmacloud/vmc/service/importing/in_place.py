@@ -10,7 +10,8 @@ from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.waiting import Polling
 from plasmacloud.vmc.model.adopted_images import AdoptedImage
 from plasmacloud.vmc.model.devices import ROOT_DISK
-from plasmacloud.vmc.model.records import COPIES, Copies, VmSpec
+from plasmacloud.vmc.model.records import COPIES, VmSpec
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, ask
 from plasmacloud.vmc.storage.shared.images.protocol import InspectImage
 

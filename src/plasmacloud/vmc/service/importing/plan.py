@@ -7,12 +7,11 @@ from typing import Final, NamedTuple, TypeVar
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.model.admission import BLANK
-from plasmacloud.vmc.model.configuration import WantedDisk, WantedNic
 from plasmacloud.vmc.model.devices import DISK_SLOTS, ROOT_DISK, Bus, NicModel
 from plasmacloud.vmc.model.network_names import bridge_of
-from plasmacloud.vmc.model.settings import SETTINGS
+from plasmacloud.vmc.model.settings import SETTINGS, WantedDisk, WantedNic
 from plasmacloud.vmc.service.importing.description import SourceDisk, SourceError, SourceNic, SourceVm
-from plasmacloud.vmc.service.requests.vm_requests import NewVm
+from plasmacloud.vmc.service.vms.creation import NewVm
 
 ANY_NETWORK: Final = ""
 """The key in `Choices.networks` for the NICs that no other key matches."""

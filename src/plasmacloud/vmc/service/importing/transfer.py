@@ -25,8 +25,9 @@ from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.images import image_servers, recipients
 from plasmacloud.vmc.service.importing.in_place import ALL_OR_NONE, await_adoption, with_adopted_images
 from plasmacloud.vmc.service.importing.unpacking import ByteStream
-from plasmacloud.vmc.service.requests.vm_requests import ImportResult, NewVm, launch_vm
+from plasmacloud.vmc.service.requests.vm_requests import ImportResult
 from plasmacloud.vmc.service.snapshots.upload import SnapshotData, Write, upload_for_new_vm
+from plasmacloud.vmc.service.vms.creation import NewVm, create_vm
 from plasmacloud.vmc.storage.shared.images.protocol import READ_BYTES, WriteExtents
 
 if TYPE_CHECKING:
@@ -86,7 +87,7 @@ async def import_vm(
     if header.adopt:
         authorize_adoption()
     warnings: list[str] = []
-    spec = await launch_vm(client, new, warnings.append, dry_run=True)
+    spec = await create_vm(client, new, warnings.append, dry_run=True)
     inventory = await vms.read_inventory(client)
     if not host_capacities(inventory):
         warnings.append(f"no host is ready, so it is unknown whether {name} can start")

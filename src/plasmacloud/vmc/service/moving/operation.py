@@ -20,8 +20,9 @@ from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import replica_status
 from plasmacloud.vmc.model.admission import BLANK
 from plasmacloud.vmc.model.inventory import InventoryReader, View, Vm
-from plasmacloud.vmc.model.records import EXPORTS, OWNERS, VMS, VmSpec, disk_name
+from plasmacloud.vmc.model.records import EXPORTS, OWNERS, VMS, VmSpec
 from plasmacloud.vmc.model.snapshots import is_copy
+from plasmacloud.vmc.model.storage_records import disk_name
 from plasmacloud.vmc.model.store_identity import (
     read_store_id,
 )

@@ -20,20 +20,9 @@ from plasmacloud.identity.projects import qualify, short_name
 from plasmacloud.vmc.model.admission import BLANK
 from plasmacloud.vmc.model.inventory import Inventory, View, Vm
 from plasmacloud.vmc.model.live_restores import ARRIVALS, STILL_RESTORING
-from plasmacloud.vmc.model.records import (
-    COPIES,
-    EXPORTS,
-    OWNERS,
-    VMS,
-    AnyRecord,
-    Copies,
-    Export,
-    Owner,
-    Phase,
-    VmSpec,
-)
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS, AnyRecord, Owner, Phase, VmSpec
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots, is_rollback_pending
-from plasmacloud.vmc.model.storage_records import DEFAULT_REPLICAS, ROOT
+from plasmacloud.vmc.model.storage_records import DEFAULT_REPLICAS, ROOT, Copies, Export
 from plasmacloud.vmc.model.transactions import unchanged
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.vms.errors import check_writable

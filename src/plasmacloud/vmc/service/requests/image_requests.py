@@ -10,7 +10,8 @@ import msgspec
 from plasmacloud.client import ClientError
 from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.identity.actor import UNRESTRICTED, Actor
-from plasmacloud.vmc.model.records import POOLS, PoolRecord, decode_record
+from plasmacloud.vmc.model.records import POOLS, decode_record
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.service.images import (
     default_cloud_init,
     delete_everywhere,

@@ -6,14 +6,12 @@ import msgspec
 from msgspec import Meta
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.vmc.model.configuration import WantedDisk
 from plasmacloud.vmc.model.devices import Bus
 from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.settings import WantedDisk
 from plasmacloud.vmc.service import vm_devices, vms
 from plasmacloud.vmc.service.vms import Warn
-from plasmacloud.vmc.service.vms.changes import VmPatch as VmPatch
-from plasmacloud.vmc.service.vms.creation import NewVm as NewVm
-from plasmacloud.vmc.service.vms.creation import launch_vm as launch_vm
+from plasmacloud.vmc.service.vms.changes import VmPatch
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

@@ -17,19 +17,9 @@ from plasmacloud.client.errors import after_commit
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.devices import CD_PREFIX, ROOT_DISK, TPM_VOLUME, VARIABLES_VOLUMES
 from plasmacloud.vmc.model.live_restores import LiveRestore
-from plasmacloud.vmc.model.records import (
-    COPIES,
-    EXPORTS,
-    OWNERS,
-    VMS,
-    Copies,
-    Export,
-    Owner,
-    Phase,
-    VmSpec,
-    decode_record,
-)
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS, Owner, Phase, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import MASK_PREFIX, Snapshot, next_rollback, rollback_number
+from plasmacloud.vmc.model.storage_records import Copies, Export
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.disk_reader import find_copies, on_primary, refuse_during_rollback
 from plasmacloud.vmc.service.images import image_servers

@@ -8,6 +8,7 @@ VMs are addressed by their full names. The images, networks and other VMs that a
 project, and the project's limits apply to every caller. Errors and hints never name another project's objects.
 """
 
+from plasmacloud.vmc.model.inventory import PREFIXES
 from plasmacloud.vmc.model.records import DEFAULT_MEMORY_MIB
 from plasmacloud.vmc.service.vms.actions import delete, migrate, pause, restart, start, stay, stop
 from plasmacloud.vmc.service.vms.changes import change
@@ -32,7 +33,7 @@ from plasmacloud.vmc.service.vms.errors import (
     no_such_host,
     no_such_vm,
 )
-from plasmacloud.vmc.service.vms.reads import PREFIXES, read_allocator, read_inventory, read_moves
+from plasmacloud.vmc.service.vms.reads import read_allocator, read_inventory, read_moves
 from plasmacloud.vmc.service.vms.writes import Also, update_spec
 
 __all__ = [

@@ -12,14 +12,14 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import hosts_that_count
 from plasmacloud.vmc.model.cloud_init import check_size, stored_seed
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_files, with_options
-from plasmacloud.vmc.model.configuration import Configuration, configure, grown_size
+from plasmacloud.vmc.model.configuration import configure, grown_size
 from plasmacloud.vmc.model.cpu_models import check_model
 from plasmacloud.vmc.model.declarations import given_values, optional_fields
 from plasmacloud.vmc.model.guest_network import has_network_settings
 from plasmacloud.vmc.model.hardware_changes import keep_nic_address
 from plasmacloud.vmc.model.quotas import image_refusals
 from plasmacloud.vmc.model.records import CloudInit, Owner, VmSpec
-from plasmacloud.vmc.model.settings import BASIC_SETTINGS, CHANGEABLE_SETTINGS
+from plasmacloud.vmc.model.settings import BASIC_SETTINGS, CHANGEABLE_SETTINGS, Configuration
 from plasmacloud.vmc.model.user_data import seed_warnings
 from plasmacloud.vmc.service.projects.allocation import in_turn, snapshot_projects
 from plasmacloud.vmc.service.vms.actions import may_run

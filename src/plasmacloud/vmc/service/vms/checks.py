@@ -21,7 +21,7 @@ from plasmacloud.vmc.model.admission import (
     selector_refusals,
     unsupported,
 )
-from plasmacloud.vmc.model.configuration import Configuration, configure
+from plasmacloud.vmc.model.configuration import configure
 from plasmacloud.vmc.model.guest_network import check_network_settings, network_settings
 from plasmacloud.vmc.model.hardware import NEWEST, OLDEST, VERSIONS
 from plasmacloud.vmc.model.hardware_changes import renaming_warnings
@@ -30,7 +30,9 @@ from plasmacloud.vmc.model.network_warnings import network_warnings
 from plasmacloud.vmc.model.quotas import allowance_refusals
 from plasmacloud.vmc.model.records import CloudInit, VmSpec
 from plasmacloud.vmc.model.references import full_network, is_named_network
+from plasmacloud.vmc.model.settings import Configuration
 from plasmacloud.vmc.model.snapshots import is_copy
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.service.pool_capacity import PoolFull, judge_capacity
 from plasmacloud.vmc.service.projects.allocation import Allocator
 from plasmacloud.vmc.service.vms.errors import (
@@ -149,7 +151,7 @@ def check_cloud_init(now: Allocator, before: VmSpec | None, spec: VmSpec, seed: 
 async def check_pool_supports(client: "Client", pool: str, feature: str) -> None:
     """Raise `VmError` if a pool lacks one of the `OPTIONAL_FEATURES`."""
     stored_pool = (await client.get(records.POOLS + pool)).first
-    for refusal in unsupported(decode_or_none(stored_pool, records.PoolRecord), feature):
+    for refusal in unsupported(decode_or_none(stored_pool, PoolRecord), feature):
         raise VmError(refusal.problem, hint=refusal.hint)
 
 

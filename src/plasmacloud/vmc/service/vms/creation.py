@@ -91,13 +91,13 @@ class NewVm(VmSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
 async def launch(
     client: "Client", image: str, name: str, *, configuration: Configuration = UNCHANGED, **arguments: Any
 ) -> VmSpec:
-    """Work like `launch_vm`, but take the basic settings as keyword arguments."""
+    """Work like `create_vm`, but take the basic settings as keyword arguments."""
     basic = {field: arguments.pop(field) for field in BASIC_SETTINGS if field in arguments}
     new = NewVm(name=name, image=image, **basic, **msgspec.structs.asdict(configuration.configuration))
-    return await launch_vm(client, new, **arguments)
+    return await create_vm(client, new, **arguments)
 
 
-async def launch_vm(
+async def create_vm(
     client: "Client",
     new: NewVm,
     warn: Warn = None,

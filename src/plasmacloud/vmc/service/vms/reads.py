@@ -9,7 +9,6 @@ from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.identity.project_limits import ProjectError, keys_of
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.image_catalog import IMAGES
-from plasmacloud.vmc.model.inventory import PREFIXES as PREFIXES
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.records import Move
 from plasmacloud.vmc.service.pool_capacity import POOL_ALLOCATIONS

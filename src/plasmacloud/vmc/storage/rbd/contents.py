@@ -17,8 +17,9 @@ from plasmacloud.client import ClientError
 from plasmacloud.client.mirror import Mirror
 from plasmacloud.control.record_rewrite import swap_record
 from plasmacloud.vmc.model.ceph_pools import FULL_POOL_REMEDY
-from plasmacloud.vmc.model.records import VMS, ImageServer, PoolRecord, VmSpec, decode_record
+from plasmacloud.vmc.model.records import VMS, ImageServer, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.model.store_identity import (
     read_store_id,
 )

@@ -14,11 +14,12 @@ from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.rbd.steps import new_copies, with_contents
 from plasmacloud.vmc.storage.shared.ceph.disk_record import read_record
-from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, in_thread
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
 from plasmacloud.vmc.storage.shared.ceph.objects import update_object
 from plasmacloud.vmc.storage.shared.disks.definition_reader import REREAD_S, DefinitionReader
 from plasmacloud.vmc.storage.shared.disks.steps import Vm
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
+from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _INDEX: Final = "definitions"
 """This object names the disks that have a definition. Listing the namespace would visit every object of the pool."""

@@ -21,7 +21,8 @@ from plasmacloud.vmc.storage.rbd.grants import expiry_of
 from plasmacloud.vmc.storage.shared.ceph import fence
 from plasmacloud.vmc.storage.shared.ceph.client_ledger import note_client
 from plasmacloud.vmc.storage.shared.ceph.disk_record import Change, DiskRecord, Fenced, read_record, update_record
-from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError, in_thread
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError
+from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _WRITER_TIMEOUT_S: Final = 120
 """Ceph takes about half a minute to replace a frozen OSD."""

@@ -15,7 +15,8 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.model.grants import PROMISE_S, GrantReply, GrantRequest, Instance
 from plasmacloud.vmc.storage.shared.ceph.disk_record import Change, DiskRecord, Fenced, update_record
-from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, in_thread
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
+from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _REPLY_S = 1.0
 

@@ -22,8 +22,9 @@ from plasmacloud.vmc.model.ceph_pools import Admission, Reply
 from plasmacloud.vmc.storage.rbd.guest_users import read_key, user_name
 from plasmacloud.vmc.storage.shared.ceph.client_ledger import note_client
 from plasmacloud.vmc.storage.shared.ceph.disk_record import check_open, read_record, register_guest
-from plasmacloud.vmc.storage.shared.ceph.librados import CLIENT_OPTIONS, Ceph, in_thread
+from plasmacloud.vmc.storage.shared.ceph.librados import CLIENT_OPTIONS, Ceph
 from plasmacloud.vmc.storage.shared.ceph.librbd import open_image
+from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _ADMIT_WITHIN_S: Final = 20.0
 """An OSD forgets a silent watcher after 30 seconds. Another client could then be mistaken for QEMU."""

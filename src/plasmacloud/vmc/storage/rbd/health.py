@@ -6,7 +6,8 @@ from typing import Any, Final
 
 import msgspec
 
-from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError, ignoring, in_thread
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError, ignoring
+from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _PROBES: Final = 16
 _SIGNIFICANT_BITS: Final = 8

@@ -19,9 +19,10 @@ from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.rbd.registration import Registration
 from plasmacloud.vmc.storage.rbd.server import RbdServer
 from plasmacloud.vmc.storage.shared.ceph import close_guard
-from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError, ignoring, in_thread
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError, ignoring
 from plasmacloud.vmc.storage.shared.ceph.pool_files import socket_name
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
+from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _PROBE_S: Final = 5.0
 

@@ -9,14 +9,15 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
-from plasmacloud.vmc.model.records import COPIES, Copies, VmSpec, decode_record
+from plasmacloud.vmc.model.records import COPIES, VmSpec, decode_record
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.rbd.contents import PoolContents
 from plasmacloud.vmc.storage.rbd.definitions import delete_definition
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.rbd.steps import Action, DiskState
-from plasmacloud.vmc.storage.shared.ceph.librados import in_thread
 from plasmacloud.vmc.storage.shared.disks.steps import Vm
+from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _RETRY_S: Final = 2.0
 

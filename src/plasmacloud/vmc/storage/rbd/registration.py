@@ -15,9 +15,9 @@ from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.client import Client, ClientError, KeyValue, Mirror, Txn, mod_revision, put
 from plasmacloud.client.leases import Lease
 from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS, CephPool
-from plasmacloud.vmc.model.records import POOLS, SERVERS, DiskServer, PoolRecord, encode_record
+from plasmacloud.vmc.model.records import POOLS, SERVERS, encode_record
 from plasmacloud.vmc.model.replica_status import replica_status_in
-from plasmacloud.vmc.model.storage_records import OPTIONAL_FEATURES
+from plasmacloud.vmc.model.storage_records import OPTIONAL_FEATURES, DiskServer, PoolRecord
 from plasmacloud.vmc.model.store_identity import (
     ROLLBACK_MARK,
     StoreIdentity,

@@ -22,11 +22,11 @@ from plasmacloud.vmc.storage.rbd.primary import Primary
 from plasmacloud.vmc.storage.rbd.registration import Registration
 from plasmacloud.vmc.storage.shared.ceph import fence
 from plasmacloud.vmc.storage.shared.ceph.client_ledger import forget_dead_clients
-from plasmacloud.vmc.storage.shared.ceph.librados import in_thread
 from plasmacloud.vmc.storage.shared.disks.record_view import RecordView, vm_of
 from plasmacloud.vmc.storage.shared.disks.steps import Vm, Write, report_problem
 from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
+from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _POLL_S: Final = 1.0
 _RETRY_S: Final = 0.5

@@ -12,9 +12,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec
+from plasmacloud.vmc.model.records import Owner, Phase, VmSpec
 from plasmacloud.vmc.model.snapshots import is_copy, is_rollback_pending
-from plasmacloud.vmc.model.storage_records import ROOT, RbdAccess
+from plasmacloud.vmc.model.storage_records import ROOT, Copies, Export, RbdAccess
 from plasmacloud.vmc.storage.rbd.guest_users import user_name
 from plasmacloud.vmc.storage.shared.ceph.disk_record import DiskRecord
 from plasmacloud.vmc.storage.shared.disks.steps import Vm, Write, report_problem

@@ -13,7 +13,8 @@ from plasmacloud.base.address import Address, parse_address
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Client, ClientError
-from plasmacloud.vmc.model.records import HOSTS, DiskServer, HostRecord, decode_record
+from plasmacloud.vmc.model.records import HOSTS, HostRecord, decode_record
+from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.tls_credentials import FLAGS, TlsCredentials
 
 _TLS: Final = "nbds://"

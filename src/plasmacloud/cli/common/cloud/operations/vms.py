@@ -5,11 +5,13 @@ from typing import Final
 
 from plasmacloud.cli.common.cloud.operations.base import CloudAccess, Power, Say, VmResponse
 from plasmacloud.identity.api_paths import at
-from plasmacloud.vmc.model.configuration import WantedNic
 from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.settings import WantedNic
 from plasmacloud.vmc.service.apply import Action, Step
-from plasmacloud.vmc.service.requests.vm_requests import DiskPatch, ImportResult, NewDisk, NewVm, VmChange, VmPatch
+from plasmacloud.vmc.service.requests.vm_requests import DiskPatch, ImportResult, NewDisk, VmChange
 from plasmacloud.vmc.service.vm_devices import DiskAnswer
+from plasmacloud.vmc.service.vms.changes import VmPatch
+from plasmacloud.vmc.service.vms.creation import NewVm
 
 _REQUESTED: Final[Mapping[Power, Mapping[str, bool]]] = {
     "start": {"running": True, "paused": False},

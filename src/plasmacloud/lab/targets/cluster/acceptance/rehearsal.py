@@ -16,7 +16,7 @@ _SECRET: Final = "correct-horse-battery-staple"
 async def _refusal(rig: RehearsalRig) -> None:
     output = await rig.follow(run := rig.accept())
     rig.expect(run.returncode == ExitCode.USAGE and "partition" in output, "without --yes, it only shows its plan")
-    await rig.cloud.plasma("vm", "launch", "ticker", "payroll")
+    await rig.cloud.plasma("vm", "create", "ticker", "payroll")
     output = await rig.follow(run := rig.accept("--yes"))
     rig.expect(run.returncode == ExitCode.NOT_EXECUTED and "payroll" in output, "it refuses a machine with another VM")
     await rig.cloud.plasma("vm", "delete", "payroll", "--force")
@@ -79,7 +79,7 @@ async def _killed(rig: RehearsalRig) -> None:
 
 async def _bundle(rig: RehearsalRig) -> None:
     (seed := rig.deployment.directory / "user-data").write_text(f"#cloud-config\nruncmd: [echo {_SECRET}]\n")
-    await rig.cloud.plasma("vm", "launch", "ticker", "seeded", "--stopped", "--cloud-init", seed)
+    await rig.cloud.plasma("vm", "create", "ticker", "seeded", "--stopped", "--cloud-init", seed)
     await rig.deployment.power_off(["h3"])
     await rig.cloud.plasma("doctor", "--bundle", path := rig.deployment.directory / "bundle.tar.gz", on=HOME)
     with tarfile.open(path) as archive:

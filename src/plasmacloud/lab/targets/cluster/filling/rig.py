@@ -16,7 +16,7 @@ from plasmacloud.lab.targets.cluster.storm.deployment_rig import DeploymentRig
 from plasmacloud.lab.targets.cluster.storm.faults.repetition import repeating
 from plasmacloud.lab.targets.cluster.storm.healing import heal
 from plasmacloud.lab.targets.cluster.storm.inventory import read_replicas
-from plasmacloud.lab.targets.cluster.storm.operations.vms import launch_vm
+from plasmacloud.lab.targets.cluster.storm.operations.vms import create_vm
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.service_load import ServiceLoad
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, RoundFailed, Storm
@@ -80,7 +80,7 @@ class FillingRig(DeploymentRig):
         self._begin("creating the VMs")
         await load.prepare()
         for number in range(self.plan.clients):
-            await launch_vm(storm, Step(1, "launch", f"web{number}", variant=10 * number))
+            await create_vm(storm, Step(1, "launch", f"web{number}", variant=10 * number))
         filler = {"image": _FILLER, "disk_bytes": 32 << 20, "memory_mib": 32, "network": "none", "replicas": 3}
         await _request(storm, "PUT", "", filler)
         await storm.require("healing/replicas", partial(_missing_replicas, storm))

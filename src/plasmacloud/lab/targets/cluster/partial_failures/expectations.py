@@ -4,11 +4,11 @@ from plasmacloud.lab.targets.cluster.partial_failures.scene import UEFI_VM, Scen
 from plasmacloud.lab.targets.cluster.storm.deployment import BRIDGE
 from plasmacloud.lab.targets.cluster.storm.faults.machines import has_valid_certificate
 from plasmacloud.lab.targets.cluster.storm.inventory import machines_in_sync, read_replicas
-from plasmacloud.lab.targets.cluster.storm.operations.vms import launch_vm
+from plasmacloud.lab.targets.cluster.storm.operations.vms import create_vm
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 
 PLAIN_VM = 200
-"""The variant of `launch_vm` that has one volume and two replicas."""
+"""The variant of `create_vm` that has one volume and two replicas."""
 _WITHOUT_WAITING = 1
 
 
@@ -30,7 +30,7 @@ async def is_avoided(scene: Scene) -> str:
     for vm in scene.new_vms:
         if vm not in storm.disks:
             # One request can time out at the machine's store member, which the API then avoids.
-            await launch_vm(storm, Step(1, "launch", vm, variant=PLAIN_VM + _WITHOUT_WAITING), attempts=2)
+            await create_vm(storm, Step(1, "launch", vm, variant=PLAIN_VM + _WITHOUT_WAITING), attempts=2)
         hosts = {owner["host"] for owner in await storm.api.versions("owners", vm)}
         if scene.machine in hosts or not any(hosts):
             return f"a new VM was assigned to {scene.machine if any(hosts) else 'no host'}"

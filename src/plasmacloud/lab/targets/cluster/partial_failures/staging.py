@@ -11,7 +11,7 @@ from plasmacloud.lab.targets.cluster.storm.faults.hosts import firmware_descript
 from plasmacloud.lab.targets.cluster.storm.healing import heal
 from plasmacloud.lab.targets.cluster.storm.inventory import IMAGE, RUNNING, read_replicas
 from plasmacloud.lab.targets.cluster.storm.operations.requests import WAIT, follow_manual, insist, send
-from plasmacloud.lab.targets.cluster.storm.operations.vms import launch_vm
+from plasmacloud.lab.targets.cluster.storm.operations.vms import create_vm
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
 
@@ -30,7 +30,7 @@ async def set_scene(storm: Storm, case: FaultCase, turn: int) -> Scene:
     if case.lease:
         await follow_manual(storm, "cluster", "failover", "set", "--lease", case.lease)
     vms = [f"vm{number}" for number, _ in enumerate(names, 1)]
-    launches = (launch_vm(storm, Step(1, "launch", vm, variant=PLAIN_VM)) for vm in vms)
+    launches = (create_vm(storm, Step(1, "launch", vm, variant=PLAIN_VM)) for vm in vms)
     for error in filter(None, await asyncio.gather(*launches, return_exceptions=True)):
         raise error
     await heal(storm)

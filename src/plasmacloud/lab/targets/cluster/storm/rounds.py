@@ -26,8 +26,8 @@ from plasmacloud.lab.targets.cluster.storm.operations.identities import create_p
 from plasmacloud.lab.targets.cluster.storm.operations.machines import UPS_SHUTDOWN
 from plasmacloud.lab.targets.cluster.storm.operations.requests import follow_manual
 from plasmacloud.lab.targets.cluster.storm.operations.vms import (
+    create_vm,
     ensure_running,
-    launch_vm,
 )
 from plasmacloud.lab.targets.cluster.storm.restraint import Restraint
 from plasmacloud.lab.targets.cluster.storm.schedule import AUDIT, Step
@@ -128,7 +128,7 @@ class Round:
     async def _provide_vm(self, step: Step) -> None:
         if step.vm not in self._storm.disks:
             with contextlib.suppress(NotApplicable):
-                await launch_vm(self._storm, step)
+                await create_vm(self._storm, step)
 
     async def _operate(self, step: Step) -> None:
         storm, completed = self._storm, False

@@ -35,7 +35,7 @@ class ServiceLoad:
 
     async def prepare(self) -> None:
         """Create the access key and the bucket. Raises `CloudError`."""
-        output = await self._deployment.set_up("s3", "user", "add", _NAME, "-o", "json")
+        output = await self._deployment.set_up("s3", "user", "create", _NAME, "-o", "json")
         self._keys = msgspec.json.decode(output[output.index("{") : output.rindex("}") + 1])
         await self._deployment.set_up("s3", "bucket", "create", _NAME, "--owner", _NAME)
 

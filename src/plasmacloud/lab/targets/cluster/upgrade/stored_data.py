@@ -35,12 +35,12 @@ class StoredData:
         await rig.init(SECOND_SITE, "--roles=store,pool,host,api")
         image.write_bytes(ticker.IMAGE.ljust(1 << 20, b"\0") + self._cold)
         await rig.plasma("h1", "image", "import", image, "--as", ARCHIVE_VM)
-        await rig.plasma("h1", "vm", "launch", ARCHIVE_VM, ARCHIVE_VM, "--memory=32MiB", "--disk=80MiB", "--within=3m")
+        await rig.plasma("h1", "vm", "create", ARCHIVE_VM, ARCHIVE_VM, "--memory=32MiB", "--disk=80MiB", "--within=3m")
         await rig.until_protected()
         await rig.plasma("h1", "vm", "snapshot", "create", ARCHIVE_VM, "before")
         await self._back_up()
         await rig.pair_sites("h1", SECOND_SITE)
-        await rig.plasma("h1", "site", "add", ARCHIVE_VM)
+        await rig.plasma("h1", "site", "replicate", ARCHIVE_VM)
         sent = await self._catch_up()
         rig.observe("site-continues", f"the first copy sent {format_size(sent)}", ok=sent >= _COLD_BYTES)
 
@@ -61,7 +61,7 @@ class StoredData:
     async def _check_pool(self) -> None:
         rig = self._rig
         for host in ("h1", SECOND_SITE):
-            status, output = await rig.run(host, "pool", "scrub", "--wait=5m")
+            status, output = await rig.run(host, "pool", "scrub", "--within=5m")
             rig.observe(
                 "pool-intact", f"the scrub on {host} exits with {status}: {output.strip()[-200:]}", ok=not status
             )

@@ -30,9 +30,9 @@ class Workload:
         await rig.until_protected()
         await rig.plasma(_CLIENT, "image", "import", image, "--as", "guest")
         for vm in VMS:
-            await rig.plasma(_CLIENT, "vm", "launch", "guest", vm, "--memory", "128MiB", "--within", "3m")
+            await rig.plasma(_CLIENT, "vm", "create", "guest", vm, "--memory", "128MiB", "--within", "3m")
             await self.place(vm)
-        output = await rig.plasma(_CLIENT, "s3", "user", "add", "ann", "-o", "json")
+        output = await rig.plasma(_CLIENT, "s3", "user", "create", "ann", "-o", "json")
         keys = msgspec.json.decode(output[output.index("{") : output.rindex("}") + 1])
         await rig.plasma(_CLIENT, "s3", "bucket", "create", writers.BUCKET, "--owner", "ann")
         load = writers.Load(

@@ -85,7 +85,7 @@ async def _replace(year: Year, machine: str, boot: Callable[[Storm, str], Awaita
         await switch_off(storm, machine)
         await boot(storm, machine)
     await heal(storm)
-    await follow_manual(storm, "pool", "rebalance", "--wait", f"{2 * storm.deadline_s:g}s")
+    await follow_manual(storm, "pool", "rebalance", "--within", f"{2 * storm.deadline_s:g}s")
     await require_layout(year)
     await heal(storm)
     for name in year.deployment.hosts:

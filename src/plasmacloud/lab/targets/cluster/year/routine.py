@@ -10,7 +10,7 @@ from plasmacloud.lab.targets.cluster.storm.operations.backups import define_job,
 from plasmacloud.lab.targets.cluster.storm.operations.copies import snapshot
 from plasmacloud.lab.targets.cluster.storm.operations.identities import create_project
 from plasmacloud.lab.targets.cluster.storm.operations.requests import change, send
-from plasmacloud.lab.targets.cluster.storm.operations.vms import delete_vm, launch_vm
+from plasmacloud.lab.targets.cluster.storm.operations.vms import create_vm, delete_vm
 from plasmacloud.lab.targets.cluster.storm.schedule import PROJECT, Step
 from plasmacloud.lab.targets.cluster.year import reference_vm
 from plasmacloud.lab.targets.cluster.year.observations import BACKUP_RETENTION, VM_QUOTA
@@ -21,7 +21,7 @@ _KEPT_BACKUPS: Final = 2
 _MEMORY_MIB: Final = {1: 64, 4: 512, 7: 128, 11: 256, 14: 64}
 """The residents that are larger than the rest, by their number."""
 _ONE_VOLUME, _TWO_VOLUMES, _THREE_REPLICAS = 200, 0, 210
-"""Variants of `launch_vm`."""
+"""Variants of `create_vm`."""
 _FIRST_SNAPSHOT, _SECOND_SNAPSHOT = 0, 20
 """Variants of `snapshot`."""
 
@@ -50,12 +50,12 @@ async def _launch_residents(year: Year) -> None:
         variant = _TWO_VOLUMES if is_important else most_replicas if number % 5 == 2 else _ONE_VOLUME
         labels = {"spread": year.group_of(vm), "tags": [_TAG] if is_important else []}
         step = Step(1, "launch", vm, variant=variant)
-        await launch_vm(year.storm, step, labels=labels, memory_mib=_MEMORY_MIB.get(number % 20, 32))
+        await create_vm(year.storm, step, labels=labels, memory_mib=_MEMORY_MIB.get(number % 20, 32))
 
 
 async def _launch_visitors(year: Year, month: int) -> None:
     for vm in year.visitors(month):
-        await launch_vm(year.storm, Step(1, "launch", vm, variant=_ONE_VOLUME))
+        await create_vm(year.storm, Step(1, "launch", vm, variant=_ONE_VOLUME))
 
 
 async def turn_over(year: Year) -> None:

@@ -78,7 +78,7 @@ class Lifecycle:
             await self._perform(_Step(words=("vm", "cdrom", "eject", VM)), when)
             return
         rig.guests.watch(VM)
-        words = ("vm", "launch", "blank", VM, "--cdrom", "installer", "--firmware", "uefi", "--disk", "8MiB")
+        words = ("vm", "create", "blank", VM, "--cdrom", "installer", "--firmware", "uefi", "--disk", "8MiB")
         await self._perform(_Step(words=(*words, "--memory", f"{uefi_ticker.MEMORY_MIB}MiB"), new_disk=True), when)
         await all_in_sync(rig)
         await rig.run("vm", "migrate", VM, "--with-disk")  # From now on, its host is also its disk's primary.
@@ -86,7 +86,7 @@ class Lifecycle:
     async def _add_disk(self, when: str) -> None:
         disk, size_bytes = f"data{len(self._sizes)}", (1 + len(self._sizes)) * _MIB
         self._sizes[disk] = size_bytes
-        words = ("vm", "disk", "add", VM, f"{size_bytes // _MIB}MiB", "--name", disk)
+        words = ("vm", "disk", "create", VM, f"{size_bytes // _MIB}MiB", "--name", disk)
         await self._perform(_Step(words=words, key=f"{PREFIX}vms/{VM}", mark=disk), when)
 
     async def _grow(self, when: str) -> None:

@@ -101,7 +101,7 @@ class UnmountedDisk(StorageFault):
             directory.rename(directory.with_name(f"mount-point-{rig.trial}"))
             directory.with_name(f"unmounted-{rig.trial}").rename(directory)
         else:
-            rig.note(await rig.plasma("disk", "replaced", str(directory)))
+            rig.note(await rig.plasma("drive", "replaced", str(directory)))
         await rig.hosts.start_server(self._machine)
         await all_healthy(rig)
 

@@ -12,7 +12,7 @@ import zlib
 from msgspec.structs import replace
 
 from plasmacloud.vmc.model.disk_history import UNTRACKED, History, Mark, extended
-from plasmacloud.vmc.model.records import Copies
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
     Attach,

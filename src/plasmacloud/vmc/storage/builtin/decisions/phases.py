@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.vmc.model.records import Copies, Owner
-from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.records import Owner
+from plasmacloud.vmc.model.storage_records import ROOT, Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import Condition, PoolView, ReplicaState
 from plasmacloud.vmc.storage.builtin.decisions.volume_steps import is_usable
 from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Vm

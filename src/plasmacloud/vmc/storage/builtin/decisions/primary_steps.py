@@ -2,9 +2,9 @@
 
 from msgspec.structs import replace
 
-from plasmacloud.vmc.model.records import Copies, Export, Phase
+from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.model.site_roles import AWAITS_PEER
-from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.storage_records import ROOT, Copies, Export
 from plasmacloud.vmc.storage.builtin.decisions.phases import Health, Role, Situation
 from plasmacloud.vmc.storage.builtin.decisions.recovery_steps import lowest_generation
 from plasmacloud.vmc.storage.builtin.decisions.site_steps import may_start, with_journal

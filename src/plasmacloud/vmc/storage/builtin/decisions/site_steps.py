@@ -2,8 +2,9 @@
 
 from msgspec.structs import replace
 
-from plasmacloud.vmc.model.records import Copies, Owner, VmSpec, Volume
+from plasmacloud.vmc.model.records import Owner, VmSpec, Volume
 from plasmacloud.vmc.model.site_roles import JOURNAL, JOURNAL_BYTES, SOURCES, Role
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import ReplicaState
 
 

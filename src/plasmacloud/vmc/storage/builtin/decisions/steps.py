@@ -39,8 +39,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from plasmacloud.vmc.model.invariants import Grounds, judge
-from plasmacloud.vmc.model.records import Copies
-from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.storage_records import ROOT, Copies
 from plasmacloud.vmc.storage.builtin.decisions import primary_steps, recovery_steps
 from plasmacloud.vmc.storage.builtin.decisions.history_steps import with_history
 from plasmacloud.vmc.storage.builtin.decisions.phases import TABLE, Health, Phase, Role, Situation, assess

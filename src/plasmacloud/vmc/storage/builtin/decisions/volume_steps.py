@@ -9,10 +9,10 @@ A rollback is recorded before its first write, so that whichever replica is used
 from msgspec.structs import replace
 
 from plasmacloud.vmc.model.live_restores import ARRIVALS, parse_live_restore
-from plasmacloud.vmc.model.records import Copies, VmSpec
+from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.site_roles import JOURNAL
 from plasmacloud.vmc.model.snapshots import is_rollback_pending, rollback_number
-from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.storage_records import ROOT, Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     Commit,
     Condition,

@@ -17,9 +17,9 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.model.grants import Ending
 from plasmacloud.vmc.model.invariants import Violation
 from plasmacloud.vmc.model.live_restores import ARRIVALS, STILL_RESTORING
-from plasmacloud.vmc.model.records import Copies, export_name
+from plasmacloud.vmc.model.records import export_name
 from plasmacloud.vmc.model.scrubs import DataDamage, ScrubSubject
-from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.storage_records import ROOT, Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
     Commit,

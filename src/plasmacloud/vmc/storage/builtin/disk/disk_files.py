@@ -24,11 +24,12 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.disk_history import spliced
-from plasmacloud.vmc.model.records import Copies, disk_name
-from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.storage_records import ROOT, Copies, disk_name
 from plasmacloud.vmc.model.vm_definitions import VmDefinition
-from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup, Writer
-from plasmacloud.vmc.storage.builtin.engine.volume import Fault, Volume
+from plasmacloud.vmc.storage.builtin.engine.activity import Writer
+from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
+from plasmacloud.vmc.storage.builtin.engine.volume import Volume
+from plasmacloud.vmc.storage.builtin.engine.volume_checksums import Fault
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.builtin.files.links import Draft, data_path, remove_sidecars
 from plasmacloud.vmc.storage.builtin.replication.staged_resync import StagedResync

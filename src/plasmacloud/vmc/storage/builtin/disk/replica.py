@@ -16,8 +16,8 @@ from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.waiting import backoff_s
 from plasmacloud.vmc.model.live_restores import ARRIVALS
-from plasmacloud.vmc.model.records import Copies, copy_name
-from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.records import copy_name
+from plasmacloud.vmc.model.storage_records import ROOT, Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
     Attach,
@@ -39,7 +39,8 @@ from plasmacloud.vmc.storage.builtin.disk.receiver import Receiver
 from plasmacloud.vmc.storage.builtin.engine.arrivals import Arrivals
 from plasmacloud.vmc.storage.builtin.engine.moment import Moment
 from plasmacloud.vmc.storage.builtin.engine.recent_writes import Knowledge, history_tag, new_point
-from plasmacloud.vmc.storage.builtin.engine.volume import Fault, Volume
+from plasmacloud.vmc.storage.builtin.engine.volume import Volume
+from plasmacloud.vmc.storage.builtin.engine.volume_checksums import Fault
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata
 from plasmacloud.vmc.storage.builtin.replication.hangs import HUNG_S, LOCAL, SLOW_S, HangDetector
 from plasmacloud.vmc.storage.builtin.replication.mirrors import Mirror

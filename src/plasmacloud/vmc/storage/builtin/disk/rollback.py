@@ -8,9 +8,10 @@ from typing import Final
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.units import format_size
+from plasmacloud.vmc.storage.builtin.engine.activity import Writer
+from plasmacloud.vmc.storage.builtin.engine.answer import ANSWER_S
 from plasmacloud.vmc.storage.builtin.engine.fingerprint import fingerprint
-from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup, Writer
-from plasmacloud.vmc.storage.builtin.engine.link import ANSWER_S
+from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.files.block_crcs import bad_blocks
 from plasmacloud.vmc.storage.builtin.integrity.stored_file import StoredFile

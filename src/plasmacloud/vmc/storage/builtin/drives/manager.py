@@ -14,7 +14,7 @@ import msgspec
 from plasmacloud.base.files.free_space import Fullness
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.drives import DriveStatus, drain_key
-from plasmacloud.vmc.model.records import DiskServer
+from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle

@@ -6,8 +6,7 @@ from typing import Final
 
 from awscrt.checksums import crc32c
 
-from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES as BLOCK_BYTES
-from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, Buffer
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, CHUNK_BYTES, Buffer
 
 CHUNK_BLOCKS: Final = CHUNK_BYTES // BLOCK_BYTES
 CRC_BYTES: Final = 4

@@ -6,8 +6,7 @@ import mmap
 import os
 from typing import Final
 
-from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES
-from plasmacloud.vmc.storage.shared.chunks import allocated_units, read_at
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, allocated_units, read_at
 
 _FOLIO_BYTES: Final = 2 << 20
 """The page cache may read, fail and evict this much as one unit."""

@@ -17,7 +17,8 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.client import Client, ClientError
 from plasmacloud.control.duties import announce
-from plasmacloud.vmc.model.records import SERVERS, DiskServer, decode_record, encode_record
+from plasmacloud.vmc.model.records import SERVERS, decode_record, encode_record
+from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.storage.builtin.files.directory import PoolDirectory, open_lock
 from plasmacloud.vmc.storage.builtin.files.health import CHECK_S
 

@@ -15,10 +15,10 @@ from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.base.files.sparse_files import clone_range
 from plasmacloud.vmc.model.scrubs import Problem
-from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, bad_blocks, block_crcs
+from plasmacloud.vmc.storage.builtin.files.block_crcs import bad_blocks, block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
-from plasmacloud.vmc.storage.shared.chunks import is_zero, read_at, sparse_parts, write_at
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, is_zero, read_at, sparse_parts, write_at
 from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES
 from plasmacloud.vmc.storage.shared.page_cache import DropBehind
 from plasmacloud.vmc.storage.shared.reserve import ReserveError

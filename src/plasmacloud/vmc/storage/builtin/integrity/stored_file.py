@@ -26,7 +26,6 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.scrubs import Problem, ScrubSubject
 from plasmacloud.vmc.storage.builtin.engine.link import ask_option
 from plasmacloud.vmc.storage.builtin.files.block_crcs import (
-    BLOCK_BYTES,
     CHUNK_BLOCKS,
     CRC_BYTES,
     bad_blocks,
@@ -41,6 +40,7 @@ from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums, ol
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import CACHED_BYTES, SharingCopy
 from plasmacloud.vmc.storage.builtin.files.upload_link import is_taken
 from plasmacloud.vmc.storage.shared.chunks import (
+    BLOCK_BYTES,
     CHUNK_BYTES,
     REGION_BYTES,
     REGION_CHUNKS,

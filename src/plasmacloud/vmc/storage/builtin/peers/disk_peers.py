@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Collection
 from typing import Final
 
-from plasmacloud.vmc.model.records import Copies
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import PoolView, ReplicaState
 from plasmacloud.vmc.storage.builtin.peers.peers import Peers
 from plasmacloud.vmc.storage.shared.disks.membership import members, secondaries

@@ -10,8 +10,8 @@ from typing import Final
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.vmc.model.failover_settings import FailoverSettings
 from plasmacloud.vmc.model.inventory import Host
-from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.model.storage_links import LinkState, StorageLinks
+from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.storage.builtin.decisions.state import Peer, Remedy
 from plasmacloud.vmc.storage.builtin.settings import LEASE_S
 from plasmacloud.vmc.storage.shared.nbd.peer_probe import Observation, Response

@@ -24,9 +24,10 @@ from plasmacloud.vmc.model.site_roles import JOURNAL
 from plasmacloud.vmc.model.storage_records import ROOT, ResyncProgress, volume_export_name
 from plasmacloud.vmc.storage.builtin.decisions.state import Attach, MirrorState, MirrorView
 from plasmacloud.vmc.storage.builtin.engine import queries
+from plasmacloud.vmc.storage.builtin.engine.answer import NoSuchExport
 from plasmacloud.vmc.storage.builtin.engine.closed_exports import EXPORT_POLL_S
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
-from plasmacloud.vmc.storage.builtin.engine.link import Link, NoSuchExport, dial
+from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
 from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
 from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume

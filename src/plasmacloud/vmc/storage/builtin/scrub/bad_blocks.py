@@ -8,16 +8,16 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.bad_blocks import DOUBTFUL, BadBlocks, BadRange, Resolution
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.live_restores import ARRIVALS
-from plasmacloud.vmc.model.records import Copies
 from plasmacloud.vmc.model.scrubs import DataDamage
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.engine.arrivals import Arrivals
 from plasmacloud.vmc.storage.builtin.engine.link import Link
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.engine.volume_repair import read_local, read_secondaries
-from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS
+from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS
 from plasmacloud.vmc.storage.builtin.scrub.disk_scrub import close_if_unused
-from plasmacloud.vmc.storage.shared.chunks import joined
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, joined
 from plasmacloud.vmc.storage.shared.images.protocol import NOT_HERE, ImageRefused
 from plasmacloud.vmc.storage.shared.workers import in_thread
 

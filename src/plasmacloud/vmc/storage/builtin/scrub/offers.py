@@ -9,7 +9,7 @@ import contextlib
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.vmc.model.records import Copies
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import Condition
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.client import Client, ClientError
 from plasmacloud.control.record_rewrite import swap_record
-from plasmacloud.vmc.model.records import VMS, Copies, DiskServer, VmSpec, decode_record
+from plasmacloud.vmc.model.records import VMS, VmSpec, decode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.model.scrubs import ScrubSubject
 from plasmacloud.vmc.model.snapshots import (
@@ -25,16 +25,17 @@ from plasmacloud.vmc.model.snapshots import (
     parse_snapshot_image,
     snapshot_image,
 )
-from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.storage_records import ROOT, Copies, DiskServer
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.builtin.engine.verdict import is_original
 from plasmacloud.vmc.storage.builtin.engine.volume_repair import read_local
-from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, block_crcs
+from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS, block_crcs
 from plasmacloud.vmc.storage.builtin.images.peers import Peers
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.scrub.bad_blocks import check_connected
 from plasmacloud.vmc.storage.builtin.scrub.disk_scrub import find_volume
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES
 from plasmacloud.vmc.storage.shared.images.connection import Connection
 from plasmacloud.vmc.storage.shared.images.protocol import ListBadBlocks
 from plasmacloud.vmc.storage.shared.workers import in_thread

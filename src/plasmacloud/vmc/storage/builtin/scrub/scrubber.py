@@ -22,7 +22,7 @@ from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.base.units import format_size
 from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import Client, ClientError
-from plasmacloud.vmc.model.records import COPIES, Copies, DiskServer, decode_record
+from plasmacloud.vmc.model.records import COPIES, decode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.model.scrubs import (
     SCRUB_REQUESTS,
@@ -35,7 +35,7 @@ from plasmacloud.vmc.model.scrubs import (
     WalkProgress,
 )
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots
-from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.storage_records import ROOT, Copies, DiskServer
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.engine.pacing import pause_s

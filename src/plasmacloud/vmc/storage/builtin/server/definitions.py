@@ -11,7 +11,8 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import Client, ClientError, KeyValue
-from plasmacloud.vmc.model.records import COPIES, Copies, VmSpec
+from plasmacloud.vmc.model.records import COPIES, VmSpec
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan
 from plasmacloud.vmc.storage.builtin.decisions.recovery_steps import is_another_disk
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk

@@ -5,7 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from plasmacloud.vmc.model.records import DiskServer
+from plasmacloud.vmc.model.storage_records import DiskServer
 
 _TOLERANCE: Final = 0.01
 """The share of a file system's free space by which its published sizes may be wrong. A full one has exact sizes."""

@@ -3,7 +3,8 @@
 from typing import NamedTuple
 
 from plasmacloud.vmc.model.grants import PROMISE_S, Instance
-from plasmacloud.vmc.model.records import Copies, Export, Owner
+from plasmacloud.vmc.model.records import Owner
+from plasmacloud.vmc.model.storage_records import Copies, Export
 
 
 class Known(NamedTuple):

@@ -20,8 +20,9 @@ from plasmacloud.client.mirror import Mirror
 from plasmacloud.client.ops import Compare
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model.grants import PROMISE_S, GrantReply, GrantRequest, Instance
-from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, Copies, Export, Owner
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, Owner
 from plasmacloud.vmc.model.replica_status import find_disk
+from plasmacloud.vmc.model.storage_records import Copies, Export
 from plasmacloud.vmc.storage.builtin.server.grant_ledger import GrantLedger, Known
 from plasmacloud.vmc.storage.builtin.server.isolated_guests import IsolatedGuests
 from plasmacloud.vmc.storage.shared.disks.record_view import decoded

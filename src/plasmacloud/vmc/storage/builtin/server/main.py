@@ -21,8 +21,8 @@ from plasmacloud.base.tls import ServerTls, TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.control.cluster_level import check_release_if_reachable, keep_level
 from plasmacloud.control.directory_identity import claim_in_store
-from plasmacloud.vmc.model.records import DiskServer, ImageServer
-from plasmacloud.vmc.model.storage_records import DIRECTORIES
+from plasmacloud.vmc.model.records import ImageServer
+from plasmacloud.vmc.model.storage_records import DIRECTORIES, DiskServer
 from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.engine.server_tls import DiskTls

@@ -5,7 +5,8 @@ import time
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client.ops import Compare
-from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS, Export
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS
+from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.model.store_identity import ROLLBACK_MARK
 from plasmacloud.vmc.storage.builtin.decisions.state import Commit
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk

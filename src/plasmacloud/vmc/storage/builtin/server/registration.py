@@ -22,9 +22,9 @@ from plasmacloud.base.waiting import until_tick_s, wait_for_event
 from plasmacloud.client import Client, ClientError, Mirror, Txn
 from plasmacloud.client.leases import Lease
 from plasmacloud.client.ops import delete, mod_revision, put
-from plasmacloud.vmc.model.records import POOLS, SERVERS, DiskServer, PoolRecord, decode_record, encode_record
+from plasmacloud.vmc.model.records import POOLS, SERVERS, decode_record, encode_record
 from plasmacloud.vmc.model.replica_status import SERVER_REPORTS
-from plasmacloud.vmc.model.storage_records import STORAGE_STOPS
+from plasmacloud.vmc.model.storage_records import STORAGE_STOPS, DiskServer, PoolRecord
 from plasmacloud.vmc.storage.builtin.images.scanner import RECHECK_S, ImageScanner
 from plasmacloud.vmc.storage.builtin.server.figures import differs_only_in_figures
 from plasmacloud.vmc.storage.builtin.settings import LEASE_S, PoolSettings

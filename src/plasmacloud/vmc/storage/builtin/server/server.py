@@ -24,10 +24,10 @@ from plasmacloud.vmc.model.failover_settings import FAILOVER, failover_settings_
 from plasmacloud.vmc.model.grants import GRANT_OPTION
 from plasmacloud.vmc.model.invariant_alerts import RETRY_REFUSED_S, raise_alert
 from plasmacloud.vmc.model.invariants import Violation
-from plasmacloud.vmc.model.records import ALIVE, COPIES, DEATHS, EXPORTS, HOSTS, VMS, Copies, DiskServer
+from plasmacloud.vmc.model.records import ALIVE, COPIES, DEATHS, EXPORTS, HOSTS, VMS
 from plasmacloud.vmc.model.replica_status import SERVER_REPORTS
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS
-from plasmacloud.vmc.model.storage_records import REPLICA_HOLD, STORAGE_STOPS
+from plasmacloud.vmc.model.storage_records import REPLICA_HOLD, STORAGE_STOPS, Copies, DiskServer
 from plasmacloud.vmc.model.store_identity import ROLLBACK_MARK, RollbackMarker, StoreIdentity, mark_of
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.builtin.decisions.primary_steps import hand_over_unloaded

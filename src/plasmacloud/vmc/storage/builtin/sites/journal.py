@@ -27,13 +27,13 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.vmc.model.site_roles import JOURNAL
-from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup, Writer
-from plasmacloud.vmc.storage.builtin.engine.link import ANSWER_S, Answer
+from plasmacloud.vmc.storage.builtin.engine.activity import Writer
+from plasmacloud.vmc.storage.builtin.engine.answer import ANSWER_S, Answer
+from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.moment import Moment
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
-from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES
 from plasmacloud.vmc.storage.builtin.sites.parts import Write, split_bad, unpack
-from plasmacloud.vmc.storage.shared.chunks import REGION_BYTES
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, REGION_BYTES
 from plasmacloud.vmc.storage.shared.images.rounds import MAX_FRAME_BYTES, Contents, Copied, Part
 from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.page_cache import DropBehind

@@ -22,7 +22,7 @@ from typing import Final
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.moment import VolumeView
 from plasmacloud.vmc.storage.builtin.engine.pacing import yield_to_guests
-from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, crc_slice
+from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS, crc_slice
 from plasmacloud.vmc.storage.builtin.sites.parts import (
     Pages,
     Write,
@@ -38,6 +38,7 @@ from plasmacloud.vmc.storage.builtin.sites.parts import (
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.block_set import BlockSet, pieces
 from plasmacloud.vmc.storage.shared.chunks import (
+    BLOCK_BYTES,
     CHUNK_BYTES,
     chunks_of,
     digest,

@@ -5,8 +5,9 @@ from collections.abc import Callable, Iterable, Mapping
 
 from plasmacloud.base.waiting import wait_for_event
 from plasmacloud.client import KeyValue
-from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, Copies, VmSpec
+from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, VmSpec
 from plasmacloud.vmc.model.snapshots import decode_snapshots
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.shared.disks.record_view import decoded
 
 

@@ -16,8 +16,9 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.client import Client, ClientError, KeyValue
 from plasmacloud.control.record_rewrite import swap_record
-from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, Copies, VmSpec
+from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, VmSpec
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, is_rollback_pending
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.engine.pacing import Pacer, RateLimit
 from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy

@@ -10,11 +10,12 @@ from pathlib import Path
 
 from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CRC_BYTES
+from plasmacloud.vmc.storage.builtin.files.block_crcs import CRC_BYTES
 from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, UploadState
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES
 from plasmacloud.vmc.storage.shared.images.importing import UPLOAD_IDLE_S, Parts, receive_writes
 from plasmacloud.vmc.storage.shared.images.protocol import UPLOAD, Answer, ImageRefused, ImportSnapshot, WriteExtents
 from plasmacloud.vmc.storage.shared.images.session import Session

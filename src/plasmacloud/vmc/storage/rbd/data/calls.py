@@ -8,7 +8,8 @@ from contextlib import AbstractContextManager
 from typing import Final, ParamSpec, TypeVar
 
 from plasmacloud.vmc.model.ceph_pools import CephPool
-from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, in_thread
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
+from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _TRANSFER_TIMEOUT_S: Final = 100
 """A long transfer outlasts the failure of an OSD, but reports an error before its client gives up."""

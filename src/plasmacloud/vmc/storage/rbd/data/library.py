@@ -15,11 +15,12 @@ from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.storage.rbd.data.calls import call
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.shared.ceph.disk_record import RbdImage, SavedVolume
-from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, in_thread
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
 from plasmacloud.vmc.storage.shared.ceph.objects import Revised, decode_object, revise
 from plasmacloud.vmc.storage.shared.ceph.owned_images import planned_image
 from plasmacloud.vmc.storage.shared.images.catalog import Content, ImageSummary, swap_entry
 from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo, ImageRefused
+from plasmacloud.vmc.storage.shared.workers import in_thread
 
 BASE_SNAPSHOT: Final = "base"
 _OBJECT: Final = "library"

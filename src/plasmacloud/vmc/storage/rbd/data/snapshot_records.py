@@ -5,8 +5,9 @@ from contextlib import AbstractAsyncContextManager
 
 from plasmacloud.client import Client
 from plasmacloud.control.record_rewrite import swap_record
-from plasmacloud.vmc.model.records import COPIES, VMS, Copies, VmSpec
+from plasmacloud.vmc.model.records import COPIES, VMS, VmSpec
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.rbd.data.library import uploaded_volumes
 from plasmacloud.vmc.storage.rbd.data.reading import RbdSource, open_source
 from plasmacloud.vmc.storage.rbd.data.snapshots import saved_volumes

@@ -28,15 +28,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from plasmacloud.vmc.storage.shared.ceph.disk_record import DiskRecord, RbdImage
-from plasmacloud.vmc.storage.shared.ceph.librados import (
-    PERMANENT_S,
-    Ceph,
-    CephError,
-    client_address,
-    ignoring,
-    in_thread,
-)
+from plasmacloud.vmc.storage.shared.ceph.librados import PERMANENT_S, Ceph, CephError, client_address, ignoring
 from plasmacloud.vmc.storage.shared.ceph.librbd import Image
+from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _LOCK: Final = "rbd_lock"
 _AUTOMATIC: Final = b"auto "

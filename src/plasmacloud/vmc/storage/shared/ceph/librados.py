@@ -19,7 +19,6 @@ from typing import Any, Final, NamedTuple
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.vmc.model.ceph_pools import CephPool
-from plasmacloud.vmc.storage.shared.workers import in_thread as in_thread
 
 INSTALL_HINT: Final = "on Debian: apt-get install qemu-block-extra"
 TIMEOUT_S: Final = 10

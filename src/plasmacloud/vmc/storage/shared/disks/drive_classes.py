@@ -2,7 +2,8 @@
 
 from collections.abc import Collection, Iterable
 
-from plasmacloud.vmc.model.records import Copies, DiskServer, VmSpec
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer
 
 
 def offered_classes(servers: Iterable[DiskServer]) -> set[str]:

@@ -17,22 +17,11 @@ from plasmacloud.base.zones import shares_zone, spread_gain, spread_over_zones
 from plasmacloud.control.zone_records import ZONES
 from plasmacloud.vmc.model import replica_status
 from plasmacloud.vmc.model.inventory import Inventory, Vm
-from plasmacloud.vmc.model.records import (
-    DRAINS,
-    OWNERS,
-    POOLS,
-    REPORTS,
-    VMS,
-    Copies,
-    DiskServer,
-    Phase,
-    RunState,
-    VmSpec,
-)
+from plasmacloud.vmc.model.records import DRAINS, OWNERS, POOLS, REPORTS, VMS, Phase, RunState, VmSpec
 from plasmacloud.vmc.model.replica_status import ReplicaMove, ReplicaStatus
 from plasmacloud.vmc.model.snapshots import is_snapshot_of, parse_snapshot_image, was_imported_to
 from plasmacloud.vmc.model.space_ledger import SpaceLedger
-from plasmacloud.vmc.model.storage_records import DEFAULT_OVERCOMMIT, DEFAULT_REPLICAS, MAX_REPLICAS
+from plasmacloud.vmc.model.storage_records import DEFAULT_OVERCOMMIT, DEFAULT_REPLICAS, MAX_REPLICAS, Copies, DiskServer
 from plasmacloud.vmc.storage.shared.disks.drive_classes import can_store, class_capacity, is_suitable, offered_classes
 from plasmacloud.vmc.storage.shared.disks.partners import PARTNERS, choose_partners
 

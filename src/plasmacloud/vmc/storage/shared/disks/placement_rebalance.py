@@ -8,9 +8,10 @@ from plasmacloud.client import Client
 from plasmacloud.client.mirror import read_prefixes
 from plasmacloud.vmc.model.drives import MOVE_SLACK, FileSystemUsage
 from plasmacloud.vmc.model.inventory import InventoryReader
-from plasmacloud.vmc.model.records import Copies, DiskServer, VmSpec
+from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.replica_status import Rebalance, ReplicaMove, replica_status_in
 from plasmacloud.vmc.model.space_ledger import SpaceLedger
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer
 from plasmacloud.vmc.storage.shared.disks.placement import PREFIXES, Loads, Placement, promised_by_class, promised_bytes
 
 

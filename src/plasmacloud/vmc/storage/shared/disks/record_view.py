@@ -13,18 +13,8 @@ from plasmacloud.client.mirror import Mirror
 from plasmacloud.client.ops import Compare, Txn, delete, mod_revision, put
 from plasmacloud.client.types import KeyValue
 from plasmacloud.control.record_rewrite import rewrite
-from plasmacloud.vmc.model.records import (
-    COPIES,
-    EXPORTS,
-    OWNERS,
-    VMS,
-    Copies,
-    Export,
-    Owner,
-    VmSpec,
-    decode_record,
-    disk_name,
-)
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS, Owner, VmSpec, decode_record
+from plasmacloud.vmc.model.storage_records import Copies, Export, disk_name
 from plasmacloud.vmc.storage.shared.disks.steps import Vm
 
 RETRY_S: Final = 0.2

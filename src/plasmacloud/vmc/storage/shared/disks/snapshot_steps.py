@@ -10,8 +10,9 @@ from collections.abc import Collection, Iterable
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.vmc.model.records import Copies, VmSpec
+from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.snapshots import Snapshot, is_rollback_pending, parse_snapshot_image, rollback_snapshot
+from plasmacloud.vmc.model.storage_records import Copies
 
 
 class Uses(msgspec.Struct, frozen=True, kw_only=True):

@@ -18,8 +18,9 @@ from collections.abc import Mapping
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.vmc.model.records import Copies, Export, Owner, VmSpec, disk_name, export_name
+from plasmacloud.vmc.model.records import Owner, VmSpec, export_name
 from plasmacloud.vmc.model.snapshots import is_copy
+from plasmacloud.vmc.model.storage_records import Copies, Export, disk_name
 
 
 class Vm(msgspec.Struct, frozen=True, kw_only=True):

@@ -12,7 +12,7 @@ from plasmacloud.guests import linux
 from plasmacloud.guests.linux import recipes
 from plasmacloud.identity.projects import short_name
 from plasmacloud.vmc.model.image_catalog import decode_entry, next_entry
-from plasmacloud.vmc.model.records import PoolRecord
+from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.storage.shared.images.allowance import read_allowance
 from plasmacloud.vmc.storage.shared.images.boot_check import UnbootableImageError, check_image_head
 from plasmacloud.vmc.storage.shared.images.formats import ENDINGS

@@ -8,8 +8,9 @@ import msgspec
 
 from plasmacloud.client import Client, Txn, missing, mod_revision, put
 from plasmacloud.control.record_rewrite import swap_record
-from plasmacloud.vmc.model.records import COPIES, Copies, decode_record
+from plasmacloud.vmc.model.records import COPIES, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.shared.images.protocol import GAVE_WAY, NOT_HERE, ImageRefused, TakeSnapshot
 
 _ATTEMPTS: Final = 10

@@ -20,10 +20,10 @@ from plasmacloud.lab.targets.cluster.storm.operations.vms import (
     MIB,
     adopt_vm,
     copy_effects,
+    create_vm,
     delete_vm,
     ensure_stopped,
     is_on_ovn,
-    launch_vm,
 )
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import Storm
@@ -101,7 +101,7 @@ async def make_image(storm: Storm, step: Step) -> None:
     before = storm.capture(step.vm)
     await change(storm, f"POST /v1/vms/{step.vm}/image", {"name": image}, {f"image/{image}": True})
     root, size = between(before, storm.capture(step.vm))[ROOT], int(storm.facts[f"vm/{step.vm}/disk/{ROOT}"])
-    await launch_vm(storm, replace(step, vm=step.other_vm), image, root, size)
+    await create_vm(storm, replace(step, vm=step.other_vm), image, root, size)
 
 
 @operation("PUT /v1/vms/{name}/import")

@@ -53,7 +53,7 @@ async def repair_bit_rot(storm: Storm, step: Step) -> None:
     """Flip a bit in one replica between two scrubs. The next audit shows whether the right copy has won."""
     await ensure_running(storm, step.vm)
     await heal(storm)
-    command = ("pool", "scrub", "--wait", f"{storm.deadline_s:g}s")
+    command = ("pool", "scrub", "--within", f"{storm.deadline_s:g}s")
     status, _ = await storm.plasma(*command)
     replicas = (await storm.read(lambda: read_replicas(storm.api)))[storm.disks[step.vm].uuid]
     if status or len(replicas.machines) < 2:
@@ -110,7 +110,7 @@ async def _confirm_new_disk(storm: Storm, machine: str, role: str) -> None:
         return "" if storm.deployment.servers[machine].roles() else f"`plasma server` does not start on {machine}"
 
     await storm.require("healing/role-down", booting, BOOT_S)
-    await follow_manual(storm, "disk", "replaced", storm.deployment.directory / machine / role, on=machine)
+    await follow_manual(storm, "drive", "replaced", storm.deployment.directory / machine / role, on=machine)
     await follow_manual(storm, "server", "--reload", on=machine)
 
 

@@ -25,7 +25,7 @@ OVN_NETWORK: Final = "filtered"
 _FIRST_WRITE_S: Final = 5.0
 
 
-async def launch_vm(
+async def create_vm(
     storm: Storm,
     step: Step,
     image: str = IMAGE,
@@ -131,7 +131,7 @@ async def _let_guest_write(storm: Storm, vm: str) -> None:
 @operation("DELETE /v1/vms/{name}", "PUT /v1/vms/{name}", "POST /v1/vms")
 async def recreate_vm(storm: Storm, step: Step) -> None:
     await delete_vm(storm, step.vm)
-    await launch_vm(storm, step)
+    await create_vm(storm, step)
 
 
 @operation("POST /v1/vms/{name}/stop", "POST /v1/vms/{name}/start")

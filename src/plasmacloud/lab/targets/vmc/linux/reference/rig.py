@@ -42,11 +42,11 @@ class ReferenceRig(LinuxRig):
 
     async def launch_vms(self) -> None:
         """Create the project, its network and its VMs. Once the guests commit, start clients and take snapshots."""
-        await self._set_up("iam", "project", "put", PROJECT)
+        await self._set_up("iam", "project", "create", PROJECT)
         await self._set_up("network", "create", _NETWORK, "--subnet", "10.20.0.0/24")
         devices = ("--disk", "0", "--disk", f"{VOLUME_BYTES >> 30}GiB,name={VOLUME_NAME}", "--network", _NETWORK)
         for vm in self.vms:
-            await self._set_up("vm", "launch", self.image, vm, *devices, "--no-wait")
+            await self._set_up("vm", "create", self.image, vm, *devices, "--no-wait")
         self.doing("booting the guests and filling their disks")
         await self.all_settled()
         has_spare = len(self.hosts.storages) > self.hosts.replicas

@@ -31,7 +31,7 @@ _CAUGHT_UP_S: Final = 10.0
 _LONGEST_PAUSE_S: Final = 60.0
 
 
-class Failback:
+class Switchover:
     """One attempt to fail back, which may be repeated after an interruption at any step. Raises `PlasmaError`."""
 
     def __init__(

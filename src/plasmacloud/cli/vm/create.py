@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 @click.option("--stopped", is_flag=True, help="Create the VM without starting it.")
 @wait_options
 @project_command("name")
-def launch(
+def create(
     settings: CloudSettings,
     image: str,
     name: str,
@@ -65,7 +65,7 @@ def launch(
     Prints progress, and returns when the VM is running. If the VM cannot start yet, the cluster keeps trying, even
     after --within has passed.
     """
-    from plasmacloud.vmc.service.requests.vm_requests import NewVm
+    from plasmacloud.vmc.service.vms.creation import NewVm
 
     given = given_settings(values)
     if disk:

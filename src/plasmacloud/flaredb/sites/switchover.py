@@ -31,7 +31,7 @@ _RECENT_MS: Final = 60_000
 _UNCHANGED: Final = "this site is still the primary"
 
 
-class Failback:
+class Switchover:
     """The failback of one tenant to its identified ``destination``. ``wait_s`` limits the wait for the standby."""
 
     def __init__(
