@@ -66,6 +66,7 @@ class Membership:
         self._own = Voter(config.address, config.tls is not None)
         self.central = Central()
         self.is_registered = True  # False if the host was removed while it was partitioned
+        self.tunnel_addresses = frozenset[str]()  # of all hosts; empty until the store has answered
         with contextlib.suppress(OSError, ValueError):
             self.central = msgspec.json.decode(self._file.read_bytes(), type=Central)
 
@@ -82,6 +83,7 @@ class Membership:
         chassis = await self._chassis() if "sb" in leading else set()
         state = await read_state(self._client, records.CENTRAL, records.HOSTS)  # read last, so it is the newest
         self.is_registered = self._config.name in state.hosts
+        self.tunnel_addresses = frozenset(host.tunnel_address for host in state.hosts.values())
         if state.central != self.central:
             self.central = state.central
             write_durably(self._file, msgspec.json.encode(self.central))

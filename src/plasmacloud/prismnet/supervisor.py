@@ -35,6 +35,7 @@ from plasmacloud.prismnet.path_monitor import PathMonitor
 from plasmacloud.prismnet.port_zones import PortZones
 from plasmacloud.prismnet.schema_upgrade import SchemaUpgrade
 from plasmacloud.prismnet.southbound_selection import SouthboundSelector
+from plasmacloud.prismnet.tunnel_filter import TunnelFilter
 
 _TURN_S: Final = 0.1
 _SLOW_TURN_S: Final = 0.5
@@ -90,6 +91,7 @@ class _Supervisor:
         self._client = client
         self._config = config
         self._chassis = Chassis(config)
+        self._filter = TunnelFilter(config)
         self._databases = Databases(config)
         self._membership = Membership(config, client, self._databases)
         self._schemas = SchemaUpgrade(config, client, self._databases)
@@ -117,6 +119,9 @@ class _Supervisor:
             await run_until_first_ends(
                 *(repeat(f"running {each.name}", each.run, 1.0) for each in (*self._local, *self._central)),
                 repeat("setting up the switch", self._chassis.step, _TURN_S),
+                repeat(
+                    "filtering the tunnels", lambda: self._filter.admit(self._membership.tunnel_addresses), _SLOW_TURN_S
+                ),
                 repeat("following the leaders", self._databases.follow_leaders, _TURN_S / 2),
                 repeat("checking schemas", lambda: self._schemas.step(self._membership.central.cluster), _SLOW_TURN_S),
                 repeat("finding the gateways", self._databases.find_gateways, _SLOW_TURN_S),
@@ -131,6 +136,7 @@ class _Supervisor:
                 log.warning("leaving the switch running for local VMs; the next start adopts it", vms=len(nics))
             elif not has_successor():
                 await self._chassis.stop()
+                await self._filter.remove()
 
     async def _with_store(self) -> None:
         await self._enter()
