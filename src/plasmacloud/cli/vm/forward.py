@@ -51,7 +51,7 @@ def _parse_ports(text: str) -> Ports:
 def forward(settings: CloudSettings, name: str, ports: tuple[Ports, ...]) -> None:
     """Forward local TCP ports to a VM on a VM network, until Ctrl-C.
 
-    Any user of this machine can connect to the ports. Open connections break when the VM moves; new connections reach
+    Only you and root can connect to the ports. Open connections break when the VM moves; new connections reach
     it on its new host.
     """
     with ExitStack() as open_ports:

@@ -12,6 +12,7 @@ from websockets.exceptions import ConnectionClosed, WebSocketException
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.output import safe
+from plasmacloud.cli.vm.local_peer import own_users, peer_user
 from plasmacloud.vmc.host.agent.websocket_relay import relay
 
 
@@ -32,10 +33,16 @@ def why_closed(error: ConnectionClosed) -> str:
 
 
 async def forward_connections(listener: socket.socket, reach: Callable[[], Awaitable[ClientConnection]]) -> None:
-    """Relay connections from ``listener`` until cancelled. Each one locates the VM again, as it may have moved."""
+    """Relay this user's connections until cancelled. Each one locates the VM again, as it may have moved."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
+            ends = writer.get_extra_info("sockname"), writer.get_extra_info("peername")
+            user = await asyncio.to_thread(peer_user, *ends) if all(ends) else None
+            if user not in own_users():
+                origin = "whose user is unknown" if user is None else f"of another local user (ID {user})"
+                errors.say(f"refused a connection {origin}")
+                return
             async with await reach() as host:
                 await relay(host, reader, writer)
                 if host.close_code not in (None, 1000, 1001):

@@ -40,7 +40,7 @@ _PICTURE_S: Final = 15.0
 def screen(settings: CloudSettings, name: str, port: int | None, screenshot: Path | None) -> None:
     """Forward a local port to the VM's screen for a VNC viewer, until Ctrl-C.
 
-    Any user of this machine can connect to the port. The viewer is disconnected when the VM moves; reconnect to reach
+    Only you and root can connect to the port. The viewer is disconnected when the VM moves; reconnect to reach
     the VM on its new host. Only VMs started with --screen have a screen.
     """
     if screenshot is not None:
