@@ -29,6 +29,7 @@ from plasmacloud.base.problems import (
     ProblemKind,
     ProblemOutcome,
 )
+from plasmacloud.base.units import format_size
 
 MEDIA_TYPE = "application/problem+json"
 _PROBLEM = "plasma.problem"
@@ -118,6 +119,8 @@ def _explain(error: HTTPException, request: "Request[Any, Any, Any]") -> str:
         return f"there is no resource at {request.url.path}"
     if error.status_code == 405:
         return f"{request.method} is not allowed at {request.url.path}"
+    if error.status_code == 413 and (limit_bytes := request.route_handler.resolve_request_max_body_size()):
+        return f"the request body is larger than the limit of {format_size(limit_bytes)}"
     if request.method in ("POST", "PUT") and request.headers.get("content-length", "0") == "0":
         return "the request needs a JSON object as its body"
     extra = error.extra if isinstance(error.extra, list) else []
