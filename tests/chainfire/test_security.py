@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.tls import TlsFiles
@@ -116,3 +117,13 @@ def test_a_peer_certificate_must_match_the_member_name() -> None:
     )
     assert check_certificate_name(claim(9, "n6"), None) is None, "a member that is not known here yet may lead already"
     assert check_certificate_name(claim(7, ""), member) is None, "plaintext peers have no certificate"
+
+
+@pytest.mark.parametrize("more", [False, True])
+def test_tls_without_client_certificates_needs_users_on_any_public_address(pki: Path, more: bool) -> None:
+    public = Address("10.0.0.1", 1)
+    listen = {"more_clients": [(public, True)]} if more else {"listen_client": str(public)}
+    assert config(make_security("n1", pki), **listen).needs_users_on == public
+    assert config(make_security("n1", pki), **listen, insecure=True).needs_users_on is None
+    assert config(make_security("n1", pki, client_auth=True), **listen).needs_users_on is None
+    assert config(make_security("n1", pki)).needs_users_on is None

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from plasmacloud.base.address import Address, parse_address
+from plasmacloud.base.address import Address, is_loopback, parse_address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import format_duration
 from plasmacloud.chainfire.auth.token_options import AuthOptions
@@ -83,6 +83,8 @@ class ServerConfig(msgspec.Struct, frozen=True):
     """Client addresses besides ``listen_client``, each with whether it uses TLS."""
     listen_metrics: tuple[tuple[Address, bool], ...] = ()
     """Addresses that serve only metrics and health checks, each with whether it uses TLS."""
+    needs_users_on: Address | None = None
+    """A client address that other machines reach without a certificate. The member starts only if users are enabled."""
 
     @property
     def tick_s(self) -> float:
@@ -135,7 +137,8 @@ def make_config(
 ) -> ServerConfig:
     """Validate the settings and return the configuration.
 
-    ``insecure`` allows plaintext on non-loopback addresses. Raises `ConfigError`, naming the flag to correct.
+    ``insecure`` allows plaintext and anonymous clients on non-loopback addresses.
+    Raises `ConfigError`, naming the flag to correct.
     """
     security = security or Security()
     client = parse_address(listen_client, what="--listen-client")
@@ -147,6 +150,7 @@ def make_config(
         for address, secure in more_clients:
             if not secure:
                 refuse_plaintext(msgspec.structs.replace(security, clients=None), address, peer)
+    public = [each for each in (client, *dict(more_clients)) if not is_loopback(each.host)]
     limits = limits or ClientLimits()
     limits.check()
     announced = parse_address(advertise_peer, what="--advertise-peer") if advertise_peer else peer
@@ -199,6 +203,7 @@ def make_config(
         retention=retention or Retention(),
         wal_dir=wal_dir,
         more_clients=tuple(more_clients),
+        needs_users_on=public[0] if public and not (insecure or security.client_auth) else None,
         listen_metrics=tuple(listen_metrics),
     )
 

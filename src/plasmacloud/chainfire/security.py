@@ -10,6 +10,7 @@ import ssl
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import NoReturn
 
 import msgspec
 
@@ -156,6 +157,14 @@ def refuse_plaintext(security: Security, client: Address, peer: Address) -> None
                 f"{flag} {address} can be reached from other machines, and {who} would talk to it in plaintext",
                 hint="use --tls DIR with certificates from `plasma pki`, or --insecure on a trusted network",
             )
+
+
+def refuse_anonymous(address: Address) -> NoReturn:
+    """Raise the `ConfigError` for an address on which anybody could read and write every key."""
+    raise ConfigError(
+        f"clients on other machines could use {address} without a certificate or password",
+        hint="add --client-auth; for passwords instead, pass --insecure until `plasma chainfire auth enable` has run",
+    )
 
 
 def _given(files: TlsFiles | None) -> TlsFiles | None:

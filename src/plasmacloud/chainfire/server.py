@@ -19,8 +19,10 @@ from plasmacloud.base.tls import ServerTls
 from plasmacloud.chainfire.bootstrap.discovery_rpc import register_member
 from plasmacloud.chainfire.bootstrap.identity import resolve_identity
 from plasmacloud.chainfire.config import ServerConfig
+from plasmacloud.chainfire.datadir import read_directory_owner
 from plasmacloud.chainfire.environment import Environment
 from plasmacloud.chainfire.running_member import MemberSupervisor, RunningMember
+from plasmacloud.chainfire.security import refuse_anonymous
 from plasmacloud.chainfire.services.auth import AuthService
 from plasmacloud.chainfire.services.auth_check import Access
 from plasmacloud.chainfire.services.cluster import ClusterService
@@ -54,6 +56,17 @@ def run(config: ServerConfig) -> None:
 
 
 async def _serve(config: ServerConfig, environment: Environment) -> None:
+    must_have_users = config.needs_users_on
+    if must_have_users is not None and read_directory_owner(config.data_dir) is None:
+        refuse_anonymous(must_have_users)  # before the member founds or joins a cluster
+
+    def listener(member: RunningMember) -> GrpcListener:
+        nonlocal must_have_users
+        if must_have_users is not None and not member.machine.users.enabled:
+            refuse_anonymous(must_have_users)
+        must_have_users = None  # A restart for a snapshot must not stop the member.
+        return GrpcListener(member)
+
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     stop_on_signals(stop.set, log=log)
@@ -68,7 +81,7 @@ async def _serve(config: ServerConfig, environment: Environment) -> None:
         for task in (placing, stopped):
             task.cancel()
         await asyncio.gather(placing, stopped, return_exceptions=True)
-    await MemberSupervisor(config, environment, GrpcListener).run(stop)
+    await MemberSupervisor(config, environment, listener).run(stop)
 
 
 def _limits(config: ServerConfig) -> Limits:

@@ -319,8 +319,11 @@ def test_import_works_from_an_etcd_with_auth(tmp_path: Path, chainfire: SyncClie
                 client.get("secret")
         source = f"http://{old.endpoints[0]}"
         run(source, chainfire, code=3)
-        run(source, chainfire, "--source-user", "root", "--source-password", "bad", code=3)
-        run(source, chainfire, "--source-user", "root", "--source-password", "good word", "--follow")
+        run(source, chainfire, "--source-user", "root", "--source-password", "bad", "--insecure", code=3)
+        login = "--source-user", "root", "--source-password", "good word"
+        assert "anybody can read" in run(source, chainfire, *login, code=6).stderr
+        assert chainfire.get("secret").first is None
+        run(source, chainfire, *login, "--follow", "--insecure")
         assert chainfire.get("secret").first is not None
 
 
@@ -348,8 +351,13 @@ def test_import_works_from_an_etcd_with_tls(tmp_path: Path, chainfire: SyncClien
             f"--source-cert={files.certificate}",
             f"--source-key={files.key}",
         ]
-        run(source, chainfire, *flags, "--follow")
-        assert chainfire.get("a").first is not None
+        assert "anybody can read" in run(source, chainfire, *flags, code=6).stderr
+        pki.issue(directory, "n1", ["127.0.0.1"])
+        (tmp_path / "new").mkdir()
+        closed = ChainFire(tmp_path / "new", flags=["--tls", str(directory), "--client-auth"], tls=ClientTls(files))
+        with closed, SyncClient(closed.endpoints, timeout=DEADLINE_S, tls=ClientTls(files)) as new:
+            run(source, new, *flags, *(flag.replace("source-", "") for flag in flags), "--follow")
+            assert new.get("a").first is not None
     finally:
         old.stop()
 

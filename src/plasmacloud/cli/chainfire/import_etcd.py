@@ -42,6 +42,7 @@ MAX_KEY_BYTES = 1536 * 1024 - 64
 @option("--dry-run", is_flag=True, help="Only compare, and show what would be done.")
 @option("--replace", is_flag=True, help="Overwrite and delete keys in the cluster that differ from etcd.")
 @option("--prefix", default="", metavar="KEY", help="Copy only keys with this prefix.")
+@option("--insecure", is_flag=True, help="Copy a protected etcd into a cluster that admits anonymous clients.")
 @option("--skip-leased", is_flag=True, help="Skip keys that have a lease.")
 @option("--source-cacert", type=EXISTING_FILE, metavar="FILE", help="CA certificate for verifying etcd.")
 @option("--source-cert", type=EXISTING_FILE, metavar="FILE", help="Client certificate for etcd.")
@@ -67,6 +68,8 @@ def import_etcd(settings: Settings, **given: Any) -> None:
 
     With --follow, etcd's clients keep working until this command reports that the cluster has caught up. Then stop
     them, press Enter (or close standard input), and start them with the new endpoints once the verification is done.
+
+    If etcd requires a password or certificate, so must the cluster.
 
     An import can be interrupted and repeated. Without --replace, a cluster whose keys or values differ from etcd's is
     left unchanged. Use --replace to repeat an import, but never once clients write to the cluster.
@@ -101,6 +104,7 @@ def _import_file(settings: Settings, options: "_Options") -> bool:
         )
     with EtcdFile(Path(options.source)) as file:
         if file.has_users:
+            _refuse_open_cluster(settings, options)
             errors.say("etcd's users and roles are not copied; to create them, see `plasma chainfire user --help`")
         return settings.run(lambda client: _Import(options, FileOrigin(file), client, settings.output).run())
 
@@ -114,6 +118,8 @@ def _import_store(settings: Settings, options: "_Options") -> bool:
     login = None
     if options.source_user:
         login = options.source_user, options.source_password or click.prompt("etcd password", hide_input=True, err=True)
+    if login or options.source_cert:
+        _refuse_open_cluster(settings, options)
     tls = options.source_cert, options.source_key, options.source_cacert
     files = ClientTls(TlsFiles(*tls)) if any(tls) else None
     urls = [text.strip() for text in options.source.split(",") if text.strip()]
@@ -125,6 +131,28 @@ def _import_store(settings: Settings, options: "_Options") -> bool:
     return settings.run(work)
 
 
+def _refuse_open_cluster(settings: Settings, options: "_Options") -> None:
+    """Raise `ConfigError` if a client without credentials can read the cluster that is to receive protected keys."""
+    from plasmacloud.base.tls import ClientTls, TlsFiles
+    from plasmacloud.client import Client, ClientError
+
+    async def is_open(target: Client) -> bool:
+        await target.get(options.prefix or b"\0", count_only=True)  # An outage must not pass for a refusal.
+        tls = None if settings.tls is None else ClientTls(TlsFiles(authority=settings.tls.authority))
+        async with Client(settings.endpoint_list, timeout=settings.timeout_s, tls=tls) as anonymous:
+            try:
+                await anonymous.get(b"\0", count_only=True)
+            except ClientError:
+                return False
+        return True
+
+    if not (options.insecure or options.dry_run) and settings.run(is_open):
+        raise ConfigError(
+            "etcd requires credentials, but anybody can read and write this cluster; nothing was copied",
+            hint="start its members with --client-auth, run `plasma chainfire auth enable`, or pass --insecure",
+        )
+
+
 class _Options(NamedTuple):
     """The command-line options of an import."""
 
@@ -133,6 +161,7 @@ class _Options(NamedTuple):
     dry_run: bool
     replace: bool
     prefix: str
+    insecure: bool
     skip_leased: bool
     source_cacert: Path | None
     source_cert: Path | None

@@ -291,7 +291,7 @@ def add(settings: Settings, name: str, address: str, learner: bool, replace: str
         return
     voting = "a voter" if not shown["is_learner"] else "a learner" if learner else "a learner for now"
     click.echo(f"member {name} ({shown['id']}) added as {voting}. Start it on its machine with an empty directory:")
-    tls = " --tls DIR" if settings.tls else ""
+    tls = " --tls DIR --client-auth" if settings.tls else ""
     words = ["plasma", "chainfire", "serve", "--name", name, "--data-dir", name, "--listen-peer", str(peer)]
     click.echo(f"  {shlex.join([*words, '--join', endpoints[0]])}{tls}")
     if not learner and shown["is_learner"]:

@@ -142,7 +142,7 @@ def _load_config(ctx: click.Context, _param: click.Parameter, path: Path | None)
     default=10,
     help="bcrypt cost of password hashes, 4 to 31. Each step doubles the hashing time.",
 )
-@option("--insecure", is_flag=True, help="Allow plaintext on non-loopback addresses. Use only on a trusted network.")
+@option("--insecure", is_flag=True, help="Allow plaintext and anonymous clients on non-loopback addresses.")
 @_pem_option("--cert-file", help="Server certificate (with its chain) for clients, instead of --tls.")
 @_pem_option("--key-file", help="Private key of --cert-file.")
 @_pem_option("--trusted-ca-file", help="CA certificate for verifying clients.")
@@ -307,7 +307,7 @@ def serve(**given: Any) -> None:
     """Run one member of ChainFire, a replicated key-value store with the etcd v3 API.
 
     The log goes to stderr. The member serves clients as soon as a majority of the cluster is running. Non-loopback
-    addresses require --tls (or --insecure).
+    addresses require --tls, and either --client-auth or enabled users, unless you pass --insecure.
     """
     from plasmacloud.base import compiled
 
