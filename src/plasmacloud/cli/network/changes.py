@@ -43,7 +43,6 @@ def changes_networks(make_edit: Callable[..., Edit]) -> Callable[..., Any]:
     @duration_option(
         "--trial",
         "trial_s",
-        default="0s",
         help="Roll back a change that blocks SSH after this time, unless you run `plasma network confirm`.",
     )
     @option("--yes", is_flag=True, help="Do not ask before a change that blocks SSH.")
@@ -54,13 +53,13 @@ def changes_networks(make_edit: Callable[..., Edit]) -> Callable[..., Any]:
         settings: CloudSettings,
         *,
         dry_run: bool,
-        trial_s: float,
+        trial_s: float | None,
         yes: bool,
         no_wait: bool,
         within: float,
         **own: Any,
     ) -> None:
-        edit, seconds = make_edit(settings, **own), math.ceil(trial_s)
+        edit, seconds = make_edit(settings, **own), math.ceil(trial_s or 0)
         if not (yes or dry_run or seconds) and seems_typed():
             _confirm_lockouts(settings, edit)
         carry_out(
