@@ -101,7 +101,7 @@ def test_refusals_change_nothing(upgraded: RunningPlane, plasma: Plasma) -> None
         "cdrom insert db missing": "has no image 'missing'",
         "nic add db lan --mac 02:00:00:00:00:01": "other already has the MAC address",
         "nic remove db nic1": "has no NIC 'nic1'",
-        "disk add db 1GiB --name disk1": "already has a disk",
+        "disk create db 1GiB --name disk1": "already has a disk",
         "disk detach db root": "always attached",
         "disk delete db disk1": "is attached",
         "create blank new": "a blank disk needs a size",

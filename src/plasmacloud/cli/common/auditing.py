@@ -20,14 +20,14 @@ AUDITED: Final = {
     "cluster": "close leave monitoring token",
     "cluster store": "add remove set",
     "flaredb": "delete import",
-    "flaredb tenant": "forward replicate",
+    "flaredb tenant": "replicate",
     "pool": "add",
     "s3 bucket": "replicate",
-    "s3 user": "add create set",
-    "s3 webhook": "add delete remove set",
+    "s3 user": "create set",
+    "s3 webhook": "delete set",
 }
 AUDITED_ON_MACHINES: Final = {
-    "backup": "restore restore-store",
+    "backup": "restore-store",
     "chainfire": "import move-leader",
     "chainfire auth": "disable enable",
     "chainfire member": "add promote rebuild remove update",
