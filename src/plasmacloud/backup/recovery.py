@@ -25,7 +25,7 @@ from plasmacloud.backup.services.bucket_restore import restore_objects
 from plasmacloud.backup.services.election_and_metrics import MetricsSource
 from plasmacloud.backup.services.images import restore_images
 from plasmacloud.backup.services.object_settings import OBJECT_SETTINGS, restore_object_settings
-from plasmacloud.backup.services.vm_restore import VmRestore, finish_restore
+from plasmacloud.backup.services.vm_restore import VmRestore, runs_within
 from plasmacloud.backup.waiting import wait_for
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tls import TlsFiles
@@ -96,7 +96,7 @@ class Recovery:
                         await unmark_lost(self._client, name)
         deadline_s = time.monotonic() + _FIRST_START_S
         for spec in self._created:
-            if not await finish_restore(self._client, spec, self._tls, deadline_s - time.monotonic()) and spec.running:
+            if spec.running and not await runs_within(self._client, spec, deadline_s - time.monotonic()):
                 self._say(f"warning: {spec.name} has not started yet; see `plasma vm show {spec.name}`")
 
     async def _newer_backups(self, kind: str, store: Backup) -> list[tuple[Backup, str]]:

@@ -10,7 +10,6 @@ from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.services.disk_restore import attach_disk, restore_in_place
 from plasmacloud.backup.services.first_start import await_start
 from plasmacloud.backup.services.live_restore import LiveSource
-from plasmacloud.backup.services.old_formats import restore_images_of
 from plasmacloud.backup.services.restore_plan import (
     LATEST,
     RestorePlan,
@@ -19,12 +18,11 @@ from plasmacloud.backup.services.restore_plan import (
     make_plan,
     skipped_backups,
 )
-from plasmacloud.backup.services.vm_restore import VmRestore, finish_restore
+from plasmacloud.backup.services.vm_restore import VmRestore
 from plasmacloud.backup.services.volume_upload import Lost, VolumeUpload
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
-from plasmacloud.client.errors import after_commit
 from plasmacloud.vmc.model.storage_records import ROOT
 
 
@@ -57,8 +55,7 @@ class Restore:
         tls: TlsFiles | None,
         say: Callable[[str], None],
         progress: Callable[[int], None] = lambda _: None,
-    ) -> list[str]:
-        """Restore the backup, and return the temporary images that a new VM needs until its first start."""
+    ) -> None:
         request, vm = self._request, self._history.vm
         target, start = request.target(vm), request.start or request.live
         live = LiveSource(client, self.chosen.backup, self.chosen.destination.label, say) if request.live else None
@@ -69,8 +66,7 @@ class Restore:
             spec = await job.run(*self._source, self.chosen.taken_as, target, start=start)
             if start:
                 await await_start(client, spec, say)
-            with after_commit():
-                return [] if await finish_restore(client, spec, tls, 0) else restore_images_of(spec)
+            return
         async with (
             holding(client, *self._source[:2], f"restore of {target} {request.disk}".strip(), resumable=True),
             open_chunks(*self._source, self.chosen.folder) as reader,
@@ -82,4 +78,3 @@ class Restore:
                 )
             else:
                 await attach_disk(upload, request.disk, target, request.disk_name, say)
-        return []

@@ -1,20 +1,22 @@
 """Restores a VM: a new VM gets the backed-up settings, identity, security groups and volumes."""
 
+import contextlib
 import copy
 import secrets
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Final
 
 from msgspec.structs import replace
 
+from plasmacloud.backup.chunks.reader import ChunkReader
 from plasmacloud.backup.destinations import BackupDestination
 from plasmacloud.backup.holds import holding
 from plasmacloud.backup.reading import fetched, open_chunks
 from plasmacloud.backup.records import Backup
 from plasmacloud.backup.services.ec2_records import restoring_ec2_records
 from plasmacloud.backup.services.live_restore import LiveSource
-from plasmacloud.backup.services.old_formats import delete_images, image_name, import_disk, take_settings
+from plasmacloud.backup.services.old_formats import converted
 from plasmacloud.backup.services.vms import SavedVm
 from plasmacloud.backup.services.volume_upload import Lost, VolumeUpload, warning_of_loss
 from plasmacloud.backup.waiting import wait_for
@@ -100,32 +102,18 @@ class VmRestore:
     async def _restore(
         self, place: BackupDestination, backup: Backup, key: bytes | None, vm: str, name: str, *, start: bool | None
     ) -> VmSpec:
-        if backup.layout or self._live:
-            async with open_chunks(place, backup, key, f"vms/{vm}") as reader:
-                saved = SavedVm.of(reader.manifest)
-                spec = await self._new_spec(saved, name, start=start)
-                await self._check_limits(spec, {volume: it.size_bytes for volume, it in reader.manifest.files.items()})
-                for volume in spec.volumes:
-                    if not volume.deleted and volume.name not in reader.manifest.files:
-                        self._say(f"the backup has no data of the disk {volume.name}, so it is created as a new disk")
-                if self._live is not None:
-                    return await self._create(saved, *await self._live.for_new_vm(spec, reader.manifest))
-                upload = VolumeUpload(self._client, reader, self._tls, self._progress, self._lost)
-                async with upload.for_new_vm(spec, self._say) as (spec, record):
-                    return await self._create(saved, spec, record)
-        else:
-            async with fetched(place, backup, key) as file:
-                saved = take_settings(file, SavedVm)
-                if saved.spec.name != vm:
-                    raise ConfigError(f"{backup.name} is a backup of {saved.spec.name}, not of {vm}")
-                spec = replace(await self._new_spec(saved, name, start=start), image=image_name(name))
-                await self._check_limits(spec, {ROOT: spec.disk_bytes})
-                await import_disk(self._client, spec, self._tls, file, self._progress)
-        try:
-            return await self._create(saved, spec, Txn())
-        except (vm_service.VmError, ConfigError, NetworkError):
-            await delete_images(self._client, spec, self._tls)
-            raise
+        async with _opened(place, backup, key, vm) as reader:
+            saved = SavedVm.of(reader.manifest)
+            spec = await self._new_spec(saved, name, start=start)
+            await self._check_limits(spec, {volume: it.size_bytes for volume, it in reader.manifest.files.items()})
+            for volume in spec.volumes:
+                if not volume.deleted and volume.name not in reader.manifest.files:
+                    self._say(f"the backup has no data of the disk {volume.name}, so it is created as a new disk")
+            if self._live is not None:
+                return await self._create(saved, *await self._live.for_new_vm(spec, reader.manifest))
+            upload = VolumeUpload(self._client, reader, self._tls, self._progress, self._lost)
+            async with upload.for_new_vm(spec, self._say) as (spec, record):
+                return await self._create(saved, spec, record)
 
     async def _create(self, saved: SavedVm, spec: VmSpec, also: Txn) -> VmSpec:
         await self._join_groups(saved, spec.name)
@@ -229,6 +217,18 @@ class VmRestore:
             await change(self._client, join, trial_s=0)
 
 
+@contextlib.asynccontextmanager
+async def _opened(place: BackupDestination, backup: Backup, key: bytes | None, vm: str) -> AsyncIterator[ChunkReader]:
+    if backup.layout:
+        async with open_chunks(place, backup, key, f"vms/{vm}") as reader:
+            yield reader
+        return
+    async with fetched(place, backup, key) as file, converted(file) as reader:
+        if reader.manifest.source != f"vms/{vm}":
+            raise ConfigError(f"{backup.name} is a backup of {reader.manifest.source}, not of vms/{vm}")
+        yield reader
+
+
 def _groups_in(saved: SavedVm, project: str) -> dict[str, SecurityGroup]:
     """Return the VM's security groups under the names that they have in the project to which it is restored."""
 
@@ -270,14 +270,11 @@ def isolated(old: VmSpec, name: str) -> VmSpec:
     )
 
 
-async def finish_restore(client: Client, spec: VmSpec, tls: TlsFiles | None, within_s: float) -> bool:
-    """Wait until a restored VM runs, and then delete its temporary images. Return False if it does not run in time."""
+async def runs_within(client: Client, spec: VmSpec, within_s: float) -> bool:
+    """Wait until a restored VM runs, and return whether it does."""
 
     async def runs() -> bool:
         vm = (await vm_service.read_inventory(client)).vms.get(spec.name)
         return vm is not None and vm.owner is not None and vm.owner.phase is records.Phase.RUNNING
 
-    if not spec.running or not await wait_for(runs, within_s):
-        return False
-    await delete_images(client, spec, tls)
-    return True
+    return await wait_for(runs, within_s)

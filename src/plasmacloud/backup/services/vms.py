@@ -16,7 +16,7 @@ from plasmacloud.backup.chunks.writer import ChunkWriter
 from plasmacloud.backup.coverage import vms_with_disks
 from plasmacloud.backup.records import Backup
 from plasmacloud.backup.services.ec2_records import read_ec2_records
-from plasmacloud.backup.services.old_formats import take_settings, verify_disk
+from plasmacloud.backup.services.old_formats import converted
 from plasmacloud.base.errors import StorageError, reported_as
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
@@ -109,8 +109,8 @@ class VmSource:
         SavedVm.of(reader.manifest)
 
     async def try_restore(self, backup: Backup, file: Path) -> None:
-        take_settings(file, SavedVm)
-        await verify_disk(file)
+        async with converted(file) as reader:
+            SavedVm.of(reader.manifest)
 
     async def _settings(self, client: Client) -> SavedVm:
         found, seed = [(await client.get(prefix + self._name)).first for prefix in (records.VMS, records.SEEDS)]

@@ -35,7 +35,7 @@ def confirm_overwrite(plan: "RestorePlan") -> None:
     confirm(safe(f"Everything written to the replaced disks since {plan.backup} will be lost. Continue?"))
 
 
-def show_result(plan: "RestorePlan", temporary_images: Sequence[str], *, started: bool, live: bool = False) -> None:
+def show_result(plan: "RestorePlan", *, started: bool, live: bool = False) -> None:
     target, backup = safe(plan.target), safe(plan.backup)
     if live:
         click.echo(f"restoring {target} live from {backup}; follow it with: plasma vm show {target}")
@@ -50,5 +50,3 @@ def show_result(plan: "RestorePlan", temporary_images: Sequence[str], *, started
         click.echo(
             f"restored {target} from {backup}" + ("" if started else f"; start it with: plasma vm start {target}")
         )
-    if commands := "; ".join(f"plasma image delete {image}" for image in temporary_images):
-        errors.say(f"after the VM's first start, remove its temporary images with: {commands}")

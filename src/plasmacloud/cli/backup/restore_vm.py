@@ -134,8 +134,8 @@ def _restore(
     if request.in_place and not yes:
         confirm_overwrite(plan)
     progress = functools.partial(throttled(print_progress), plan.target)
-    images = settings.run(lambda client: restore.run(client, settings.tls, errors.say, progress))
-    show_result(plan, images, started=request.start)
+    settings.run(lambda client: restore.run(client, settings.tls, errors.say, progress))
+    show_result(plan, started=request.start)
     return lost.exit_code
 
 

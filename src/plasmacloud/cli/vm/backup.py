@@ -116,7 +116,7 @@ def restore(settings: CloudSettings, vm: str, name: str, new_name: str, dry_run:
             (made.remarks if given["live"] else []) if given["in_place"] else [*made.plan.summary, *made.remarks]
         ):
             errors.say(remark)
-        show_result(made.plan, made.temporary_images, started=given["start"], live=given["live"])
+        show_result(made.plan, started=given["start"], live=given["live"])
     if made.start_problem:
         raise NotConverging(safe(made.start_problem), hint=f"see `plasma vm show {safe(made.name)}`")
 

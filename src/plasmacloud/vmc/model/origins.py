@@ -9,7 +9,7 @@ from plasmacloud.vmc.model.references import names_image
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 
 RESTORE_PREFIX: Final = "restore-"
-"""The name prefix of the temporary images from which VMs are restored."""
+"""The name prefix of the temporary images from which earlier releases restored VMs."""
 
 
 def with_origins(restored: VmSpec, original: VmSpec) -> VmSpec:

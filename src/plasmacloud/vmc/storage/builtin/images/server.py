@@ -113,7 +113,7 @@ class ImageRequestHandler:
         catalog, name = self._catalog, request.name
         catalog.check_free(name, replace=request.replace)
         if isinstance(request, ImportImage):
-            allowance, counts = await catalog.allowance(name), not request.temporary
+            allowance = await catalog.allowance(name)
             with catalog.draft(name, VOLUME_ENDING if request.raw else "") as draft:
                 copy = await asyncio.to_thread(SharingCopy, draft, 0)
                 image, version = await receive_file(draft, allowance, self._qemu, request, session, copy.write)
@@ -124,7 +124,6 @@ class ImageRequestHandler:
                     image.ending,
                     version,
                     replace=request.replace,
-                    counts=counts,
                     cloud_init=request.cloud_init,
                 )
         else:

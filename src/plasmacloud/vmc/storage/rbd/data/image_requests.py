@@ -168,7 +168,7 @@ class ImageRequests:
                 file=copies[file],
                 ending=ending,
                 version=version,
-                quota_bytes=0 if isinstance(request, ImportImage) and request.temporary else info.file_bytes,
+                quota_bytes=info.file_bytes,
                 unbootable=unbootable,
             )
             await self._publish(request, draft_id, image)

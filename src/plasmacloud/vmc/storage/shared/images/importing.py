@@ -50,8 +50,7 @@ async def receive_file(
     """Receive an image into a new sparse file, sync it and validate it. Return the image and its SHA-256."""
     announced_bytes = 0 if request.raw else request.size_bytes  # A volume may consist mostly of holes.
     check_space(draft.parent, announced_bytes, "the image")
-    counts = int(not request.temporary)
-    allowance.check(request.size_bytes * counts)
+    allowance.check(request.size_bytes)
     await asyncio.to_thread(draft.touch, exist_ok=write is not None)
     store = write or functools.partial(write_sparse, draft)
     digest, size_bytes = hashlib.sha256(), 0
@@ -65,7 +64,7 @@ async def receive_file(
     await session.respond(Answer())
     while data := await session.receive_part():
         check_space(draft.parent, max(announced_bytes - size_bytes, len(data)), "the image")
-        allowance.check((size_bytes + len(data)) * counts)
+        allowance.check(size_bytes + len(data))
         await asyncio.to_thread(append, data)
         size_bytes += len(data)
         await session.respond(Answer())
@@ -97,7 +96,7 @@ def _validate(qemu: Qemu, draft: Path, request: ImportImage) -> Image:
         disk_size(qemu, image)
         if request.must_boot and not image.is_iso:
             check_bootable(qemu, image)
-        if not (request.sha256 or request.restored or request.temporary or request.raw):
+        if not (request.sha256 or request.restored or request.raw):
             check_complete(qemu, image)
     except ImageError as error:
         hint = error.hint

@@ -62,8 +62,6 @@ class ImportImage(msgspec.Struct, frozen=True, kw_only=True, tag="import"):
     """Refuse an image that cannot boot. A restore turns this off, because the data on the disk is still wanted."""
     raw: bool = False
     """The data is a VM's volume, so its format must not be detected."""
-    temporary: bool = False
-    """The image only carries a restored volume, which counts against its project's quota in place of the image."""
     restored: bool = False
     """A backup's checksums show that the data is complete, whatever its partition table says."""
     cloud_init: bool | None = None
