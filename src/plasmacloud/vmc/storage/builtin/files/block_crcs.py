@@ -44,7 +44,8 @@ def split_at_bad_blocks(offset: int, data: bytes, crcs: bytes) -> Iterator[tuple
             yield offset + start, data[start:at], b""
         start = at + BLOCK_BYTES
         if at < len(data):
-            yield offset + at, data[at:start], crcs[crc_slice(at, BLOCK_BYTES)]
+            span = crc_slice(at, BLOCK_BYTES)
+            yield offset + at, data[at:start], crcs[span.start : span.stop]
 
 
 def crc_slice(offset: int, length: int) -> slice:
