@@ -14,6 +14,7 @@ from hypothesis.internal.conjecture import providers
 from plasmacloud.base import logging
 from plasmacloud.base.compiled import VARIABLE
 from plasmacloud.base.files.free_space import SHARED_COMPUTER
+from runner.compiled_tests import CompiledTests, switch_to_compiled
 from runner.costs import CostReport, CpuMeter
 from runner.quick_tests import RULE, QuickTests
 from runner.scheduling import computes
@@ -57,6 +58,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--quick", action="store_true", help=RULE)
     parser.addoption("--all", action="store_true", help="run every test of our own behaviour, as CI does")
     parser.addoption("--release", choices=RELEASE_PARTS, help="run only this part of ./dev release-check")
+    parser.addoption(
+        "--compiled", action="store_true", help="run the tests of the compiled modules against their build"
+    )
+    parser.addoption("--interpreted", action="store_true", help="leave out the tests that --compiled runs")
     parser.addoption("--strict-skips", action="store_true", help="fail on skips that tests/allowed_skips.toml lacks")
     parser.addoption("--failed-to", type=Path, metavar="FILE", help="write the ids of the failed tests, one per line")
     parser.addoption(
@@ -111,7 +116,9 @@ def pytest_configure(config: pytest.Config) -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # as under nohup; a handler is not inherited
         signal.signal(signal.SIGHUP, lambda *_: None)
-    os.environ.setdefault(VARIABLE, "0")  # the sources are tested; what is compiled has tests of its own
+    if config.getoption("compiled"):
+        switch_to_compiled()
+    os.environ.setdefault(VARIABLE, "0")
     hypothesis.settings.register_profile(  # a busy machine must not fail a property
         "untimed",
         deadline=None,
@@ -138,6 +145,8 @@ def _fix_remaining_randomness() -> None:
 def _register_plugins(config: pytest.Config) -> None:
     runs_tests = not config.getoption("numprocesses", None)
     config.pluginmanager.register(Tiers(config), "tiers")
+    if (compiled := config.getoption("compiled")) or config.getoption("interpreted"):
+        config.pluginmanager.register(CompiledTests(config.rootpath, compiled=compiled), "compiled-tests")
     if config.getoption("strict_skips"):
         config.pluginmanager.register(StrictSkips(), "strict-skips")
     if not hasattr(config, "workerinput"):
@@ -155,7 +164,9 @@ def _register_plugins(config: pytest.Config) -> None:
         workerinput = getattr(config, "workerinput", None)
         config.pluginmanager.register(Worker(workerinput) if workerinput else Controller(), "parallel-run")
         config.pluginmanager.register(CrashRecorder(workerinput) if workerinput else CrashReports(), "worker-crashes")
+    # A forked server has the modules of this process, so compiled servers beside interpreted tests need real starts.
+    may_fork = not config.getoption("real_starts") and (compiled or os.environ[VARIABLE] != "1")
     if config.getoption("quick"):
         config.pluginmanager.register(QuickTests(config.rootpath), "quick-tests")
-    elif kernel.is_supported() and not config.getoption("real_starts") and runs_tests:
+    elif kernel.is_supported() and may_fork and runs_tests:
         config.pluginmanager.register(ForkServer(preload=hasattr(config, "workerinput")), "fork-server")

@@ -14,6 +14,7 @@ The code of a compiled module must follow these rules:
   have attributes.
 - To accept several classes, use a `Protocol` (such as `Call` in `rpc/server/routes.py`). A `cast` is checked at run
   time.
+- Do not index `bytes` with a `slice` object, because compiled code accepts only an integer or ``start:stop`` there.
 - Use `math.fsum` for floats, because a compiled `sum` starts with the integer 0 and stays with integers.
 - Do not rely on a local variable to keep a `SharedFile` open, because a variable is released after its last use.
 - Do not add attributes to instances or replace methods from outside.

@@ -180,6 +180,8 @@ def use_compiled(wanted: str | None, root: Path = _ROOT) -> bool:
         raise ConfigError(f"invalid {VARIABLE}: {wanted!r}", hint="use 0 (never), 1 (always) or unset it (if built)")
     if wanted == "0":
         return False
+    if any(isinstance(finder, _Finder) for finder in sys.meta_path):
+        return True
     loaded = sorted(MODULES.keys() & sys.modules.keys())
     files = None if loaded else find_binaries(root)
     if files is not None:

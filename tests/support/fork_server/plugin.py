@@ -12,7 +12,9 @@ from support.fork_server.client import ForkLauncher
 from support.wait import DEADLINE_S
 
 _PROGRAM = """
-import socket, sys
+import os, socket, sys
+from plasmacloud.base import compiled
+compiled.use_compiled(os.environ[compiled.VARIABLE])
 from support.fork_server import preload, server
 del sys.path[0]
 if sys.argv[2] == "True":

@@ -1,0 +1,55 @@
+"""Which tests run against the compiled build, which is what users install.
+
+``--compiled`` selects these tests, and runs them and their servers with the modules of ``./dev compile``.
+``--interpreted`` selects all others, so `./dev test --all` runs each test once.
+"""
+
+import os
+
+from plasmacloud.base.compiled import VARIABLE, use_compiled
+
+FOLDERS = (
+    "tests/chainfire/",
+    "tests/client/",
+    "tests/durability/",
+    "tests/raft/",
+    "tests/raft_storage/",
+    "tests/released/",
+    "tests/rpc/",
+    "tests/vmc/storage/",
+)
+NEED_SOURCES = frozenset(())
+"""The modules that subclass a compiled class as they are imported. A single such test is marked ``interpreted``."""
+
+
+def is_compiled_module(path):
+    return path.startswith(FOLDERS) and path not in NEED_SOURCES
+
+
+def switch_to_compiled():
+    """Use the compiled build in this process, and require it in its children."""
+    os.environ[VARIABLE] = "1"
+    use_compiled("1")
+
+
+class CompiledTests:
+    """The plugin that keeps either the tests of the compiled build, or all others."""
+
+    def __init__(self, root, *, compiled):
+        self._root = root
+        self._compiled = compiled
+
+    def pytest_ignore_collect(self, collection_path):
+        if not self._compiled or not collection_path.match("test_*.py"):
+            return None
+        return not is_compiled_module(str(collection_path.relative_to(self._root))) or None
+
+    def pytest_collection_modifyitems(self, config, items):
+        config.hook.pytest_deselected(items=[item for item in items if not self._is_selected(item)])
+        items[:] = filter(self._is_selected, items)
+
+    def _is_selected(self, item):
+        runs_compiled = is_compiled_module(item.nodeid.partition("::")[0]) and not item.get_closest_marker(
+            "interpreted"
+        )
+        return runs_compiled == self._compiled
