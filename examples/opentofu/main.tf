@@ -20,7 +20,7 @@ variable "endpoint" {
 }
 
 variable "image" {
-  description = "An image from `plasma image list`."
+  description = "An image of your project, or a shared one, from `plasma image list`."
   type        = string
 }
 

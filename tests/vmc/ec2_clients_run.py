@@ -191,6 +191,7 @@ def opentofu_example(client: Client) -> None:
     cluster.plasma("quota", "set", PROJECT, "--allow-network", "bridge:vmbr0", "--max-priority", "10")
     for image in ("debian", "debian-new"):
         cluster.plasma("image", "import", os.environ["PLASMA_TEST_CLOUD_IMAGE"], "--as", image)
+        cluster.plasma("image", "set", image, "--shared")
     variables = {"public_key": key.with_suffix(".pub").read_text().strip(), "instance_type": "c1m512mb"}
     client.set_up_tofu(ROOT / "examples/opentofu/main.tf", image="debian", **variables)
     client.apply("creation")

@@ -22,6 +22,7 @@ _FIRST_LEVELS: Final = (0,)
 FEATURE_LEVELS: Final[Mapping[str, int]] = {
     # An entry and its checks are deleted once its level is `PREVIOUS_LEVEL`.
     "deferred-audit-entries": 8,
+    "private-images": 8,
     "webhook-projects": 8,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.

@@ -46,7 +46,7 @@ def is_full_name(name: str, plain: re.Pattern[str]) -> bool:
 
 
 def usable_from(full_name: str, project: str) -> bool:
-    """Return whether an image is the project's own or one of ``default``, whose images are shared."""
+    """Return whether an image is the project's own or one of ``default``, which alone can share images."""
     return project_of(full_name) in (project, DEFAULT_PROJECT)
 
 

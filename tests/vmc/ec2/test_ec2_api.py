@@ -340,9 +340,9 @@ def test_the_usual_parameters_of_modules_are_honoured_and_read_back(cloud, proje
     group = ec2.create_security_group(GroupName="web", Description="")["GroupId"]
     rule = {"GroupId": group, "IpPermissions": [{"IpProtocol": "-1", "Ipv6Ranges": [{"CidrIpv6": "::/0"}]}]}
     ec2.authorize_security_group_ingress(**rule)
-    (shown,) = ec2.describe_security_groups()["SecurityGroups"][0]["IpPermissions"]
+    (shown,) = ec2.describe_security_groups(GroupIds=[group])["SecurityGroups"][0]["IpPermissions"]
     assert (shown["Ipv6Ranges"], shown["IpRanges"]) == ([{"CidrIpv6": "::/0"}], [])
-    assert [it.allow for it in cloud.do(read_state).topology.of_project(project).group.values()] == [()]
+    assert cloud.do(read_state).topology.group[f"web@{project}"].allow == ()
     ec2.revoke_security_group_ingress(**rule)
     with refused("InvalidPermission.NotFound"):
         ec2.revoke_security_group_ingress(**rule)

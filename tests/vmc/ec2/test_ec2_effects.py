@@ -100,7 +100,10 @@ def test_a_guest_shuts_down_within_its_groups_and_its_replacement_gets_its_name(
     (holder,) = (spec for spec in now.values() if spec.uuid == old.uuid)
     assert (holder.disk, holder.volumes, holder.tags) == (old.disk, old.volumes, ())
     assert (now["db"].uuid != old.uuid, now["app"].after) == (True, (name,))
-    assert references_to(cloud.do(read_state).topology, name) == {("balancer", f"all@{project}")}
+    assert references_to(cloud.do(read_state).topology, name) == {
+        ("balancer", f"all@{project}"),
+        ("group", f"default@{project}"),
+    }
     assert tags_of(ec2, db) == {"Name": "db", "backup": "daily"}
 
 

@@ -10,6 +10,7 @@ import httpx
 import msgspec
 from scripted_plane import ScriptedPlane
 
+from plasmacloud.vmc.model.image_catalog import IMAGES as CATALOG, CatalogEntry
 from plasmacloud.base.address import Address
 from plasmacloud.client import Client
 from plasmacloud.common.http_api.access import Access
@@ -69,6 +70,7 @@ class Cloud:
             images=pool.images,
             protocol=protocol,
         )
+        await self.client.put(f"{CATALOG}default/debian", msgspec.json.encode(CatalogEntry(version="1", shared=True)))
         await self.client.put(records.POOLS + "default", records.encode_record(pool))
         await self.client.put(records.SERVERS + "default/s1", records.encode_record(server))
 

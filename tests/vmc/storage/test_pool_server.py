@@ -122,7 +122,7 @@ def test_a_provisioning_failure_is_reported_and_retried(store, tmp_path):
             await pool.owner("web", 1)
             problem = await pool.export("web", lambda export: export.problem)
             assert (problem.generation, problem.name) == (1, "")
-            assert "there is no image 'debian'; the pool has ticker" in problem.problem
+            assert "there is no image 'debian'" in problem.problem
 
             (tmp_path / "pool" / "images" / "debian.raw").write_bytes(
                 (ticker.IMAGE + b"made by hand").ljust(1 << 20, b"\0")

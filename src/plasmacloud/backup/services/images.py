@@ -5,6 +5,9 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.vmc.service.image_sharing import is_shared, read_catalog, set_shared
+from plasmacloud.identity.projects import project_of
+from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, Manifest, StoredFile
 from plasmacloud.backup.chunks.reader import ChunkReader
 from plasmacloud.backup.chunks.writer import ChunkWriter
@@ -21,6 +24,8 @@ from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint
 from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo, ImageRefused, ImportImage
 
 _UNREADABLE: Final = "no online storage server can read this image"
+_SHARED: Final = "shared"
+"""A file's header. Releases up to 0.7.0 did not write it, and shared all images of the project ``default``."""
 
 log = get_logger("backup")
 
@@ -36,29 +41,32 @@ class ImageSource:
 
     async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest:
         places = (await image_servers(client, self._pool, self._tls))[self._pool]
-        expected = await self._cataloged(client)
+        expected = await _cataloged(client, self._pool)
         there = await list_everywhere(places)
         images = {each.name: each for listed in there.values() for each in listed if _is_kept(each)}
         # The directory may hold files that have never been usable images.
         unusable = {each.name for listed in there.values() for each in listed} - set(writer.previous.files)
-        absent = (expected & await self._cataloged(client)) - images.keys() - unusable
+        absent = (expected & await _cataloged(client, self._pool)) - images.keys() - unusable
+        catalog = await read_catalog(client)
         files, unreadable = {}, dict.fromkeys(sorted(absent), _UNREADABLE)
         for name, image in sorted(images.items()):
             having = [place for place in places if image in there[place.address]]
             if (file := await save_image(having, image, writer)) is not None:
-                files[name] = file
+                sharing = {_SHARED: "yes" if is_shared(catalog, self._pool, name) else "no"}
+                files[name] = msgspec.structs.replace(file, headers=file.headers | sharing)
             else:
                 unreadable[name] = _UNREADABLE
         return await writer.finish(Manifest(source=self.below, unreadable=unreadable), files)
 
-    async def _cataloged(self, client: Client) -> set[str]:
-        prefix = f"{IMAGES}{self._pool}/"
-        entries = {kv.key.decode().removeprefix(prefix): kv.value for kv in await client.get(prefix, prefix=True)}
-        names = {name for name, entry in entries.items() if msgspec.json.decode(entry, type=CatalogEntry).version}
-        return {name for name in names if not name.startswith(RESTORE_PREFIX)}
-
     async def try_use(self, client: Client, reader: ChunkReader) -> None:
         """Do nothing: an image is only its bytes."""
+
+
+async def _cataloged(client: Client, pool: str) -> set[str]:
+    prefix = f"{IMAGES}{pool}/"
+    entries = {kv.key.decode().removeprefix(prefix): kv.value for kv in await client.get(prefix, prefix=True)}
+    names = {name for name, entry in entries.items() if msgspec.json.decode(entry, type=CatalogEntry).version}
+    return {name for name in names if not name.startswith(RESTORE_PREFIX)}
 
 
 async def save_image(places: list[ImageEndpoint], image: ImageInfo, writer: ChunkWriter) -> StoredFile | None:
@@ -85,12 +93,16 @@ async def restore_images(
     """Import the backed-up images into the servers that lack them, continuing after errors. Raises `PlasmaError`."""
     places = (await image_servers(client, pool, tls))[pool]
     there, outcome = await list_everywhere(places), Outcome(missing=dict(reader.manifest.unreadable))
+    known = await _cataloged(client, pool)
     for name, file in reader.manifest.files.items():
         if lacking := [place for place in places if name not in {each.name for each in there[place.address]}]:
             say(f"restoring the image {name}")
             request = ImportImage(name=name, must_boot=False, restored=True, raw=file.headers["format"] == "raw")
             try:
                 await import_everywhere(lacking, request, reader.read(name), lambda _: None)
+                was_shared = file.headers.get(_SHARED, "yes") == "yes" and project_of(name) == DEFAULT_PROJECT
+                if was_shared and name not in known:  # Otherwise the catalog's setting is newer.
+                    await set_shared(client, pool, name, shared=True)
             except PlasmaError as error:
                 outcome.missing[name] = str(error)
             else:

@@ -1,4 +1,4 @@
-"""`plasma image`: import, create, list and delete disk images."""
+"""`plasma image`: import, create, list, share and delete disk images."""
 
 import asyncio
 import contextlib
@@ -183,7 +183,7 @@ def create(settings: CloudSettings, name: str, vm: str, snapshot: str, disk: str
 @option("--pool", default="", help="List only this pool.")
 @project_command()
 def list_images(settings: CloudSettings, pool: str) -> None:
-    """List the images of all pools. All projects can use those of the project default."""
+    """List the images of all pools. All projects can use the shared ones."""
     from plasmacloud.vmc.service.requests.image_requests import ListedImage
 
     found = settings.call("GET", "/v1/images", list[ListedImage], query={"pool": pool})
@@ -192,9 +192,29 @@ def list_images(settings: CloudSettings, pool: str) -> None:
         "POOL": lambda it: safe(it.pool),
         "FORMAT": lambda it: it.format,
         "SIZE": lambda it: format_size(it.file_bytes),
+        "SHARED": lambda it: "yes" if it.shared else "no",
         "NOTE": lambda it: safe(_note(it)),
     }
-    print_listing([it for it in found if "@" not in it.name or settings.selects(it.name)], settings.output, columns)
+    print_listing([it for it in found if it.shared or settings.selects(it.name)], settings.output, columns)
+
+
+@image.command("set", epilog=examples("plasma image set debian --shared", "plasma image set payroll-base --private"))
+@click.argument("name")
+@option("--shared/--private", default=None, help="Let all projects list and launch the image, or only its own.")
+@option("--pool", default="default", help="Pool that holds the image.")
+@project_command("name")
+def set_image(settings: CloudSettings, name: str, pool: str, shared: bool | None) -> None:
+    """Share an image of the project default with all projects, or make it private again.
+
+    The users of every project can read everything in a shared image. Existing disks are unaffected.
+    """
+    from plasmacloud.vmc.storage.shared.images.protocol import check_image_name
+
+    if shared is None:
+        raise click.UsageError("nothing to change: pass --shared or --private")
+    settings.call("PATCH", at("images", check_image_name(name)), object, {"shared": shared}, query={"pool": pool})
+    text = f"{name}: {'shared with all projects' if shared else 'private'}"
+    print_result({"name": name, "pool": pool, "shared": shared}, settings.output, text)
 
 
 @image.command("delete", epilog=examples("plasma image delete debian"))

@@ -11,18 +11,19 @@ from plasmacloud.identity.projects import project_of, short_name
 from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.vmc.model.image_catalog import IMAGES, decode_entry
 from plasmacloud.vmc.model.storage_records import PoolRecord
+from plasmacloud.vmc.service.image_sharing import is_shared
 from plasmacloud.vmc.storage.shared.images.provisioning import BUILT_IN
 
 _BUILT_IN = (*BUILT_IN, BLANK)
 
 
 def images_page(scene: PageContext) -> Page:
-    """Render the chosen project's images, and those of the project ``default``, which all projects share."""
+    """Render the chosen project's images, and the shared ones."""
     images = [
         (name, pool)
         for pool in scene.snapshot.inventory.pools.values()
         for name in sorted(pool.images)
-        if (scene.selects(name) or project_of(name) == DEFAULT_PROJECT) and name != LAB_IMAGE
+        if (scene.selects(name) or is_shared(scene.view, pool.name, name)) and name != LAB_IMAGE
     ]
     advice = "Only test guests are built in. Add a cloud image, such as Debian's genericcloud, or an installer's ISO."
 
@@ -35,13 +36,16 @@ def images_page(scene: PageContext) -> Page:
         launch = button(scene, "vm create", **values) if name in pool.isos or name not in pool.unbootable else None
         delete = button(scene, "image delete", name=name, pool=pool.name) if name not in _BUILT_IN else None
         entry = decode_entry(scene.view.get(f"{IMAGES}{pool.name}/{name}"))
+        can_share = entry is not None and entry.version and project_of(name) == DEFAULT_PROJECT
+        share = button(scene, "image set", name=name, pool=pool.name) if can_share else None
         return [
             name,
             _kind(name, pool),
             format_size(pool.image_bytes[name]) if name in pool.image_bytes else "–",
             components.moment(int(entry.created_s * 1e9)) if entry and entry.created_s else "–",
             pool.name,
-            actions(launch, delete),
+            "all projects" if is_shared(scene.view, pool.name, name) else project_of(name),
+            actions(launch, share, delete),
         ]
 
     return Page(
@@ -59,7 +63,7 @@ def images_page(scene: PageContext) -> Page:
             "images": paging.paged_table(
                 scene,
                 "Images",
-                ["image", "type", "size", "added", "pool", components.ACTIONS],
+                ["image", "type", "size", "added", "pool", "usable by", components.ACTIONS],
                 images,
                 words=lambda item: (item[0], _kind(*item), item[1].name),
                 row=row,

@@ -28,15 +28,15 @@ def visible_context(whole: PageContext, actor: Actor, directory: Directory | Non
     sees_cluster = whole.sees_cluster
     hidden = {name for name in whole.snapshot.inventory.vms if not sees_vm(actor, name)}
     events = tuple(each for each in whole.events if (sees_vm(actor, each.name) if each.kind == "vm" else sees_cluster))
-    if sees_cluster and not hidden and _sees_all_images_and_networks(whole.snapshot, actor):
+    if sees_cluster and not hidden and _sees_all_images_and_networks(whole, actor):
         return replace(whole, events=events)
     now, view = whole.snapshot, dict(visible_view(whole.view, actor))
     readable = actor.projects("quota.read") or ()
     view |= {key: whole.view[key] for project in readable for key in keys_of(project) if key in whole.view}
     snapshot = replace(
         SnapshotReader().read(view, now.store, now.now_ns, now.lost_since_ns),
-        inventory=visible_inventory(now.inventory, actor),
-        disks=visible_replicas(now.disks, actor),
+        inventory=visible_inventory(now.inventory, actor, catalog=whole.view),
+        disks=visible_replicas(now.disks, actor, whole.view),
         backups=now.backups if sees_cluster else tuple(_of_own_vms(each, actor) for each in now.backups),
         coverage=Coverage(frozenset(it for it in now.coverage.excluded if _is_own_vm(it, actor))),
         moves={name: moves for name, moves in now.moves.items() if sees_vm(actor, name)},
@@ -75,12 +75,12 @@ def _redacted(scene: PageContext, hidden: HiddenVms) -> PageContext:
     )
 
 
-def _sees_all_images_and_networks(snapshot: Snapshot, actor: Actor) -> bool:
+def _sees_all_images_and_networks(whole: PageContext, actor: Actor) -> bool:
     """Return whether no policy hides an image or a network resource from the actor."""
-    topology = snapshot.networks.topology
+    topology, pools = whole.snapshot.networks.topology, whole.snapshot.inventory.pools.values()
     if topology.only(lambda name: actor.may("network.read", name)) != topology:
         return False
-    return all(sees_image(actor, name) for pool in snapshot.inventory.pools.values() for name in pool.images)
+    return all(sees_image(actor, whole.view, pool.name, name) for pool in pools for name in pool.images)
 
 
 def _is_own_vm(source: str, actor: Actor) -> bool:

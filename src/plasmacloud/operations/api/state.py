@@ -11,13 +11,14 @@ from plasmacloud.vmc.model import records, replica_status
 from plasmacloud.vmc.model.inventory import View
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.protection import Protection
+from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.service.store_health import StoreHealth
 
 Part = Literal["inventory", "replicas", "moves", "networks", "health"]
 """A group of records. ``health`` has everything that `plasma status` needs, including the state of the store."""
 
 _PREFIXES: Final[Mapping[Part, tuple[str, ...]]] = {
-    "inventory": vms.PREFIXES,
+    "inventory": (*vms.PREFIXES, IMAGES),
     "replicas": replica_status.PREFIXES,
     "moves": (records.MOVES,),
     "networks": (network_records.PREFIX, records.VMS, records.OWNERS),

@@ -28,5 +28,6 @@ MIGRATIONS: Final = (
         store_keys.EC2,
         "plasmacloud.vmc.ec2.termination_protection:adopt_earlier_protection",
     ),
+    Migration("shared-images", 8, store_keys.IMAGES, "plasmacloud.vmc.service.image_sharing:state_earlier_sharing"),
 )
 """In the order in which they run. Levels never fall along the list."""

@@ -1,10 +1,10 @@
-"""The ``/v1/images`` routes: upload, list and delete disk images and ISO files."""
+"""The ``/v1/images`` routes: upload, list, share and delete disk images and ISO files."""
 
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Annotated, Any, Final
 
-from litestar import Controller, Request, delete, get, put
+from litestar import Controller, Request, delete, get, patch, put
 from litestar.exceptions import InternalServerException
 from litestar.openapi.spec import OpenAPIFormat, OpenAPIMediaType, OpenAPIType, Operation, RequestBody, Schema
 from litestar.params import QueryParameter
@@ -15,9 +15,16 @@ from plasmacloud.client import Client
 from plasmacloud.common.http_api.guard import actor_of, lists, needs, require
 from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.vmc.api.pool_access import PoolAccess
+from plasmacloud.vmc.service.image_sharing import set_shared
 from plasmacloud.vmc.service.requests import image_requests
-from plasmacloud.vmc.service.requests.image_requests import DEFAULT_MAX_BYTES, ImageUpload, ListedImage, UploadedImages
-from plasmacloud.vmc.service.visibility import in_project, sees_image
+from plasmacloud.vmc.service.requests.image_requests import (
+    DEFAULT_MAX_BYTES,
+    ImageSettings,
+    ImageUpload,
+    ListedImage,
+    UploadedImages,
+)
+from plasmacloud.vmc.service.visibility import in_project
 
 _IDLE_S: Final = 60.0
 
@@ -53,12 +60,12 @@ class ImageRoutes(Controller):
     async def list_images(
         self, client: Client, pools: PoolAccess, scope: Scope, pool: _AnyPool = "", project: Project = ""
     ) -> list[ListedImage]:
-        """Return the images of the caller's projects, and those of the project ``default``, which all can launch."""
+        """Return the images of the caller's projects, and the shared ones, which all projects can launch."""
         actor = actor_of(scope)
         return [
             image
             for image in await image_requests.list_images(client, pool, pools.tls)
-            if sees_image(actor, image.name) and ("@" not in image.name or in_project(image.name, project))
+            if image.shared or (in_project(image.name, project) and actor.may("image.read", image.name))
         ]
 
     @put(
@@ -100,6 +107,17 @@ class ImageRoutes(Controller):
             max_bytes=max_bytes,
         )
         return await image_requests.upload_image(client, upload, streamed_body(request), pools.tls)
+
+    @patch(
+        "/{name:str}",
+        summary="Share an image, or make it private",
+        responses=refusals(NOT_FOUND, CONFLICT, STORE),
+        opt=needs("image.put"),
+    )
+    async def set_image(self, name: str, data: ImageSettings, client: Client, pool: _Pool = "default") -> ImageSettings:
+        """Change who may use an image. Disks that were created from it are unaffected."""
+        await set_shared(client, pool, name, shared=data.shared)
+        return data
 
     @delete(
         "/{name:str}",

@@ -17,6 +17,7 @@ from plasmacloud.vmc.model.scrubs import ScrubRequest
 from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.service.adoption import adopt_disk, list_orphans
 from plasmacloud.vmc.service.bad_blocks import ask_primary
+from plasmacloud.vmc.service.image_sharing import read_catalog
 from plasmacloud.vmc.service.promotion import promote_replica
 from plasmacloud.vmc.service.requests import pool_requests
 from plasmacloud.vmc.service.requests.pool_requests import (
@@ -39,7 +40,8 @@ _Cancel = Annotated[bool, QueryParameter(name="cancel", description="Stop the ru
 @get("/v1/pools", summary="List online pools", responses=refusals(STORE), opt=lists("vm.read"), tags=["pools"])
 async def list_pools(client: Client, scope: Scope) -> list[PoolRecord]:
     """Return the pools that have a running server, with the images that the caller may see."""
-    return [visible_pool(pool, actor_of(scope)) for pool in (await read_inventory(client)).pools.values()]
+    catalog = await read_catalog(client)
+    return [visible_pool(pool, actor_of(scope), catalog) for pool in (await read_inventory(client)).pools.values()]
 
 
 @post("/v1/pools/{name:str}/scrub", summary="Scrub a pool", opt=needs("cluster.change"), **_ACTION)

@@ -1,5 +1,6 @@
 """One authenticated request: its caller, its view of the project, its permission checks and its record writes."""
 
+import dataclasses
 import hashlib
 import time
 from collections.abc import Callable, Mapping
@@ -15,7 +16,7 @@ from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.incarnations import Incarnations
 from plasmacloud.common.network_model.topology import Topology
 from plasmacloud.control.record_rewrite import rewrite
-from plasmacloud.identity.actor import Actor
+from plasmacloud.identity.actor import UNRESTRICTED, Actor
 from plasmacloud.identity.projects import qualify
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
 from plasmacloud.vmc.ec2.records import Record, derived_id, network_id
@@ -89,6 +90,10 @@ class Call:
                 self.actor.require_in(permission, self.project)
         if self.dry_run:
             raise Ec2Error("DryRunOperation", "the caller has the permissions for this request, but DryRun is set")
+
+    def as_service(self) -> "Call":
+        """Return this request without the caller's restrictions, for what the API adds by itself."""
+        return dataclasses.replace(self, actor=UNRESTRICTED)
 
     async def refresh(self) -> ProjectView:
         self.view = await read_view(self.client, self.project, self.actor)

@@ -17,6 +17,7 @@ from plasmacloud.vmc.ec2.records import Record, derived_id, slug
 from plasmacloud.vmc.ec2.tags import Tagged, tag_set
 from plasmacloud.vmc.ec2.view import JOB, Image, find
 from plasmacloud.vmc.ec2.volumes import ROOT_DEVICE
+from plasmacloud.vmc.service.image_sharing import is_shared, set_shared
 from plasmacloud.vmc.service.requests.image_requests import delete_image
 from plasmacloud.vmc.service.snapshots.copies import save_image
 from plasmacloud.vmc.storage.shared.images.protocol import check_image_name
@@ -66,12 +67,26 @@ class ImageDescription(Parameters, frozen=True, kw_only=True):
     value: Annotated[str, Meta(max_length=255)]
 
 
+class Everyone(Parameters, frozen=True, kw_only=True):
+    """A launch permission. An image is shared with all projects or with none."""
+
+    group: Literal["all"]
+
+
+class LaunchPermissions(Parameters, frozen=True, kw_only=True):
+    """A change of an image's launch permissions."""
+
+    add: tuple[Everyone, ...] = ()
+    remove: tuple[Everyone, ...] = ()
+
+
 class ModifyImageAttribute(Parameters, frozen=True, kw_only=True):
-    """The parameters of ModifyImageAttribute. An image cannot be shared through this API."""
+    """The parameters of ModifyImageAttribute."""
 
     image_id: str
-    description: ImageDescription
-    attribute: Literal["description", "Description"] = "description"
+    description: ImageDescription | None = None
+    launch_permission: LaunchPermissions = LaunchPermissions()
+    attribute: Literal["description", "Description", "launchPermission"] = "description"
 
 
 def _image(call: Call, name: str) -> Document:
@@ -88,7 +103,7 @@ def _image(call: Call, name: str) -> Document:
         "stateReason": {"code": "Server.Status", "message": problem} if state == "failed" else None,
         "imageOwnerId": project_of(image.name),
         "creationDate": timestamp(call.view.published_s(image) or record.created_s),
-        "isPublic": project_of(image.name) != call.project,
+        "isPublic": image.pool is not None and is_shared(call.view.stored, image.pool.name, image.name),
         "imageType": "machine",
         "architecture": "x86_64",
         "virtualizationType": "hvm",
@@ -118,8 +133,16 @@ async def describe_image_attribute(call: Call, asked: DescribeImageAttribute) ->
 
 
 async def modify_image_attribute(call: Call, asked: ModifyImageAttribute) -> Document:
-    _own_image(call, asked.image_id)
-    await call.update(derived_id("ami", asked.image_id), lambda it: replace(it, description=asked.description.value))
+    description, permissions = asked.description, asked.launch_permission
+    if sum(map(bool, (description, permissions.add, permissions.remove))) != 1:
+        raise Ec2Error("InvalidParameterCombination", "give one of Description, LaunchPermission.Add and .Remove")
+    image = _own_image(call, asked.image_id)
+    if description is not None:
+        await call.update(derived_id("ami", asked.image_id), lambda it: replace(it, description=description.value))
+    elif image.pool is None:
+        raise Ec2Error("InvalidAMIID.Unavailable", f"the image {asked.image_id!r} is not available")
+    else:
+        await set_shared(call.client, image.pool.name, image.name, shared=bool(permissions.add))
     return {"return": True}
 
 

@@ -9,6 +9,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta
 
+from plasmacloud.common.network_model.topology import Topology
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.client import ClientError, Txn
 from plasmacloud.identity.projects import short_name
@@ -20,7 +21,13 @@ from plasmacloud.vmc.ec2.instances import instance_documents, reservation
 from plasmacloud.vmc.ec2.key_pairs import key_id
 from plasmacloud.vmc.ec2.query import Document, Off, Parameters
 from plasmacloud.vmc.ec2.records import Record, derived_id, slug, unique_name
-from plasmacloud.vmc.ec2.security_groups import groups_named, with_member
+from plasmacloud.vmc.ec2.security_groups import (
+    default_group,
+    enforces_groups,
+    ensure_default_group,
+    groups_named,
+    with_member,
+)
 from plasmacloud.vmc.ec2.tags import Tagged
 from plasmacloud.vmc.ec2.termination import is_leaving, wait_for_name
 from plasmacloud.vmc.ec2.view import find
@@ -203,9 +210,10 @@ class _Launch:
             raise Ec2Error("InvalidParameterCombination", "give PrivateIpAddress in NetworkInterface.1 only")
         if self._address:
             self._check_address()
-        self.groups = groups_named(
+        self.named_groups = groups_named(
             call, self._network, asked.security_group_id + nic.security_group_id, asked.security_group
         )
+        self.groups = self.named_groups or ([default_group(call)] if enforces_groups(call, self._network) else [])
 
         if asked.key_name and key_id(asked.key_name) not in view.key_pairs:
             raise not_found("key-pair", asked.key_name)
@@ -338,7 +346,12 @@ class _Launch:
         instance = (await call.refresh()).instances.get(resource_id) if self.groups else None
         if instance is not None and not instance.spec.starts and not instance.spec.deleted:
             call.authorize(instance.name)
-            await call.associate(lambda topology: with_member(topology, instance.name, self.groups))
+
+            def joined(topology: Topology) -> Topology:
+                is_declared = not self.named_groups and topology.groups_of(instance.name)  # by another interface
+                return topology if is_declared else with_member(topology, instance.name, self.groups)
+
+            await (call if self.named_groups else call.as_service()).associate(joined)
             await vms.start(call.client, instance.name)
 
 
@@ -347,13 +360,15 @@ async def run_instances(call: Call, asked: RunInstances) -> Document:
         raise invalid("MinCount must not exceed MaxCount")
     launch = _Launch(call, asked)
     names = [launch.propose_name(plain=asked.max_count == 1) for _ in range(asked.max_count)]
-    for group in launch.groups:
+    for group in launch.named_groups:
         call.require("network.change", group)
     call.authorize(*names)
     if is_leaving(call, names[0]) and not call.created_before(asked.client_token):
         await wait_for_name(call, names[0])
         launch = _Launch(call, asked)  # Only now is the predecessor's subnet on record.
     await call.sweep()
+    if default_group(call) in launch.groups:
+        await ensure_default_group(call)
 
     ids: list[str] = []
     created: dict[int, VmSpec] = {}

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from plasmacloud.common.network_model.topology import SecurityGroup, Topology
 from plasmacloud.vmc.ec2.call import Call
-from plasmacloud.vmc.ec2.errors import Ec2Error
+from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
 from plasmacloud.vmc.ec2.group_rules import GroupReference, find_group, permissions_of
 from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
 from plasmacloud.vmc.ec2.query import Document
@@ -21,6 +21,7 @@ _FILTERS: Final = filter_paths("""
     ip-permission.group-id=ipPermissions.groups.groupId egress.ip-permission.group-id=ipPermissionsEgress.groups.groupId
 """)
 _RECORDS_AT_ONCE: Final = 100
+_DEFAULT: Final = "default"
 
 
 class DescribeSecurityGroups(Listing, frozen=True, kw_only=True):
@@ -41,11 +42,43 @@ class CreateSecurityGroup(Tagged, frozen=True, kw_only=True):
 def groups_named(call: Call, network: str, ids: Sequence[str], names: Sequence[str]) -> list[str]:
     """Return the full names of the groups for an instance on this network. Raises `Ec2Error`."""
     references = [*(GroupReference(group_id=it) for it in ids), *(GroupReference(group_name=it) for it in names)]
-    groups = [find_group(call, reference) for reference in references]
-    described = call.view.network.topology.network.get(network)
-    if groups and (described is None or described.backend != "ovn"):
+    groups = [default_group(call) if it.group_name == _DEFAULT else find_group(call, it) for it in references]
+    if groups and not enforces_groups(call, network):
         raise Ec2Error("InvalidParameterCombination", "security groups need a subnet on OVN, where they are enforced")
     return list(dict.fromkeys(groups))
+
+
+def enforces_groups(call: Call, network: str) -> bool:
+    described = call.view.network.topology.network.get(network)
+    return described is not None and described.backend == "ovn"
+
+
+def default_group(call: Call) -> str:
+    """Return the full name of the group of instances that name none. It may not exist yet."""
+    derived = call.qualify(derived_id(_DEFAULT, _DEFAULT))
+    return derived if derived in call.view.network.topology.group else _topology_name(call, _DEFAULT)
+
+
+async def ensure_default_group(call: Call) -> None:
+    """Create the default group, which admits only its own members, unless it exists. This needs no permission."""
+    name = default_group(call)
+    if name not in call.view.network.topology.group:
+        group = SecurityGroup(allow=(f"any from {name}",))
+        await call.as_service().create_in_network(
+            "group",
+            name,
+            lambda topology: topology if name in topology.group else topology.with_one("group", name, group),
+            Record(name=_DEFAULT, description="default VPC security group"),
+        )
+        await call.refresh()
+
+
+def _topology_name(call: Call, group_name: str) -> str:
+    name = call.qualify(group_name)
+    if slug(group_name, 32) != group_name or name in call.view.network.topology.network:
+        # The ending is derived, not random, so that concurrent requests for one name conflict.
+        return call.qualify(derived_id(slug(group_name, 14) or "group", group_name))
+    return name
 
 
 def with_member(topology: Topology, vm: str, groups: Collection[str]) -> Topology:
@@ -81,10 +114,9 @@ async def describe_security_groups(call: Call, asked: DescribeSecurityGroups) ->
 async def create_security_group(call: Call, asked: CreateSecurityGroup) -> Document:
     check_vpc(call, asked.vpc_id or call.view.vpc_id)
     record = Record(tags=asked.tags_for("security-group"), name=asked.group_name, description=asked.group_description)
-    name = call.qualify(asked.group_name)
-    if slug(asked.group_name, 32) != asked.group_name or name in call.view.network.topology.network:
-        # The ending is derived, not random, so that concurrent requests for one name conflict.
-        name = call.qualify(derived_id(slug(asked.group_name, 14) or "group", asked.group_name))
+    if asked.group_name == _DEFAULT:
+        raise invalid(f"the security group name {_DEFAULT!r} is reserved")
+    name = _topology_name(call, asked.group_name)
     call.authorize(name)
     taken = asked.group_name in map(call.view.group_name, call.view.groups.values())
 
@@ -102,6 +134,8 @@ async def delete_security_group(call: Call, asked: GroupReference) -> Document:
     call.authorize(name)
     if asked.group_name not in ("", view.group_name(name)):
         raise Ec2Error("InvalidParameterCombination", "GroupId and GroupName do not name the same security group")
+    if name == default_group(call):
+        raise Ec2Error("CannotDelete", "the default security group cannot be deleted")
 
     def deleted(topology: Topology) -> Topology:
         members = topology.find("group", name).members

@@ -9,7 +9,7 @@ from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client.types import KeyValue
 
 IMAGES: Final = store_keys.IMAGES
-"""The prefix of the keys ``POOL/NAME``. Only the pool's servers write them."""
+"""The prefix of the keys ``POOL/NAME``. Only the pool's servers change an entry's content."""
 _REMEMBERED: Final = 20
 
 
@@ -22,6 +22,7 @@ class CatalogEntry(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int = 0  # what counts against the disk quota of its project
     created_s: float = 0.0  # when this version was published; 0 if a release up to 0.3.0 did that
     cloud_init: bool = False  # whether its VMs get a cloud-init disk even without cloud-init settings
+    shared: bool | None = None  # whether all projects may use it; None if a release up to 0.7.0 has published it
 
 
 def next_entry(
@@ -32,7 +33,7 @@ def next_entry(
     now_s: float = 0.0,
     cloud_init: bool | None = None,
 ) -> CatalogEntry:
-    """Return the entry that makes ``version`` the current one."""
+    """Return the entry that makes ``version`` the current one. Only a replaced image stays shared."""
     earlier = () if before is None else (before.version, *before.replaced)
     replaced = tuple(each for each in earlier if each not in ("", version))
     created_s = before.created_s if before is not None and before.version == version else now_s
@@ -45,6 +46,7 @@ def next_entry(
         size_bytes=size_bytes,
         created_s=created_s,
         cloud_init=cloud_init,
+        shared=before.shared if version and before is not None and before.version else False,
     )
 
 

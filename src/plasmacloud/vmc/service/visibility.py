@@ -16,7 +16,7 @@ from plasmacloud.common.network_model.visibility import visible_network_record
 from plasmacloud.control.conditions import CONDITIONS
 from plasmacloud.identity.actor import Actor
 from plasmacloud.identity.projects import project_of
-from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
+from plasmacloud.identity.records import EVERYWHERE
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE, HISTORIES, HostHistory
 from plasmacloud.vmc.model.host_selectors import HOST_TAGS
@@ -28,7 +28,9 @@ from plasmacloud.vmc.model.site_roles import OBSERVATIONS
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot
 from plasmacloud.vmc.model.storage_records import Copies, DiskServer, PoolRecord
 from plasmacloud.vmc.service.events import InventoryEvent
+from plasmacloud.vmc.service.image_sharing import is_shared
 
+_NO_CATALOG: Final[View] = {}
 _BY_VM: Final = (
     *(records.VMS, records.OWNERS, records.EXPORTS, records.REPORTS),
     *(records.ARRIVALS, records.DEPARTURES, records.FREEZES, records.MOVES),
@@ -53,9 +55,9 @@ def sees_vm(actor: Actor, name: str) -> bool:
     return actor.may("vm.read", name)
 
 
-def sees_image(actor: Actor, name: str) -> bool:
-    """Return whether the actor may see an image. The images of the project ``default`` are shared with all projects."""
-    return project_of(name) == DEFAULT_PROJECT or actor.may("image.read", name)
+def sees_image(actor: Actor, catalog: View, pool: str, name: str) -> bool:
+    """Return whether the actor may see an image. ``catalog`` is a view that includes the prefix `IMAGES`."""
+    return is_shared(catalog, pool, name) or actor.may("image.read", name)
 
 
 def in_project(name: str, project: str | None) -> bool:
@@ -63,21 +65,26 @@ def in_project(name: str, project: str | None) -> bool:
     return not project or project in (EVERYWHERE, project_of(name))
 
 
-def visible_inventory(inventory: Inventory, actor: Actor, project: str | None = None) -> Inventory:
-    """Return the inventory without the VMs and images that the actor may not see, or that are not in ``project``."""
+def visible_inventory(
+    inventory: Inventory, actor: Actor, project: str | None = None, catalog: View = _NO_CATALOG
+) -> Inventory:
+    """Return the inventory without the VMs and images that the actor may not see, or that are not in ``project``.
+
+    Without the ``catalog``, shared images are left out too.
+    """
     if actor.unrestricted and not project:
         return inventory
     return Inventory(
         hosts=inventory.hosts,
         zones=inventory.zones,
-        pools={name: visible_pool(pool, actor, project) for name, pool in inventory.pools.items()},
+        pools={name: visible_pool(pool, actor, catalog, project) for name, pool in inventory.pools.items()},
         vms={name: vm for name, vm in inventory.vms.items() if in_project(name, project) and sees_vm(actor, name)},
     )
 
 
-def visible_pool(pool: PoolRecord, actor: Actor, project: str | None = None) -> PoolRecord:
+def visible_pool(pool: PoolRecord, actor: Actor, catalog: View, project: str | None = None) -> PoolRecord:
     """Return a pool's record with only the images that the actor may see."""
-    sees = _image_filter(actor, project)
+    sees = _image_filter(actor, catalog, pool.name, project)
     return msgspec.structs.replace(
         pool,
         images=tuple(filter(sees, pool.images)),
@@ -90,14 +97,14 @@ def visible_pool(pool: PoolRecord, actor: Actor, project: str | None = None) -> 
     )
 
 
-def visible_replicas(status: ReplicaStatus, actor: Actor) -> ReplicaStatus:
+def visible_replicas(status: ReplicaStatus, actor: Actor, catalog: View = _NO_CATALOG) -> ReplicaStatus:
     """Return the replication status of the disks that the actor may see."""
 
     def sees_disk(disk: str) -> bool:
         return sees_vm(actor, status.copies[disk].vm if disk in status.copies else vm_of_disk({}, disk))
 
     return ReplicaStatus(
-        {name: _visible_server(server, sees_disk, actor, None) for name, server in status.servers.items()},
+        {name: _visible_server(server, sees_disk, actor, catalog, None) for name, server in status.servers.items()},
         {disk: copies for disk, copies in status.copies.items() if sees_vm(actor, copies.vm)},
         {pool: _visible_rebalance(rebalance, sees_disk) for pool, rebalance in status.rebalances.items()},
     )
@@ -143,7 +150,8 @@ def _visible_value(view: View, key: str, value: bytes, actor: Actor, project: st
     if key.startswith(records.SEEDS):
         return value if actor.may("vm.read-cloud-init", key.removeprefix(records.SEEDS)) else None
     if key.startswith(IMAGES):
-        return value if _image_filter(actor, project)(key.rpartition("/")[2]) else None
+        pool, _, image = key.removeprefix(IMAGES).rpartition("/")
+        return value if _image_filter(actor, view, pool, project)(image) else None
     if key.startswith(network_records.PREFIX):
         return visible_network_record(key, value, actor, project)
     try:
@@ -152,9 +160,9 @@ def _visible_value(view: View, key: str, value: bytes, actor: Actor, project: st
         if key.startswith(SNAPSHOTS):
             return if_vm(vm_of_disk(view, msgspec.json.decode(value, type=Snapshot).disk))
         if key.startswith(records.POOLS):
-            return rewritten(PoolRecord, lambda pool: visible_pool(pool, actor, project))
+            return rewritten(PoolRecord, lambda record: visible_pool(record, actor, view, project))
         if key.startswith((records.SERVERS, SERVER_REPORTS)):
-            return rewritten(DiskServer, lambda server: _visible_server(server, sees_disk, actor, project))
+            return rewritten(DiskServer, lambda server: _visible_server(server, sees_disk, actor, view, project))
         if key.startswith(HISTORIES):
             return rewritten(HostHistory, lambda history: msgspec.structs.replace(history, disk_addresses={}))
         if key.startswith(REBALANCES):
@@ -181,16 +189,16 @@ def _with_value(kv: KeyValue, value: bytes) -> KeyValue:
     return kv if value is kv.value else msgspec.structs.replace(kv, value=value)
 
 
-def _image_filter(actor: Actor, project: str | None) -> Callable[[str], bool]:
-    return lambda name: (in_project(name, project) or project_of(name) == DEFAULT_PROJECT) and sees_image(actor, name)
+def _image_filter(actor: Actor, catalog: View, pool: str, project: str | None) -> Callable[[str], bool]:
+    return lambda name: is_shared(catalog, pool, name) or (in_project(name, project) and actor.may("image.read", name))
 
 
 def _visible_server(
-    server: DiskServer, sees_disk: Callable[[str], bool], actor: Actor, project: str | None
+    server: DiskServer, sees_disk: Callable[[str], bool], actor: Actor, catalog: View, project: str | None
 ) -> DiskServer:
     return msgspec.structs.replace(
         server,
-        images=tuple(filter(_image_filter(actor, project), server.images)),
+        images=tuple(filter(_image_filter(actor, catalog, server.pool, project), server.images)),
         restores={disk: it for disk, it in server.restores.items() if sees_disk(disk)},
         resyncs={disk: it for disk, it in server.resyncs.items() if sees_disk(disk)},
         resync_errors={disk: it for disk, it in server.resync_errors.items() if sees_disk(disk)},

@@ -15,6 +15,7 @@ from plasmacloud.vmc.model.network_names import requested_network
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.references import is_named_network
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
+from plasmacloud.vmc.service.image_sharing import with_usable_images
 from plasmacloud.vmc.storage.shared.images.provisioning import BUILT_IN
 
 BLANK = "blank"
@@ -28,11 +29,8 @@ def _project(scene: PageContext, values: Values) -> str:
 
 
 def _images(scene: PageContext, values: Values, *, iso: bool) -> list[str]:
-    project = _project(scene, values)
-    found = {
-        name for pool in scene.snapshot.inventory.pools.values() for name in pool.images if (name in pool.isos) == iso
-    }
-    return sorted({short_name(name) for name in found if project_of(name) in (project, DEFAULT_PROJECT)})
+    pools = with_usable_images(scene.snapshot.inventory, scene.view, _project(scene, values)).pools.values()
+    return sorted({short_name(name) for pool in pools for name in pool.images if (name in pool.isos) == iso})
 
 
 def _specs(scene: PageContext, values: Values) -> list[VmSpec]:

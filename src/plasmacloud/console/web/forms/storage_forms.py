@@ -5,8 +5,9 @@ from dataclasses import replace
 from typing import Final
 
 from plasmacloud.console.web.forms import choices
-from plasmacloud.console.web.forms.model import ARGUMENT, Field, Form, Kind, Target, project_field, subject
+from plasmacloud.console.web.forms.model import ARGUMENT, YES, Field, Form, Kind, Target, project_field, subject
 from plasmacloud.console.web.forms.vm_forms import WAIT
+from plasmacloud.vmc.service.image_sharing import is_shared
 
 _VM: Final = subject("vm")
 _BACKUP: Final = Field("backup", "Backup", Kind.CHOICE, ARGUMENT, required=True, source="/v1/vms/{vm}/backups")
@@ -287,6 +288,24 @@ _IMAGES: Final = (
         ),
         done="Created the image {name}",
         then="/images",
+    ),
+    Form(
+        command="image set",
+        button="Sharing",
+        title="Share the image {name}",
+        about="The users of every project can read everything in a shared image. Existing disks are unaffected.",
+        action="image.put",
+        route="PATCH /v1/images/{name}",
+        fields=(
+            subject(),
+            Field("pool", "Pool", Kind.CHOICE, "--pool", query="pool", choices=choices.pools, empty="default"),
+            Field("shared", "Share with all projects", Kind.CHECKBOX, "--shared", "--private", body="shared"),
+        ),
+        current=lambda scene, values: {
+            "shared": YES if is_shared(scene.view, values.get("pool") or "default", values.get("name", "")) else ""
+        },
+        body=lambda _body, entry: {"shared": bool(entry.values["shared"])},
+        done="Saved the image {name}",
     ),
     Form(
         command="image delete",

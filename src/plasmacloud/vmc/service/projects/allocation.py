@@ -21,6 +21,7 @@ from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots, parse_snapshot_image
 from plasmacloud.vmc.model.transactions import unchanged
+from plasmacloud.vmc.service.image_sharing import is_usable, with_usable_images
 from plasmacloud.vmc.service.pool_capacity import POOL_ALLOCATIONS, needs_capacity
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
@@ -62,7 +63,8 @@ class Allocator:
         self.view = view
         self.project = project
         self.limits = limits_in(view, project)
-        self.inventory = inventory
+        self.inventory = with_usable_images(inventory, view, project)
+        self._pools = inventory.pools
         self.placement = Placement(inventory, replicas)
 
     def usage(self, *changed: VmSpec) -> ProjectUsage:
@@ -73,6 +75,11 @@ class Allocator:
         if self.limits.disk_bytes is None:
             return spec
         return quotas.with_image_sizes(spec, self.inventory.pools.get(spec.pool), before)
+
+    def hides_image(self, spec: VmSpec) -> bool:
+        """Return whether the root disk's image exists, but is not for this project."""
+        exists = spec.pool in self._pools and spec.image in self._pools[spec.pool].images
+        return exists and not is_usable(self.view, spec.pool, spec.image, self.project)
 
     def size_refusals(self, before: VmSpec | None, spec: VmSpec) -> Iterator[Refusal]:
         """Yield the new disks that a disk quota cannot account for."""

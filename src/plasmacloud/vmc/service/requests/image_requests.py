@@ -12,6 +12,7 @@ from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.identity.actor import UNRESTRICTED, Actor
 from plasmacloud.vmc.model.records import POOLS, decode_record
 from plasmacloud.vmc.model.storage_records import PoolRecord
+from plasmacloud.vmc.service.image_sharing import is_shared, read_catalog
 from plasmacloud.vmc.service.images import (
     default_cloud_init,
     delete_everywhere,
@@ -64,6 +65,13 @@ class ListedImage(msgspec.Struct, frozen=True, kw_only=True):
     needs_uefi: bool
     problem: str | None
     missing_at: list[str]
+    shared: bool = False
+
+
+class ImageSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The settings of an image. With ``shared``, all projects can list and launch an image of ``default``."""
+
+    shared: bool
 
 
 async def upload_image(
@@ -91,7 +99,9 @@ async def upload_image(
 async def list_images(client: "Client", pool: str, tls: "TlsFiles | None") -> list[ListedImage]:
     """Return the images of one pool, or of all if ``pool`` is empty. Raises `ImageRefused`."""
     servers = await image_servers(client, pool, tls)
-    return [image for name, places in servers.items() for image in merge_listings(name, await list_everywhere(places))]
+    found = [image for name, places in servers.items() for image in merge_listings(name, await list_everywhere(places))]
+    catalog = await read_catalog(client)
+    return [msgspec.structs.replace(it, shared=is_shared(catalog, it.pool, it.name)) for it in found]
 
 
 def merge_listings(pool: str, by_server: Mapping[str, tuple[ImageInfo, ...]]) -> list[ListedImage]:

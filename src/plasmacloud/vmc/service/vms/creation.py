@@ -34,6 +34,7 @@ from plasmacloud.vmc.model.settings import BASIC_SETTINGS, Configuration, Memory
 from plasmacloud.vmc.model.site_roles import SiteLink
 from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.model.user_data import seed_warnings
+from plasmacloud.vmc.service.image_sharing import read_catalog, with_usable_images
 from plasmacloud.vmc.service.projects.allocation import in_turn, snapshot_projects
 from plasmacloud.vmc.service.vms.checks import (
     UNCHANGED,
@@ -115,7 +116,7 @@ async def create_vm(
     name, pool, memory_mib = new.name, new.pool, new.memory_mib
     project = project_of(check_name(name))
     card = stored_network(new.network, project)
-    inventory = await read_inventory(client)
+    inventory = with_usable_images(await read_inventory(client), await read_catalog(client), project)
     image = full_image(new.image, project, inventory.pools[pool].images if pool in inventory.pools else ())
     hosts, record = hosts_that_count(inventory), _check_image(inventory, image, pool, new.disk_bytes, project)
     configuration = with_guest_defaults(new.configuration)
@@ -252,6 +253,8 @@ async def create(
                 raise _taken(name, now.inventory.vms[name].spec)
             if not exempt:
                 check_network(now, None, spec.segment, name)
+                if now.hides_image(spec):
+                    raise NoSuchImage(f"the pool {spec.pool!r} has no image {spec.image!r}")
             segment, txn = await allocate_address(
                 client,
                 name,

@@ -55,6 +55,7 @@ class DeploymentRig:
             await deployment.start()
             await self._configure(*self._cluster)
             await deployment.set_up("image", "import", image, "--as", IMAGE, "--no-cloud-init")
+            await deployment.set_up("image", "set", IMAGE, "--shared")
         except CloudError as error:
             raise WaitTimeout(str(error)) from error
 

@@ -58,6 +58,7 @@ class ReferenceVm:
         await follow_manual(
             storm, "image", "import", await asyncio.to_thread(linux.ensure_image), "--as", "database", "--no-cloud-init"
         )
+        await follow_manual(storm, "image", "set", "database", "--shared")
         subnet = {"subnet": "10.20.0.0/24", "backend": "socket"}
         await change(storm, f"PUT /v1/networks/{network}", subnet, {f"network/{network}": True})
         settings: dict[str, Value] = {"memory_mib": linux.MEMORY_MIB, "network": "lan", "replicas": 2}

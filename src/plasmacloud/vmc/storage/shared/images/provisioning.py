@@ -15,7 +15,6 @@ from typing import Final
 from plasmacloud.base.files.sparse_files import copy_sparse
 from plasmacloud.base.units import format_size
 from plasmacloud.guests import caller, linux, ticker
-from plasmacloud.identity.projects import project_of, usable_from
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.shared.images.boot_check import UnbootableImageError, check_bootable
 from plasmacloud.vmc.storage.shared.images.formats import (
@@ -144,8 +143,7 @@ async def _find(directory: Path, name: str, progress: Progress) -> Path:
         progress("waiting for the image to leave the inbox")
         await asyncio.sleep(_POLL_S)
     if not (files := files_of(directory, name)):
-        known = ", ".join(each for each in list_images(directory) if usable_from(each, project_of(name)))
-        raise ImageError(f"there is no image {name!r}; the pool has {known}")
+        raise ImageError(f"there is no image {name!r}; see `plasma image list`")
     return files[0]
 
 

@@ -91,7 +91,7 @@ async def clone(storm: Storm, step: Step) -> None:
         storm.disks[step.other_vm].allow_sizes(disk.sizes())
 
 
-@operation("POST /v1/vms/{name}/image", "DELETE /v1/images/{name}")
+@operation("POST /v1/vms/{name}/image", "DELETE /v1/images/{name}", "PATCH /v1/images/{name}")
 async def make_image(storm: Storm, step: Step) -> None:
     """Make an image of the VM under a name that may have been used before, and launch a VM from it."""
     image = IMAGE_PREFIX + step.vm
@@ -101,6 +101,8 @@ async def make_image(storm: Storm, step: Step) -> None:
     before = storm.capture(step.vm)
     await change(storm, f"POST /v1/vms/{step.vm}/image", {"name": image}, {f"image/{image}": True})
     root, size = between(before, storm.capture(step.vm))[ROOT], int(storm.facts[f"vm/{step.vm}/disk/{ROOT}"])
+    if "@" not in image:
+        await change(storm, f"PATCH /v1/images/{image}", {"shared": True})
     await create_vm(storm, replace(step, vm=step.other_vm), image, root, size)
 
 

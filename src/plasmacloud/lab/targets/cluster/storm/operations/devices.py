@@ -111,6 +111,7 @@ async def insert_or_eject_cd(storm: Storm, step: Step) -> None:
         return
     if f"image/{_CD}" not in storm.facts:
         await change(storm, f"PUT /v1/images/{_CD}", _empty_iso(), {f"image/{_CD}": True})
+    await change(storm, f"PATCH /v1/images/{_CD}", {"shared": True})
     await change(storm, f"PUT {path}", {"image": _CD}, {key: _CD})
 
 
