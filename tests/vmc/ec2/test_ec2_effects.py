@@ -276,3 +276,25 @@ def test_sts_names_the_project_as_the_account_of_a_valid_key(cloud, project):
     assert cloud.ec2(project, service="sts").get_caller_identity()["Account"] == project
     with refused("AuthFailure", "does not match"):
         cloud.ec2(project, secret="wrong", service="sts").get_caller_identity()
+
+
+def test_an_instance_without_a_group_joins_the_default_group_which_admits_only_its_members(cloud, project, ec2):
+    lan, default = {"SubnetId": subnet(ec2)}, f"default@{project}"
+    for name in ("a", "b"):
+        (shown,) = instances(ec2, InstanceIds=[run(ec2, name, **lan)])
+        assert [group["GroupName"] for group in shown["SecurityGroups"]] == ["default"]
+    group = cloud.do(read_state).topology.group[default]
+    assert (group.members, group.allow) == ((f"a@{project}", f"b@{project}"), (f"any from {default}",))
+    assert all(spec.running for spec in specs(cloud, project).values())
+    with refused("CannotDelete"):
+        ec2.delete_security_group(GroupName="default")
+    with refused("InvalidParameterValue", "reserved"):
+        ec2.create_security_group(GroupName="default", Description="")
+
+
+def test_only_the_project_default_can_make_an_image_public(cloud, project, ec2):
+    public = {"LaunchPermission": {"Add": [{"Group": "all"}]}}
+    with refused("UnauthorizedOperation"):
+        ec2.modify_image_attribute(ImageId="ticker", **public)
+    with refused("InvalidParameterCombination"):
+        ec2.modify_image_attribute(ImageId="ticker", Description={"Value": "x"}, **public)

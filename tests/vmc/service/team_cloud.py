@@ -10,7 +10,6 @@ import httpx
 import msgspec
 from scripted_plane import ScriptedPlane
 
-from plasmacloud.vmc.model.image_catalog import IMAGES as CATALOG, CatalogEntry
 from plasmacloud.base.address import Address
 from plasmacloud.client import Client
 from plasmacloud.common.http_api.access import Access
@@ -22,6 +21,8 @@ from plasmacloud.operations.api.app import make_app
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.controller.task import run_controller
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.image_catalog import IMAGES as CATALOG
+from plasmacloud.vmc.model.image_catalog import CatalogEntry
 from plasmacloud.vmc.model.records import HostRecord
 from plasmacloud.vmc.model.storage_records import DiskServer, PoolRecord
 from plasmacloud.vmc.service.vms.live_inventory import share_mirror

@@ -5,9 +5,6 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.vmc.service.image_sharing import is_shared, read_catalog, set_shared
-from plasmacloud.identity.projects import project_of
-from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, Manifest, StoredFile
 from plasmacloud.backup.chunks.reader import ChunkReader
 from plasmacloud.backup.chunks.writer import ChunkWriter
@@ -17,8 +14,11 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.s3_protocol.client import cut
+from plasmacloud.identity.projects import project_of
+from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.model.origins import RESTORE_PREFIX
+from plasmacloud.vmc.service.image_sharing import is_shared, read_catalog, set_shared
 from plasmacloud.vmc.service.images import download_image, image_servers, import_everywhere, list_everywhere
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint
 from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo, ImageRefused, ImportImage

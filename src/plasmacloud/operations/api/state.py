@@ -8,10 +8,10 @@ import msgspec
 from plasmacloud.client.types import KeyValue
 from plasmacloud.common.network_model import records as network_records
 from plasmacloud.vmc.model import records, replica_status
+from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import View
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.protection import Protection
-from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.service.store_health import StoreHealth
 
 Part = Literal["inventory", "replicas", "moves", "networks", "health"]

@@ -9,9 +9,9 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from plasmacloud.common.network_model.topology import Topology
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.client import ClientError, Txn
+from plasmacloud.common.network_model.topology import Topology
 from plasmacloud.identity.projects import short_name
 from plasmacloud.vmc.ec2.call import NOT_CREATED, TERMINATED_S, Call, ClientToken
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid, not_found
