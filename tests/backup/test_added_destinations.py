@@ -10,7 +10,7 @@ from plasmacloud.backup.catalog.administration import delete_destination
 from plasmacloud.backup.catalog.registry import PLACES, SECRETS, Destination, Destinations, read_destinations
 from plasmacloud.backup.jobs.machine_table import Machine, MachineTable
 from plasmacloud.backup.jobs.model import JobSettings, TableSettings
-from plasmacloud.backup.jobs.store import delete_job, put_job
+from plasmacloud.backup.jobs.store import BACKUP_JOBS
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client
 from plasmacloud.vmc.model.records import VMS, VmSpec, encode_record
@@ -44,14 +44,14 @@ def test_a_destination_keeps_its_key_until_it_is_deleted_and_a_job_follows_a_ren
                 replace(added, secrets=None).read_key()
 
             await client.put(VMS + "web", encode_record(web))
-            job = await put_job(client, "nightly", JobSettings(at="daily", vms=("web",)))
+            job = await BACKUP_JOBS.put(client, "nightly", JobSettings(at="daily", vms=("web",)))
             specs = web, replace(web, name="renamed"), replace(web, name="db", uuid="2")
             assert [job.settings.selects(spec) for spec in specs] == [True, True, False]
             await client.delete(VMS + "web")
             await client.put(VMS + "renamed", encode_record(specs[1]))
-            job = await put_job(client, "nightly", JobSettings(at="hourly", vms=("missing", "web")))
+            job = await BACKUP_JOBS.put(client, "nightly", JobSettings(at="hourly", vms=("missing", "web")))
             assert (job.settings.vms, job.settings.vm_uuids) == (("missing", "renamed"), ("", "1"))
-            await delete_job(client, "nightly")
+            await BACKUP_JOBS.delete(client, "nightly")
             await delete_destination(client, added)
             assert not (await client.get(SECRETS, prefix=True)).kvs
 

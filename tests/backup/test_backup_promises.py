@@ -21,7 +21,7 @@ from plasmacloud.backup.encryption import is_sealed, seal
 from plasmacloud.backup.folder import Busy
 from plasmacloud.backup.jobs import runner
 from plasmacloud.backup.jobs.model import JobSettings
-from plasmacloud.backup.jobs.store import list_jobs, put_job, request_run
+from plasmacloud.backup.jobs.store import BACKUP_JOBS, list_jobs
 from plasmacloud.backup.pruning import prune_source
 from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.records import BY_COMMAND, read_report
@@ -226,9 +226,9 @@ async def test_a_job_encrypts_its_backups_and_applies_its_own_retention_only_to_
     jobs = runner.JobRunner(vm.client, schedule, {"": lambda: vm.place})
     await jobs.step()
     for name, last in (("long", 2), ("short", 1)):
-        await put_job(vm.client, name, JobSettings(at="2:00", keep=last))
+        await BACKUP_JOBS.put(vm.client, name, JobSettings(at="2:00", keep=last))
         for _ in range(3):
-            await request_run(vm.client, name)
+            await BACKUP_JOBS.request_run(vm.client, name)
             await jobs.step()
     assert await schedule.take_due(vm.client, log_backup) == []
     long, short = await list_jobs(vm.client)

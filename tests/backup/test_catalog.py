@@ -17,7 +17,7 @@ from plasmacloud.backup.folder import Folder
 from plasmacloud.backup.jobs.machine_table import Machine, MachineTable
 from plasmacloud.backup.jobs.model import TABLE_JOB, TableSettings
 from plasmacloud.backup.jobs.runner import JobRunner
-from plasmacloud.backup.jobs.store import list_jobs, request_run
+from plasmacloud.backup.jobs.store import BACKUP_JOBS, list_jobs
 from plasmacloud.backup.services.ec2_records import read_ec2_records, restoring_ec2_records
 from plasmacloud.backup.services.restore_operation import Restore
 from plasmacloud.backup.services.restore_plan import LATEST, RestoreRequest
@@ -112,7 +112,7 @@ def with_first_machine(test):
 @with_first_machine
 async def test_a_replacement_machine_continues_the_table_and_the_store_has_no_key(cloud):
     await forget_directories_of(cloud.client, "n1")
-    await request_run(cloud.client, TABLE_JOB)
+    await BACKUP_JOBS.request_run(cloud.client, TABLE_JOB)
     await cloud.start_machine("n2", keep=1)
     assert [(each.machine, each.sealed) for each in await cloud.nas.open().backups()] == [("n2", True), ("n1", True)]
     assert await cloud.findings() == {}

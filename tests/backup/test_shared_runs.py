@@ -11,7 +11,7 @@ from plasmacloud.backup.chunks.manifest import Manifest
 from plasmacloud.backup.destinations import FolderDestination
 from plasmacloud.backup.jobs import runner, sharing
 from plasmacloud.backup.jobs.model import JobSettings
-from plasmacloud.backup.jobs.store import list_jobs, put_job, request_run
+from plasmacloud.backup.jobs.store import BACKUP_JOBS, list_jobs
 from plasmacloud.backup.records import read_report
 from plasmacloud.base.errors import StorageError
 from support.memory_store import MemoryClient, asynchronous
@@ -63,8 +63,8 @@ async def requested_job(folder):
     runners = [runner.JobRunner(client, each, {"": lambda: place}) for each in schedules]
     for each in runners:
         await each.step()
-    await put_job(client, "job", JobSettings(at="monthly"))
-    await request_run(client, "job")
+    await BACKUP_JOBS.put(client, "job", JobSettings(at="monthly"))
+    await BACKUP_JOBS.request_run(client, "job")
     return client, place, runners
 
 
@@ -99,7 +99,7 @@ async def test_a_large_vm_delays_neither_the_others_nor_their_next_run(vms, tmp_
         vms[name].released.set()
     earlier = asyncio.create_task(first.step())
     await wait_until_async(lambda: [each.attempts for each in vms.values()] == [1, 1, 1, 1])
-    requested = await request_run(client, "job")
+    requested = await BACKUP_JOBS.request_run(client, "job")
     later = asyncio.create_task(first.step())
     await wait_until_async(lambda: [each.attempts for each in vms.values()] == [2, 1, 2, 2])
     vms["b"].released.set()

@@ -5,6 +5,7 @@ import os
 import pty
 import subprocess
 import sys
+from unittest.mock import AsyncMock
 
 import click.testing
 import pytest
@@ -63,18 +64,33 @@ def test_a_person_can_decline_a_change_that_renames_disks(kv, store, monkeypatch
 
 @pytest.mark.usefixtures("wanted")
 @pytest.mark.parametrize("typed", [True, False])
-def test_retention_and_pruning_ask_by_the_same_rule(kv, monkeypatch, tmp_path, typed):
-    tenant, asks = f"shop-{typed:d}", typed
-    kv.ok("flaredb", "tenant", "create", tenant)
+def test_pruning_asks_by_the_same_rule(kv, monkeypatch, tmp_path, typed):
     monkeypatch.setattr(click.testing._NamedTextIOWrapper, "isatty", lambda _: True, raising=False)
     monkeypatch.setattr("plasmacloud.cli.common.confirmation.seems_typed", lambda: typed)
-    monkeypatch.setattr("plasmacloud.cli.flaredb.retention.describe_deletion", lambda *_: "7 samples")
-    result = kv("flaredb", "tenant", "set", tenant, "--retention", "1d", input="n\n")
-    assert ("Continue?" in result.stderr, "updated tenant" in result.stdout) == (asks, not asks)
-    assert ("Continue?" in kv("backup", "prune", tmp_path, input="n\n").stderr) == asks
+    assert ("Continue?" in kv("backup", "prune", tmp_path, input="n\n").stderr) == typed
 
 
-@pytest.mark.usefixtures("wanted")
+@pytest.fixture
+def old_samples(monkeypatch):
+    preview = "plasmacloud.operations.api.administration.flaredb_routes.describe_deletion"
+    monkeypatch.setattr(preview, AsyncMock(return_value="7 samples"))
+
+
+@pytest.mark.usefixtures("wanted", "old_samples")
+@pytest.mark.parametrize(
+    ("terminal", "flags", "answer", "is_changed"),
+    [(True, [], "n", False), (True, [], "y", True), (False, [], "y", False), (False, ["--yes"], "n", True)],
+)
+def test_a_retention_that_deletes_needs_consent_also_in_a_script(kv, monkeypatch, terminal, flags, answer, is_changed):
+    kv.ok("flaredb", "tenant", "create", "shop")
+    monkeypatch.setattr(click.testing._NamedTextIOWrapper, "isatty", lambda _: terminal, raising=False)
+    result = kv("flaredb", "tenant", "set", "shop", "--retention", "1d", *flags, input=f"{answer}\n")
+    assert "this change deletes 7 samples" in result.stderr
+    (shop,) = (it for it in kv.json("flaredb", "tenant", "list") if it["name"] == "shop")
+    assert (result.exit_code == 0, bool(shop["retention_ms"])) == (is_changed, is_changed)
+
+
+@pytest.mark.usefixtures("wanted", "old_samples")
 def test_a_command_that_connects_twice_reads_a_piped_password_once(kv, monkeypatch):
     kv.ok("flaredb", "tenant", "create", "piped")
     logins = []
@@ -85,7 +101,7 @@ def test_a_command_that_connects_twice_reads_a_piped_password_once(kv, monkeypat
 
     monkeypatch.setattr("plasmacloud.client.Client", connect)
     login = "--user", "ann", "--password-file", "-"
-    kv.ok(*login, "flaredb", "tenant", "set", "piped", "--retention", "1d", input="secret\n")
+    kv.ok(*login, "flaredb", "tenant", "set", "piped", "--retention", "1d", "--yes", input="secret\n")
     assert logins == [("ann", "secret")] * 2
 
 

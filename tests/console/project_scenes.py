@@ -37,6 +37,7 @@ DIRECTORY = read_directory(
         key: msgspec.json.encode(record)
         for key, record in {
             **{iam.USERS + name: iam.User(name=name, epoch="1") for name in ROLES},
+            iam.GROUPS + "shop": iam.Group(name="shop", members=("guest",)),
             **{iam.PROJECTS + name: iam.Project(name=name) for name in ("default", "shop", "rival")},
             **{
                 f"{iam.BINDINGS}{project}/{name}": iam.Binding(project=project, subject=name, role=iam.Role(role))

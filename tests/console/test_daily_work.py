@@ -195,7 +195,7 @@ def test_an_administrator_sets_up_a_project_for_a_team(cloud: BrowserCloud, idle
     go(page, "Users")
     submit(open_form(page, "Create user", name="bob", password=PASSWORD), "Created the user bob")
     go(page, "Projects")
-    submit(open_form(page, "Create project", name="shop"), "Saved the project shop")
+    submit(open_form(page, "Create project", name="shop"), "Created the project shop")
     submit(open_form(row(page, "quotas", "shop"), "Set quota", vms="1"), "Saved the quota of shop")
     submit(open_form(page, "Grant role", subject="bob", role="admin", scope="shop"), "Granted the role admin to bob")
 

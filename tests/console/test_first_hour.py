@@ -70,7 +70,7 @@ def test_an_empty_cluster_gets_a_vm_and_a_verified_backup(tmp_path):
         submit(dialog, "Added the destination default")
         dialog = checked(open_form(page, "Add a job", job="nightly", at="02:30", vms=True), "job")
         expect(dialog.locator("#equivalent")).to_contain_text("--vm web")
-        submit(dialog, "Saved the backup job")
+        submit(dialog, "Created the backup job")
         submit(open_form(page, "Run now"), "Requested a run")
         expect(row(page, "backups", "web")).to_contain_text("recent")
         pictured(page, "backups")

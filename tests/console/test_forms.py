@@ -15,6 +15,7 @@ from click.testing import CliRunner
 from litestar import Litestar
 from project_scenes import seen_by, two_projects
 
+from plasmacloud.backup.jobs.model import JOBS, SNAPSHOT_JOBS_PREFIX, BackupJob, Job, JobRules, JobSettings
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.main import cli
 from plasmacloud.common.http_api.access import make_access
@@ -25,7 +26,11 @@ from plasmacloud.console.web.forms.model import YES, Entry, Field, Form, Kind
 from plasmacloud.iam.api.app import make_app as make_iam_api
 from plasmacloud.operations.api.app import make_app as make_api
 
-SCENE = seen_by(two_projects(), "root")
+STORY = two_projects()
+RULES = {"at": "02:30", "vms": ("web@shop", "deleted"), "tags": ("db",), "keep": 30, "keep_monthly": 12}
+STORY.cluster.put(JOBS + "shop", BackupJob(name="shop", id="1", settings=JobSettings(**RULES), created_ns=1))
+STORY.cluster.put(SNAPSHOT_JOBS_PREFIX + "shop", Job(name="shop", id="2", settings=JobRules(**RULES), created_ns=1))
+SCENE = seen_by(STORY, "root")
 IN_SHOP = msgspec.structs.replace(SCENE, project="shop")
 BY_NAME = {"project": "shop", "mtu": "1400", "id": "migrate/web@shop", "sha256": "0" * 64, "subnet": "10.9.0.0/24"}
 BY_KIND = {Kind.NUMBER: "2", Kind.BYTES: "3GiB", Kind.MEBIBYTES: "3GiB", Kind.SECONDS: "1h", Kind.CHECKBOX: YES}
@@ -128,7 +133,9 @@ def typed(line: str, scene: Any = SCENE) -> Entry:
         ("host drain h1 --reason 'new memory'", "POST", "/v1/hosts/h1/drain", {"reason": "new memory"}),
         (
             "network group set web --allow tcp/443 --remove-allow icmp",
-            *("PUT", "/v1/security-groups/web@shop", {"members": ["web@shop"], "allow": ["tcp/80", "tcp/443"]}),
+            "PATCH",
+            "/v1/security-groups/web@shop",
+            {"add": {"allow": ["tcp/443"]}, "remove": {"allow": ["icmp"]}},
         ),
     ],
 )
@@ -187,7 +194,30 @@ def test_an_edit_keeps_what_another_user_has_changed_meanwhile() -> None:
     values = opened | {"name": "web@shop", "allow": "tcp/80\ntcp/25\nudp/53"}
     entry = Entry(FORMS["network group set"], SCENE, values, opened)
     assert entry.command() == "plasma network group set web@shop --allow udp/53"
-    assert json.loads(entry.request().body)["allow"] == ["tcp/80", "icmp", "udp/53"]
+    assert json.loads(entry.request().body) == {"add": {"allow": ["udp/53"]}}
+
+
+@pytest.mark.parametrize("form", [it for it in FORMS.values() if it.current], ids=lambda it: it.command)
+def test_an_edit_sends_only_the_field_that_the_user_has_changed(form: Form) -> None:
+    subject = {each.name: example(form, each) for each in form.fields if each.kind is Kind.FIXED}
+    opened = form.current(SCENE, subject)
+    assert form.route.startswith("PATCH")
+    assert json.loads(Entry(form, SCENE, {**opened, **subject}, opened).request().body) == {}
+    for each in (each for each in form.fields if each.body and form.body is None):
+        body = json.loads(
+            Entry(form, SCENE, {**opened, **subject, each.name: example(form, each)}, opened).request().body
+        )
+        assert {*body.pop("add", ()), *body.pop("remove", ()), *body} <= {each.body}
+
+
+def test_no_form_creates_with_a_request_that_replaces() -> None:
+    creating = [form for form in FORMS.values() if form.command.split()[-1] in ("create", "add")]
+    replacing = {it.command for it in creating if it.route.startswith("PUT") and "If-None-Match" not in it.headers}
+    assert replacing == {"backup destination create"}, "only this PUT refuses to replace by itself"
+
+
+def test_a_job_keeps_listing_a_vm_that_is_deleted() -> None:
+    assert 'value="deleted" checked' in render_dialog(FORMS["backup job set"], SCENE, {"job": "shop"})
 
 
 def test_a_password_is_never_part_of_a_command() -> None:

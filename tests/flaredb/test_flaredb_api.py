@@ -222,7 +222,7 @@ def test_samples_that_come_after_their_rollup_get_into_it(flare):
     wanted = of(-23, -2, -2, -2, 1, -2, -2, 0, hour) | of(1, -2, 5, 3, 2, -2, 5, -2, hour - 20) | untouched
     wait_until(lambda: flare.samples("r", "rollup", tenant=rolled) == wanted, "it is rolled up again")
     flare.write([({"__name__": "r"}, start + 5 * hour, 7)], tenant=raw)  # so soon again it has to wait
-    flare.run("flaredb", "tenant", "set", raw, "--retention", "1d")
+    flare.run("flaredb", "tenant", "set", raw, "--retention", "1d", "--yes")
     wait_until(lambda: flare.samples("r", tenant=raw) == {(None, start + 5 * hour): 7}, "all has expired but that")
     flare.run("flaredb", "tenant", "delete", raw, "--yes")
 
@@ -385,8 +385,9 @@ def test_a_shorter_retention_says_what_it_deletes_and_a_longer_one_admits_it_aga
     retention = "flaredb", "tenant", "set", tenant, "--retention"
     assert "delete no samples" in flare.run(*retention, "30d", "--dry-run").output
     assert "delete 2 samples of 1 series" in flare.run(*retention, "3d", "--dry-run").output
+    assert "deletes 2 samples" in flare.run(*retention, "3d", code=2).output
     for count in (2, 1):
-        assert f"deletes {count} samples" in flare.run(*retention, "3d").output
+        assert f"deletes {count} samples" in flare.run(*retention, "3d", "--yes").output
         wait_until(lambda: len(flare.samples("orders", tenant=tenant)) == 1, "the samples have expired")
         flare.run(*retention, "30d")
         wait_until(lambda: flare.write(history[:1], tenant=tenant)[0] == 204, "the old sample is admitted")

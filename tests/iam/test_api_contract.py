@@ -243,9 +243,9 @@ LEFT_OUT = {
     "api": [
         *("list_events", "follow_state"),  # Their responses never end.
         *("heal_objects", "rebuild_metadata"),  # They wait for S3 servers, which this site lacks.
-        *("download_image", "put_destination"),  # They would use generated addresses and paths.
+        *("download_image", "put_destination", "patch_destination"),  # They would use generated addresses and paths.
     ],
-    "iam": ["put_provider"],  # It would connect to generated addresses.
+    "iam": ["create_provider", "patch_provider", "put_provider"],  # They would connect to generated addresses.
 }
 FUZZING = """
 generation.mode = "all"

@@ -151,7 +151,7 @@ def test_renewing_a_token_does_not_extend_the_session(ann: User) -> None:
 def test_login_skips_an_unreachable_server(ann: User, server: IamServer) -> None:
     (nobody,) = free_ports(1)
     ann.log_in("ann", "correct horse", f"http://127.0.0.1:{nobody}", server.url)
-    assert ann.does("iam", "project", "create", "default")
+    assert ann.does("iam", "project", "set", "default", "--description", "the rest")
 
 
 def test_login_over_tls_needs_the_ca(ann: User, iam_store: Store, tmp_path: Path) -> None:

@@ -43,7 +43,7 @@ ANY_USER = {
     "election": r"",
 }
 """The only routes that may work without a role."""
-REVOKING = r"DELETE /v1/((users|projects|providers)/[^/]+|bindings/.*)|PUT /v1/projects/.*|.*/(disable|replace)"
+REVOKING = r"DELETE /v1/((users|projects|providers)/[^/]+|bindings/.*)|P\w+ /v1/projects/.*|.*/(disable|replace)"
 """The administrative routes of IAM that give nobody more access."""
 READING_POSTS = r"POST /v1/vm-checks"
 
@@ -182,7 +182,11 @@ def test_only_lasting_credentials_grant_access(here: Installation, apps: dict[st
     assert len(granting) >= 10
     assert {admit(each, token)[0] for each in routes for token in lasting} == {200}
     provisioning = [each for each in granting if "provisions" in each.handler.opt]
-    assert {each.handler.handler_name for each in provisioning} == {"add_user", "put_group", "bind"}
+    assert {each.handler.handler_name for each in provisioning} == {
+        "add_user",
+        "bind",
+        *(f"{verb}_group" for verb in ("create", "patch", "put")),
+    }
     for token in short:
         admitted = provisioning if token.startswith(secret_tokens.API) else []
         refused = [each for each in routes if admit(each, token)[0] != 200]

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from typing import Final
+from typing import Final, Protocol, TypeVar
 
 import msgspec
 
@@ -10,6 +10,14 @@ from plasmacloud.backup.records import BY_COMMAND, BY_SCHEDULE, BY_USER, Backup
 
 _KEPT_FAILURES: Final = 2
 _CLOCK_NS: Final = 60 * 10**9
+
+
+class _Dated(Protocol):
+    @property
+    def taken_ns(self) -> int: ...
+
+
+_T = TypeVar("_T", bound=_Dated)
 
 
 class Retention(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,17 +61,18 @@ def find_expired(backups: Sequence[Backup], keep: int | Retention, now_ns: int |
     own = [each for each in dated if each.identity in ("", dated[0].identity)]
     kept = [each for each in own if each.proven][:1]
     kept += [each for each in own[: max(rules.last, 1)] if each.failed][:_KEPT_FAILURES]
-    kept += _select([each for each in own if not each.failed], rules)
-    kept += _select([each for each in own if not each.failed or each.partial], rules)
-    kept += _select([each for each in own if not each.failed or each.read_all_ns], rules)
+    kept += select_kept([each for each in own if not each.failed], rules)
+    kept += select_kept([each for each in own if not each.failed or each.partial], rules)
+    kept += select_kept([each for each in own if not each.failed or each.read_all_ns], rules)
     names = {each.name for each in kept}
     return [each for each in own if each.name not in names]
 
 
-def _select(newest_first: list[Backup], rules: Retention) -> list[Backup]:
+def select_kept(newest_first: list[_T], rules: Retention) -> list[_T]:
+    """Return the backups or snapshots that one of the rules keeps."""
     kept = newest_first[: max(rules.last, 1)]
     for count, period in ((rules.daily, "%F"), (rules.weekly, "%G-%V"), (rules.monthly, "%Y-%m")):
-        newest: dict[str, Backup] = {}
+        newest: dict[str, _T] = {}
         for each in newest_first:
             newest.setdefault(datetime.fromtimestamp(each.taken_ns // 10**9, UTC).strftime(period), each)
         kept += list(newest.values())[:count]

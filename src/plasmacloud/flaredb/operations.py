@@ -112,7 +112,7 @@ async def _check_intervals(client: Client, before: Tenant, after: Tenant) -> Non
         if other_ms := intervals.get(rollup.into) or (await read_state(client, after.name, rollup)).other_interval_ms:
             raise ConfigError(
                 f"tenant {rollup.into} holds rollups at intervals of {other_ms / 60_000:g}m, which cannot be changed",
-                hint="create another tenant for the new interval, and give one --rollup for each of the two",
+                hint="create another tenant for the new interval, and add a --rollup for it",
             )
 
 

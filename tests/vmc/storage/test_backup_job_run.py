@@ -9,7 +9,7 @@ from pool_rig import guest, replicated
 
 from plasmacloud.backup.destinations import FolderDestination
 from plasmacloud.backup.jobs.runner import JobRunner
-from plasmacloud.backup.jobs.store import list_jobs, origin_of_run
+from plasmacloud.backup.jobs.store import BACKUP_JOBS, list_jobs
 from plasmacloud.backup.schedule import Schedule
 from plasmacloud.backup.sources import StoreSource
 from plasmacloud.base.process import free_ports
@@ -53,7 +53,7 @@ def test_a_job_runs_once_without_its_excluded_disk(store, tmp_path, monkeypatch)
             assert [each["subject"] for each in history] == ["web", "nightly"]
             assert [each["via"] for each in history] == ["api", "api"]
             (nightly,) = await list_jobs(pool.client)
-            assert (await origin_of_run(pool.client, nightly, nightly.requested_ns + 1)).via == "schedule"
+            assert (await BACKUP_JOBS.origin_of_run(pool.client, nightly, nightly.requested_ns + 1)).via == "schedule"
             assert f"vms/web: took {backup.name}" in task.ok("show", history[1]["id"])
             job.ok(*put, "--destination", "nas", "--tag", "misspelled")
             job.ok("run", "nightly")

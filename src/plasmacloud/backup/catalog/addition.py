@@ -1,4 +1,4 @@
-"""Adds a backup destination whose key and credentials the store keeps."""
+"""Adds and changes a backup destination whose key and credentials the store keeps."""
 
 import asyncio
 import re
@@ -20,12 +20,15 @@ from plasmacloud.backup.catalog.registry import (
 from plasmacloud.backup.ownership import claim_home
 from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.identity import MARKER
+from plasmacloud.base.patches import AlreadyExists, patched
 from plasmacloud.client import Client, Txn, create_revision, put
 from plasmacloud.common.http_api.http_client import parse_url
 from plasmacloud.common.s3_protocol.accounts import S3Account, is_s3
+from plasmacloud.control.record_rewrite import swap_record
 
 _Text = Annotated[str, msgspec.Meta(max_length=1024, pattern=r"^[^\x00-\x1f]*$")]
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
+_LOGIN: Final = ("endpoint", "region", "access_key", "secret_key")
 
 
 class NewDestination(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -40,7 +43,7 @@ class NewDestination(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
 
 async def add_destination(client: Client, known: Destinations, name: str, new: NewDestination) -> None:
-    """Store a destination once this machine has reached it. A repetition replaces only the S3 credentials.
+    """Store a destination once this machine has reached it. A repetition with the same settings succeeds.
 
     Raises `PlasmaError`.
     """
@@ -53,7 +56,35 @@ async def add_destination(client: Client, known: Destinations, name: str, new: N
         if (other.label == name or other.place == record.place) and replace(other, secrets=msgspec.UNSET) != record:
             hint = "its name, place and key cannot be changed; add another destination, or delete this one first"
             raise ConfigError(f"the destination {other.label} already exists at {other.place}", hint=hint)
+        if other.label == name and other.secrets not in (secrets, msgspec.UNSET):
+            raise AlreadyExists("the destination", name, "backup destination")
+    await _check_access(client, known, record, secrets)
+    writes = (
+        put(PLACES + record.id, msgspec.json.encode(record)),
+        put(SECRETS + record.id, msgspec.json.encode(secrets)),
+    )
+    if not (await client.txn(Txn().when(create_revision(PLACES, prefix=True) < revision + 1).then(*writes))).succeeded:
+        raise ConfigError(f"{name} was not added, because another destination was added meanwhile", hint="try again")
 
+
+async def change_destination(
+    client: Client, known: Destinations, destination: Destination, patch: msgspec.Struct
+) -> None:
+    """Change the S3 settings that a patch names, once this machine has reached the bucket. Raises `PlasmaError`."""
+    stored = (await client.get(key := SECRETS + destination.id)).first
+    old = None if stored is None else msgspec.json.decode(stored.value, type=Secrets)
+    if stored is None or old is None or old.account is None:
+        hint = "only a bucket that `plasma backup destination create` has added has them"
+        raise ConfigError(f"the cluster stores no S3 settings of {destination.label}", hint=hint)
+    login = {f"s3_{field}": getattr(old.account, field) for field in _LOGIN}
+    new = _secrets_of(patched(NewDestination(place=destination.place, key=old.key.hex(), **login), patch))
+    secrets = replace(old, account=replace(old.account, **{field: getattr(new.account, field) for field in _LOGIN}))
+    await _check_access(client, known, destination, secrets)
+    if not await swap_record(client, key, stored, secrets):
+        raise ConfigError(f"{destination.label} was not changed, because of a concurrent change", hint="try again")
+
+
+async def _check_access(client: Client, known: Destinations, record: Destination, secrets: Secrets) -> None:
     async def claim() -> None:
         if secrets.account is None:
             await asyncio.to_thread(_check_directory, Path(record.place))
@@ -61,12 +92,6 @@ async def add_destination(client: Client, known: Destinations, name: str, new: N
         await claim_home(client, replace(record, secrets=impatient).open(), socket.gethostname().partition(".")[0])
 
     await known.with_deadline(record, claim)
-    writes = (
-        put(PLACES + record.id, msgspec.json.encode(record)),
-        put(SECRETS + record.id, msgspec.json.encode(secrets)),
-    )
-    if not (await client.txn(Txn().when(create_revision(PLACES, prefix=True) < revision + 1).then(*writes))).succeeded:
-        raise ConfigError(f"{name} was not added, because another destination was added meanwhile", hint="try again")
 
 
 def _secrets_of(new: NewDestination) -> Secrets:

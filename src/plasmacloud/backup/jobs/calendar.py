@@ -44,6 +44,10 @@ class Calendar:
         except ValueError:
             raise ConfigError(f"{text!r} is not a time of day or a schedule", hint=_HINT) from None
 
+    @property
+    def runs_per_day(self) -> int:
+        return len(self._hours) * len(self._minutes)
+
     def last_ns(self, now_ns: int) -> int:
         """Return the latest run that is not after ``now_ns``."""
         today = self._day_of(now_ns)

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from plasmacloud.backup.catalog.registry import PLACES, Destination, Destinations, key_check
 from plasmacloud.backup.jobs.model import TABLE_JOB, BackupJob, JobSettings, TableSettings
-from plasmacloud.backup.jobs.store import list_jobs, update_job
+from plasmacloud.backup.jobs.store import BACKUP_JOBS, list_jobs
 from plasmacloud.backup.ownership import claim_home
 from plasmacloud.backup.records import ACCESS, MachineAccess
 from plasmacloud.backup.retention import Retention
@@ -160,4 +160,6 @@ class MachineTable:
             at=at, keep=rules.last, keep_weekly=rules.weekly, keep_monthly=rules.monthly
         ).normalized()
         new = BackupJob(name=TABLE_JOB, id="table", settings=settings, table=table, created_ns=time.time_ns())
-        self._job = await update_job(client, TABLE_JOB, lambda job: replace(job, settings=settings, table=table), new)
+        self._job = await BACKUP_JOBS.update(
+            client, TABLE_JOB, lambda job: replace(job, settings=settings, table=table), new
+        )

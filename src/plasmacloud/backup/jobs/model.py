@@ -1,9 +1,9 @@
-"""The records of a backup job, and the decisions of when it runs and what it includes. No I/O."""
+"""The records of backup and snapshot jobs, and the decisions of when they run and what they include. No I/O."""
 
 import contextlib
 import re
-from collections.abc import Collection, Iterator, Mapping
-from typing import Annotated, Final
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Annotated, Final, Self, TypeVar
 
 import msgspec
 
@@ -16,6 +16,7 @@ from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import VmSpec
 
 JOBS: Final = store_keys.BACKUP + "jobs/"
+SNAPSHOT_JOBS_PREFIX: Final = store_keys.BACKUP + "snapshot-jobs/"
 REPORTER: Final = "job/"
 """The prefix of `Report.machine` in a job's report; the job's name follows."""
 TABLE_JOB: Final = "server.toml"
@@ -24,20 +25,17 @@ _RETRY_NS: Final = 600 * 10**9
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
-class JobSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A scheduled backup of the VMs that are in any of ``projects`` and have any of ``tags``.
+class JobRules(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The schedule, the VMs and the retention of a job. It selects the VMs in any of ``projects`` with any of ``tags``.
 
     ``at`` is a schedule such as ``02:30``, ``hourly``, ``mon..fri 21:00`` or ``monthly``, in ``time_zone`` or UTC.
-    An empty list does not restrict. ``exclude_disks`` holds DISK or VM/DISK. ``destination`` is one of the
-    cluster's, or is empty for its default. ``vms`` restricts the job to these VMs. The server records their
-    ``vm_uuids``, so that a renamed VM stays selected.
+    An empty list does not restrict. ``vms`` restricts the job to these VMs. The server records their ``vm_uuids``,
+    so that a renamed VM stays selected.
     """
 
     at: str
     projects: tuple[str, ...] = ()
     tags: tuple[str, ...] = ()
-    exclude_disks: tuple[str, ...] = ()
-    destination: str = ""
     keep: Annotated[int, msgspec.Meta(ge=1)] = Retention().last
     keep_weekly: _Count = 0
     keep_monthly: _Count = 0
@@ -53,7 +51,7 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     def calendar(self) -> Calendar:
         return Calendar(self.at, self.zone)
 
-    def normalized(self) -> "JobSettings":
+    def normalized(self) -> Self:
         """Return the settings to store. Release 0.4.0 ignores a job with a time zone, so any new schedule has one."""
         is_daily_in_utc = self.zone == "UTC" and re.fullmatch(r"[0-9]+:[0-9]+", self.at)
         return msgspec.structs.replace(self, time_zone=msgspec.UNSET if is_daily_in_utc else self.zone)
@@ -66,8 +64,21 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     def check(self) -> None:
         """Raise `ConfigError` if a setting is invalid."""
         Calendar(self.at, self.zone)
-        if any(each.rpartition("/")[2] in ("", ROOT_DISK) for each in self.exclude_disks):
-            raise ConfigError("a root disk cannot be excluded", hint="name another disk as DISK or VM/DISK")
+
+    def with_current_vms(self, specs: Iterable[VmSpec], *earlier: "JobRules") -> Self:
+        """Record one UUID for each name. A VM that ``earlier`` rules selected under a name gets its current name.
+
+        A VM that is missing stays selected, so that it is covered again once it has been restored.
+        """
+        if not self.vms:
+            return msgspec.structs.replace(self, vms=msgspec.UNSET, vm_uuids=msgspec.UNSET)
+        uuids = {spec.name: spec.uuid for spec in specs}
+        names = {uuid: name for name, uuid in uuids.items()}
+        recorded = {name: uuid for it in earlier for name, uuid in zip(it.vms or (), it.vm_uuids or (), strict=False)}
+        current = [names.get(recorded.get(name, ""), name) for name in self.vms]
+        known = recorded | uuids
+        vms = tuple(dict.fromkeys([*current, *(name for name in self.vms if name in uuids)]))
+        return msgspec.structs.replace(self, vms=vms, vm_uuids=tuple(known.get(name, "") for name in vms))
 
     def selects(self, spec: VmSpec) -> bool:
         if self.vms and spec.name not in self.vms and spec.uuid not in (self.vm_uuids or ()):
@@ -76,16 +87,35 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             not self.tags or bool({*self.tags} & {*spec.tags})
         )
 
-    def excluded_disks(self, spec: VmSpec) -> tuple[str, ...]:
-        names = (volume.name for volume in spec.volumes if not volume.deleted)
-        return tuple(name for name in names if {name, f"{spec.name}/{name}"} & {*self.exclude_disks})
-
     def warnings(self, projects: Collection[str], specs: Collection[VmSpec]) -> Iterator[str]:
         """Name the settings that match nothing now, and so may be misspelled."""
         yield from (f"there is no project {each!r}" for each in self.projects if each not in projects)
         yield from (f"no VM has the tag {tag!r}" for tag in self.tags if all(tag not in spec.tags for spec in specs))
         selected = {spec.name for spec in specs if self.selects(spec)}
         yield from (f"the job selects no VM {name!r}" for name in self.vms or () if name not in selected)
+
+
+class JobSettings(JobRules, frozen=True, kw_only=True):
+    """A scheduled backup of the VMs that are in any of ``projects``, have any of ``tags``, and are among ``vms``.
+
+    ``at`` is a schedule such as ``02:30`` or ``mon..fri 21:00``. An empty list does not restrict. ``exclude_disks``
+    holds DISK or VM/DISK. ``destination`` is one of the cluster's, or is empty for its default.
+    """
+
+    exclude_disks: tuple[str, ...] = ()
+    destination: str = ""
+
+    def check(self) -> None:
+        super().check()
+        if any(each.rpartition("/")[2] in ("", ROOT_DISK) for each in self.exclude_disks):
+            raise ConfigError("a root disk cannot be excluded", hint="name another disk as DISK or VM/DISK")
+
+    def excluded_disks(self, spec: VmSpec) -> tuple[str, ...]:
+        names = (volume.name for volume in spec.volumes if not volume.deleted)
+        return tuple(name for name in names if {name, f"{spec.name}/{name}"} & {*self.exclude_disks})
+
+    def warnings(self, projects: Collection[str], specs: Collection[VmSpec]) -> Iterator[str]:
+        yield from super().warnings(projects, specs)
         matches = [(spec.name, disk) for spec in specs if self.selects(spec) for disk in self.excluded_disks(spec)]
         known = {name for vm, disk in matches for name in (disk, f"{vm}/{disk}")}
         yield from (f"no selected VM has the disk {each!r}" for each in self.exclude_disks if each not in known)
@@ -107,12 +137,12 @@ class TableSettings(msgspec.Struct, frozen=True, kw_only=True):
     parallel: int | msgspec.UnsetType = msgspec.UNSET
 
 
-class BackupJob(msgspec.Struct, frozen=True, kw_only=True):
+class Job(msgspec.Struct, frozen=True, kw_only=True):
     """A job and its state. Its last run was due at ``due_ns`` and ended at ``finished_ns`` with ``problem``, if any."""
 
     name: str
     id: str
-    settings: JobSettings
+    settings: JobRules
     created_ns: int
     requested_ns: int = 0
     due_ns: int = 0
@@ -120,28 +150,25 @@ class BackupJob(msgspec.Struct, frozen=True, kw_only=True):
     problem: str = ""
     selected_nothing: bool = False
     rescheduled_ns: int = 0
-    table: TableSettings | None = None
-    """Set in the job of a ``[backup]`` table, which backs up each source whenever its last backup is too old."""
+
+    @property
+    def has_calendar(self) -> bool:
+        return True
 
     @property
     def when(self) -> str:
-        return self.settings.at if self.table else f"{self.settings.at} {self.settings.zone}"
+        return f"{self.settings.at} {self.settings.zone}" if self.has_calendar else self.settings.at
 
-    def edited(self, settings: JobSettings, now_ns: int) -> "BackupJob":
+    def edited(self, settings: JobRules, now_ns: int) -> Self:
         """Return the job with new settings. The past times of a new schedule do not count as missed runs."""
         is_same = (settings.at, settings.zone) == (self.settings.at, self.settings.zone)
         return msgspec.structs.replace(
             self, settings=settings, rescheduled_ns=self.rescheduled_ns if is_same else now_ns
         )
 
-    @property
-    def series(self) -> str:
-        """The `Backup.series` of its backups. A later job of the same name does not prune them."""
-        return f"job/{self.id}"
-
     def pending_ns(self, now_ns: int) -> int:
         """Return when the run that should happen now became due, or 0. Missed runs make one run."""
-        last_ns = 0 if self.table else self.settings.calendar.last_ns(now_ns)
+        last_ns = self.settings.calendar.last_ns(now_ns) if self.has_calendar else 0
         scheduled_ns = last_ns if last_ns > max(self.created_ns, self.rescheduled_ns) else 0
         due_ns = max(each for each in (scheduled_ns, self.requested_ns, self.due_ns) if each <= now_ns)
         is_new = not due_ns <= self.due_ns <= now_ns + _RETRY_NS  # A run in the future shows a clock that was wrong.
@@ -156,10 +183,38 @@ class BackupJob(msgspec.Struct, frozen=True, kw_only=True):
         return "selected no VM" if self.selected_nothing else "ok" if self.finished_ns else "not run yet"
 
 
-def jobs_in(view: Mapping[str, KeyValue]) -> list[BackupJob]:
+class BackupJob(Job, frozen=True, kw_only=True):
+    """A job and its state. Its last run was due at ``due_ns`` and ended at ``finished_ns`` with ``problem``, if any."""
+
+    settings: JobSettings
+    table: TableSettings | None = None
+    """Set in the job of a ``[backup]`` table, which backs up each source whenever its last backup is too old."""
+
+    @property
+    def has_calendar(self) -> bool:
+        return self.table is None
+
+    @property
+    def series(self) -> str:
+        """The `Backup.series` of its backups. A later job of the same name does not prune them."""
+        return f"job/{self.id}"
+
+
+J = TypeVar("J", bound=Job)
+
+
+def decode_jobs(view: Mapping[str, KeyValue], prefix: str, record: type[J]) -> list[J]:
     """Return the jobs among some records of the store, by name. Those of a newer release are left to that release."""
     jobs = []
-    for key in sorted(key for key in view if key.startswith(JOBS)):
+    for key in sorted(key for key in view if key.startswith(prefix)):
         with contextlib.suppress(msgspec.MsgspecError):
-            jobs.append(msgspec.json.decode(view[key].value, type=BackupJob))
-    return sorted(jobs, key=lambda job: job.table is not None)
+            jobs.append(msgspec.json.decode(view[key].value, type=record))
+    return sorted(jobs, key=lambda job: not job.has_calendar)
+
+
+def jobs_in(view: Mapping[str, KeyValue]) -> list[BackupJob]:
+    return decode_jobs(view, JOBS, BackupJob)
+
+
+def snapshot_jobs_in(view: Mapping[str, KeyValue]) -> list[Job]:
+    return decode_jobs(view, SNAPSHOT_JOBS_PREFIX, Job)

@@ -22,8 +22,9 @@ from plasmacloud.backup.destinations import BackupDestination
 from plasmacloud.backup.inventory import read_coverage
 from plasmacloud.backup.jobs.machine_table import MachineTable
 from plasmacloud.backup.jobs.model import REPORTER, TABLE_JOB, BackupJob, JobSettings
+from plasmacloud.backup.jobs.records import NoSuchJob
 from plasmacloud.backup.jobs.sharing import DEFAULT_PARALLEL, INVITATIONS, Invitation
-from plasmacloud.backup.jobs.store import DESTINATIONS, NoSuchJob, list_jobs, origin_of_run, update_job
+from plasmacloud.backup.jobs.store import BACKUP_JOBS, DESTINATIONS, list_jobs
 from plasmacloud.backup.records import REPORTS
 from plasmacloud.backup.schedule import JobRun, Schedule, log_backup
 from plasmacloud.backup.services.feeder import Feeder
@@ -103,7 +104,9 @@ class JobRunner:
         if run == self._last_table_run and time.monotonic() < self._next_table_run_s:
             return
         is_requested = job is not None and job.due_ns < requested_ns
-        set_origin(await origin_of_run(self._client, job, requested_ns) if job and is_requested else SCHEDULE)
+        set_origin(
+            await BACKUP_JOBS.origin_of_run(self._client, job, requested_ns) if job and is_requested else SCHEDULE
+        )
         shared = await self._invitation(TABLE_JOB, "", requested_ns, self._table.machine.name)
         self._last_table_run, self._next_table_run_s = run, time.monotonic() + _AGAIN_S
         machine = self._table.machine
@@ -133,7 +136,7 @@ class JobRunner:
             schedule = self._schedule_of(job, run.due_ns)
         if str(schedule.place()) == run.place:
             is_requested = not job.table or job.due_ns < run.due_ns
-            set_origin(await origin_of_run(self._client, job, run.due_ns) if is_requested else SCHEDULE)
+            set_origin(await BACKUP_JOBS.origin_of_run(self._client, job, run.due_ns) if is_requested else SCHEDULE)
             await self._take(run, lambda: schedule)
 
     async def _invitation(self, job: str, destination: str, due_ns: int, machine: str) -> Invitation:
@@ -179,7 +182,7 @@ class JobRunner:
         return {} if pending and await is_silent(self._client) else pending
 
     async def _run_job(self, job: BackupJob, due_ns: int) -> None:
-        set_origin(await origin_of_run(self._client, job, due_ns))
+        set_origin(await BACKUP_JOBS.origin_of_run(self._client, job, due_ns))
         selected_nothing = not await self._select(job.settings, self._client)
         shared = await self._invitation(job.name, job.settings.destination, due_ns, self._schedule.machine)
         problem = await self._take(shared, lambda: self._schedule_of(job, due_ns))
@@ -218,12 +221,8 @@ class JobRunner:
         return "; ".join(map(str, problems[:3]))
 
     async def _record(self, job: BackupJob, due_ns: int, **result: object) -> None:
-        def finished(now: BackupJob) -> BackupJob:
-            is_overtaken = now.id != job.id or due_ns < now.due_ns <= time.time_ns()
-            return now if is_overtaken else replace(now, due_ns=due_ns, finished_ns=time.time_ns(), **result)
-
         try:
-            await update_job(self._client, job.name, finished)
+            await BACKUP_JOBS.finish_run(self._client, job, due_ns, **result)
         except NoSuchJob:
             await self._client.delete(REPORTS + REPORTER + job.name)
 

@@ -57,12 +57,30 @@ def create(
     """Add a destination for backup jobs: a directory that all machines have mounted, or s3://BUCKET/PREFIX.
 
     The one with the NAME default also gets the backups that users take. The cluster stores the key but never shows it,
-    so keep a copy elsewhere. Repeat the command to replace the S3 credentials.
+    so keep a copy elsewhere.
     """
     body["key"] = ask_password(key_file, "encryption key", "no encryption key was given", hint="pass --key-file")
     body["s3_secret_key"] = read_password(s3_secret_key_file) if s3_secret_key_file else ""
     settings.call("PUT", at("backup-destinations", name), object, body, within_s=60, repeatable=True)
-    print_result({"name": name}, settings.output, f"added the destination {name}; next, see `plasma backup job set`")
+    print_result({"name": name}, settings.output, f"added the destination {name}; next, see `plasma backup job create`")
+
+
+@destination.command(
+    "set", epilog=examples("plasma backup destination set offsite --s3-access-key ID --s3-secret-key-file secret")
+)
+@click.argument("name")
+@option("--s3-endpoint", metavar="URL", help="The endpoint of the bucket.")
+@option("--s3-region", metavar="NAME", help="Its region.")
+@option("--s3-access-key", metavar="ID", help="Its access key.")
+@option("--s3-secret-key-file", type=FILE, help="A file with its secret key.")
+@cloud_command
+def set_destination(settings: CloudSettings, name: str, s3_secret_key_file: Path | None, **given: str | None) -> None:
+    """Change the given S3 settings of a destination. Its place and its encryption key cannot be changed."""
+    given["s3_secret_key"] = read_password(s3_secret_key_file) if s3_secret_key_file else None
+    if not (patch := {field: value for field, value in given.items() if value is not None}):
+        raise click.UsageError("specify at least one setting to change")
+    settings.call("PATCH", at("backup-destinations", name), object, patch, within_s=60, repeatable=True)
+    print_result({"name": name}, settings.output, f"changed the destination {name}")
 
 
 @destination.command("list", epilog=examples("plasma backup destination list"))

@@ -4,7 +4,7 @@ import os
 import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import click
 
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.command import CloudSettings
     from plasmacloud.cli.common.cloud.interface import Cloud
 
+T = TypeVar("T")
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
@@ -35,6 +36,20 @@ def confirm_at_terminal(question: str, *, yes: bool) -> None:
         if not sys.stdin.isatty():
             raise click.UsageError("cannot ask for confirmation without a terminal; pass --yes")
         confirm(question)
+
+
+def send_confirmed(send: Callable[[bool], T], *, yes: bool) -> T:
+    """Call ``send(False)``. If the API asks for confirmation, say what would be deleted and call ``send(True)``."""
+    from plasmacloud.cli.common.cloud.transport import ApiRefused
+
+    try:
+        return send(False)
+    except ApiRefused as refused:
+        if refused.kind != "confirmation-required":
+            raise
+        click.echo(without_commands(str(refused)), err=True)
+    confirm_at_terminal("Continue?", yes=yes)
+    return send(True)
 
 
 def confirm_loss(settings: "CloudSettings", loss: "str | Callable[[Cloud], Awaitable[str]]", *, yes: bool) -> None:

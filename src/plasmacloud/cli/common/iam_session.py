@@ -13,6 +13,7 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.options import FILE, Command, option
 from plasmacloud.cli.common.output import print_listing, print_result
 from plasmacloud.cli.common.settings import FORMATS, Settings, root_settings
+from plasmacloud.iam.client.errors import Refused
 from plasmacloud.iam.client.session import ask, ask_as_user, credentials_path
 
 DEFAULT_SERVER: Final = "http://127.0.0.1:7370"
@@ -48,6 +49,18 @@ class IamClient:
         """Print the list at ``path``. Each heading maps to a field of the items, or to a function of an item."""
         cells = {heading: itemgetter(cell) if isinstance(cell, str) else cell for heading, cell in columns.items()}
         print_listing(self.call("GET", path), self.output, cells)
+
+    def patch_or_create(self, path: str, patch: object, new: object | None) -> Any:
+        """Change a resource. If it does not exist, create it with the settings ``new``, unless they are None."""
+        try:
+            return self.call("PATCH", path, patch)
+        except Refused as refused:
+            if refused.kind != "not-found" or new is None:
+                raise
+            try:
+                return self.call("POST", path, new)
+            except Refused as again:  # If it exists, the patch has named something else that does not.
+                raise (refused if again.kind == "conflict" else again) from None
 
     def call(self, method: str, path: str, body: object = None) -> Any:
         """Send a request and return the JSON response. Raises `PlasmaError`."""

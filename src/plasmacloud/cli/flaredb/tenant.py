@@ -75,8 +75,9 @@ def create(settings: CloudSettings, name: str, duplicates: str) -> None:
     "rollups",
     multiple=True,
     metavar="TIME:TENANT",
-    help="Summarize each interval in TENANT, for queries after the retention; 'none' removes all rollups.",
+    help="Also summarize each interval in TENANT, for queries after the retention; 'none' removes all rollups.",
 )
+@option("--remove-rollup", "removed_rollups", multiple=True, metavar="TENANT", help="End the rollup into TENANT.")
 @option(
     "--duplicates",
     type=click.Choice(["last"]),
@@ -87,10 +88,10 @@ def create(settings: CloudSettings, name: str, duplicates: str) -> None:
     "replica_labels",
     multiple=True,
     metavar="NAME",
-    help="Merge series that differ only in this label, as from an HA pair of Prometheus; or 'none'.",
+    help="Also merge series that differ only in this label, as from an HA pair of Prometheus; 'none' removes all.",
 )
 @option("--dry-run", is_flag=True, help="Check the settings and show what they would delete; change nothing.")
-@option("--yes", is_flag=True, help="Do not ask before a shorter retention deletes samples.")
+@option("--yes", is_flag=True, help="Confirm that a shorter retention deletes samples.")
 @option("--token-file", type=EXISTING_FILE, help="File with the bearer token for counting those samples.")
 @cloud_command
 def set_tenant(
@@ -98,6 +99,7 @@ def set_tenant(
     name: str,
     retention: str | None,
     rollups: tuple[str, ...],
+    removed_rollups: tuple[str, ...],
     duplicates: str | None,
     replica_labels: tuple[str, ...],
     *,
@@ -106,37 +108,33 @@ def set_tenant(
     token_file: Path | None,
     **given: Any,
 ) -> None:
-    """Change a tenant's settings without downtime."""
-    from plasmacloud.cli.flaredb.retention import describe_deletion
-    from plasmacloud.flaredb.records import Tenant
+    """Change the given settings of a tenant, without downtime."""
+    from plasmacloud.operations.api.follower import Follower
 
     changes = {field: value for field, value in given.items() if value is not None}
     if retention is not None:  # "12m" is not a year
         changes["retention_ms"] = 0 if retention == "forever" else _between(retention, "--retention", "1d", "36500d")
-    if rollups:
-        pairs = [each.partition(":") for each in rollups if each != "none"]
-        changes["rollups"] = [
-            {"every_ms": _between(every, "--rollup", "1m", "1d"), "into": into} for every, _, into in pairs
-        ]
-    if duplicates:
-        changes["last_wins"] = True
-    if replica_labels:
-        changes["replica_labels"] = tuple(each for each in replica_labels if each != "none")
+    pairs = [each.partition(":") for each in rollups if each != "none"]
+    added = {
+        "rollups": [{"every_ms": _between(every, "--rollup", "1m", "1d"), "into": into} for every, _, into in pairs],
+        "replica_labels": [each for each in replica_labels if each != "none"],
+    }
+    changes |= {field: [] for field, items in zip(added, (rollups, replica_labels), strict=True) if "none" in items}
+    changes |= {"add": added} if any(added.values()) else {}
+    changes |= {"remove": {"rollups": removed_rollups}} if removed_rollups else {}
+    changes |= {"last_wins": True} if duplicates else {}
     if not changes:
         raise click.UsageError("specify at least one setting to change")
 
-    path, deleted = at("flaredb", "tenants", name), ""
-    if dry_run or retention is not None:
-        plan = settings.call("PATCH", path, dict[str, Tenant], changes | {"dry_run": True}, repeatable=True)
-        deleted = describe_deletion(settings.store, plan["before"], plan["after"], token_file)
+    def send(is_confirmed: bool) -> Any:
+        follower = token_file and Follower(token_file=token_file)
+        body, query = changes | {"dry_run": dry_run}, {"yes": is_confirmed}
+        return settings.call("PATCH", at("flaredb", "tenants", name), object, body, query=query, follower=follower)
+
     if dry_run:
-        click.echo(f"would update tenant {name} and delete {deleted or 'no samples'}")
+        click.echo(f"would update tenant {name} and delete {send(False)['deleted'] or 'no samples'}")
         return
-    if deleted:
-        click.echo(f"this retention deletes {deleted}", err=True)
-        if confirmation.should_ask(yes=yes):
-            confirmation.confirm("Continue?")
-    settings.call("PATCH", path, object, changes, repeatable=True)
+    confirmation.send_confirmed(send, yes=yes)
     click.echo(f"updated tenant {name}")
 
 

@@ -1,4 +1,4 @@
-"""`plasma iam provider`: put, delete, list."""
+"""`plasma iam provider`: set, delete, list."""
 
 from pathlib import Path
 
@@ -8,11 +8,12 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.options import FILE, option
+from plasmacloud.cli.common.options import FILE, is_default, option
 from plasmacloud.cli.common.password_input import read_password
 from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.identity.api_paths import at
 
+_FIELDS = {"lifetime": "login_s"}
 _PUT = "plasma iam provider set corp --issuer https://login.example --client-id plasma --client-secret-file secret"
 
 
@@ -27,8 +28,8 @@ def provider() -> None:
 
 @provider.command("set", epilog=examples(_PUT, f"{_PUT} --make-users --group 'Cloud Team=ops'"))
 @click.argument("name")
-@option("--issuer", required=True, metavar="URL", help="Base URL of /.well-known/openid-configuration.")
-@option("--client-id", required=True, metavar="ID", help="Client ID registered at the provider.")
+@option("--issuer", metavar="URL", help="Base URL of /.well-known/openid-configuration.")
+@option("--client-id", metavar="ID", help="Client ID registered at the provider.")
 @option(
     "--client-secret-file",
     type=FILE,
@@ -36,7 +37,7 @@ def provider() -> None:
     help="File with the client secret; - for standard input. If omitted, the secret is unchanged.",
 )
 @option("--user-claim", default="preferred_username", metavar="CLAIM", help="Claim that holds the user name.")
-@option("--make-users", is_flag=True, help="Create users on their first login, without any roles.")
+@option("--make-users/--no-make-users", help="Create users on their first login, without any roles.")
 @option("--groups-claim", default="groups", metavar="CLAIM", help="Claim that lists the groups.")
 @option(
     "--group",
@@ -45,29 +46,30 @@ def provider() -> None:
     metavar="THEIRS=OURS",
     help="Sync membership of the local group OURS with the provider's group THEIRS at each login. Repeatable.",
 )
+@option("--remove-group", "removed_groups", multiple=True, metavar="THEIRS", help="Stop syncing this group.")
 @option("--scope", default="openid profile email", metavar="TEXT", help="OpenID scopes to request.")
 @duration_option("--lifetime", default="24h", help="How long logins last.")
 @option("--ca", type=FILE, help="CA certificate used to verify the provider; by default the system CAs.")
 @iam_command
-def put(
+def set_provider(
     client: IamClient,
     name: str,
     *,
     client_secret_file: Path | None,
     groups: tuple[str, ...],
-    lifetime: float,
+    removed_groups: tuple[str, ...],
     ca: Path | None,
     **fields: object,
 ) -> None:
-    """Create or update a provider. The provider must be reachable."""
-    body = {
-        **fields,
-        "client_secret": None if client_secret_file is None else read_password(client_secret_file),
-        "groups": dict(map(_pair, groups)),
-        "login_s": lifetime,
-        "ca": "" if ca is None else read_text_file(ca),
-    }
-    client.report(f"users log in with: plasma login --provider {name}", client.call("PUT", at("providers", name), body))
+    """Change the given settings of a provider, or create it with --issuer and --client-id. It must be reachable."""
+    given = {_FIELDS.get(name, name): value for name, value in fields.items() if not is_default(name)}
+    given |= {} if client_secret_file is None else {"client_secret": read_password(client_secret_file)}
+    given |= {} if ca is None else {"ca": read_text_file(ca)}
+    added = {"groups": dict(map(_pair, groups))}
+    patch = given | {"add": added, "remove": {"groups": removed_groups}}
+    new = given | added if {"issuer", "client_id"} <= given.keys() else None
+    saved = client.patch_or_create(at("providers", name), patch, new)
+    client.report(f"users log in with: plasma login --provider {name}", saved)
 
 
 @provider.command(epilog=examples("plasma iam provider delete corp"))

@@ -59,6 +59,7 @@ def serve(
     The server is stateless: any number of instances can run, on any machine that can reach the store. The API is
     described at /schema/openapi.json. Logs go to stderr.
     """
+    from plasmacloud.backup.jobs.snapshots import run_snapshot_jobs
     from plasmacloud.base.descriptors import raise_descriptor_limit
     from plasmacloud.base.logging import configure_logging
     from plasmacloud.base.tasks import run_all
@@ -101,6 +102,7 @@ def serve(
                 coordinate(client, settings.tls, lambda store: read_services(store, settings.tls), read_provisions),
                 run_assessor(client, url or access.url),
                 keep_migrated(client),
+                run_snapshot_jobs(client, settings.tls),
             ),
             connect=connector(settings, service=True),
         ),

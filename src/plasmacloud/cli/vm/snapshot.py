@@ -12,7 +12,7 @@ from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
-from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import Columns, format_time, print_listing, print_result, safe
 from plasmacloud.cli.common.settings import duration_option
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 @click.group(
     cls=LazyGroup,
+    lazy={"job": Lazy("plasmacloud.cli.backup.job:snapshot_job", "Manage scheduled snapshots of selected VMs.")},
     epilog=examples("plasma vm snapshot create web1 before-upgrade", "plasma vm snapshot rollback web1 before-upgrade"),
 )
 def snapshot() -> None:

@@ -3,10 +3,11 @@
 from typing import Annotated, Any, Final
 
 import msgspec
-from litestar import Controller, Router, delete, get, post, put
+from litestar import Controller, Router, delete, get, patch, post, put
 from litestar.params import HeaderParameter, QueryParameter
 from litestar.types import Scope
 
+from plasmacloud.base.patches import patch_type, patched
 from plasmacloud.base.problems import (
     CONFLICT,
     FORBIDDEN,
@@ -24,10 +25,12 @@ from plasmacloud.common.network_model.changes import Change, change, end_trial
 from plasmacloud.common.network_model.errors import InvalidNetwork, UnknownName
 from plasmacloud.common.network_model.health import MemberHealth, NetworkHealth, balancer_health, judge_networks
 from plasmacloud.common.network_model.records import HostStatus
+from plasmacloud.common.network_model.rules import normalized
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import KINDS, Topology
 from plasmacloud.common.network_model.trace import Step, make_packet, trace
 from plasmacloud.common.network_model.visibility import visible_state
+from plasmacloud.identity.projects import project_of
 from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
 
 answer_network_refusal = answer_refusals({InvalidNetwork: INVALID, UnknownName: NOT_FOUND})
@@ -142,6 +145,7 @@ class TopologyRoutes(Controller):
 def _routes_of(kind: str, described: Any) -> Router:
     path = _PATHS.get(kind, f"{kind}s")
     words = path.replace("-", " ")
+    changes: Any = patch_type(described)
 
     @get("/", summary=f"List {words}", operation_id=f"list_{kind}s", **_READ_ANY)
     async def list_all(client: Client, scope: Scope, project: Project = "") -> dict[str, described]:
@@ -172,6 +176,20 @@ def _routes_of(kind: str, described: Any) -> Router:
 
         return await change(client, edit, trial_s=trial, dry_run=dry_run, actor=actor_of(scope))
 
+    @patch("/{name:str}", summary=f"Change one of the {words}", operation_id=f"patch_{kind}", **_WRITE)
+    async def patch_one(
+        client: Client, scope: Scope, name: str, data: changes, trial: Trial = 0, dry_run: DryRun = False
+    ) -> Change:
+        """Change the given settings, and keep all others, including those that another request changes meanwhile."""
+
+        def plain(item: str) -> str:
+            return normalized(item).removesuffix(f"@{project_of(name)}")
+
+        def edit(now: Topology) -> Topology:
+            return now.with_one(kind, name, patched(now.find(kind, name), data, plain))
+
+        return await change(client, edit, trial_s=trial, dry_run=dry_run, actor=actor_of(scope))
+
     @delete("/{name:str}", summary=f"Delete one of the {words}", operation_id=f"delete_{kind}", **_WRITE)
     async def delete_one(client: Client, scope: Scope, name: str, trial: Trial = 0, dry_run: DryRun = False) -> Change:
         """Delete the resource, unless it is in use."""
@@ -179,7 +197,7 @@ def _routes_of(kind: str, described: Any) -> Router:
             client, lambda now: now.without(kind, name), trial_s=trial, dry_run=dry_run, actor=actor_of(scope)
         )
 
-    return Router(f"/v1/{path}", route_handlers=[list_all, get_one, put_one, delete_one])
+    return Router(f"/v1/{path}", route_handlers=[list_all, get_one, put_one, patch_one, delete_one])
 
 
 NETWORK_ROUTES: Final[tuple[type[Controller] | Router, ...]] = (

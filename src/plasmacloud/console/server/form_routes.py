@@ -116,7 +116,7 @@ def plan_command(request: AnyRequest, data: FormQuestion, live: LivePages, verif
         return Plan(problem=_problem(error))
 
 
-@route("/iam/{rest:path}", http_method=["POST", "PUT", "DELETE"], opt=IDENTIFIED)
+@route("/iam/{rest:path}", http_method=["POST", "PUT", "PATCH", "DELETE"], opt=IDENTIFIED)
 async def forward_to_iam(
     request: AnyRequest, identities: IdentityService, verifier: Verifier | None
 ) -> Response[bytes]:

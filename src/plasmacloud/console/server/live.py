@@ -16,7 +16,7 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from plasmacloud.backup.catalog.registry import PLACES, destinations_in
-from plasmacloud.backup.jobs.model import JOBS
+from plasmacloud.backup.jobs.model import JOBS, SNAPSHOT_JOBS_PREFIX
 from plasmacloud.backup.records import ACCESS
 from plasmacloud.base.problems import FORBIDDEN, Problem
 from plasmacloud.base.tasks import run_until_first_ends
@@ -56,6 +56,7 @@ PREFIXES: Final = (
     LIMITS,
     PROJECTS,
     JOBS,
+    SNAPSHOT_JOBS_PREFIX,
     PLACES,
     ACCESS,
     OPEN,

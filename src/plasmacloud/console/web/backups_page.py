@@ -1,13 +1,14 @@
 """The backups page: the last scheduled backup of each VM, and the forms that take and restore backups."""
 
-from msgspec import UNSET
+from collections.abc import Sequence
 
 from plasmacloud.backup.catalog.administration import DestinationStatus, destination_statuses
 from plasmacloud.backup.coverage import find_uncovered, last_verified_ns, vms_with_disks
-from plasmacloud.backup.jobs.model import BackupJob, jobs_in
+from plasmacloud.backup.jobs.model import Job, JobSettings, jobs_in, snapshot_jobs_in
 from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.console.web import components, paging, vm_tabs
 from plasmacloud.console.web.forms.catalog import actions, button
+from plasmacloud.console.web.forms.job_forms import selected_vms
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.vm_backups_panel import NO_DESTINATION, backup_actions
@@ -21,7 +22,7 @@ def backups_page(scene: PageContext) -> Page:
     created = {name: at_ns for name, at_ns in vms_with_disks(now.inventory).items() if scene.selects(name)}
     sources = {f"vms/{name}": at_ns for name, at_ns in created.items()}
     uncovered = set(find_uncovered(sources, now.backups, now.coverage.excluded, now.now_ns))
-    jobs = jobs_in(scene.view)
+    jobs, snapshot_jobs = jobs_in(scene.view), snapshot_jobs_in(scene.view) if scene.sees_cluster else []
 
     def status(name: str) -> str:
         source = f"vms/{name}"
@@ -46,7 +47,8 @@ def backups_page(scene: PageContext) -> Page:
     summary = components.status(Level.WARN if uncovered else Level.PASS, said) if created else None
     restore = actions(
         button(scene, "backup destination create", name="" if "default" in scene.backup_destinations else "default"),
-        button(scene, "backup job set", "Add a job") if scene.backup_destinations else None,
+        button(scene, "backup job create", "Add a job") if scene.backup_destinations else None,
+        button(scene, "vm snapshot job create", "Schedule snapshots"),
         button(scene, "vm backup restore", "Restore a deleted VM") if scene.backup_destinations else None,
     )
     advice = "Add a job to back up VMs on a schedule." if scene.sees_cluster and not jobs else ""
@@ -60,7 +62,8 @@ def backups_page(scene: PageContext) -> Page:
             "advice": el("p", advice, class_="empty") if advice else Markup(),
             "actions": restore,
             "destinations": _destinations(scene) if scene.may_in("cluster.admin", EVERYWHERE) else Markup(),
-            "jobs": _jobs(scene) if scene.sees_cluster else Markup(),
+            "jobs": _jobs(scene, "Jobs", "backup job", jobs if scene.sees_cluster else ()),
+            "snapshot-jobs": _jobs(scene, "Snapshot jobs", "vm snapshot job", snapshot_jobs),
             "tools": components.panel("VMs", paging.search_box(scene, "Search VMs")),
             "backups": paging.paged_table(
                 scene,
@@ -93,44 +96,28 @@ def _destinations(scene: PageContext) -> Markup:
     return components.listing("Destinations", head, [row(each) for each in destination_statuses(scene.view)])
 
 
-def _jobs(scene: PageContext) -> Markup:
-    def row(job: BackupJob) -> list[Child]:
-        settings, values = job.settings, {"job": job.name}
-        for field in settings.__struct_fields__:
-            value = settings.zone if field == "time_zone" else getattr(settings, field)
-            values[field] = "\n".join(value) if isinstance(value, tuple) else "" if value is UNSET else str(value)
-        specs = (vm.spec for vm in scene.snapshot.inventory.vms.values() if vm.spec and settings.vms)
-        vms = [spec.name for spec in specs if settings.selects(spec)]  # under their current names
-        values["vms"] = "\n".join(vms) or scene.hidden.redact(values["vms"])
+def _jobs(scene: PageContext, title: str, command: str, jobs: Sequence[Job]) -> Markup:
+    def row(job: Job) -> dict[str, Child]:
+        settings, vms = job.settings, selected_vms(scene, job)
         level = Level.FAIL if job.problem else Level.WARN if job.selected_nothing else Level.PASS
         state = scene.hidden.redact(job.describe(scene.snapshot.now_ns))
-        return [
-            job.name,
-            job.when,
-            settings.destination or "default",
-            (", ".join(vms) if 0 < len(vms) < 4 else len(vms)) if settings.vms else "all",
-            ", ".join(settings.projects) or "all",
-            ", ".join(settings.tags) or "any",
-            ", ".join(settings.exclude_disks) or "none",
-            components.moment(job.finished_ns) if job.finished_ns else "never",
-            components.status(level, state) if job.finished_ns or job.problem else state,
-            actions(
-                button(scene, "backup job run", job=job.name),
-                None if job.table else button(scene, "backup job set", "Edit", **values),
-                None if job.table else button(scene, "backup job delete", job=job.name),
-            ),
-        ]
+        backup = settings if isinstance(settings, JobSettings) else None
+        return {
+            "job": job.name,
+            "schedule": job.when,
+            **({"destination": backup.destination or "default"} if backup else {}),
+            "VMs": (", ".join(vms) or "all") if len(vms) < 4 else len(vms),
+            "projects": ", ".join(settings.projects) or "all",
+            "tags": ", ".join(settings.tags) or "any",
+            **({"excluded disks": ", ".join(backup.exclude_disks) or "none"} if backup else {}),
+            "last run": components.moment(job.finished_ns) if job.finished_ns else "never",
+            "state": components.status(level, state) if job.finished_ns or job.problem else state,
+        }
 
-    head: list[Child] = [
-        "job",
-        "schedule",
-        "destination",
-        "VMs",
-        "projects",
-        "tags",
-        "excluded disks",
-        "last run",
-        "state",
-        components.ACTIONS,
-    ]
-    return components.listing("Jobs", head, [row(job) for job in jobs_in(scene.view)])
+    def buttons(job: Job) -> Markup:
+        verbs = ("run", "set", "delete") if job.has_calendar else ("run",)
+        return actions(*(button(scene, f"{command} {verb}", job=job.name) for verb in verbs))
+
+    rows = [row(job) for job in jobs]
+    cells: list[list[Child]] = [[*each.values(), buttons(job)] for each, job in zip(rows, jobs, strict=True)]
+    return components.listing(title, [*(rows[0] if rows else ()), components.ACTIONS], cells)

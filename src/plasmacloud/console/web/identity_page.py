@@ -28,14 +28,14 @@ def identity_page(scene: PageContext) -> Page:
             each.name,
             ", ".join(each.members) or "–",
             actions(
-                button(scene, "iam group set", "Edit", name=each.name, members="\n".join(each.members)),
+                button(scene, "iam group set", name=each.name),
                 button(scene, "iam group delete", name=each.name),
             ),
         ]
         for each in directory.groups.values()
     ]
     policies: list[list[Child]] = [[each.name, el("code", each.text)] for each in directory.policies.values()]
-    create = actions(button(scene, "iam user create"), button(scene, "iam group set", "Create group"))
+    create = actions(button(scene, "iam user create"), button(scene, "iam group create"))
     return Page(
         title="Users",
         at="/identity",

@@ -79,6 +79,15 @@ def read_rules(text: str, *, strict: bool = True) -> list[RuleGroup]:
     return [_group(each, strict=strict) for each in groups]
 
 
+def is_blank(text: str) -> bool:
+    """Return whether a rule file lists no groups, not even ``groups: []``. It may have been truncated."""
+    try:
+        document = _plain(load_yaml(text, as_strings=True) or {})
+    except (yaml.YAMLError, RecursionError):
+        return False
+    return document == {} or (isinstance(document, str) and document in _NULL)
+
+
 def _plain(value: Any) -> Any:
     """Resolve the YAML merge keys of a file, group or rule, and drop its null fields."""
     if not isinstance(value, dict):

@@ -1,9 +1,10 @@
 """Request and response bodies of the IAM API. Request bodies omit their secrets from ``repr``."""
 
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
+from plasmacloud.base.patches import patch_type
 from plasmacloud.identity.records import Role
 
 
@@ -96,6 +97,10 @@ class Described(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """The description of a project."""
 
     description: str = ""
+
+
+GroupPatch: Any = patch_type(Members)
+ProjectPatch: Any = patch_type(Described)
 
 
 class PolicyText(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

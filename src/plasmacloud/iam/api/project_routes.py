@@ -1,9 +1,10 @@
 """Routes for projects, role bindings, policies, authorisation checks and the IAM change log."""
 
 import time
+from collections.abc import Callable
 from typing import Annotated
 
-from litestar import Controller, delete, get, put
+from litestar import Controller, delete, get, patch, post, put
 from litestar.params import QueryParameter
 from litestar.types import Scope
 
@@ -20,10 +21,11 @@ from plasmacloud.common.http_api.guard import (
 )
 from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.iam import plans
-from plasmacloud.iam.api.bodies import Described, PolicyText, RoleGiven
+from plasmacloud.iam.api.bodies import Described, PolicyText, ProjectPatch, RoleGiven
 from plasmacloud.iam.changes import change, read_log, read_now
 from plasmacloud.iam.project_contents import release_project
 from plasmacloud.identity.decisions import Decision, decide
+from plasmacloud.identity.directory import Directory
 from plasmacloud.identity.records import (
     DEFAULT_PROJECT,
     EVERYWHERE,
@@ -56,22 +58,41 @@ class ProjectRoutes(Controller):
         actor = actor_of(scope)
         return [each for each in (await read_now(client)).projects.values() if actor.may_in("iam.read", each.name)]
 
-    @put("/{name:str}", status_code=200, summary="Create or update a project", responses=_CHANGES, opt=_CHANGE)
-    async def put_project(self, name: str, data: Described, client: Client, caller: Caller) -> Project:
-        """Create a project or update its description. Initially only global roles apply to a new project."""
-        what, now_s = f"put project {name}", time.time()
-        written = await change(
-            client, caller.name, what, lambda now: plans.put_project(now, name, data.description, now_s)
+    @post("/{name:str}", summary="Create a project", responses=_CHANGES, opt=_CHANGE)
+    async def create_project(self, name: str, data: Described, client: Client, caller: Caller) -> Project:
+        """Create a project, unless one of that name exists. Initially only global roles apply to it."""
+
+        def description(directory: Directory) -> str:
+            plans.require_new(directory.projects, "project", name)
+            return data.description
+
+        return await _save_project(client, caller, name, description)
+
+    @patch("/{name:str}", summary="Change a project", responses=_CHANGES, opt=_CHANGE)
+    async def patch_project(self, name: str, data: ProjectPatch, client: Client, caller: Caller) -> Project:
+        """Change the given settings, and keep all others."""
+        return await _save_project(
+            client, caller, name, lambda now: plans.patch_record(now.projects, "project", name, data).description
         )
-        project = written[PROJECTS + name]
-        assert isinstance(project, Project)
-        return project
+
+    @put("/{name:str}", status_code=200, summary="Create or replace a project", responses=_CHANGES, opt=_CHANGE)
+    async def put_project(self, name: str, data: Described, client: Client, caller: Caller) -> Project:
+        """Create a project, or replace its description."""
+        return await _save_project(client, caller, name, lambda _: data.description)
 
     @delete("/{name:str}", summary="Delete a project", responses=_CHANGES, opt=_CHANGE)
     async def delete_project(self, name: str, client: Client, caller: Caller) -> None:
         """Delete a project and its role bindings and limits, unless it still owns objects."""
         what, release = f"delete project {name}", lambda: release_project(client, name)
         await change(client, caller.name, what, lambda now: plans.delete_project(now, name), release)
+
+
+async def _save_project(client: Client, caller: Caller, name: str, description: Callable[[Directory], str]) -> Project:
+    what, now_s = f"put project {name}", time.time()
+    written = await change(client, caller.name, what, lambda now: plans.put_project(now, name, description(now), now_s))
+    project = written[PROJECTS + name]
+    assert isinstance(project, Project)
+    return project
 
 
 class BindingRoutes(Controller):

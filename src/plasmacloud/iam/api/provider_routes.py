@@ -1,8 +1,12 @@
 """``/v1/providers``: management of OpenID providers, and logins through them."""
 
-import msgspec
-from litestar import Controller, Response, delete, get, post, put
+from collections.abc import Callable
+from typing import Any
 
+import msgspec
+from litestar import Controller, Response, delete, get, patch, post, put
+
+from plasmacloud.base.patches import patch_type
 from plasmacloud.base.problems import CONFLICT, FORBIDDEN, NOT_FOUND, STORE, UNAUTHENTICATED
 from plasmacloud.client import Client
 from plasmacloud.common.http_api.guard import GRANTS_ACCESS, OPEN, needs
@@ -14,12 +18,14 @@ from plasmacloud.iam.openid.logins import AuthorizationCode, AuthorizationPage, 
 from plasmacloud.iam.openid.metadata import check_issuer
 from plasmacloud.iam.openid.provider_client import DeviceAuthorization, ProviderClient
 from plasmacloud.iam.sessions import Tokens
-from plasmacloud.identity.records import Provider
+from plasmacloud.identity.directory import Directory
+from plasmacloud.identity.records import PROVIDERS, Provider
 from plasmacloud.identity.verifier import Caller
 
 _CHANGES = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, PROVIDER, STORE)
 _LOGINS = refusals(UNAUTHENTICATED, NOT_FOUND, CONFLICT, PROVIDER, BUSY, STORE)
 _READ, _CHANGE = needs("iam.read"), needs("iam.change")
+_GRANT = _CHANGE | GRANTS_ACCESS
 _SECRET = {"Cache-Control": "no-store"}
 
 
@@ -39,6 +45,9 @@ class NewProvider(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
     def __repr__(self) -> str:
         return f"NewProvider({self.issuer})"
+
+
+ProviderPatch: Any = patch_type(NewProvider)
 
 
 class DeviceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -61,22 +70,33 @@ class ProviderRoutes(Controller):
         """Return all providers, sorted by name and without their secrets."""
         return [*(await read_now(client)).providers.values()]
 
-    @put(
-        "/{name:str}",
-        status_code=200,
-        summary="Create or update a provider",
-        responses=_CHANGES,
-        opt=_CHANGE | GRANTS_ACCESS,
-    )
+    @post("/{name:str}", summary="Create a provider", responses=_CHANGES, opt=_GRANT)
+    async def create_provider(self, name: str, data: NewProvider, client: Client, caller: Caller) -> Provider:
+        """Create a provider, unless one of that name exists. It must serve valid discovery metadata."""
+
+        def settings(directory: Directory) -> NewProvider:
+            plans.require_new(directory.providers, "provider", name)
+            return data
+
+        return await _save(client, caller, name, settings)
+
+    @patch("/{name:str}", summary="Change a provider", responses=_CHANGES, opt=_GRANT)
+    async def patch_provider(self, name: str, data: ProviderPatch, client: Client, caller: Caller) -> Provider:
+        """Change the given settings, and keep all others. The secret is not kept for another issuer or client."""
+
+        def settings(directory: Directory) -> NewProvider:
+            stored = {
+                key: msgspec.convert(each, NewProvider, from_attributes=True)
+                for key, each in directory.providers.items()
+            }
+            return plans.patch_record(stored, "provider", name, data)
+
+        return await _save(client, caller, name, settings)
+
+    @put("/{name:str}", status_code=200, summary="Create or replace a provider", responses=_CHANGES, opt=_GRANT)
     async def put_provider(self, name: str, data: NewProvider, client: Client, caller: Caller) -> Provider:
-        """Create or update a provider. The request fails unless the provider serves valid discovery metadata."""
-        fields = {key: value for key, value in msgspec.structs.asdict(data).items() if key != "client_secret"}
-        provider = Provider(name=name, **fields)
-        check_issuer(provider.issuer)
-        await ProviderClient(provider).metadata()
-        what = f"put provider {name}"
-        await change(client, caller.name, what, lambda now: plans.put_provider(now, provider, data.client_secret))
-        return provider
+        """Create a provider, or replace all its settings. It must serve valid discovery metadata."""
+        return await _save(client, caller, name, lambda _: data)
 
     @delete("/{name:str}", summary="Delete a provider", responses=_CHANGES, opt=_CHANGE)
     async def delete_provider(self, name: str, client: Client, caller: Caller) -> None:
@@ -110,3 +130,21 @@ class ProviderRoutes(Controller):
     async def exchange_device_code(self, name: str, data: DeviceRequest, logins: ProviderLogins) -> Response[Tokens]:
         """Return the tokens, or `authorization-pending` until the user has logged in. Poll every ``interval`` s."""
         return Response(await logins.exchange_device_code(name, data.device_code), headers=_SECRET)
+
+
+async def _save(client: Client, caller: Caller, name: str, settings: Callable[[Directory], NewProvider]) -> Provider:
+    def provider_of(new: NewProvider) -> Provider:
+        return msgspec.convert({"name": name, **msgspec.structs.asdict(new)}, Provider)
+
+    def plan(directory: Directory) -> plans.Plan:
+        new = settings(directory)
+        if (new.issuer, new.ca) != (checked.issuer, checked.ca):
+            raise plans.IamError(f"the issuer of provider {name} has changed meanwhile", hint="try again")
+        return plans.put_provider(directory, provider_of(new), new.client_secret)
+
+    checked = provider_of(settings(await read_now(client)))
+    check_issuer(checked.issuer)
+    await ProviderClient(checked).metadata()
+    provider = (await change(client, caller.name, f"put provider {name}", plan))[PROVIDERS + name]
+    assert isinstance(provider, Provider)
+    return provider

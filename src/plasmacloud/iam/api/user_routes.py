@@ -1,8 +1,9 @@
 """``/v1/users`` and ``/v1/groups``."""
 
 import time
+from collections.abc import Callable
 
-from litestar import Controller, delete, get, post, put
+from litestar import Controller, delete, get, patch, post, put
 from litestar.types import Scope
 
 from plasmacloud.base.problems import CONFLICT, FORBIDDEN, NOT_FOUND, STORE, UNAUTHENTICATED, Problem
@@ -17,13 +18,13 @@ from plasmacloud.common.http_api.guard import (
 )
 from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.iam import plans
-from plasmacloud.iam.api.bodies import Members, NewPassword, NewUser, ProviderLink, UserAnswer
+from plasmacloud.iam.api.bodies import GroupPatch, Members, NewPassword, NewUser, ProviderLink, UserAnswer
 from plasmacloud.iam.api.problems import BUSY
 from plasmacloud.iam.changes import change, read_now
 from plasmacloud.iam.passwords import Passwords
 from plasmacloud.iam.sessions import Sessions
 from plasmacloud.identity.directory import Directory
-from plasmacloud.identity.records import EVERYWHERE, GROUP, Group, user_name
+from plasmacloud.identity.records import EVERYWHERE, GROUP, GROUPS, Group, user_name
 from plasmacloud.identity.verifier import Caller, decide_for
 
 _READS = refusals(UNAUTHENTICATED, FORBIDDEN, STORE)
@@ -129,23 +130,45 @@ class GroupRoutes(Controller):
         """Return all groups, sorted by name."""
         return [*(await read_now(client)).groups.values()]
 
-    @put("/{name:str}", status_code=200, summary="Create or update a group", responses=_CHANGES, opt=_PROVISION)
+    @post("/{name:str}", summary="Create a group", responses=_CHANGES, opt=_PROVISION)
+    async def create_group(self, name: str, data: Members, client: Client, caller: Caller, scope: Scope) -> Members:
+        """Create a group, unless one of that name exists."""
+
+        def members(directory: Directory) -> tuple[str, ...]:
+            plans.require_new(directory.groups, "group", name)
+            return data.members
+
+        return await _save_group(client, caller, scope, name, members)
+
+    @patch("/{name:str}", summary="Change a group", responses=_CHANGES, opt=_PROVISION)
+    async def patch_group(self, name: str, data: GroupPatch, client: Client, caller: Caller, scope: Scope) -> Members:
+        """Add, remove or replace members."""
+        return await _save_group(
+            client, caller, scope, name, lambda now: plans.patch_record(now.groups, "group", name, data).members
+        )
+
+    @put("/{name:str}", status_code=200, summary="Create or replace a group", responses=_CHANGES, opt=_PROVISION)
     async def put_group(self, name: str, data: Members, client: Client, caller: Caller, scope: Scope) -> Members:
         """Create a group, or replace its member list."""
-        members = tuple(map(user_name, data.members))
-
-        def plan(directory: Directory) -> plans.Plan:
-            if plans.is_privileged(directory, GROUP + name):
-                require_lasting(scope)
-            return plans.put_group(directory, name, members)
-
-        await change(client, caller.name, f"put group {name}", plan)
-        return Members(members=members)
+        return await _save_group(client, caller, scope, name, lambda _: data.members)
 
     @delete("/{name:str}", summary="Delete a group", responses=_CHANGES, opt=_GRANT)
     async def delete_group(self, name: str, client: Client, caller: Caller) -> None:
         """Delete a group and its role bindings. Its members are not deleted."""
         await change(client, caller.name, f"delete group {name}", lambda now: plans.delete_group(now, name))
+
+
+async def _save_group(
+    client: Client, caller: Caller, scope: Scope, name: str, members: Callable[[Directory], tuple[str, ...]]
+) -> Members:
+    def plan(directory: Directory) -> plans.Plan:
+        if plans.is_privileged(directory, GROUP + name):
+            require_lasting(scope)
+        return plans.put_group(directory, name, tuple(map(user_name, members(directory))))
+
+    group = (await change(client, caller.name, f"put group {name}", plan))[GROUPS + name]
+    assert isinstance(group, Group)
+    return Members(members=group.members)
 
 
 def _user_answer(directory: Directory, name: str, *, second_factor: bool) -> UserAnswer:

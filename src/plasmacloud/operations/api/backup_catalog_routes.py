@@ -1,26 +1,30 @@
 """The routes of the cluster's backup destinations and of their catalogue."""
 
-from typing import Final
+import contextlib
+from collections.abc import Iterator
+from typing import Any, Final
 
 import msgspec
-from litestar import Controller, delete, get, post, put
+from litestar import Controller, delete, get, patch, post, put
 
 from plasmacloud.backup.catalog import administration
-from plasmacloud.backup.catalog.addition import NewDestination, add_destination
+from plasmacloud.backup.catalog.addition import NewDestination, add_destination, change_destination
 from plasmacloud.backup.catalog.administration import CatalogSource, DestinationStatus
 from plasmacloud.backup.catalog.index import rescan
 from plasmacloud.backup.catalog.registry import Destination, NoSuchDestination
 from plasmacloud.base.errors import ConfigError, PlasmaError
-from plasmacloud.base.problems import NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem
+from plasmacloud.base.patches import patch_type
+from plasmacloud.base.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem
 from plasmacloud.client import Client, ClientError
 from plasmacloud.common.http_api.guard import GRANTS_ACCESS, needs
 from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.identity.request_notes import current_notes
 from plasmacloud.operations.api.backup_routes import Backups
 
-_REFUSALS: Final = refusals(NOT_FOUND, OUTCOME_UNKNOWN, STORE)
+_REFUSALS: Final = refusals(NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
 _ADMIN: Final = needs("cluster.admin")
 _ONE: Final = "/backup-destinations/{destination:str}"
+DestinationPatch: Any = patch_type(NewDestination, without=("place", "key"))
 
 
 class ScanResult(msgspec.Struct, frozen=True):
@@ -52,12 +56,19 @@ class BackupCatalogRoutes(Controller):
         Its backups reveal the whole store, so this needs a credential that may grant access.
         """
         current_notes().details = data.place
-        try:
+        with _as_refusal():
             await add_destination(client, backups, destination, data)
-        except (ClientError, ConfigError):
-            raise
-        except PlasmaError as error:
-            raise ConfigError(f"the destination cannot be used: {error}", hint=error.hint) from error
+
+    @patch(
+        _ONE, status_code=204, summary="Change a backup destination", responses=_REFUSALS, opt=_ADMIN | GRANTS_ACCESS
+    )
+    async def patch_destination(
+        self, destination: str, data: DestinationPatch, client: Client, backups: Backups
+    ) -> None:
+        """Test and store the given S3 settings, and keep all others."""
+        stored = await _find(client, destination)
+        with _as_refusal():
+            await change_destination(client, backups, stored, data)
 
     @post(f"{_ONE}/rescan", status_code=200, summary="Rescan a backup destination", responses=_REFUSALS, opt=_ADMIN)
     async def rescan_destination(self, destination: str, client: Client, backups: Backups) -> ScanResult:
@@ -76,3 +87,13 @@ async def _find(client: Client, name: str) -> Destination:
         return await administration.find_destination(client, name)
     except NoSuchDestination as error:
         raise Problem(NOT_FOUND, str(error), hint=error.hint) from None
+
+
+@contextlib.contextmanager
+def _as_refusal() -> Iterator[None]:
+    try:
+        yield
+    except (ClientError, ConfigError):
+        raise
+    except PlasmaError as error:
+        raise ConfigError(f"the destination cannot be used: {error}", hint=error.hint) from error

@@ -8,6 +8,7 @@ import msgspec
 from plasmacloud.base.markup import Markup, el
 from plasmacloud.console.web.forms.host_forms import HOST_FORMS
 from plasmacloud.console.web.forms.iam_forms import IAM_FORMS
+from plasmacloud.console.web.forms.job_forms import JOB_FORMS
 from plasmacloud.console.web.forms.login_forms import LOGIN_FORMS
 from plasmacloud.console.web.forms.model import Form
 from plasmacloud.console.web.forms.network_forms import NETWORK_FORMS
@@ -16,7 +17,8 @@ from plasmacloud.console.web.forms.vm_forms import VM_FORMS
 from plasmacloud.console.web.page_context import PageContext
 
 FORMS: Final[Mapping[str, Form]] = {
-    form.command: form for form in (*VM_FORMS, *LOGIN_FORMS, *STORAGE_FORMS, *NETWORK_FORMS, *HOST_FORMS, *IAM_FORMS)
+    form.command: form
+    for form in (*VM_FORMS, *LOGIN_FORMS, *STORAGE_FORMS, *JOB_FORMS, *NETWORK_FORMS, *HOST_FORMS, *IAM_FORMS)
 }
 LOCKED: Final = "This VM has deletion protection."
 

@@ -29,7 +29,7 @@ def parse_command(line: str, scene: PageContext) -> str | Entry:
     with reported_as(ConfigError, "Cannot parse the command", ValueError):
         words = shlex.split(line)
     words = words[1:] if words[:1] == ["plasma"] else words
-    for length in (3, 2):
+    for length in (4, 3, 2):
         if (form := FORMS.get(" ".join(words[:length]))) is not None:
             try:
                 return _entry(form, words[length:], scene)

@@ -1,7 +1,9 @@
 """The forms for users, groups, projects, roles, quotas and API tokens."""
 
+from dataclasses import replace
 from typing import Final
 
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.console.web.forms import choices
 from plasmacloud.console.web.forms.model import ARGUMENT, PROJECT, Field, Form, Kind, Target, Values, size_text, subject
 from plasmacloud.console.web.page_context import PageContext
@@ -10,6 +12,7 @@ from plasmacloud.identity.records import EVERYWHERE, Role
 
 _NAME: Final = subject(in_project=False)
 _NEW_NAME: Final = Field("name", "Name", option=ARGUMENT, required=True)
+_MEMBERS: Final = Field("members", "Members", Kind.LIST, ARGUMENT, body="members", help="One user on each line.")
 
 
 def _grantable(scene: PageContext, _values: Values) -> list[str]:
@@ -29,6 +32,13 @@ def _user(verb: str, route: str, done: str, *, warning: str = "", retype: str = 
         fields=(_NAME,),
         done=done,
     )
+
+
+def _group(scene: PageContext, values: Values) -> Values:
+    groups = scene.directory.groups if scene.directory and scene.may_in("iam.read", EVERYWHERE) else {}
+    if (name := values.get("name", "")) not in groups:
+        raise ConfigError(f"There is no group {name!r}")
+    return {"members": "\n".join(groups[name].members)}
 
 
 def _quota(scene: PageContext, values: Values) -> Values:
@@ -98,17 +108,25 @@ IAM_FORMS: Final = (
         done="Removed the second factor of {name}",
     ),
     Form(
-        command="iam group set",
-        button="Save group",
-        title="Set the members of a group",
-        about="The group is created if it does not exist.",
+        command="iam group create",
+        button="Create group",
+        title="Create a group",
         action="iam.change",
         target=Target.CLUSTER,
-        route="PUT /iam/v1/groups/{name}",
-        fields=(
-            _NEW_NAME,
-            Field("members", "Members", Kind.LIST, ARGUMENT, body="members", help="One user on each line."),
-        ),
+        route="POST /iam/v1/groups/{name}",
+        fields=(_NEW_NAME, _MEMBERS),
+        done="Created the group {name}",
+    ),
+    Form(
+        command="iam group set",
+        button="Edit",
+        title="Edit the group {name}",
+        action="iam.change",
+        target=Target.CLUSTER,
+        route="PATCH /iam/v1/groups/{name}",
+        fields=(_NAME, replace(_MEMBERS, option="--member", undo="--remove-member")),
+        current=_group,
+        by_item=True,
         done="Saved the group {name}",
     ),
     Form(
@@ -128,9 +146,9 @@ IAM_FORMS: Final = (
         title="Create a project",
         action="iam.change",
         target=Target.CLUSTER,
-        route="PUT /iam/v1/projects/{name}",
+        route="POST /iam/v1/projects/{name}",
         fields=(_NEW_NAME, Field("description", "Description", option="--description", body="description")),
-        done="Saved the project {name}",
+        done="Created the project {name}",
         then="/projects",
     ),
     Form(

@@ -127,6 +127,8 @@ class Form:
     """The field whose value the user has to type in order to confirm."""
     current: Callable[[PageContext, Values], Values] | None = None
     """Return the values of the object that the form edits. Only those that the user changes are then sent."""
+    by_item: bool = False
+    """Whether the route takes the changes to lists as ``add`` and ``remove`` (see `plasmacloud.base.patches`)."""
     body: Callable[[dict[str, Any], "Entry"], object] | None = None
     """Builds the request's body from what the fields put into it, where that is not the body already."""
     headers: Mapping[str, str] = field(default_factory=dict)
@@ -209,7 +211,11 @@ class Entry:
             if f"{{{each.name}}}" in path and (len(parts) != each.segments or {".", ".."} & set(parts)):
                 # The browser would send the request to another route.
                 raise ConfigError(f"{value!r} is not a valid name")
-            if each.body and self._is_set(each):
+            if each.body and each.kind is Kind.LIST and self.form.by_item:
+                for part, items in zip(("add", "remove"), self._difference(each), strict=True):
+                    if items:
+                        body.setdefault(part, {})[each.body] = items
+            elif each.body and self._is_set(each):
                 body[each.body] = self._json(each)
             if each.query and value:
                 query[each.query] = value

@@ -4,11 +4,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, Final
 
-import msgspec
-
 from plasmacloud.console.web.forms.model import (
     ARGUMENT,
-    Entry,
     Field,
     Form,
     Kind,
@@ -37,10 +34,6 @@ def _text(name: str, label: str, kind: Kind = Kind.TEXT, **more: Any) -> Field:
 def _forms(kind: str, words: str, noun: str, path: str, *fields: Field) -> Iterator[Form]:
     """Yield the forms that create, edit and delete one kind of resource."""
 
-    def stored(scene: PageContext, name: str) -> dict[str, Any]:
-        found: dict[str, Any] = msgspec.to_builtins(scene.snapshot.networks.topology.find(kind, name))
-        return found
-
     def current(scene: PageContext, values: Values) -> Values:
         name = values.get("name", "")
         found, own = scene.snapshot.networks.topology.find(kind, name), f"@{project_of(name)}"
@@ -50,9 +43,6 @@ def _forms(kind: str, words: str, noun: str, path: str, *fields: Field) -> Itera
             items = value if isinstance(value, tuple) else ["" if value is None else str(value)]
             texts[each.name] = "\n".join(item.removesuffix(own) for item in items)
         return texts
-
-    def edited(body: dict[str, Any], entry: Entry) -> object:
-        return stored(entry.scene, entry.values["name"]) | body
 
     route = f"/v1/{path}/{{name}}"
     yield Form(
@@ -75,10 +65,10 @@ def _forms(kind: str, words: str, noun: str, path: str, *fields: Field) -> Itera
         button="Edit",
         title=f"Edit the {noun} {{name}}",
         action=_ACTION,
-        route=f"PUT {route}",
+        route=f"PATCH {route}",
         fields=(subject(), *(replace(each, empty="") for each in fields)),
         current=current,
-        body=edited,
+        by_item=True,
         done=f"Saved the {noun} {{name}}",
     )
     yield Form(

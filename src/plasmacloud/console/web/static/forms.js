@@ -8,6 +8,7 @@ class Refusal extends Error {
   constructor(status, problem) {
     const hint = problem?.hint && problem.hint.replace(/^(?!plasma)./, (first) => first.toUpperCase());
     super([problem?.detail ?? `The server answered with status ${status}`, hint].filter(Boolean).map(sentence).join(" "));
+    this.loss = problem?.type?.endsWith(":confirmation-required") ? sentence(problem.detail.replace(/^./, (first) => first.toUpperCase())) : "";
   }
 }
 
@@ -144,7 +145,14 @@ function showDialog(html) {
   const form = dialog.firstElementChild, problem = form.querySelector(".problem");
   const submit = form.querySelector("[type=submit]"), cancel = form.querySelector(".cancel"), upload = new AbortController();
   const equivalent = form.querySelector("#equivalent"); // `showSecret` may remove it while a preview is on its way
-  let timer, asked = 0;
+  const { textContent: label, className: style } = submit;
+  let timer, asked = 0, clicks = 0, isConfirmed = false;
+  const askToConfirm = (loss) => { // A confirmation holds only for the values whose loss was shown.
+    isConfirmed = Boolean(loss);
+    Object.assign(submit, loss ? { textContent: "Save and delete", className: "danger" } : { textContent: label, className: style });
+    problem.textContent = loss;
+    if (loss) cancel.focus();
+  };
   const preview = async () => {
     const mine = ++asked, plan = await planOf(form, false).catch(() => null);
     if (plan && mine === asked) equivalent.textContent = plan.command;
@@ -155,6 +163,7 @@ function showDialog(html) {
   form.addEventListener("input", (event) => {
     const name = form.elements.name, file = event.target.files?.[0];
     if (file && name && !name.value) name.value = file.name.toLowerCase().replace(/(\.(img|iso|qcow2|raw|vmdk|vhdx?|vdi|ova|xz|gz|zst|bz2))+$/, "").replace(/[^a-z0-9_.-]+/g, "-");
+    if (isConfirmed) askToConfirm("");
     guardOverwrite(form);
     checkRetyped();
     clearTimeout(timer);
@@ -162,11 +171,13 @@ function showDialog(html) {
   });
   form.addEventListener("change", () => loadChoices(form).then(preview));
   if (form.elements.project && form.querySelector("[data-suggested]")) form.elements.project.onchange = () => loadProject(form).then(preview, (error) => { problem.textContent = error.message; });
+  submit.onclick = (event) => { clicks = event.detail; };
   cancel.onclick = () => dialog.close();
   dialog.onclose = () => { clearTimeout(timer); upload.abort(); };
   form.addEventListener("invalid", (event) => event.target.closest("details")?.setAttribute("open", ""), true);
   form.addEventListener("submit", async (event) => {
     event.preventDefault();
+    if (isConfirmed && clicks > 1) return; // the second half of a double click has not seen the question
     const file = form.querySelector("[type=file]")?.files[0], meter = form.querySelector("progress"), status = form.querySelector(".progress");
     const progress = (sent, total) => {
       Object.assign(meter, { max: total, value: sent });
@@ -178,13 +189,15 @@ function showDialog(html) {
     try {
       const plan = await planOf(form, true);
       if (plan.problem) throw new Refusal(400, plan.problem);
+      if (isConfirmed) plan.request.path += `${plan.request.path.includes("?") ? "&" : "?"}yes=true`;
       if (file) await renew(); // so that the file is not sent with a token that has expired
       const result = await execute(plan, file, file && { signal: upload.signal, progress });
       if (plan.secret) return showSecret(form, result[plan.secret]);
       if (form.isConnected) dialog.close();
     } catch (error) {
-      if (form.isConnected && dialog.open) problem.textContent = error.message;
-      else say(error.message, true);
+      if (!form.isConnected || !dialog.open) say(error.loss ? `Nothing was changed. ${error.loss}` : error.message, true);
+      else if (error.loss) askToConfirm(error.loss);
+      else problem.textContent = error.message;
     } finally {
       [submit.disabled, meter.hidden, status.textContent, window.onbeforeunload] = [false, true, "", null];
     }
@@ -241,7 +254,7 @@ $("bar")?.addEventListener("submit", async (event) => {
     await execute(plan);
     bar.select();
   } catch (error) {
-    say(error.message, true);
+    say(error.loss ? `${error.loss} To confirm that, use the form on its page.` : error.message, true);
   }
 });
 for (const control of $("bar")?.elements ?? []) control.disabled = false;

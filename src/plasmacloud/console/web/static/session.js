@@ -56,5 +56,15 @@ function explainRefusal({ detail, hint }) {
   return hint ? `${detail}. ${hint[0].toUpperCase()}${hint.slice(1)}` : detail;
 }
 
+// A second submission would replace the first one's answer, which may be the only one with the recovery codes.
+for (const form of document.querySelectorAll("form[method=post]:not(#sign-in)")) {
+  let isSent = false;
+  form.addEventListener("submit", (event) => {
+    if (isSent) event.preventDefault();
+    isSent = true;
+  });
+  addEventListener("pageshow", () => { isSent = false; });
+}
+
 if ($("sign-in")) signIn($("sign-in"));
 if ($("sign-out")) setInterval(renew, 240000); // access tokens expire after ten minutes

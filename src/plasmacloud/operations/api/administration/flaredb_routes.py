@@ -7,20 +7,25 @@ from typing import Annotated, Any
 import msgspec
 from litestar import Controller, delete, get, patch, post, put
 from litestar.types import Scope
-from msgspec import Meta
+from msgspec import UNSET, Meta
 from msgspec.structs import asdict, replace
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.extras import need_flaredb
+from plasmacloud.base.patches import patched
 from plasmacloud.client import Client
+from plasmacloud.common.http_api.confirmation import Yes, confirmation_required
 from plasmacloud.common.http_api.guard import actor_of
 from plasmacloud.common.http_api.service_reports import MetricsReport
 from plasmacloud.flaredb import operations
 from plasmacloud.flaredb.health import judge_metrics, region_rows
 from plasmacloud.flaredb.records import DEFAULT_TENANT, DRAINED, Rollup, Tenant
+from plasmacloud.flaredb.retention_preview import describe_deletion, shortens_retention
 from plasmacloud.identity.request_notes import current_notes
 from plasmacloud.operations.api.administration.access import CHANGE, READ
+from plasmacloud.operations.api.follower import SCOPE_KEY, Follower
 from plasmacloud.operations.task_recording import recording_in_cloud
+from plasmacloud.vmc.api.pool_access import PoolAccess
 
 _DAY_MS = 86_400_000
 
@@ -39,6 +44,19 @@ class TenantRollup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     into: str
 
 
+class TenantAdditions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Rollups and replica labels to add to the existing ones."""
+
+    rollups: tuple[TenantRollup, ...] = ()
+    replica_labels: tuple[str, ...] = ()
+
+
+class TenantRemovals(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The rollups to remove, each named by the tenant that receives it."""
+
+    rollups: tuple[str, ...] = ()
+
+
 class TenantChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Null keeps a setting. The retention is at least one day, or 0 to keep samples forever."""
 
@@ -48,7 +66,14 @@ class TenantChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     rollups: tuple[TenantRollup, ...] | None = None
     last_wins: bool | None = None
     replica_labels: tuple[str, ...] | None = None
+    add: TenantAdditions = TenantAdditions()
+    remove: TenantRemovals = TenantRemovals()
     dry_run: bool = False
+
+    def applied_to(self, old: Tenant) -> Tenant:
+        given = {field: UNSET for field, value in asdict(self).items() if value is None or field == "dry_run"}
+        new = patched(old, replace(self, **given), lambda item: getattr(item, "into", item))
+        return replace(new, rollups=tuple(Rollup(each.every_ms, each.into) for each in new.rollups))
 
 
 class TenantRules(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -111,25 +136,38 @@ class FlareDbRoutes(Controller):
         return data
 
     @patch("/tenants/{name:str}", summary="Change a tenant", **CHANGE)
-    async def change_tenant(self, name: str, data: TenantChange, client: Client, scope: Scope) -> dict[str, Any]:
-        """Return the tenant before and after the change. A shorter retention deletes samples."""
+    async def change_tenant(
+        self, name: str, data: TenantChange, client: Client, pools: PoolAccess, scope: Scope, yes: Yes = False
+    ) -> dict[str, Any]:
+        """Return the tenant before and after the change. A retention that deletes samples needs ``yes``."""
         actor_of(scope).require_in("metrics.delete", name)
-        for rollup in data.rollups or ():
+        for rollup in (*(data.rollups or ()), *data.add.rollups):
             actor_of(scope).require_in("metrics.read", name)
             actor_of(scope).require_in("metrics.write", rollup.into)
-        changes = {field: value for field, value in asdict(data).items() if value is not None}
-        current_notes().dry_run = changes.pop("dry_run")
+        current_notes().dry_run, omitted = data.dry_run, asdict(TenantChange(dry_run=data.dry_run))
+        changes = {field: value for field, value in asdict(data).items() if value != omitted[field]}
         current_notes().details = msgspec.json.encode(changes).decode()
         if data.retention_ms and data.retention_ms < _DAY_MS:
             raise ConfigError("the retention must be at least one day")
-        if {"", "__name__", "le", "rollup"}.intersection(data.replica_labels or ()):
+        if {"", "__name__", "le", "rollup"}.intersection((*(data.replica_labels or ()), *data.add.replica_labels)):
             raise ConfigError("a replica label must not be empty, __name__, le or rollup")
-        if data.rollups:
-            changes["rollups"] = tuple(Rollup(each.every_ms, each.into) for each in data.rollups)
-        now, after = await operations.plan_update(client, name, lambda old: replace(old, **changes))
+
+        now, after = await operations.plan_update(client, name, data.applied_to)
+        before, token_file = now.tenants[name], (scope["state"].get(SCOPE_KEY) or Follower()).token_file
+        deleted = (
+            "" if yes and not data.dry_run else await describe_deletion(client, before, after, pools.tls, token_file)
+        )
+
+        def confirmed(old: Tenant) -> Tenant:
+            new = data.applied_to(old)
+            is_uncounted = shortens_retention(old, new) and old.retention_ms != before.retention_ms
+            if not yes and (deleted or is_uncounted):
+                raise confirmation_required(deleted or "the samples that are older than the new retention")
+            return new
+
         if not data.dry_run:
-            await operations.update_tenant(client, name, lambda old: replace(old, **changes))
-        return {"before": now.tenants[name], "after": after}
+            await operations.update_tenant(client, name, confirmed)
+        return {"before": before, "after": after, "deleted": deleted}
 
     @put("/tenants/{name:str}/rules", summary="Replace a tenant's rules", **CHANGE)
     async def put_tenant_rules(self, name: str, data: TenantRules, client: Client, scope: Scope) -> dict[str, int]:
@@ -150,6 +188,10 @@ class FlareDbRoutes(Controller):
 
 def _count_rules(text: str) -> int:
     need_flaredb()
-    from plasmacloud.flaredb.rules.rule_file import read_rules
+    from plasmacloud.flaredb.rules.rule_file import is_blank, read_rules
 
+    if is_blank(text):
+        raise ConfigError(
+            "the rule file has no content", hint="to remove all rules, use a file that contains: groups: []"
+        )
     return sum(len(group.rules) for group in read_rules(text))

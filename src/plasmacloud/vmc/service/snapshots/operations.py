@@ -143,6 +143,13 @@ async def create_snapshot(
     """Take a snapshot of all volumes, and wait for the secondary replicas to have it too. Raises `PlasmaError`."""
     if not _NAME.fullmatch(name):
         raise BadName(f"{name!r} is not a valid snapshot name", hint="use up to 63 letters, digits, '.', '_' and '-'")
+    return await take_snapshot(client, vm, name, tls, description=description, progress=progress)
+
+
+async def take_snapshot(
+    client: "Client", vm: str, name: str, tls: "TlsFiles | None", *, description: str, progress: Progress = no_progress
+) -> SnapshotStatus:
+    """Work like `create_snapshot`, but also accept the names that users cannot give."""
     if len(description) > _DESCRIPTION_CHARACTERS:
         raise VmError(f"a description can have at most {_DESCRIPTION_CHARACTERS} characters")
     spec, _ = await read_spec(client, vm)

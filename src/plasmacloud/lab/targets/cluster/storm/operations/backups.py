@@ -112,12 +112,55 @@ async def repair_backup(storm: Storm, step: Step) -> None:
     await back_up(storm, step)
 
 
-@operation("PUT /v1/backup-jobs/{job}", "POST /v1/backup-jobs/{job}/run", "DELETE /v1/backup-jobs/{job}", slow=True)
+@operation(
+    *(f"{method} /v1/backup-jobs/{{job}}" for method in ("POST", "PUT", "PATCH", "DELETE")),
+    "POST /v1/backup-jobs/{job}/run",
+    slow=True,
+)
 async def run_backup_job(storm: Storm, step: Step) -> None:
     await leave_ovn(storm, step.vm)
     await define_job(storm, keep=100)
+    await insist(storm, f"POST {_JOB}", {"at": "hourly"})
+    await insist(storm, f"PATCH {_JOB}", {"keep_weekly": 1})
+    keep = (await storm.get("/v1/backup-jobs"))[0]["settings"]["keep"]
+    storm.journal.check("truth/backup-job", "" if keep == 100 else f"a job's retention has changed from 100 to {keep}")
     await run_job(storm, [step.vm])
     await insist(storm, f"DELETE {_JOB}")
+
+
+@operation(
+    *(f"{method} /v1/snapshot-jobs/{{job}}" for method in ("POST", "PATCH", "DELETE")),
+    "POST /v1/snapshot-jobs/{job}/run",
+    slow=True,
+)
+async def run_snapshot_job(storm: Storm, step: Step) -> None:
+    """Run a job twice that keeps one snapshot. The next audit shows that the VM's other snapshots have stayed."""
+    job, snapshots = "/v1/snapshot-jobs/hourly", f"/v1/vms/{step.vm}/snapshots"
+
+    async def read_job() -> Any:
+        return (await storm.get("/v1/snapshot-jobs"))[0]
+
+    async def unfinished() -> str:
+        now = await read_job()
+        return "" if now["due_ns"] >= now["requested_ns"] else "a requested run of a snapshot job does not end"
+
+    async def taken() -> list[str]:
+        return [each["name"] for each in await storm.get(snapshots) if each["name"].startswith("hourly-")]
+
+    in_twelve_hours = time.strftime("%H:%M", time.gmtime(time.time() + 12 * 3600))
+    await insist(storm, f"POST {job}", {"at": in_twelve_hours, "vms": [step.vm]})
+    if (response := await insist(storm, f"PATCH {job}?yes=true", {"keep": 1})).is_refusal:
+        raise NotApplicable(f"the job was refused with {response}")
+    for _ in range(2):
+        await insist(storm, f"POST {job}/run")
+        await eventually(storm, "healing/snapshot-job", unfinished)
+    result = await read_job()
+    await insist(storm, f"DELETE {job}")
+    names = await taken()
+    is_wrong = len(names) != 1 and not result["problem"] and not result["selected_nothing"]
+    storm.journal.check("truth/snapshot-job", f"a job that keeps one snapshot has left {names}" if is_wrong else "")
+    for name in names:
+        await insist(storm, f"DELETE {snapshots}/{name}")
 
 
 @operation("PUT /v1/backup-destinations/{destination}")
@@ -193,7 +236,7 @@ async def prune_backups(storm: Storm, step: Step) -> None:
 async def define_job(storm: Storm, **settings: object) -> None:
     """Create the backup job, at a time of day that the run does not reach."""
     in_twelve_hours = time.strftime("%H:%M", time.gmtime(time.time() + 12 * 3600))
-    if (response := await insist(storm, f"PUT {_JOB}", {"at": in_twelve_hours, **settings})).is_refusal:
+    if (response := await insist(storm, f"PUT {_JOB}?yes=true", {"at": in_twelve_hours, **settings})).is_refusal:
         raise NotApplicable(f"the job was refused with {response}")
 
 

@@ -4,7 +4,7 @@ from typing import Any, Final
 
 from plasmacloud.lab.targets.cluster.storm.deployment import SECOND_SITE
 from plasmacloud.lab.targets.cluster.storm.operations.registry import operation
-from plasmacloud.lab.targets.cluster.storm.operations.requests import change, demand
+from plasmacloud.lab.targets.cluster.storm.operations.requests import change, demand, insist
 from plasmacloud.lab.targets.cluster.storm.operations.vms import OVN_NETWORK, ensure_stopped, leave_ovn
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import Storm
@@ -67,7 +67,7 @@ async def join_security_group(storm: Storm, step: Step) -> None:
 
 
 @operation(
-    *(f"{method} /v1/{path}/{{name}}" for path, _, _ in _EDGE.values() for method in ("PUT", "DELETE")),
+    *(f"{method} /v1/{path}/{{name}}" for path, _, _ in _EDGE.values() for method in ("PUT", "PATCH", "DELETE")),
     "PUT /v1/topology",
     "POST /v1/topology/edits",
 )
@@ -88,6 +88,10 @@ async def recreate_topology(storm: Storm, step: Step) -> None:
             current = await storm.get("/v1/topology")
             merged = {kind: current.get(kind, {}) | added for kind, added in resources.items()}
             await change(storm, "PUT /v1/topology?trial=0", merged, effects)
+    for path, name, settings in _EDGE.values():
+        response = await insist(storm, f"PATCH /v1/{path}/{name}?trial=0", dict([*settings.items()][-1:]))
+        changed = response.json["differences"] if response.is_complete else []
+        storm.journal.check("truth/patch", f"a patch that repeats a setting has changed {changed}" if changed else "")
 
 
 @operation()
