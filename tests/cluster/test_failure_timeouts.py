@@ -20,5 +20,5 @@ def test_the_minimum_lengthens_only_shorter_timeouts(tmp_path, monkeypatch):
 def test_a_minimum_without_a_unit_is_refused_with_its_line(tmp_path):
     file = tmp_path / "server.toml"
     file.write_text('min-failure-timeout = "10"\n[store]\n')
-    with pytest.raises(ConfigError, match=r":1: min-failure-timeout: '10' is not a duration"):
+    with pytest.raises(ConfigError, match=r"toml: min-failure-timeout: '10' is not a duration"):
         read_server(file)

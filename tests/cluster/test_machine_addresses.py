@@ -34,9 +34,9 @@ def test_disks_and_migrations_use_the_storage_address():
 
 
 @pytest.mark.parametrize("value", ["10.0.2.1/24", "10.0.2.1:1", "0.0.0.0", "fd00::1", "n1", "10.0.0.1"])
-def test_an_unusable_address_is_reported_with_its_line(tmp_path, value):
+def test_an_unusable_address_is_reported_with_its_key(tmp_path, value):
     (file := tmp_path / "server.toml").write_text(FILE.replace('"10.0.2.1"', f'"{value}"'))
-    with pytest.raises(ConfigError, match=r"server\.toml:3: storage-address: "):
+    with pytest.raises(ConfigError, match=r"server\.toml: storage-address: "):
         read_server(file)
 
 
@@ -69,8 +69,8 @@ def test_a_change_of_address_keeps_comments_and_other_machines():
     assert with_addresses(FILE, MACHINE, new).splitlines() == [
         'name = "n1"',
         'address = "10.0.7.1"  # rack 4',
-        'second-address = "10.0.1.1"',
         'endpoints = ["10.0.7.1:2379", "10.0.0.11:2379", "110.0.0.1:2379"]',
+        'second-address = "10.0.1.1"',
         "",
         "[pool]",
         'listen = "10.0.7.1:10900"',

@@ -40,10 +40,11 @@ iam = "yes"
 """
     with pytest.raises(ConfigError) as caught:
         read_server(written(tmp_path, text))
-    lines = [line.partition("server.toml:")[2] for line in str(caught.value).split("\n")]
-    assert [line.partition(":")[0] for line in lines] == ["1", "2", "3", "5", "6", "7", "8", "10"]
-    assert lines[0] == "1: unknown key 'nam'; did you mean 'name'?"
-    assert lines[4] == "6: store: unknown key 'boostrap'; did you mean 'bootstrap'?"
+    lines = [line.partition("server.toml: ")[2] for line in str(caught.value).split("\n")]
+    keys = ["nam", "log-size", "address", "boostrap", "election-timeout", "listen-client", "hosts", "iam"]
+    assert [key in line for key, line in zip(keys, lines, strict=True)] == [True] * len(keys)
+    assert lines[0] == "unknown key 'nam'; did you mean 'name'?"
+    assert lines[3] == "store: unknown key 'boostrap'; did you mean 'bootstrap'?"
 
 
 @pytest.mark.parametrize(
@@ -51,11 +52,11 @@ iam = "yes"
     [
         ("name = ?", "line 1"),
         ("", "no role is configured"),
-        ('[pool]\ndata-dir = ["/old", "/new"]', ":2: pool: data-dir: takes a single value"),
-        ("[backup]\nto = []", ":2: backup: to: takes a single value"),
+        ('[pool]\ndata-dir = ["/old", "/new"]', "toml: pool: data-dir: takes a single value"),
+        ("[backup]\nto = []", "toml: backup: to: takes a single value"),
         ('[pool]\ndata-dir = {ssd = "/new"}', "data-dir: cannot be a table"),
         ("[store]\nname = 1 2", "line 2"),
-        ('pki = "pki"\n[store]', ":1: pki"),
+        ('pki = "pki"\n[store]', "toml: pki"),
     ],
 )
 def test_an_invalid_configuration_file_is_refused(tmp_path: Path, text: str, message: str) -> None:

@@ -6,7 +6,6 @@ import tomllib
 import pytest
 from msgspec.structs import replace
 
-from plasmacloud.base.errors import ConfigError
 from plasmacloud.cluster import records
 from plasmacloud.cluster.machine_file import with_tables
 from plasmacloud.cluster.membership.assignments import assign
@@ -142,8 +141,8 @@ def test_editing_roles_keeps_the_other_settings_and_the_comments(newline):
     assert tomllib.loads(without) == {"name": "n1", "backup": {"to": "/nas"}}
     again = with_tables(without, add={"store": {"join": ["[::1]:2379"]}, "backup": {}})
     assert (tomllib.loads(again), "# NAS" in again) == (tomllib.loads(text), True)
-    with pytest.raises(ConfigError, match="not written as"):
-        with_tables("store = {}", add={}, remove="store")
+    for other in ("store = {}\n[host]", "store.a = 1\nstore.b = 2\n[host]", "[host]\n[store]\n# a note"):
+        assert tomllib.loads(with_tables(other, add={"cluster": {}}, remove="store")) == {"host": {}, "cluster": {}}
 
 
 @pytest.mark.extended

@@ -74,7 +74,8 @@ def ceph(tmp_path):
         start("radosgw")
         wait_until(lambda: http(f"http://127.0.0.1:{gateway}/")[0] == 200, "the gateway answers")
         file = tmp_path / "ceph.ini"
-        file.write_text(f"endpoint_url = http://127.0.0.1:{gateway}\naccess_key_id = boss\nsecret_access_key = secret")
+        keys = "aws_access_key_id = boss\naws_secret_access_key = secret"
+        file.write_text(f"endpoint_url = http://127.0.0.1:{gateway}\n{keys}")
         yield file
     finally:
         for daemon in daemons:

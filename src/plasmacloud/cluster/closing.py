@@ -8,7 +8,6 @@ cluster does not disturb its guests. Only the roles in `SIGN_IN_ROLES` restart, 
 import contextlib
 import os
 import signal
-import tomllib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -16,7 +15,7 @@ from typing import Any, Final
 from plasmacloud.base import pki
 from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.machine_roster import read_roster, roster_file, write_roster
-from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
@@ -25,7 +24,6 @@ from plasmacloud.cluster.machine_config import DEFAULT_FILE, Roles, read_machine
 from plasmacloud.cluster.machine_file import write_machine
 from plasmacloud.cluster.records import MachineRecord
 from plasmacloud.cluster.supervisor.machine_state import running_supervisor
-from plasmacloud.cluster.toml_lines import line_numbers
 
 SIGN_IN_ROLES: Final = ("api", "metrics", "console")
 """The roles that check IAM roles only with ``iam = true``."""
@@ -53,11 +51,13 @@ def with_sign_in(roles: Roles) -> dict[str, dict[str, Any]]:
 
 def add_sign_in(text: str) -> str:
     """Add ``iam = true`` to the tables of a valid configuration file, keeping everything else."""
-    tables = {role: flags for role, flags in tomllib.loads(text).items() if isinstance(flags, dict)}
-    numbers, lines = line_numbers(text), text.split("\n")
-    for number in sorted((numbers[role,] for role in needs_sign_in(tables) if (role,) in numbers), reverse=True):
-        lines.insert(number, "iam = true")
-    return "\n".join(lines)
+    import tomlkit
+
+    document = tomlkit.parse(text)
+    tables = {role: flags for role, flags in document.items() if isinstance(flags, dict)}
+    for role in needs_sign_in(tables):
+        tables[role]["iam"] = True
+    return document.as_string()
 
 
 def save_roster(files: TlsFiles, name: str, machines: Mapping[str, str]) -> bool:
@@ -107,7 +107,7 @@ def _configure_sign_in(certificates: Path, run_dir: Path) -> None:
     for file in (*certificates.parent.glob("*.toml"), DEFAULT_FILE):
         with contextlib.suppress(ConfigError):
             if read_machine(file, lambda _roles: ())[0].run_dir == run_dir:
-                text = decode_text(file.read_bytes())
+                text = read_text_file(file)
                 if (changed := add_sign_in(text)) != text:
                     write_machine(file, changed)
                 return

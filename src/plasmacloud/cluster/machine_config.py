@@ -9,26 +9,24 @@
     [host]
     memory = "48GiB"
 
-A table's keys are the flags of the role's command. The caller, which knows the commands, validates them (`Mistake`).
+A table's keys are the flags of the role's command. The caller, which knows the commands, validates them.
 """
 
 import difflib
 import re
 import socket
-import tomllib
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal
 
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.machine_roster import roster_file
-from plasmacloud.base.files.text_file import decode_text, invisible_cause
+from plasmacloud.base.files.toml_file import read_toml
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.units import parse_duration, parse_size
 from plasmacloud.cluster.links.model import Network, address_mistakes, addresses_by_network
-from plasmacloud.cluster.toml_lines import line_numbers
 
 DEFAULT_FILE: Final = Path("/etc/plasma/server.toml")
 DEFAULT_DATA: Final = "/var/lib/plasma"
@@ -100,27 +98,13 @@ Roles = Mapping[str, Mapping[str, Any]]
 """The configured flags of each role, by role name."""
 
 
-class Mistake(NamedTuple):
-    """An error in the configuration file. ``where`` is its table and key."""
-
-    where: tuple[str, ...]
-    what: str
-
-
-def read_machine(file: Path, check: Callable[[Roles], Iterable[Mistake]]) -> tuple[MachineConfig, Roles]:
+def read_machine(file: Path, check: Callable[[Roles], Iterable[str]]) -> tuple[MachineConfig, Roles]:
     """Read a machine's settings and roles, validating the roles with ``check``.
 
-    Raises `ConfigError` listing every mistake with its line number.
+    Raises `ConfigError` listing every mistake.
     """
-    try:
-        text = decode_text(file.read_bytes())
-    except OSError as error:
-        hint = "`plasma cluster init` or `join` creates it; `plasma server --example` prints an example"
-        raise ConfigError(f"cannot read {file}: {error.strerror}", hint=hint) from error
-    try:
-        values = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{file}: {error}{invisible_cause(text)}") from error
+    hint = "`plasma cluster init` or `join` creates it; `plasma server --example` prints an example"
+    values = read_toml(file, hint=hint)
     facts = {key: value for key, value in values.items() if not isinstance(value, dict)}
     roles = {key: value for key, value in values.items() if isinstance(value, dict)}
     mistakes = []
@@ -130,22 +114,13 @@ def read_machine(file: Path, check: Callable[[Roles], Iterable[Mistake]]) -> tup
             break
         except msgspec.ValidationError as error:
             key, what = _explain(str(error))
-            mistakes.append(Mistake((key,), what))
+            mistakes.append(what)
             del facts[key]
     mistakes += [*_check(machine, facts), *check(roles)]
     if mistakes:
-        raise _refusal(mistakes, text, file)
+        listed = "\n".join(f"{file}: {mistake}" for mistake in mistakes)
+        raise ConfigError(listed, hint="plasma server --example shows a file with all keys")
     return machine, roles
-
-
-def _refusal(mistakes: list[Mistake], text: str, file: Path) -> ConfigError:
-    """Build one error that lists all mistakes in line order."""
-    lines = line_numbers(text)
-    placed = sorted(
-        (lines.get(mistake.where) or lines.get(mistake.where[:1]) or 0, mistake.what) for mistake in mistakes
-    )
-    told = [f"{file}:{line}: {what}" if line else f"{file}: {what}" for line, what in placed]
-    return ConfigError("\n".join(told), hint="plasma server --example shows a file with all keys")
 
 
 def unknown(key: str, known: list[str]) -> str:
@@ -164,24 +139,20 @@ def _explain(error: str) -> tuple[str, str]:
     return found[2], f"{found[2]}: {found[1][:1].lower()}{found[1][1:]}"
 
 
-def _check(machine: MachineConfig, given: Mapping[str, Any]) -> list[Mistake]:
+def _check(machine: MachineConfig, given: Mapping[str, Any]) -> list[str]:
     """Validate the constraints that the field types do not express."""
     mistakes = []
     if not _NAME.fullmatch(machine.name):
-        mistakes.append(
-            Mistake(("name",), f"name: {machine.name!r} may contain only letters, digits, '.', '_' and '-'")
-        )
+        mistakes.append(f"name: {machine.name!r} may contain only letters, digits, '.', '_' and '-'")
     if not machine.address or (re.search(r"[\s/]|^.+:\d+$", machine.address) and machine.address.count(":") < 2):
-        mistakes.append(
-            Mistake(("address",), f"address: {machine.address!r} must be a host name or IP, without a port")
-        )
+        mistakes.append(f"address: {machine.address!r} must be a host name or IP, without a port")
     elif machine.address in ("0.0.0.0", "::"):
-        mistakes.append(Mistake(("address",), "address: must be reachable by other machines, not a wildcard"))
+        mistakes.append("address: must be reachable by other machines, not a wildcard")
     for key, what in address_mistakes(machine.address, machine.second_address, machine.storage_address):
-        mistakes.append(Mistake((key,), f"{key}: {what}"))
+        mistakes.append(f"{key}: {what}")
     for key, value in (("data-dir", machine.data_dir), ("pki", machine.pki)):
         if key in given and not Path(value).is_absolute():
-            mistakes.append(Mistake((key,), f"{key}: {value!r} must be an absolute path"))
+            mistakes.append(f"{key}: {value!r} must be an absolute path")
     for key, parse, value in (
         ("log-size", parse_size, machine.log_size),
         ("min-failure-timeout", parse_duration, machine.min_failure_timeout or "0s"),
@@ -189,5 +160,5 @@ def _check(machine: MachineConfig, given: Mapping[str, Any]) -> list[Mistake]:
         try:
             parse(value)
         except ConfigError as error:
-            mistakes.append(Mistake((key,), f"{key}: {error}"))
+            mistakes.append(f"{key}: {error}")
     return mistakes

@@ -1,10 +1,9 @@
 """Import and export of sample files: Parquet, line protocol and Prometheus text. Text files may be gzipped."""
 
 import gzip
-import io
 import time
 import zlib
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -12,6 +11,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.files.text_file import decode_chunks
 from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.formats.exposition import read_exposition
 from plasmacloud.flaredb.formats.line_protocol import read_lines
@@ -83,10 +83,8 @@ def read_file(
                 yield from map(from_table, pq.ParquetFile(file, page_checksum_verification=True).iter_batches(500_000))
                 return
             plain = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
-            with io.TextIOWrapper(
-                plain, "utf-16" if plain.peek(2)[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig", "surrogateescape"
-            ) as text:
-                yield from _read_text(text, kind, precision, rejections or Rejections())
+            pieces = decode_chunks(iter(lambda: plain.read(_TEXT_CHARS), b""), errors="surrogateescape")
+            yield from _read_text(_whole_lines(pieces), kind, precision, rejections or Rejections())
     except UnicodeError:
         raise UnreadableSamples(f"{path} is neither Parquet nor text in UTF-8 or UTF-16") from None
     except (OSError, EOFError, zlib.error, pa.ArrowException, BadData) as error:
@@ -94,9 +92,22 @@ def read_file(
         raise UnreadableSamples(f"{path}: {getattr(error, 'strerror', None) or error}", hint=hint) from None
 
 
-def _read_text(file: io.TextIOBase, kind: str, precision: str, rejections: Rejections) -> Iterator[SampleBatch]:
+def _whole_lines(pieces: Iterable[str]) -> Iterator[str]:
+    """Yield the text in pieces that end with a line. Only a line that is too long to be valid is split."""
+    rest = ""
+    for piece in pieces:
+        text = rest + piece
+        end = text.rfind("\n") + 1 or (len(text) if len(text) > _TEXT_CHARS else 0)
+        if end:
+            yield text[:end]
+        rest = text[end:]
+    if rest:
+        yield rest
+
+
+def _read_text(texts: Iterable[str], kind: str, precision: str, rejections: Rejections) -> Iterator[SampleBatch]:
     line, now_ms = 1, time.time_ns() // 1_000_000
-    while text := file.read(_TEXT_CHARS) + file.readline(_TEXT_CHARS):
+    for text in texts:
         if kind == "lines":
             batch = make_batch(read_lines(text, precision, now_ms, rejections, line))
         else:

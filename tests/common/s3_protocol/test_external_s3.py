@@ -35,7 +35,9 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_aws_cli_config_files_are_read(config: Path, text: str, encoding: str) -> None:
     config.write_text(f"[default]\n{text}", encoding, newline="\r\n")
-    assert find_account() == find_account(config) == S3Account(endpoint=URL, access_key="a", secret_key="s")
+    assert find_account(config) == S3Account(endpoint=URL, access_key="a", secret_key="s")
+    if encoding == "utf-8":  # The AWS CLI reads its own files in no other encoding.
+        assert find_account() == find_account(config)
 
 
 def test_environment_variables_override_the_default_file_but_not_an_explicit_one(
@@ -52,21 +54,30 @@ def test_environment_variables_override_the_default_file_but_not_an_explicit_one
 @pytest.mark.parametrize(
     "text",
     [
-        f"endpoint = {URL}\naccess_key_id = a\nsecret_access_key = s\n",
+        f"# site B\n{HERE}{KEYS}",
         f"export AWS_ENDPOINT_URL={URL}\nexport AWS_ACCESS_KEY_ID=a\nexport AWS_SECRET_ACCESS_KEY='s'\n",
     ],
 )
-def test_a_named_file_may_use_other_spellings(config: Path, text: str) -> None:
+def test_a_named_file_may_have_the_lines_of_one_profile_or_the_output_of_user_create(config: Path, text: str) -> None:
     config.write_text(text)
     assert find_account(config) == S3Account(endpoint=URL, access_key="a", secret_key="s")
 
 
-@pytest.mark.parametrize("line", ["host_base = s3.example\n", f"s3 =\n  {HERE}", "endpoint_url =\n", HERE + HERE])
+@pytest.mark.parametrize(
+    "line", ["host_base = s3.example\n", f"endpoint = {URL}\n", f"s3 =\n  {HERE}", "endpoint_url =\n", HERE + HERE]
+)
 def test_an_unrecognized_endpoint_setting_does_not_fall_back_to_aws(config: Path, line: str) -> None:
     config.write_text(f"[default]\n{KEYS}region = eu-west-1\n{line}")
     for file in (None, config):
         with pytest.raises(ConfigError):
             find_account(file)
+
+
+@pytest.mark.parametrize("line", [HERE, f"export ENDPOINT={URL}", f"export AWS_ENDPOINT={URL}", "export 'AWS_"])
+def test_an_unrecognized_exported_endpoint_does_not_fall_back_to_aws(config: Path, line: str) -> None:
+    config.write_text(f"export AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=s AWS_REGION=eu-west-1\n{line}")
+    with pytest.raises(ConfigError):
+        find_account(config)
 
 
 @pytest.mark.parametrize(

@@ -48,7 +48,7 @@ def test_oversized_or_non_utf_8_cloud_init_data_is_refused(tmp_path: Path) -> No
     with pytest.raises(ConfigError, match="limited to 64 KiB, but the total of its files is larger"):
         read_seed(tmp_path)
     file.write_bytes(b"\xfe\xfe")
-    with pytest.raises(ConfigError, match="is not valid UTF-8 text"):
+    with pytest.raises(ConfigError, match="is not text in UTF-8"):
         read_seed(file)
 
 
@@ -77,7 +77,7 @@ def test_a_cloud_init_path_is_relative_to_the_spec_file(plane: RunningPlane, pla
     (tmp_path / "web.yaml").unlink()
     missing = plasma("vm", "apply", str(file))
     assert missing.exit_code == ExitCode.CONFIG
-    assert f"{file}:4: web1: cannot read {tmp_path}/web.yaml: No such file" in missing.stderr
+    assert f"{file}: web1: cloud-init: cannot read {tmp_path}/web.yaml: No such file" in missing.stderr
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.toml_file import format_table
 from plasmacloud.cli.common.cloud.command import CloudSettings
 from plasmacloud.cli.main import cli
 from plasmacloud.cli.vm.create import create
@@ -18,7 +19,7 @@ from plasmacloud.vmc.model.declarations import Unit
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.settings import CHANGEABLE_SETTINGS, Configuration, WantedDisk, WantedNic
 from plasmacloud.vmc.model.spec import WantedVm
-from plasmacloud.vmc.service.spec_file import describe, read_descriptions, toml_value
+from plasmacloud.vmc.service.spec_file import describe, read_descriptions
 from plasmacloud.vmc.service.vms.changes import VmPatch
 from plasmacloud.vmc.service.vms.creation import NewVm
 
@@ -55,7 +56,7 @@ def test_all_bodies_and_files_refuse_the_same_values(wrong):
 
 def test_an_exported_vm_is_read_back_without_differences():
     table = describe(WantedVm.of(SPEC))
-    for file, text in (("f.toml", f"vm.a = {toml_value(table)}"), ("f.yaml", json.dumps({"vm": {"a": table}}))):
+    for file, text in (("f.toml", format_table("vm", "a", table)), ("f.yaml", json.dumps({"vm": {"a": table}}))):
         assert read_descriptions(text, file)["a"].differences(SPEC) == {}
 
 

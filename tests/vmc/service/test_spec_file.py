@@ -44,24 +44,24 @@ vm:
 @pytest.mark.parametrize(
     ("text", "said", "hint"),
     [
-        ('[vm.a]\nimage = "x"\nmemroy = "1GiB"\n', "f.toml:3: a: unknown key 'memroy'", "did you mean 'memory'?"),
-        ('[vm.a]\nimage = "x"\n\ncpus = "2"\n', "f.toml:4: a: cpus: expected `int`, got `str`", None),
-        ("[vm.a]\ncpus = 2\n", "f.toml:1: a: 'image' is missing", None),
-        ('[vm.a]\nimage = "x"\nmemory = "much"\n', "f.toml:3: a: 'much' is not a size", "write a number"),
-        ('[vm.a]\nimage = "x"\nmemory = "3kB"\n', "f.toml:3: a: memory must be at least 1MiB", None),
-        ('[vm.A]\nimage = "x"\n', "f.toml:1: 'A' is not a valid VM name", "use up to 40 lower-case letters"),
-        ("[vms.a]\n", "f.toml:1: unknown key 'vms'", "describe each VM in a table such as [vm.web1]"),
+        ('[vm.a]\nimage = "x"\nmemroy = "1GiB"\n', "f.toml: a: unknown key 'memroy'", "did you mean 'memory'?"),
+        ('[vm.a]\nimage = "x"\n\ncpus = "2"\n', "f.toml: a: cpus: expected `int`, got `str`", None),
+        ("[vm.a]\ncpus = 2\n", "f.toml: a: 'image' is missing", None),
+        ('[vm.a]\nimage = "x"\nmemory = "much"\n', "f.toml: a: memory: 'much' is not a size", "write a number"),
+        ('[vm.a]\nimage = "x"\nmemory = "3kB"\n', "f.toml: a: memory: memory must be at least 1MiB", None),
+        ('[vm.A]\nimage = "x"\n', "f.toml: 'A' is not a valid VM name", "use up to 40 lower-case letters"),
+        ("[vms.a]\n", "f.toml: unknown key 'vms'", "describe each VM in a table such as [vm.web1]"),
         ("", "f.toml: the file describes no VMs", "describe each VM in a table"),
-        ('[vm.a]\nimage = "x"\nafter = ["a"]\n', "f.toml:3: a cannot be started after itself", None),
+        ('[vm.a]\nimage = "x"\nafter = ["a"]\n', "f.toml: a cannot be started after itself", None),
         (
             '[vm.a]\nimage = "x"\nafter = ["b"]\n[vm.b]\nimage = "x"\nafter = ["a"]\n',
-            "f.toml:3: circular start order: a after b after a",
+            "f.toml: circular start order: a after b after a",
             None,
         ),
-        ("[vm.a\n", "f.toml: Expected ']'", None),
+        ("[vm.a\n", "f.toml is not valid TOML: Expected ']'", None),
     ],
 )
-def test_a_mistake_names_its_line(text: str, said: str, hint: str | None) -> None:
+def test_a_mistake_names_its_vm_and_key(text: str, said: str, hint: str | None) -> None:
     with pytest.raises(ConfigError) as caught:
         read_descriptions(text, "f.toml")
     assert str(caught.value).startswith(said)

@@ -1,19 +1,18 @@
 """The reader of text files that users write, on any operating system and with any editor."""
 
-import codecs
+import io
 import os
 import sys
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Final
 
-from plasmacloud.base.errors import ConfigError
+import webencodings
 
-_INVISIBLE: Final = {
-    "\xa0": "a non-breaking space",
-    "\u202f": "a narrow non-breaking space",
-    "\u200b": "a zero-width space",
-}
-"""Text that is copied from a web page or a word processor often has these."""
+from plasmacloud.base.errors import ConfigError, reported_as
+
+
+class FileTooLarge(ConfigError):
+    """A file exceeds the limit of its reader."""
 
 
 def decode_text(data: bytes, *, errors: str = "replace") -> str:
@@ -21,30 +20,33 @@ def decode_text(data: bytes, *, errors: str = "replace") -> str:
 
     Invalid bytes are replaced, or raise `UnicodeDecodeError` with ``errors="strict"``.
     """
-    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-    return data.decode(encoding, errors=errors).replace("\r\n", "\n").replace("\r", "\n")
+    return io.StringIO(webencodings.decode(data, webencodings.UTF8, errors)[0], newline=None).read()
 
 
-def invisible_cause(text: str) -> str:
-    """Return a clause for a syntax error if the text has a character that only looks like a space, or else nothing."""
-    for number, line in enumerate(text.split("\n"), 1):
-        for character, name in _INVISIBLE.items():
-            if character in line:
-                return f"; it contains {name} in line {number}"
-    return ""
+def decode_chunks(chunks: Iterable[bytes], *, errors: str) -> Iterator[str]:
+    """Decode like `decode_text`, but piece by piece, for a file that may not fit into memory."""
+    newlines = io.IncrementalNewlineDecoder(None, translate=True)
+    yield from map(newlines.decode, webencodings.iter_decode(chunks, webencodings.UTF8, errors)[0])
+    yield newlines.decode("", final=True)
 
 
-def read_text_file(path: Path, what: str = "") -> str:
+def read_text_file(path: Path, what: str = "", *, max_bytes: int | None = None, hint: str | None = None) -> str:
     """Read a user's file, or standard input for ``-``. Raises `ConfigError`, which calls the content ``what``.
 
     Unlike `decode_text`, this refuses invalid bytes, because a replaced character would change a secret or a script.
+    ``hint`` says what to do if the file cannot be opened.
     """
-    name = f"{what} in {path}" if what else str(path)
+    name, size = f"{what} in {path}" if what else str(path), -1 if max_bytes is None else max_bytes + 1
+    with reported_as(ConfigError, f"cannot read {name}", hint=hint):
+        if str(path) == "-":
+            data = sys.stdin.buffer.read(size)
+        else:
+            with path.open("rb") as file:
+                data = file.read(size)
+    if max_bytes is not None and len(data) > max_bytes:
+        raise FileTooLarge(f"{path} is larger than {max_bytes >> 10} KiB")
     try:
-        data = sys.stdin.buffer.read() if str(path) == "-" else path.read_bytes()
         text = decode_text(data, errors="strict")
-    except OSError as error:
-        raise ConfigError(f"cannot read {name}: {error.strerror}") from error
     except UnicodeDecodeError:
         text = "\0"
     if "\0" in text:

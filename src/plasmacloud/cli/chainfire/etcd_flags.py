@@ -103,7 +103,7 @@ def read_config_file(path: Path) -> list[str]:
     from yaml import YAMLError
 
     from plasmacloud.base.files.documents import load_yaml
-    from plasmacloud.base.files.text_file import invisible_cause, read_text_file
+    from plasmacloud.base.files.text_file import read_text_file
 
     text = read_text_file(path)
     try:
@@ -114,7 +114,7 @@ def read_config_file(path: Path) -> list[str]:
         else:
             settings = load_yaml(text)
     except (ValueError, YAMLError) as error:
-        raise ConfigError(f"{path} is not a valid etcd configuration: {error}{invisible_cause(text)}") from error
+        raise ConfigError(f"{path} is not a valid etcd configuration: {error}") from error
     if not isinstance(settings, dict):
         raise ConfigError(
             f"{path} is not an etcd configuration", hint="give etcd's YAML file, or ETCD_NAME=value lines"

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.files.text_file import decode_text, invisible_cause
+from plasmacloud.base.files.toml_file import read_toml
 from plasmacloud.cli.chainfire import etcd_flags
 from plasmacloud.cli.chainfire.etcd_flags import EtcdStyleCommand, split_list
 from plasmacloud.cli.chainfire.etcd_values import ByteSize, Interval, QuotaSize, Timer
@@ -53,14 +53,7 @@ def _load_config(ctx: click.Context, _param: click.Parameter, path: Path | None)
     """Use the keys of the TOML file as flag defaults. Flags and environment variables take precedence."""
     if path is None:
         return
-    import tomllib
-
-    try:
-        values = tomllib.loads(text := decode_text(path.read_bytes()))
-    except OSError as error:
-        raise ConfigError(f"cannot read {path}: {error.strerror}") from error
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path} is not valid TOML: {error}{invisible_cause(text)}") from error
+    values = read_toml(path)
     known = {param.name for param in ctx.command.params if param.name not in ("config", "config_file", "help")}
     defaults = {key.replace("-", "_"): value for key, value in values.items()}
     unknown = sorted(set(defaults) - known)

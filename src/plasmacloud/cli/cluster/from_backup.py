@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import time
-import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -22,6 +21,7 @@ from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError, PlasmaError, reported_as
 from plasmacloud.base.files.durable_file import create_directory_durably, write_durably
 from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.base.files.toml_file import parse_toml
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.cli.cluster.roles import read_server
 from plasmacloud.cli.cluster.server import prepare
@@ -92,7 +92,7 @@ class ClusterBackup:
 
 def saved_settings(files: dict[str, bytes]) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:
     """Return the top-level settings that carry over, as `MachineConfig` fields, and the role tables."""
-    values = tomllib.loads(decode_text(files.get(CONFIG, b"")))
+    values = parse_toml(decode_text(files.get(CONFIG, b"")), f"the backup's {CONFIG}")
     portable = ("insecure", "logs", "log-size", "min-failure-timeout")
     settings = {key.replace("-", "_"): values[key] for key in portable if key in values}
     tables = {role: dict(flags) for role, flags in values.items() if isinstance(flags, dict)}

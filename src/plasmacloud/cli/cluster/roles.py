@@ -18,7 +18,7 @@ from plasmacloud.base.files.text_file import expand_path
 from plasmacloud.cli.common.command_flags import find_mistakes, flags_of, to_arguments, to_environment
 from plasmacloud.cli.common.lazy import Lazy
 from plasmacloud.cluster.encryption import data_directories, require_encryption
-from plasmacloud.cluster.machine_config import MachineConfig, Mistake, Roles, read_machine, unknown
+from plasmacloud.cluster.machine_config import MachineConfig, Roles, read_machine, unknown
 from plasmacloud.cluster.roles import (
     ESSENTIAL,
     KINDS,
@@ -134,26 +134,26 @@ def unit_drop_in(roles: Sequence[Role]) -> str:
     return drop_in_text(required, optional, stops_within_s=stops_within_s)
 
 
-def _find(name: str, given: Flags) -> list[Mistake]:
+def _find(name: str, given: Flags) -> list[str]:
     """Return the mistakes in one role's table."""
     if name not in KINDS:
-        return [Mistake((name,), unknown(name, [*KINDS]))]
+        return [unknown(name, [*KINDS])]
     command = _command(KINDS[name])
     known = [key for key in flags_of(command) if key not in ("config", "help")]
-    mistakes = [Mistake((name, key), f"{name}: {unknown(key, known)}") for key in given if key not in known]
+    mistakes = [f"{name}: {unknown(key, known)}" for key in given if key not in known]
     there = {key: value for key, value in given.items() if key in known}
-    mistakes += [Mistake((name, key), f"{name}: {key}: {what}") for key, what in find_mistakes(command, there)]
+    mistakes += [f"{name}: {key}: {what}" for key, what in find_mistakes(command, there)]
     for key, value in there.items():
         if name == "backup" and key == "to":
             try:
                 expand_path(str(value))
             except ConfigError as error:
-                mistakes.append(Mistake((name, key), f"{name}: {key}: {error}"))
+                mistakes.append(f"{name}: {key}: {error}")
         if key.startswith("listen") and isinstance(value, str):
             try:
                 parse_address(value, what=f"{name}: {key}:")
             except ConfigError as error:
-                mistakes.append(Mistake((name, key), str(error)))
+                mistakes.append(str(error))
     return mistakes
 
 

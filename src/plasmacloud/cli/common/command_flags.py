@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.files.text_file import decode_text, invisible_cause
+from plasmacloud.base.files.toml_file import read_toml
 
 _NO_SETTINGS = frozenset({"config", "help", "version"})  # flags that make no sense in a configuration file
 
@@ -87,14 +87,7 @@ def read_config(ctx: click.Context, _param: click.Parameter, path: Path | None) 
     """Load the configuration file into click's defaults. Raises `ConfigError` if it is unreadable or invalid."""
     if path is None or ctx.resilient_parsing:
         return
-    import tomllib
-
-    try:
-        values = tomllib.loads(text := decode_text(path.read_bytes()))
-    except OSError as error:
-        raise ConfigError(f"configuration file {path}: {error.strerror}") from error
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"configuration file {path}: {error}{invisible_cause(text)}") from error
+    values = read_toml(path)
     assert isinstance(ctx.command, click.Group)
     ctx.default_map = _defaults(ctx.command, values, ctx, f"configuration file {path}", ())
 

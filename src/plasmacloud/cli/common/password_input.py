@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from plasmacloud.base.errors import ConfigError, reported_as
-from plasmacloud.base.files.text_file import read_text_file
+from plasmacloud.base.files.text_file import decode_text, read_text_file
 
 PASSWORD_VARIABLE = "PLASMA_PASSWORD"
 _HINT = f"pass --password-file FILE, set {PASSWORD_VARIABLE}, or run in a terminal to be prompted"
@@ -42,5 +42,5 @@ def read_password(file: Path) -> str:
     if str(file) != "-":
         return read_text_file(file, "the password").partition("\n")[0]
     with reported_as(ConfigError, f"cannot read the password in {file}", OSError, UnicodeDecodeError):
-        text = sys.stdin.readline().removeprefix("\ufeff")
-    return text.partition("\n")[0].rstrip("\r")
+        text = decode_text(sys.stdin.buffer.readline(), errors="strict")  # The rest is left for the command.
+    return text.partition("\n")[0]

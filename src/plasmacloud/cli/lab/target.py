@@ -116,27 +116,21 @@ def check(ctx: click.Context, file: Path, no_start: bool) -> None:
         target = open_target(file)
     except BadTargetFile as error:
         for mistake in error.mistakes:
-            where = f"{file}:{mistake.line}" if mistake.line else f"{file}"
-            click.echo(without_commands(f"{where}: {mistake.what}"))
+            click.echo(without_commands(f"{file}: {mistake}"))
         ctx.exit(ExitCode.CONFIG)
     if problem := target.missing():
         raise ConfigError(f"{file}: {problem}")
-    if not no_start and not _tried(target, file):
+    if not no_start and not _tried(target):
         ctx.exit(ExitCode.FAILED)
     _say_possible(target)
 
 
-def _tried(target: "ServiceTarget", file: Path) -> bool:
+def _tried(target: "ServiceTarget") -> bool:
     """Run the smoke test, print each step, and return whether all steps passed."""
     from plasmacloud.lab.targets.service.smoke_test import Step, run_smoke_test
-    from plasmacloud.lab.targets.service.target_file import line_of
-
-    text = file.read_text(encoding="utf-8", errors="replace")
 
     def tell(step: Step) -> None:
-        line = line_of(text, "", step.section)
-        where = f" ({file}:{line})" if line and not step.good else ""
-        click.echo(without_commands(f"{'ok ' if step.good else 'BAD'}  {step.section:<10}  {step.what}{where}"))
+        click.echo(without_commands(f"{'ok ' if step.good else 'BAD'}  {step.section:<10}  {step.what}"))
 
     return run_smoke_test(target, tell, apart=target.uncuttable() is None) is None
 

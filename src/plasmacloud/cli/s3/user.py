@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE, option
@@ -161,11 +161,9 @@ def _read_policies(names: tuple[str, ...]) -> dict[str, str]:
 
     texts = {}
     for name in names:
+        texts[name] = CANNED.get(name) or read_text_file(Path(name), hint=f"a policy is {_POLICY[:-1]}")
         try:
-            texts[name] = CANNED.get(name) or decode_text(Path(name).read_bytes())
             check_policy(texts[name])
-        except OSError as error:
-            raise ConfigError(f"cannot read {name}: {error.strerror}", hint=f"a policy is {_POLICY[:-1]}") from None
         except S3Error as error:
             raise ConfigError(f"{name}: {error}") from None
     return texts

@@ -1,10 +1,11 @@
 """`plasma vm apply`: create and update VMs from a file."""
 
-from typing import TYPE_CHECKING, Any, BinaryIO
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
@@ -25,10 +26,10 @@ if TYPE_CHECKING:
         "generate-vms | plasma vm apply -",
     )
 )
-@click.argument("file", type=click.File("rb"))
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path))
 @click.option("--dry-run", is_flag=True, help="Only show what would be done.")
 @project_command()
-def apply(settings: CloudSettings, file: BinaryIO, dry_run: bool) -> None:
+def apply(settings: CloudSettings, file: Path, dry_run: bool) -> None:
     """Create the VMs that FILE describes, and update existing VMs that differ from it.
 
     VMs that are not in FILE are left alone. FILE is TOML, or YAML with the same keys if its name ends in .yaml:
@@ -64,7 +65,7 @@ def apply(settings: CloudSettings, file: BinaryIO, dry_run: bool) -> None:
     """
     from plasmacloud.vmc.service.spec_file import read_descriptions
 
-    in_file = read_descriptions(decode_text(file.read()), "stdin" if file.name == "<stdin>" else str(file.name))
+    in_file = read_descriptions(read_text_file(file), "stdin" if str(file) == "-" else str(file))
     described = {settings.qualify(name): wanted for name, wanted in in_file.items()}
     names_in_file = {settings.qualify(name): name for name in in_file}
 

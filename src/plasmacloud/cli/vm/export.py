@@ -4,10 +4,11 @@ from pathlib import Path
 
 import click
 
+from plasmacloud.base.files.toml_file import format_table
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit, json_text
+from plasmacloud.cli.common.output import emit
 
 
 @click.command(epilog=examples("plasma vm export > shop.toml", "plasma vm export web1 db1 -o yaml > shop.yaml"))
@@ -30,7 +31,7 @@ def export(settings: CloudSettings, names: tuple[str, ...], cloud_init_dir: Path
     from plasmacloud.vmc.model.cloud_init import write_seed
     from plasmacloud.vmc.model.records import CloudInit
     from plasmacloud.vmc.model.spec import WantedVm
-    from plasmacloud.vmc.service.spec_file import describe, describe_seed, toml_value
+    from plasmacloud.vmc.service.spec_file import describe, describe_seed
     from plasmacloud.vmc.service.vms import check_name, no_such_vm
 
     vms = settings.run(lambda cloud: cloud.inventory()).vms
@@ -53,9 +54,4 @@ def export(settings: CloudSettings, names: tuple[str, ...], cloud_init_dir: Path
     if settings.output != "table":
         emit({"vm": described}, settings.output)
         return
-    tables = [
-        f"[vm.{json_text(name) if '.' in name or '@' in name else name}]\n"
-        + "\n".join(f"{key} = {toml_value(value)}" for key, value in fields.items())
-        for name, fields in described.items()
-    ]
-    click.echo("\n\n".join(tables) or "[vm]")
+    click.echo("\n".join(format_table("vm", *each) for each in described.items()) or "[vm]\n", nl=False)

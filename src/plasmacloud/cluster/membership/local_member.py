@@ -17,7 +17,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster import records
 from plasmacloud.cluster.join.admission import STORE
@@ -100,14 +100,14 @@ class _LocalMember:
             if is_new and self.has_data():  # A former member's ID is never reused.
                 self.data.rename(self.data.with_suffix(f".former-{time.time_ns()}"))
             added = {STORE: table, "backup": {}}
-            write_machine(self._file, with_tables(decode_text(self._file.read_bytes()), add=added))
+            write_machine(self._file, with_tables(read_text_file(self._file), add=added))
         if not self._is_supervised:
             os.kill(self._supervisor, signal.SIGUSR1)
 
     def stop(self) -> bool:
         """Remove the store role, and return whether its process has exited."""
         if STORE in self._tables:
-            text = decode_text(self._file.read_bytes())  # A file without any role would be invalid.
+            text = read_text_file(self._file)  # A file without any role would be invalid.
             write_machine(
                 self._file, with_tables(text, add={"cluster": {}} if len(self._tables) == 1 else {}, remove=STORE)
             )

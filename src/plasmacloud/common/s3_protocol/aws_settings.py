@@ -4,30 +4,24 @@ There are two differences. The instance metadata service is never asked. And whe
 botocore would ignore, the settings are refused, so that data and keys are not sent to Amazon by mistake.
 """
 
-import configparser
 import contextlib
 import os
 import re
+import shlex
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
 import botocore.session
 from botocore.configprovider import ConfiguredEndpointProvider
+from botocore.credentials import EnvProvider
 from botocore.exceptions import BotoCoreError, ClientError
 
 from plasmacloud.base.errors import ConfigError, reported_as
-from plasmacloud.base.files.text_file import decode_text, expand_path, read_text_file
+from plasmacloud.base.files.text_file import expand_path, read_text_file
 
-_SPELLINGS: Final = {
-    "access_key_id": "aws_access_key_id",
-    "secret_access_key": "aws_secret_access_key",
-    "session_token": "aws_session_token",
-    "endpoint": "endpoint_url",
-    "endpoint_url_s3": "endpoint_url",
-    "default_region": "region",
-}
-"""The names that rclone and the environment use, without ``aws_``, and botocore's names for them."""
+_EXPORT: Final = re.compile(r"^\s*export\s", re.MULTILINE)
+_OPENS_WITH_SECTION: Final = re.compile(r"(\s*+[#;].*+)*+\s*+\[")
 _LIKE_ENDPOINT: Final = re.compile(r"(aws_)?(s3_)?(end_?point(_?url)?(_s3)?|host(_base)?|url|server)")
 _KEYS_HINT: Final = (
     "set AWS_ENDPOINT_URL, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, as `plasma s3 user create` prints"
@@ -35,21 +29,39 @@ _KEYS_HINT: Final = (
 
 
 def read_settings(file: Path | None) -> dict[str, Any]:
-    """Return the fields of an `S3Account`. With ``file``, no other file or variable counts. Raises `ConfigError`."""
+    """Return the fields of an `S3Account`. With ``file``, no other file or variable counts. Raises `ConfigError`.
+
+    That file is an AWS config or credentials file, the lines of one profile, or what `plasma s3 user create` prints.
+    """
+    caught = (BotoCoreError, ClientError, ValueError, OSError)
     if file is None:
-        texts = [_own_file("AWS_CONFIG_FILE", "config"), _own_file("AWS_SHARED_CREDENTIALS_FILE", "credentials")]
+        with reported_as(ConfigError, "cannot read the S3 settings", *caught):
+            return _resolve(botocore.session.Session(), None, os.environ)
+    text, profile = read_text_file(file), "default"
+    environ: dict[str, str] = {}
+    if _EXPORT.search(text):
+        text, environ = "", _exported(text, file)
+    if _OPENS_WITH_SECTION.match(text):
+        profile = os.environ.get("AWS_PROFILE", profile)
     else:
-        texts = [_as_config(file), ""]
-    with _in_memory(texts[0]) as config, _in_memory(texts[1]) as credentials:
-        session = botocore.session.Session(profile=None if file is None else "default")
-        session.set_config_variable("config_file", config)
-        session.set_config_variable("credentials_file", credentials)
+        text = f"[{profile}]\n{text}"
+    with _in_memory(text) as path:
+        session = botocore.session.Session(profile=profile)
+        session.set_config_variable("config_file", path)
+        session.set_config_variable("credentials_file", path)
         try:
-            return _resolve(session, file, os.environ if file is None else {})
-        except (BotoCoreError, ClientError, ValueError, OSError) as error:
-            reason = str(error).replace(config, str(file or "the AWS config file"))
-            reason = reason.replace(credentials, "the AWS credentials file")
-            raise ConfigError(f"cannot read the S3 settings: {reason}") from None
+            return _resolve(session, file, environ)
+        except caught as error:
+            raise ConfigError(f"cannot read the S3 settings: {str(error).replace(path, str(file))}") from None
+
+
+def _exported(text: str, file: Path) -> dict[str, str]:
+    """Return the variables of ``export`` lines. Any other line is refused, because it may have the endpoint."""
+    with reported_as(ConfigError, f"cannot read the S3 settings in {file}", ValueError):
+        words = [word for word in shlex.split(text, comments=True) if word != "export"]
+    if not all(word.startswith("AWS_") and "=" in word for word in words):
+        raise ConfigError(f"{file} has a line that is not `export AWS_NAME=VALUE`")
+    return dict(word.partition("=")[::2] for word in words)
 
 
 def _resolve(session: Any, file: Path | None, environ: Mapping[str, str]) -> dict[str, Any]:
@@ -57,7 +69,7 @@ def _resolve(session: Any, file: Path | None, environ: Mapping[str, str]) -> dic
     providers = session.get_component("credential_provider")
     for name in ("iam-role", "container-role", *(() if file is None else ("ec2-credentials-file", "boto-config"))):
         providers.remove(name)
-    found = providers.load_credentials()
+    found = EnvProvider(environ).load() or providers.load_credentials()
     if found is None:
         what = f"{file} has no aws_access_key_id and aws_secret_access_key" if file else "no S3 credentials found"
         raise ConfigError(what, hint=_KEYS_HINT)
@@ -97,39 +109,9 @@ def _refuse_unread_endpoint(profile: Mapping[str, Any], environ: Mapping[str, st
             )
 
 
-def _own_file(variable: str, name: str) -> str:
-    path = Path(os.path.expanduser(os.environ.get(variable, f"~/.aws/{name}")))
-    with reported_as(ConfigError, f"cannot read {path}"):
-        return decode_text(path.read_bytes()) if path.exists() else ""
-
-
-def _as_config(file: Path) -> str:
-    """Convert a credentials file, a config file or a list of ``export AWS_...`` lines to a config file."""
-    parser = configparser.ConfigParser(interpolation=None)
-    try:
-        parser.read_string("[ top ]\n" + read_text_file(file))
-    except configparser.DuplicateOptionError as error:
-        raise ConfigError(f"{file}: {error.option} appears twice") from None
-    except configparser.DuplicateSectionError as error:
-        raise ConfigError(f"{file}: [{error.section}] appears twice") from None
-    except configparser.Error:
-        raise ConfigError(f"{file} has a line that is not NAME = VALUE") from None
-    wanted = os.environ.get("AWS_PROFILE", "default")
-    own = [name for name in (" top ", f"profile {wanted}", wanted) if name in parser]
-    sections = {name: dict(parser[name]) for name in parser.sections() if name not in own}
-    sections["default"] = {}
-    for key, value in (line for name in own for line in parser[name].items()):
-        short = key.removeprefix("export ").removeprefix("aws_")
-        sections["default"][_SPELLINGS.get(short, short)] = value if "process" in key else value.strip("'\"")
-    return "".join(
-        f"[{name}]\n" + "".join(f"{key} = {value}".replace("\n", "\n  ") + "\n" for key, value in lines.items())
-        for name, lines in sections.items()
-    )
-
-
 @contextlib.contextmanager
 def _in_memory(text: str) -> Iterator[str]:
-    """Yield a path with this content. botocore reads only files, and none with a byte-order mark."""
+    """Yield a path with this content. botocore reads only files."""
     with open(os.memfd_create("aws-settings"), "w", encoding="utf-8") as file:
         file.write(text)
         file.flush()

@@ -8,7 +8,6 @@ import yaml
 
 from plasmacloud.base.errors import reported_as
 from plasmacloud.base.files.documents import load_yaml
-from plasmacloud.base.files.text_file import invisible_cause
 from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.labels import MAX_LABELS, NAME
 from plasmacloud.flaredb.promql.syntax import parse, read_duration
@@ -73,7 +72,7 @@ def read_rules(text: str, *, strict: bool = True) -> list[RuleGroup]:
         document = load_yaml(text, as_strings=True) if strict else yaml.load(text, yaml.BaseLoader)
         groups = msgspec.convert(_plain(document or {}), _File, strict=False).groups
     except (yaml.YAMLError, msgspec.MsgspecError, RecursionError) as error:
-        raise BadData(f"invalid rule file: {error}{invisible_cause(text)}") from None
+        raise BadData(f"invalid rule file: {error}") from None
     if len({group.name for group in groups}) < len(groups) or (strict and not all(group.name for group in groups)):
         raise BadData("every rule group must have a name of its own")
     return [_group(each, strict=strict) for each in groups]

@@ -5,9 +5,10 @@ from pathlib import Path
 
 import msgspec
 
+from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.scenarios.storm.planned_schedule import schedule_of, with_schedule
-from plasmacloud.lab.scenarios.storm.schedule import AnySchedule, Schedule, content_lines, decode, read_text
+from plasmacloud.lab.scenarios.storm.schedule import AnySchedule, Schedule, content_lines, decode
 from plasmacloud.lab.targets.cluster.storm.planned_schedule import (
     cluster_schedule_of,
     decode_cluster_schedule,
@@ -18,7 +19,7 @@ from plasmacloud.lab.targets.cluster.storm.schedule import TARGET, ClusterSchedu
 
 def read_schedule(file: Path) -> Schedule | ClusterSchedule:
     """Read a schedule in the format of the target that its header names. Raises `ConfigError`."""
-    text = read_text(file)
+    text = read_text_file(file)
     with contextlib.suppress(msgspec.DecodeError):
         if msgspec.json.decode(content_lines(text, str(file))[0][1], type=dict).get("target") == TARGET:
             return decode_cluster_schedule(text, str(file))

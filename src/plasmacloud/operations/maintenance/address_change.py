@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
-from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, ClientError, Txn, put
 from plasmacloud.client.ops import mod_revision
@@ -87,7 +87,7 @@ class AddressChange:
         if not is_local(new.address):
             raise ConfigError(f"{new.address!r} is not an address of this machine", hint="configure it on an interface")
         check_networks(new.address, new.second_address, new.storage_address)
-        text = with_addresses(decode_text(self._config.read_bytes()), old, new)
+        text = with_addresses(read_text_file(self._config), old, new)
         write_machine(draft, text)
         try:
             self._read(draft)

@@ -7,7 +7,6 @@ outside the machines can use forwarded ports.
 import shutil
 import sys
 import time
-from collections.abc import Mapping
 from typing import Any, Final
 
 import msgspec
@@ -15,6 +14,7 @@ import msgspec
 from plasmacloud.base import pki, store_keys
 from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.base.files.machine_roster import read_roster, roster_file, write_roster
+from plasmacloud.base.files.toml_file import format_toml
 from plasmacloud.sandbox.cloud.plan import CloudPlan, MachinePlan
 from plasmacloud.sandbox.network.base import LOOPBACK
 
@@ -59,9 +59,9 @@ def write_config(cloud: CloudPlan, machine: MachinePlan, *, bootstrap: bool = Fa
             defaults["api"] = {"iam": True}
         if "identity" in machine.roles:
             defaults["console"] = {"iam": True}
-    tables = (f"\n[{role}]\n{_toml({**defaults.get(role, {}), **keys})}" for role, keys in machine.roles.items())
+    tables = {role: {**defaults.get(role, {}), **keys} for role, keys in machine.roles.items()}
     machine.config.parent.mkdir(parents=True, exist_ok=True)
-    write_durably(machine.config, (_toml(settings) + "".join(tables)).encode())
+    write_durably(machine.config, format_toml(msgspec.to_builtins(settings | tables, enc_hook=str)).encode())
 
 
 def store_records(cloud: CloudPlan) -> dict[str, str]:
@@ -118,8 +118,3 @@ def _issue_certificates(cloud: CloudPlan) -> None:
 
 def _key(machine: MachinePlan) -> str:
     return pki.key_digest(machine.pki / f"{machine.name}.crt")
-
-
-def _toml(values: Mapping[str, Any]) -> str:
-    """Format ``key = value`` lines. JSON strings, numbers, lists and booleans are also valid TOML."""
-    return "".join(f"{key} = {msgspec.json.encode(value, enc_hook=str).decode()}\n" for key, value in values.items())

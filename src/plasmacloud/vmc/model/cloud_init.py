@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError, reported_as
-from plasmacloud.base.files.text_file import decode_text, read_text_file
+from plasmacloud.base.files.text_file import FileTooLarge, decode_text, read_text_file
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.identity.projects import short_name
 from plasmacloud.vmc.model.guest_login import check_password_hash, check_user
@@ -138,17 +138,9 @@ def write_seed(directory: Path, seed: CloudInit) -> None:
 
 def _read(path: Path) -> str:
     try:
-        with path.open("rb") as file:
-            data = file.read(MAX_BYTES + 1)
-        if len(data) > MAX_BYTES:
-            raise _too_large(path)
-        if "\0" in (text := decode_text(data, errors="strict")):
-            raise UnicodeDecodeError("utf-8", data, 0, 1, "binary data")
-        return text
-    except OSError as error:
-        raise ConfigError(f"cannot read {path}: {error.strerror}") from error
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"{path} is not valid UTF-8 text") from error
+        return read_text_file(path, max_bytes=MAX_BYTES)
+    except FileTooLarge:
+        raise _too_large(path) from None
 
 
 async def stored_seed(client: "Client", spec: VmSpec) -> CloudInit | None:

@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from plasmacloud.base.files.text_file import invisible_cause
+from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.vmc.model.records import CloudInit
 
 _OTHER_FORMATS: Final = re.compile(
@@ -39,7 +39,7 @@ class UserData(NamedTuple):
 def parse_user_data(text: str) -> UserData:
     import yaml
 
-    start = text.removeprefix("\ufeff").lstrip().lower()
+    start = decode_text(text.encode()).lstrip().lower()
     if not start or _OTHER_FORMATS.match(start) or "mime-version:" in start[:4096]:
         return UserData()
     if not start.startswith("#cloud-config"):
@@ -52,14 +52,10 @@ def parse_user_data(text: str) -> UserData:
     except (yaml.YAMLError, ValueError, LookupError, AttributeError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)  # The error's own text would quote the line, and so any secret.
         where = f" in line {mark.line + 1}" if mark else ""
-        return UserData(problem=f"it is not valid YAML{where}{_invisible_cause(text)}")
+        return UserData(problem=f"it is not valid YAML{where}")
     if not isinstance(config, dict):
-        return UserData(problem=f"it does not consist of `key: value` lines{_invisible_cause(text)}")
+        return UserData(problem="it does not consist of `key: value` lines")
     return UserData(config)
-
-
-def _invisible_cause(text: str) -> str:
-    return ("; it contains a tab" if "\t" in text else "") + invisible_cause(text)
 
 
 def login_user(seed: CloudInit) -> str:

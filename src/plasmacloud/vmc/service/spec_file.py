@@ -10,15 +10,13 @@
     image = "debian"
     after = ["db1"]
 
-Errors are reported with their line number.
+A syntax error names its line, and any other error names the VM and the key.
 """
 
 import contextlib
 import difflib
 import functools
-import json
 import re
-import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, get_args, get_origin
@@ -27,7 +25,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.documents import load_yaml
-from plasmacloud.base.files.text_file import invisible_cause
+from plasmacloud.base.files.toml_file import parse_toml
 from plasmacloud.vmc.model.cloud_init import check_size, read_seed, read_ssh_keys
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_options
 from plasmacloud.vmc.model.declarations import DeclaredSetting, Unit, unwrap
@@ -113,17 +111,15 @@ def read_descriptions(text: str, file: str) -> Descriptions:
     others = [str(key) for key in values if key != "vm"] if isinstance(values, dict) else []
     if not isinstance(vms, dict) or others:
         what = f"unknown key {others[0]!r}" if others else "the file describes no VMs"
-        raise ConfigError(
-            f"{file}{_line_of(text, others[:1])}: {what}", hint="describe each VM in a table such as [vm.web1]"
-        )
+        raise ConfigError(f"{file}: {what}", hint="describe each VM in a table such as [vm.web1]")
     wanted = {}
     for name, table in vms.items():
         try:
             described = msgspec.convert(_from_text(table, DescribedVm) if _is_yaml(file) else table, DescribedVm)
         except msgspec.ValidationError as error:
-            raise _explained(error, name, text, file) from error
-        wanted[name] = _wanted(name, described, text, file)
-    return Descriptions(_in_order(wanted, text, file), vms)
+            raise _explained(error, name, file) from error
+        wanted[name] = _wanted(name, described, file)
+    return Descriptions(_in_order(wanted, file), vms)
 
 
 def read_setting(setting: DeclaredSetting, text: str) -> Any:
@@ -177,13 +173,6 @@ def describe_seed(seed: CloudInit, directory: Path) -> dict[str, Any]:
     return {SETTINGS[field].key: value for field, value in values.items() if value}
 
 
-def toml_value(value: object) -> str:
-    """Format a value of `describe` for TOML, with tables inline. Their keys need no quotes."""
-    if isinstance(value, dict):
-        return "{ " + ", ".join(f"{key} = {toml_value(each)}" for key, each in value.items()) + " }"
-    return json.dumps(value, ensure_ascii=False)
-
-
 def _is_yaml(file: str) -> bool:
     return file.lower().endswith((".yaml", ".yml"))
 
@@ -218,17 +207,12 @@ def _parse(text: str, file: str) -> Any:
         except yaml.YAMLError as error:
             mark = getattr(error, "problem_mark", None)
             where = f":{mark.line + 1}" if mark is not None else ""
-            raise ConfigError(
-                f"{file}{where}: {getattr(error, 'problem', None) or error}{invisible_cause(text)}"
-            ) from error
-    try:
-        return tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{file}: {error}{invisible_cause(text)}") from error
+            raise ConfigError(f"{file}{where}: {getattr(error, 'problem', None) or error}") from error
+    return parse_toml(text, file)
 
 
-def _explained(error: msgspec.ValidationError, name: str, text: str, file: str) -> ConfigError:
-    """Convert a validation error into one with a line number and a spelling suggestion."""
+def _explained(error: msgspec.ValidationError, name: str, file: str) -> ConfigError:
+    """Convert a validation error into one that names the key and suggests a spelling."""
     found = _PLACE.fullmatch(str(error))
     what, path = (found[1], found[2]) if found else (str(error), "")
     keys = [name, *re.findall(r"\.([\w-]+)", path)]
@@ -237,30 +221,30 @@ def _explained(error: msgspec.ValidationError, name: str, text: str, file: str) 
         known = list(_field_types(_TABLES.get(keys[-1], DescribedVm)))
         close = difflib.get_close_matches(unknown[1], known, n=1)
         hint = f"did you mean {close[0]!r}?" if close else f"the only keys known are {', '.join(known)}"
-        what, keys = f"unknown key {unknown[1]!r}", [*keys, unknown[1]]
+        what = f"unknown key {unknown[1]!r}"
     elif missing := re.search(r"missing required field `(.*)`", what):
         what = f"{missing[1]!r} is missing"
     else:
-        what = f"{keys[-1]}: {what[:1].lower()}{what[1:]}" if len(keys) > 1 else f"not a table: {what.lower()}"
-    return ConfigError(f"{file}{_line_of(text, keys)}: {name}: {what}", hint=hint)
+        what = f"{what[:1].lower()}{what[1:]}" if len(keys) > 1 else f"not a table: {what.lower()}"
+    return ConfigError(": ".join((file, *keys, what)), hint=hint)
 
 
-def _wanted(name: str, described: msgspec.Struct, text: str, file: str) -> WantedVm:
+def _wanted(name: str, described: msgspec.Struct, file: str) -> WantedVm:
     """Validate a description, parse its quantities and read the files that it names."""
     try:
         check_name(name)
     except BadName as error:
-        raise ConfigError(f"{file}{_line_of(text, [name])}: {error}", hint=error.hint) from error
+        raise ConfigError(f"{file}: {error}", hint=error.hint) from error
 
     @contextlib.contextmanager
     def located(*keys: str) -> Iterator[None]:
         try:
             yield
         except ConfigError as error:
-            raise ConfigError(f"{file}{_line_of(text, [name, *keys])}: {name}: {error}", hint=error.hint) from error
+            raise ConfigError(": ".join((file, name, *keys, str(error))), hint=error.hint) from error
 
     def disk(disk_name: str, given: DescribedDisk) -> WantedDisk:
-        with located(disk_name):
+        with located("disks", disk_name):
             size_bytes = Unit.BYTES.parse(given.size, disk_name)
         return WantedDisk(
             size_bytes=size_bytes,
@@ -279,7 +263,7 @@ def _wanted(name: str, described: msgspec.Struct, text: str, file: str) -> Wante
         with located(setting.key):
             values[setting.name] = _convert(setting, value, Path(file).parent)
     if name in values["after"]:
-        raise ConfigError(f"{file}{_line_of(text, [name, 'after'])}: {name} cannot be started after itself")
+        raise ConfigError(f"{file}: {name} cannot be started after itself")
     options = CloudInitOptions(**{option: values.pop(option) for option in CLOUD_INIT_OPTIONS if option in values})
     with located():
         seed = with_options(values.pop("cloud_init", None), options)
@@ -298,26 +282,14 @@ def _convert(setting: DeclaredSetting, value: Any, directory: Path) -> Any:
     return setting.validate(setting.parse(value, setting.key) if setting.unit else value)
 
 
-def _line_of(text: str, keys: list[str]) -> str:
-    """Return the line of a nested key as a suffix such as ``:7``, or "" if it cannot be found."""
-    number = 0
-    lines = text.split("\n")
-    for key in keys:
-        pattern = re.compile(rf"(^|[\s\[.,{{\"']){re.escape(key)}[\"']?\s*[\].=:]")
-        number = next((at for at in range(number, len(lines)) if pattern.search(lines[at])), -1)
-        if number < 0:
-            return ""
-    return f":{number + 1}" if keys else ""
-
-
-def _in_order(described: Mapping[str, WantedVm], text: str, file: str) -> dict[str, WantedVm]:
+def _in_order(described: Mapping[str, WantedVm], file: str) -> dict[str, WantedVm]:
     """Sort the VMs so that each follows its dependencies, otherwise in file order. Raises `ConfigError` on a cycle."""
     ordered: dict[str, WantedVm] = {}
 
     def add(name: str, waiting: tuple[str, ...]) -> None:
         if name in waiting:
             circle = " after ".join((*waiting[waiting.index(name) :], name))
-            raise ConfigError(f"{file}{_line_of(text, [name, 'after'])}: circular start order: {circle}")
+            raise ConfigError(f"{file}: circular start order: {circle}")
         if name in described and name not in ordered:
             for first in described[name].after:
                 add(first, (*waiting, name))

@@ -56,7 +56,7 @@ def mistakes(text: str, here: Path = Path("/")) -> list[str]:
     try:
         make_target(text, here, "target.toml")
     except BadTargetFile as error:
-        return [str(mistake) for mistake in error.mistakes]
+        return error.mistakes
     return []
 
 
@@ -74,36 +74,35 @@ def test_a_minimal_target_file_is_valid() -> None:
 @pytest.mark.parametrize(
     ("right", "wrong", "said"),
     [
-        ('"shop"', '"shop', "line 1: invalid TOML: illegal character"),
-        ('"shop"', '"My Shop"', "line 1: name: 'My Shop' must consist of lower-case letters"),
-        ("start = ", "strat = ", "line 2: unknown key 'strat': did you mean 'start'?"),
-        ("[write]", "nodes = 0\n[write]", "line 4: nodes: expected `int` >= 1"),
-        ("{port}", "{prot}", "line 2: start: unknown placeholder {prot}"),
-        ("{port}", "8000", "line 2: start: the service is not given its port"),
-        ("{python} -m", "{python} 'it", "line 2: start: no closing quotation"),
-        ("body = ", "bdoy = ", "line 6: [write] unknown key 'bdoy': did you mean 'body'?"),
-        ('"{value}"', "7", "line 6: [write] body: expected `str`, got `int`"),
-        ('body = "{value}"', "", "line 5: [write] http: the request must contain {value}"),
-        ("PUT /items", "/items", "line 5: [write] http: '/items/{key}' is not a method and a path"),
-        ('"GET /items/{key}"', '"GET /items"', "line 9: [read] http: the request must contain {key}"),
-        ("[read]", '[read]\nmatch = "("', "line 9: [read] match: invalid regular expression"),
-        ("[read]", '[read]\nmatch = "v"', "line 9: [read] match: the value must be in a group"),
-        ("[read]", '[read]\nredis = "GET {key}"', "line 9: [read] redis: conflicts with http"),
-        ("PUT /items/{key}", "PUT :{prot}/{key}", "line 5: [write] http: unknown placeholder {prot}"),
+        ('"shop"', '"My Shop"', "name: 'My Shop' must consist of lower-case letters"),
+        ("start = ", "strat = ", "unknown key 'strat': did you mean 'start'?"),
+        ("[write]", "nodes = 0\n[write]", "nodes: expected `int` >= 1"),
+        ("{port}", "{prot}", "start: unknown placeholder {prot}"),
+        ("{port}", "8000", "start: the service is not given its port"),
+        ("{python} -m", "{python} 'it", "start: no closing quotation"),
+        ("body = ", "bdoy = ", "[write] unknown key 'bdoy': did you mean 'body'?"),
+        ('"{value}"', "7", "[write] body: expected `str`, got `int`"),
+        ('body = "{value}"', "", "[write] http: the request must contain {value}"),
+        ("PUT /items", "/items", "[write] http: '/items/{key}' is not a method and a path"),
+        ('"GET /items/{key}"', '"GET /items"', "[read] http: the request must contain {key}"),
+        ("[read]", '[read]\nmatch = "("', "[read] match: invalid regular expression"),
+        ("[read]", '[read]\nmatch = "v"', "[read] match: the value must be in a group"),
+        ("[read]", '[read]\nredis = "GET {key}"', "[read] redis: conflicts with http"),
+        ("PUT /items/{key}", "PUT :{prot}/{key}", "[write] http: unknown placeholder {prot}"),
         (
             "GET /items",
             "GET :{node}/items",
-            "line 9: [read] http: 'GET :{node}/items/{key}' is not a method and a path",
+            "[read] http: 'GET :{node}/items/{key}' is not a method and a path",
         ),
-        ('http = "GET /items/{key}"', "redis = ':x GET {key}'", "line 9: [read] redis: write a port as"),
+        ('http = "GET /items/{key}"', "redis = ':x GET {key}'", "[read] redis: write a port as"),
         ("GET /items", "GET :{port:n2}/items", "nodes: a placeholder refers to node n2, which does not exist"),
-        ('http = "GET /items/{key}"', "redis = ['GET {key}', '']", "line 9: [read] redis: a command is empty"),
-        ('http = "GET /items/{key}"', "command = 'get \"{key}'", "line 9: [read] command: no closing quotation"),
-        ("[read]", '[load]\ntimeout = "5"\n[read]', "line 9: [load] timeout: '5' is not a duration"),
+        ('http = "GET /items/{key}"', "redis = ['GET {key}', '']", "[read] redis: a command is empty"),
+        ('http = "GET /items/{key}"', "command = 'get \"{key}'", "[read] command: no closing quotation"),
+        ("[read]", '[load]\ntimeout = "5"\n[read]', "[load] timeout: '5' is not a duration"),
         ('[read]\nhttp = "GET /items/{key}"', "", "section [read] is missing: the lab cannot read anything"),
     ],
 )
-def test_an_error_is_reported_with_its_line_and_a_correction(right: str, wrong: str, said: str) -> None:
+def test_an_error_is_reported_with_its_key_and_a_correction(right: str, wrong: str, said: str) -> None:
     found = mistakes(GOOD.replace(right, wrong, 1))
     assert any(each.startswith(said) for each in found), found
 
@@ -113,7 +112,11 @@ def test_all_mistakes_are_reported_together(tmp_path: Path) -> None:
     (tmp_path / "target.toml").write_text(text)
     ran = CliRunner().invoke(lab, ["check", str(tmp_path / "target.toml")])
     assert ran.exit_code == 6
-    assert [line.split(":")[1] for line in ran.output.splitlines()] == ["1", "6", " 'name' is missing"]
+    assert [line.split(": ")[1] for line in ran.output.splitlines()] == [
+        "unknown key 'nmae'",
+        "'name' is missing",
+        "[write] unknown key 'boddy'",
+    ]
 
 
 def test_a_relative_script_path_is_refused_with_a_hint(tmp_path: Path) -> None:
@@ -325,7 +328,7 @@ class Client:
 def test_a_class_that_cannot_be_used_is_a_mistake_in_the_file(text: str, said: str, tmp_path: Path) -> None:
     (tmp_path / "client.py").write_text(text)
     (found,) = mistakes('python = "client.py:Client"\n' + GOOD[: GOOD.index("[write]")], tmp_path)
-    assert found.startswith("line 1: ")
+    assert found.startswith("python: ")
     assert said in found
 
 

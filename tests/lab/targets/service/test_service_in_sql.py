@@ -22,7 +22,7 @@ SQL = render(Answers("shop", "cat {port}", 3, "sql"), "target.toml", "client.py"
 def test_sql_target_errors_are_reported_with_their_line(right, wrong, said) -> None:
     with pytest.raises(BadTargetFile) as raised:
         make_target(SQL.replace(right, wrong), Path(), "target.toml")
-    assert any(said in each.what and each.line for each in raised.value.mistakes)
+    assert any(said in each for each in raised.value.mistakes)
 
 
 def test_the_answers_to_init_become_readiness_and_leader_probes() -> None:

@@ -287,8 +287,7 @@ def test_check_names_the_section_that_is_wrong_and_the_answer(
     assert checked.returncode == 1
     (bad,) = [line for line in checked.stdout.splitlines() if line.startswith("BAD")]
     assert message in bad
-    number = int(bad.rstrip(")").rpartition(":")[2])
-    assert file.read_text().splitlines()[number - 1] == ("[write]" if "acknowledged" in message else "[read]")
+    assert bad.split()[1] == ("write" if "acknowledged" in message else "read")
     assert_nothing_keeps_running(tmp_path)
 
 

@@ -131,11 +131,11 @@ def test_a_step_that_keeps_failing_is_reported_with_its_output(tmp_path: Path) -
     ("setup", "mistake"),
     [
         ("", "[setup] needs one of http"),
-        ('comand = "init"', "line 6: [setup] unknown key 'comand': did you mean 'command'?"),
-        ('command = "init {key}"', "line 6: [setup] command: {key} has no value here"),
+        ('comand = "init"', "[setup] unknown key 'comand': did you mean 'command'?"),
+        ('command = "init {key}"', "[setup] command: {key} has no value here"),
         ('command = "init {port:n3}"', "refers to node n3, which does not exist"),
-        ('command = "init"\nwithin = "soon"', "line 7: [setup] within:"),
-        ('command = "init"\nmember = "{address}"', "line 7: [setup] member: unknown placeholder {address}"),
+        ('command = "init"\nwithin = "soon"', "[setup] within:"),
+        ('command = "init"\nmember = "{address}"', "[setup] member: unknown placeholder {address}"),
     ],
 )
 def test_mistakes_in_the_step_are_found_before_anything_starts(setup: str, mistake: str) -> None:

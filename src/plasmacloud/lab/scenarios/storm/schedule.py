@@ -9,13 +9,11 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from enum import StrEnum
 from itertools import groupby
-from pathlib import Path
 from typing import Any, Final, Protocol, Self, TypeVar
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError, reported_as
-from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.base.errors import ConfigError
 
 FILE: Final = "schedule.jsonl"
 LEADER: Final = "leader"
@@ -108,12 +106,6 @@ def encode(schedule: AnySchedule) -> str:
     """Return the schedule as JSON Lines."""
     lines = (schedule.header, *schedule.faults)
     return "".join(json.dumps(msgspec.to_builtins(line)) + "\n" for line in lines)
-
-
-def read_text(file: Path) -> str:
-    """Return the text of a schedule file. Raises `ConfigError`."""
-    with reported_as(ConfigError, f"cannot read {file}"):
-        return decode_text(file.read_bytes())
 
 
 def content_lines(text: str, file: str) -> list[tuple[int, str]]:

@@ -1,19 +1,19 @@
 """Parses and validates a target file, so that all errors are reported before anything is started.
 
-Each error has a line number and says how to fix it.
+Each error names its section and key, and says how to fix it.
 """
 
 import difflib
 import re
-import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError, reported_as
-from plasmacloud.base.files.text_file import decode_text, invisible_cause
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.text_file import read_text_file
+from plasmacloud.base.files.toml_file import parse_toml
 from plasmacloud.lab.engine.plan import TARGET_FILE, ScenarioPlan
 from plasmacloud.lab.targets.service.definition import (
     Definition,
@@ -49,48 +49,32 @@ _PORT: Final = r":(\d{1,5}|\{([a-z_]+_)?port(:[\w-]+)?\})"
 _HTTP: Final = re.compile(rf"[A-Z]+ +({_PORT})?/\S*")
 _REDIS: Final = re.compile(rf"(?!:)|{_PORT} ")
 _DURATIONS: Final = ("within", "timeout", "outage", "rejoin")
-_TABLE: Final = re.compile(r"\s*\[{1,2}\s*([\w-]+)\s*\]")
-_KEY: Final = re.compile(r"\s*[\"']?([\w-]+)[\"']?\s*[=.]")
-_AT_LINE: Final = re.compile(r"(.*) \(at line (\d+), column \d+\)")
-
-
-class Mistake(msgspec.Struct, frozen=True):
-    """One error in a target file. ``line`` is 0 if no line applies."""
-
-    line: int
-    what: str
-
-    def __str__(self) -> str:
-        return f"line {self.line}: {self.what}" if self.line else self.what
 
 
 class BadTargetFile(ConfigError):
     """The target file has errors."""
 
-    def __init__(self, file: str, mistakes: list[Mistake]) -> None:
+    def __init__(self, file: str, mistakes: list[str]) -> None:
         more = f" (and {len(mistakes) - 1} more)" if len(mistakes) > 1 else ""
         super().__init__(f"{file}: {mistakes[0]}{more}", hint=f"list all errors with: plasma lab check {file}")
         self.mistakes = mistakes
 
 
 def open_target(file: Path) -> ServiceTarget:
-    """Load a target file. Raises `ConfigError` if it is unreadable, and `BadTargetFile` if it has errors."""
-    with reported_as(ConfigError, f"cannot read {file}", hint="create a target file with: plasma lab init"):
-        text = decode_text(file.read_bytes())
+    """Load a target file. Raises `ConfigError` if it is not TOML, and `BadTargetFile` if it has other errors."""
+    text = read_text_file(file, hint="create a target file with: plasma lab init")
     return make_target(text, file.parent.absolute(), str(file))
 
 
 def make_target(text: str, here: Path, file: str) -> ServiceTarget:
-    """Build a target from a file's text, with paths relative to ``here``. Raises `BadTargetFile`."""
-    values, mistakes = _parse(text)
-    if not mistakes:
-        mistakes = sorted(_mistakes(values, text, here), key=lambda each: each.line or len(text))
-    if mistakes:
+    """Build a target from a file's text, with paths relative to ``here``. Raises `ConfigError`."""
+    values = parse_toml(text, file)
+    if mistakes := list(_mistakes(values, here)):
         raise BadTargetFile(file, mistakes)
     try:
         return ServiceTarget(msgspec.convert(values, Definition), text, here)
     except ConfigError as error:
-        raise BadTargetFile(file, [Mistake(line_of(text, "", "python"), str(error))]) from error
+        raise BadTargetFile(file, [f"python: {error}"]) from error
 
 
 def described_target(plan: ScenarioPlan) -> ServiceTarget | None:
@@ -100,56 +84,46 @@ def described_target(plan: ScenarioPlan) -> ServiceTarget | None:
     return make_target(plan.options[TARGET_FILE], Path(plan.options[HERE]), plan.target)
 
 
-def _parse(text: str) -> tuple[dict[str, Any], list[Mistake]]:
-    try:
-        return tomllib.loads(text), []
-    except tomllib.TOMLDecodeError as error:
-        found = _AT_LINE.fullmatch(str(error))
-        what, line = (found[1], int(found[2])) if found else (str(error), 0)
-        return {}, [Mistake(line, f"invalid TOML: {what[:1].lower()}{what[1:]}{invisible_cause(text)}")]
-
-
-def _mistakes(values: Mapping[str, Any], text: str, here: Path) -> Iterator[Mistake]:
+def _mistakes(values: Mapping[str, Any], here: Path) -> Iterator[str]:
     """Yield the schema errors or, if there are none, the semantic errors."""
-    badly_formed = [*_schema_errors(values, "", Definition, text)]
+    badly_formed = [*_schema_errors(values, "", Definition)]
     for name, kind in SECTIONS.items():
         if isinstance(values.get(name), dict):
-            badly_formed += _schema_errors(values[name], name, kind, text)
+            badly_formed += _schema_errors(values[name], name, kind)
     yield from badly_formed
     if not badly_formed:
-        yield from _semantic_errors(msgspec.convert(values, Definition), text, here)
+        yield from _semantic_errors(msgspec.convert(values, Definition), here)
 
 
-def _schema_errors(table: Mapping[str, Any], section: str, kind: type[msgspec.Struct], text: str) -> Iterator[Mistake]:
+def _schema_errors(table: Mapping[str, Any], section: str, kind: type[msgspec.Struct]) -> Iterator[str]:
     """Yield errors for unknown keys, values of the wrong type and missing keys."""
     fields = {field.name: field for field in msgspec.structs.fields(kind)}
     where = f"[{section}] " if section else ""
     for name, value in table.items():
-        line = line_of(text, section, name)
         if name not in fields:
             close = difflib.get_close_matches(name, fields, n=1)
             hint = f"did you mean {close[0]!r}?" if close else f"the keys allowed there are {', '.join(fields)}"
-            yield Mistake(line, f"{where}unknown key {name!r}: {hint}")
+            yield f"{where}unknown key {name!r}: {hint}"
         elif name == "files" and isinstance(value, dict) and any(isinstance(each, dict) for each in value.values()):
-            yield Mistake(line, '[files] a name with a dot needs quotes, as in "service.conf" = "..."')
+            yield '[files] a name with a dot needs quotes, as in "service.conf" = "..."'
         elif section or name not in SECTIONS:
             try:
                 msgspec.convert(value, fields[name].type)
             except msgspec.ValidationError as error:
                 problem = re.sub(r" - at `\$.*`", "", str(error))
-                yield Mistake(line, f"{where}{name}: {problem[:1].lower()}{problem[1:]}")
+                yield f"{where}{name}: {problem[:1].lower()}{problem[1:]}"
         elif not isinstance(value, dict) and not (name == "setup" and isinstance(value, str)):
-            yield Mistake(line, f"{name} is a section: write [{name}] on a line of its own")
+            yield f"{name} is a section: write [{name}] on a line of its own"
     for name, field in fields.items():
         if field.required and name not in table:
-            yield Mistake(line_of(text, section, ""), f"{where}{name!r} is missing")
+            yield f"{where}{name!r} is missing"
 
 
-def _semantic_errors(said: Definition, text: str, here: Path) -> Iterator[Mistake]:
+def _semantic_errors(said: Definition, here: Path) -> Iterator[str]:
     """Yield the errors that the schema cannot detect."""
 
-    def mistake(section: str, name: str, what: str) -> Mistake:
-        return Mistake(line_of(text, section, name), f"{f'[{section}] ' if section else ''}{name}: {what}")
+    def mistake(section: str, name: str, what: str) -> str:
+        return f"{f'[{section}] ' if section else ''}{name}: {what}"
 
     if not _NAME.fullmatch(said.name):
         yield mistake("", "name", f"{said.name!r} must consist of lower-case letters, digits and hyphens")
@@ -162,7 +136,7 @@ def _semantic_errors(said: Definition, text: str, here: Path) -> Iterator[Mistak
         yield mistake("", "port", "too high: each node needs one of the consecutive ports that start here")
     for section in ("write", "read"):
         if getattr(said, section) is None and not said.python:
-            yield Mistake(0, f"section [{section}] is missing: the lab cannot {section} anything")
+            yield f"section [{section}] is missing: the lab cannot {section} anything"
     for section, request in said.requests.items():
         yield from _check_request(section, request, said, mistake)
     if said.setup_step is not None:
@@ -177,10 +151,10 @@ def _semantic_errors(said: Definition, text: str, here: Path) -> Iterator[Mistak
                     yield mistake(section, name, f"{error}; {error.hint}")
 
 
-Named = Callable[[str, str, str], Mistake]
+Named = Callable[[str, str, str], str]
 
 
-def _check_command_line(said: Definition, here: Path, mistake: Named) -> Iterator[Mistake]:
+def _check_command_line(said: Definition, here: Path, mistake: Named) -> Iterator[str]:
     try:
         line = words(said.start, shell=said.shell)
     except ValueError as error:
@@ -213,7 +187,7 @@ def _check_command_line(said: Definition, here: Path, mistake: Named) -> Iterato
         yield mistake("", "start", "the service is not given its port: use {port} in start or env, or set port")
 
 
-def _check_ports(definition: Definition, mistake: Named) -> Iterator[Mistake]:
+def _check_ports(definition: Definition, mistake: Named) -> Iterator[str]:
     for index, name in enumerate(definition.ports):
         if not re.fullmatch(r"[a-z][a-z_]*", name):
             yield mistake("", "ports", f"{name!r} must consist of lower-case letters and underscores")
@@ -226,7 +200,7 @@ def _check_ports(definition: Definition, mistake: Named) -> Iterator[Mistake]:
             yield mistake("", "ports", f'{{{name}}} is used, so add "{name.removesuffix("_port")}" to this list')
 
 
-def _check_files(definition: Definition, mistake: Named) -> Iterator[Mistake]:
+def _check_files(definition: Definition, mistake: Named) -> Iterator[str]:
     folders = {folder for name in definition.files for folder in Path(name).parents}
     for name in definition.files:
         path = Path(name)
@@ -236,7 +210,7 @@ def _check_files(definition: Definition, mistake: Named) -> Iterator[Mistake]:
             yield mistake("files", name, "this is also the folder of another file")
 
 
-def _check_request(section: str, request: NodeRequest, said: Definition, mistake: Named) -> Iterator[Mistake]:
+def _check_request(section: str, request: NodeRequest, said: Definition, mistake: Named) -> Iterator[str]:
     given = request.transports
     if len(given) > 1:
         yield mistake(section, given[1], f"conflicts with {given[0]}; set only one of them")
@@ -244,7 +218,7 @@ def _check_request(section: str, request: NodeRequest, said: Definition, mistake
     if by_class and given:
         yield mistake(section, given[0], "conflicts with the python class, which already writes and reads")
     if not given and not by_class and section != "ready":
-        yield Mistake(0, f"[{section}] needs one of http, command, sql or redis")
+        yield f"[{section}] needs one of http, command, sql or redis"
     if request.sql and not said.database:
         yield mistake(section, "sql", f'needs a setting above all sections: database = "{_A_DATABASE}"')
     if request.sql and section == "leader" and not request.match:
@@ -275,7 +249,7 @@ def _check_request(section: str, request: NodeRequest, said: Definition, mistake
             yield mistake(section, given[0], f"the request must contain {{{needed}}}")
 
 
-def _check_setup(setup: Setup, ports: tuple[str, ...], mistake: Named) -> Iterator[Mistake]:
+def _check_setup(setup: Setup, ports: tuple[str, ...], mistake: Named) -> Iterator[str]:
     for name in ("key", "value"):
         if setup.transports and name in named(" ".join(_all_texts(setup))):
             yield mistake(
@@ -296,21 +270,3 @@ def _all_texts(request: NodeRequest) -> list[str]:
 
 def _texts(line: str | list[str]) -> list[str]:
     return [line] if isinstance(line, str) else line
-
-
-def line_of(text: str, section: str, name: str) -> int:
-    """Return the number of the line that sets ``name`` in ``section`` (empty for the top level).
-
-    Falls back to the section's first line, or to 0 if the section is missing too.
-    """
-    at, header = "", 0
-    for number, line in enumerate(text.split("\n"), start=1):
-        key = _KEY.match(line)
-        if table := _TABLE.match(line):
-            at = table[1]
-            header = number if at == (section or name) else header
-        elif key and at == section and key[1] == name:
-            return number
-        elif key and not at and key[1] == section:  # [write] as write = {...} or write.http = ...
-            header = number
-    return header
