@@ -26,7 +26,7 @@ from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.registration import Machine
 from plasmacloud.cluster.space_check import SpaceCheck, role_directories
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state, running_supervisor
-from plasmacloud.cluster.supervisor.policy import UNRESPONSIVE, RoleState
+from plasmacloud.cluster.supervisor.policy import RoleProblem, RoleState
 from plasmacloud.cluster.supervisor.readiness import ANSWER_S
 from plasmacloud.common.http_api.http_client import client_tls, fetch, parse_url
 from plasmacloud.control.condition_publisher import publish_conditions
@@ -82,9 +82,9 @@ class RoleCheck:
                 self._good_at[name] = self._polls
                 self._problems.pop(name, None)
             unready = self._polls - self._good_at.setdefault(name, self._polls)
-            is_hung = role.problem == UNRESPONSIVE  # The supervisor has already waited for it.
+            is_hung = role.problem_kind == RoleProblem.UNRESPONSIVE  # The supervisor has already waited for it.
             if is_hung or unready >= (_UNREADY_POLLS if name in self._has_run else _FIRST_START_POLLS):
-                if role.problem != "starting":  # A crash loop keeps its reason.
+                if role.problem_kind != RoleProblem.UNPROBED:  # A crash loop keeps its reason.
                     self._problems[name] = role.problem
                 message = f"has a problem with its {name} role: {self._problems.get(name) or 'it is not ready'}"
                 conditions.append(Condition(kind="role", subject=name, message=message, command=_DETAILS))

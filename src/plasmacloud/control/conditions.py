@@ -58,6 +58,11 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     """A command that repairs or explains the problem."""
 
     @property
+    def topic(self) -> str:
+        """What tells this condition from the machine's others, whatever its wording."""
+        return f"{self.kind}/{self.subject}"
+
+    @property
     def summary(self) -> str:
         """The message without the details that follow its first colon."""
         return self.message.partition(": ")[0]

@@ -6,9 +6,10 @@ import time
 from pathlib import Path
 from typing import Final
 
-from plasmacloud.base.restart_policy import PERMANENT_EXIT_CODES, Ending, describe_ending
+from plasmacloud.base.restart_policy import Ending
 from plasmacloud.base.units import format_duration
 from plasmacloud.client import Client, ClientError
+from plasmacloud.cluster.supervisor.policy import RoleProblem
 from plasmacloud.local_cluster.reporter import Reporter
 from plasmacloud.local_cluster.supervised_process import SupervisedProcess
 from plasmacloud.sandbox.cloud.plan import MachinePlan
@@ -19,7 +20,6 @@ from plasmacloud.vmc.model.storage_records import DiskServer
 
 BOOT_S: Final = 15.0
 """The reboot delay after a power loss, long enough for the machine's VMs to fail over."""
-_PERMANENT_PROBLEMS: Final = frozenset(describe_ending(int(code)) for code in PERMANENT_EXIT_CODES)
 
 
 class Machine(SupervisedProcess):
@@ -68,7 +68,7 @@ class Machine(SupervisedProcess):
         return sum(role.state != "waiting" for role in self._server.roles().values())
 
     def cannot_run(self) -> bool:
-        return self.gave_up or any(role.problem in _PERMANENT_PROBLEMS for role in self._server.roles().values())
+        return self.gave_up or RoleProblem.REFUSED in {role.problem_kind for role in self._server.roles().values()}
 
     def problem_log(self) -> Path:
         roles = self._server.roles().values()

@@ -64,9 +64,11 @@ def test_a_mistake_in_a_resource_is_a_remark(kind, resource, remark):
     assert [remark in each for each in health.remarks] == [True]
 
 
-def test_an_ovn_network_in_a_cluster_without_ovn_is_a_remark():
+def test_an_ovn_network_in_a_cluster_without_ovn_is_not_served():
+    assert judge_networks(state_of(Topology(), hosts=())).safe
     health = judge_networks(state_of(Topology(network={"lan": LAN}), hosts=()))
-    assert health.safe
+    assert (health.serving, health.safe, health.lacks_ovn) == (False, False, True)
+    assert "no host runs `plasma network serve`" in health.sentence
     assert "network lan is inactive" in health.remarks[0]
 
 

@@ -70,6 +70,23 @@ def test_the_status_reports_the_lag_and_raises_a_condition(own, other, now_s, pr
     assert [condition.down for condition in site_conditions(now)] == [is_failure] * bool(problem)
 
 
+@pytest.mark.parametrize(
+    ("own", "running", "other", "progress", "obstacle"),
+    [
+        (PRIMARY, False, STANDBY, {"term": "earlier"}, ""),
+        (PRIMARY, False, STANDBY, {"term": "earlier", "problem": "the pool is full"}, "the pool is full"),
+        (replace(PRIMARY, promotions=("p", "q")), False, PRIMARY, {}, ""),
+        (replace(PRIMARY, promotions=("p", "q")), True, PRIMARY, {}, "plasma site resume db"),
+    ],
+)
+def test_a_problem_that_every_change_of_roles_has_is_no_obstacle(own, running, other, progress, obstacle):
+    inventory = inventory_of(replace(SPEC, site=own, running=running))
+    (item,) = site_status(inventory, state_with(other, 101, **progress), 101 * S).items
+    assert item.problem
+    assert obstacle in item.obstacle
+    assert bool(item.obstacle) == bool(obstacle)
+
+
 def test_the_summary_has_the_highest_lag_of_all_services_and_hidden_vms_are_left_out():
     services = (records.Replicated(kind="bucket", name="photos", role="primary", lag_s=7.0),)
     status = site_status(inventory_of(SPEC), state_with(STANDBY, 101), 101 * S, services)

@@ -36,7 +36,12 @@ from plasmacloud.vmc.storage.shared.block_set import BlockSet, grouped, pieces
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, Range, joined
 from plasmacloud.vmc.storage.shared.images import feeding
 from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint
-from plasmacloud.vmc.storage.shared.images.protocol import READ_BYTES, FeedDisk, ImageRefused
+from plasmacloud.vmc.storage.shared.images.protocol import (
+    READ_BYTES,
+    FeedDisk,
+    FeederNotNeeded,
+    refusal_from,
+)
 
 _AHEAD_BYTES = 512 << 10
 """What a guest waits for is fetched in aligned pieces of this size."""
@@ -100,13 +105,15 @@ class Feeder:
                     for endpoint in (each for each in endpoints if each.server == target.server):
                         primary = await stack.enter_async_context(_Primary(endpoint, target.request))
                         await self._feed(primary, source, target.request.disk)
+                except FeederNotNeeded:
+                    pass
                 except Exception as error:
                     problem = str(error) or f"the destination has not answered for {_STALLED_S:g} s"
-                    if problem not in (logged, feeding.NOT_NEEDED):
+                    if problem != logged:
                         is_bug = not isinstance(error, PlasmaError | OSError)
                         facts = {"disk": target.request.disk, "problem": (logged := problem)}
                         log.warning("cannot continue a live restore; retrying", **facts, exc_info=is_bug)
-                    if primary is not None and problem != feeding.NOT_NEEDED:
+                    if primary is not None:
                         with contextlib.suppress(PlasmaError):
                             await primary.call(feeding.Poll(problem=problem, resigns=True))
             await asyncio.sleep(_RETRY_S)
@@ -151,7 +158,7 @@ class _Primary(contextlib.AsyncExitStack):
         frame = await connection.exchange(msgspec.msgpack.encode(call), _STALLED_S)
         self._idle.append(connection)
         if (reply := msgspec.msgpack.decode(frame, type=feeding.Reply)).problem:
-            raise ImageRefused(reply.problem)
+            raise refusal_from(reply.kind, reply.problem)
         return reply
 
 

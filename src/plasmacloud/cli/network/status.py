@@ -30,7 +30,7 @@ def status(settings: CloudSettings) -> None:
     if settings.output != "table":
         facts = {
             "databases": databases,
-            "balancers": health.balancer_health(state) if judged.serving else {},
+            "balancers": health.balancer_health(state) if judged.knows_members else {},
             "revision": state.revision,
             "hosts": dict.fromkeys(state.hosts) | state.statuses,
         }

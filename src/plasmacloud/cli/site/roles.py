@@ -208,16 +208,6 @@ def _names(items: "list[Replicated]") -> list[str]:
     return [item.name for item in items]
 
 
-def _obstacle(item: "Replicated") -> str:
-    """Return the VM's problem, unless it follows every change of roles: no acknowledgement, or no first round yet."""
-    from plasmacloud.vmc.sites.advice import Advice
-    from plasmacloud.vmc.sites.status import NO_STANDBY
-
-    needs_operator = item.problem == Advice.PROMOTED_AND_WAITING.value.format(name=item.name)
-    is_expected = (item.is_urgent and item.role == "primary" and not needs_operator) or item.problem == NO_STANDBY
-    return "" if is_expected else item.problem
-
-
 def _roles(item: "Replicated") -> str:
     return f"waiting; it is {item.role} here, and was last {item.other_role or 'missing'} there"
 
@@ -250,7 +240,7 @@ def _wait(
             if not (pending := [item for item in items if not is_done(item)]):
                 return items
             if time.monotonic() >= due_s:
-                lines = {f"{it.name}: {it.activity or _obstacle(it) or _roles(it)}" for it in pending}
+                lines = {f"{it.name}: {it.activity or it.obstacle or _roles(it)}" for it in pending}
                 for line in sorted(lines - printed):
                     say(safe(line))
                 due_s, printed = time.monotonic() + _PROGRESS_S, lines

@@ -18,7 +18,7 @@ from plasmacloud.cluster.space_check import role_directories
 from plasmacloud.cluster.supervisor.halt import Stage, read_halt
 from plasmacloud.cluster.supervisor.keeper_view import ask_keeper
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state, running_supervisor
-from plasmacloud.cluster.supervisor.policy import UNRESPONSIVE, RoleState
+from plasmacloud.cluster.supervisor.policy import RoleProblem, RoleState
 from plasmacloud.common.network_model.interfaces import address_on
 from plasmacloud.control.conditions import Condition
 
@@ -75,7 +75,7 @@ def _check_roles(run_dir: Path, state: MachineState | None) -> Iterator[Conditio
         yield Condition(kind="halt", message="was shut down with the cluster", command="plasma cluster start")
     else:
         for role in state.roles:
-            if role.state is RoleState.ENDED or role.problem == UNRESPONSIVE:
+            if role.state is RoleState.ENDED or role.problem_kind == RoleProblem.UNRESPONSIVE:
                 message = f"has a problem with its {role.name} role: {role.problem}"
                 yield Condition(kind="role", subject=role.name, message=message)
 

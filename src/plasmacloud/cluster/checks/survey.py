@@ -19,6 +19,7 @@ from plasmacloud.cluster.links.service import read_addresses
 from plasmacloud.cluster.roles import CLUSTER_PORT
 from plasmacloud.cluster.supervisor.machine_state import read_state
 from plasmacloud.cluster.supervisor.readiness import ask
+from plasmacloud.common.http_api.http_session import CertificateExpired, ConnectionRefused
 
 _ANSWER_S: Final = 3.0
 
@@ -67,11 +68,15 @@ async def _ask(name: str, address: str, tls: TlsFiles | None) -> SurveyedMachine
     timeout_s, contact, report = failure_timeout_s(_ANSWER_S), Contact.ANSWERS, None
     try:
         offset_s = await read_clock(url, tls, timeout_s)
-    except (PlasmaError, ValueError) as error:
-        return SurveyedMachine(name=name, contact=Contact.REFUSES if "refused" in str(error) else Contact.SILENT)
+    except ConnectionRefused:
+        return SurveyedMachine(name=name, contact=Contact.REFUSES)
+    except (PlasmaError, ValueError):
+        return SurveyedMachine(name=name, contact=Contact.SILENT)
     try:
         if (answer := await ask("GET", url + ROUTE, tls, timeout_s=timeout_s)).status == 200:
             report = msgspec.json.decode(answer.body, type=SelfReport)
-    except (PlasmaError, msgspec.MsgspecError) as error:
-        contact = Contact.EXPIRED if "certificate has expired" in str(error) else contact
+    except CertificateExpired:
+        contact = Contact.EXPIRED
+    except (PlasmaError, msgspec.MsgspecError):
+        pass  # Its clock has answered, and its report is unknown.
     return SurveyedMachine(name=name, contact=contact, clock_offset_s=offset_s, report=report)

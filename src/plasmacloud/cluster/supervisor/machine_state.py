@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from plasmacloud.cluster.supervisor.policy import RoleState
+from plasmacloud.cluster.supervisor.policy import PROBLEM_TEXTS, RoleState
 from plasmacloud.cluster.supervisor.releases import Release
 
 FILE = "state.json"
@@ -26,10 +26,17 @@ class RoleReport(msgspec.Struct, frozen=True, kw_only=True):
     pid: int = 0
     restarts: int = 0
     problem: str = ""
+    problem_kind: str = ""
+    """A `RoleProblem`. A later release may add others."""
     metrics: str = ""
     """The URL of the role's metrics page, or empty if it has none."""
     is_stable: bool = False
     """Whether the role has run for a day, so that its earlier ``restarts`` no longer indicate a problem."""
+
+    def __post_init__(self) -> None:
+        for kind, text in () if self.problem_kind else PROBLEM_TEXTS.items():  # The supervisor may be that of 0.7.0.
+            if self.problem == text:
+                msgspec.structs.force_setattr(self, "problem_kind", kind.value)
 
 
 class MachineState(msgspec.Struct, frozen=True, kw_only=True):

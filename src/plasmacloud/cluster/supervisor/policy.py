@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping
 from enum import StrEnum
 from typing import NamedTuple
 
-from plasmacloud.base.restart_policy import Ending, Restarts
+from plasmacloud.base.restart_policy import PERMANENT_EXIT_CODES, Ending, Restarts
 
 STABLE_S = 86_400.0
 START_WAIT_S = 60.0
@@ -21,7 +21,6 @@ EARLY_WAIT_S, _STARTS_EARLY = 10.0, "cluster"
 """The machine API waits less, because it tells the other machines why this one cannot start."""
 REFUSED_S = 15.0
 _STOPS_FIRST = "host"
-UNRESPONSIVE = "it is not responding"
 
 
 class RoleState(StrEnum):
@@ -33,6 +32,21 @@ class RoleState(StrEnum):
     ENDED = "ended"  # exited unexpectedly; will be restarted
     STOPPING = "stopping"
     STOPPED = "stopped"
+
+
+class RoleProblem(StrEnum):
+    """The kind of reason for which a role is not ready."""
+
+    NONE = ""
+    UNPROBED = "unprobed"  # It has just been started.
+    UNREADY = "unready"
+    UNRESPONSIVE = "unresponsive"
+    EXITED = "exited"
+    REFUSED = "refused"  # It has rejected its configuration or its disk, so a quick restart would not help.
+
+
+PROBLEM_TEXTS = {RoleProblem.UNPROBED: "starting", RoleProblem.UNRESPONSIVE: "it is not responding"}
+"""Release 0.7.0 has no kinds, and compares these texts."""
 
 
 class Start(NamedTuple):
@@ -66,7 +80,7 @@ class _Role:
         self.ready = False
         self.unresponsive = False
         self.passed = False  # later roles need not wait for this one
-        self.problem = ""
+        self.problem, self.problem_kind = "", RoleProblem.NONE
         self.began_at = 0.0
         self.first_at: float | None = None
         self.start_at = float("-inf")
@@ -115,7 +129,10 @@ class Supervision:
 
     def problem(self, name: str) -> str:
         """Return why a role is not ready, or an empty string if it is."""
-        return UNRESPONSIVE if self._roles[name].unresponsive else self._roles[name].problem
+        return PROBLEM_TEXTS.get(self.problem_kind(name), self._roles[name].problem)
+
+    def problem_kind(self, name: str) -> RoleProblem:
+        return RoleProblem.UNRESPONSIVE if self._roles[name].unresponsive else self._roles[name].problem_kind
 
     def restarts(self, name: str) -> int:
         """Return how often a role was restarted after exiting unexpectedly."""
@@ -132,7 +149,7 @@ class Supervision:
         role = self._roles[name]
         assert not role.running, f"{name} is already running"
         role.count += role.crashed
-        role.running, role.ready, role.problem = True, False, "starting"
+        role.running, role.ready, role.problem_kind = True, False, RoleProblem.UNPROBED
         role.began_at = now
         role.first_at = now if role.first_at is None else role.first_at
 
@@ -141,6 +158,7 @@ class Supervision:
         role = self._roles[name]
         if role.running:
             role.ready, role.problem = not problem, problem
+            role.problem_kind = RoleProblem.UNREADY if problem else RoleProblem.NONE
             role.passed = role.passed or role.ready
 
     def probed(self, name: str, *, unresponsive: bool) -> None:
@@ -153,6 +171,7 @@ class Supervision:
         role.running, role.ready, role.problem = False, False, words
         role.crashed, role.unresponsive = not expected, False
         ending, wait_s = role.restarts.ended(-1 if code is None else code, now - role.began_at)
+        role.problem_kind = RoleProblem.REFUSED if code in PERMANENT_EXIT_CODES else RoleProblem.EXITED
         if ending is Ending.GIVE_UP:
             role.passed, wait_s = True, REFUSED_S
         role.start_at = now + wait_s

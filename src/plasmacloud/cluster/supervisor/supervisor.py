@@ -455,6 +455,7 @@ class Supervisor:
                     pid=self._processes[name].pid if self._supervision.runs(name) else 0,
                     restarts=self._supervision.restarts(name),
                     problem=self._supervision.problem(name),
+                    problem_kind=self._supervision.problem_kind(name).value,
                     metrics=role.metrics,
                     is_stable=self._supervision.is_stable(name, _now()),
                 )

@@ -18,6 +18,8 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 
 _MAX_HEADER_BYTES = 64 << 10
 
+_X509_V_ERR_CERT_HAS_EXPIRED = 10
+
 
 class HttpFailed(PlasmaError):
     """A request got no usable response. If ``sent`` is true, the server may have executed it."""
@@ -27,6 +29,14 @@ class HttpFailed(PlasmaError):
     def __init__(self, message: str, *, sent: bool, hint: str | None = None) -> None:
         super().__init__(message, hint=hint)
         self.sent = sent
+
+
+class ConnectionRefused(HttpFailed):
+    """The server's kernel has answered, and nothing listens on the port."""
+
+
+class CertificateExpired(HttpFailed):
+    """The server's certificate has expired by the local clock."""
 
 
 class Attempt:
@@ -82,8 +92,8 @@ class Attempt:
                 raise self.failed(f"the response has more than {max_bytes} bytes")
         return bytes(body)
 
-    def failed(self, reason: str, hint: str | None = None) -> HttpFailed:
-        return HttpFailed(f"{self.server}: {reason}", sent=self.sent, hint=hint)
+    def failed(self, reason: str, hint: str | None = None, kind: type[HttpFailed] = HttpFailed) -> HttpFailed:
+        return kind(f"{self.server}: {reason}", sent=self.sent, hint=hint)
 
     def timed_out(self, timeout_s: float) -> HttpFailed:
         return self.failed(f"no {'answer' if self.sent else 'connection'} within {timeout_s:g} s")
@@ -95,15 +105,17 @@ class Attempt:
             yield
         except aiohttp.ClientConnectorCertificateError as error:
             reason = getattr(error.certificate_error, "verify_message", error.certificate_error)
-            hint = "--ca FILE"
-            raise self.failed(f"its certificate is not trusted: {reason}", hint) from None
+            has_expired = getattr(error.certificate_error, "verify_code", 0) == _X509_V_ERR_CERT_HAS_EXPIRED
+            kind = CertificateExpired if has_expired else HttpFailed
+            raise self.failed(f"its certificate is not trusted: {reason}", "--ca FILE", kind) from None
         except aiohttp.ClientHttpProxyError as error:
             raise self.failed(f"the proxy refused the connection with status {error.status}") from None
         except aiohttp.ClientProxyConnectionError as error:
             raise self.failed(f"cannot connect to the proxy: {_describe(error.os_error)}") from None
         except aiohttp.ClientConnectorError as error:
-            refused = isinstance(error.os_error, ConnectionRefusedError)
-            raise self.failed("connection refused" if refused else _describe(error.os_error)) from None
+            if isinstance(error.os_error, ConnectionRefusedError):
+                raise self.failed("connection refused", kind=ConnectionRefused) from None
+            raise self.failed(_describe(error.os_error)) from None
         except aiohttp.ClientOSError as error:
             raise self.failed(_describe(error)) from None
         except aiohttp.ClientResponseError:

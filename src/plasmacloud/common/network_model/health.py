@@ -22,8 +22,9 @@ class NetworkHealth(msgspec.Struct, frozen=True):
     """The health of the networks.
 
     ``serving``: changes take effect. ``safe``: the networks survive the loss of any one host. ``problems`` lists the
-    most severe first. Only the hosts decide these, because upgrades and drills obey them. ``remarks`` lists what else
-    needs attention, including all mistakes in a project's resources.
+    most severe first. ``remarks`` lists what else needs attention, including all mistakes in a project's resources.
+    ``lacks_ovn``: the only problem is that OVN networks exist and no host has ever run OVN. Any project can cause that
+    and no machine's loss makes it worse, so it must not hold up the upgrades and drills that obey the cluster's status.
     """
 
     serving: bool
@@ -31,6 +32,12 @@ class NetworkHealth(msgspec.Struct, frozen=True):
     sentence: str
     problems: list[str] = []
     remarks: list[str] = []
+    lacks_ovn: bool = False
+
+    @property
+    def knows_members(self) -> bool:
+        """Whether `balancer_health` can be computed, and does not rest on outdated reports."""
+        return self.serving or self.lacks_ovn
 
 
 class MemberHealth(StrEnum):
@@ -48,15 +55,16 @@ class MemberHealth(StrEnum):
 
 
 def judge_networks(state: NetworkState) -> NetworkHealth:
-    """Assess the networks. OVN is not checked if no host has ever run it."""
+    """Assess the networks. OVN is not checked if no host has ever run it and no network needs it."""
     try:
-        stuck = [*_stuck(state)] if state.hosts else []
-        problems = [*stuck, *_of_hosts(state), *_of_uplinks(state)] if state.hosts else []
+        lacks_ovn = not state.hosts and any(it.backend == "ovn" for it in state.topology.network.values())
+        stuck = [*_stuck(state)] if state.hosts or lacks_ovn else []
+        problems = [*stuck, *_of_hosts(state), *_of_uplinks(state)] if state.hosts else stuck
         remarks = [*_remarks_on_hosts(state), *remarks_on_resources(state)]
     except NetworkError as error:
         return NetworkHealth(False, False, f"Networks: {error}", [str(error)])
     sentence = problems[0] if problems else "any one host may die" if state.hosts else "no host runs OVN"
-    return NetworkHealth(not stuck, not problems, f"Networks: {sentence}", problems, remarks)
+    return NetworkHealth(not stuck, not problems, f"Networks: {sentence}", problems, remarks, lacks_ovn)
 
 
 def votes(state: NetworkState, database: str) -> tuple[str, int]:

@@ -124,7 +124,7 @@ class TopologyRoutes(Controller):
         """Return the network health, each live host's report, and the state of each load balancer's members."""
         state = await _visible(client, scope)
         health = judge_networks(state)
-        balancers = balancer_health(state) if health.serving else {}
+        balancers = balancer_health(state) if health.knows_members else {}
         return TopologyStatus(health, state.on_trial, state.statuses, balancers)
 
     @get("/trace", summary="Explain why a packet is delivered or dropped", **_READ_ANY)

@@ -44,7 +44,7 @@ _ALARM_REMEDIES: Final = {
     "NOSPACE": ("free disk space, delete keys, or raise --quota-backend-bytes", "plasmastorefull"),
     "CORRUPT": ("rebuild the corrupt member", "store-member-missing"),
 }
-ABSENT_MEMBER: Final = "is an unreachable store member"
+ABSENT_MEMBER: Final = "absent-store-member"
 _SAID: Final = 5
 """The maximum number of advice items of each kind."""
 
@@ -55,6 +55,7 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True):
     ``down``: something has already failed, rather than being at risk. ``cures``: the command fixes the problem, rather
     than showing details. ``runbook``: the anchor of the problem's section in docs/protect/monitoring-and-runbooks.md.
     ``optional``: it is only a suggestion, which changes no exit code and sends no notification.
+    ``topic``: the `Condition.topic` that it reports, or `ABSENT_MEMBER`, by which a root cause replaces it.
     """
 
     subject: str
@@ -64,6 +65,7 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True):
     cures: bool = False
     runbook: str = ""
     optional: bool = False
+    topic: str = ""
 
 
 def advise(snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident]) -> list[Advice]:
@@ -122,6 +124,7 @@ def _of_conditions(snapshot: Snapshot) -> Iterator[Advice]:
             command=condition.command or details,
             down=condition.down,
             runbook="host-condition",
+            topic=condition.topic,
         )
 
 
@@ -335,7 +338,9 @@ def _of_storage(snapshot: Snapshot) -> Iterator[Advice]:
 def _of_space(snapshot: Snapshot) -> Iterator[Advice]:
     """Yield advice on drives that are filling up, and on the first machine whose replicas could not be rebuilt."""
     for each in space_conditions(snapshot)[:_SAID]:
-        yield Advice(subject=each.machine, says=each.message, command=each.command, runbook="plasmapoolfull")
+        yield Advice(
+            subject=each.machine, says=each.message, command=each.command, runbook="plasmapoolfull", topic=each.topic
+        )
     placement = snapshot.placement
     for machine in () if has_ample_room(placement) else sorted(set(placement.machines.values())):
         if (rebuild := rebuild_outlook(placement, machine)) and rebuild.without_room:
@@ -351,7 +356,8 @@ def _of_store(snapshot: Snapshot) -> Iterator[Advice]:
     for name in store.silent:
         yield Advice(
             subject=name,
-            says=f"{ABSENT_MEMBER}: check its power, its network and its store role",
+            says="is an unreachable store member: check its power, its network and its store role",
+            topic=ABSENT_MEMBER,
             command="plasma chainfire members",
             down=True,
             runbook="store-member-missing",

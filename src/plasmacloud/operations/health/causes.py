@@ -96,8 +96,8 @@ def explain(faults: Iterable[Condition], advice: Iterable[Advice]) -> tuple[tupl
             shown.setdefault((fault.machine, fault.kind, fault.subject), fault)
 
     def is_repeated(item: Advice) -> bool:
-        messages = (ABSENT_MEMBER, *(it.message for it in faults if it.machine == item.subject))
-        return item.subject in roots and item.says.startswith(messages)
+        topics = (ABSENT_MEMBER, *(it.topic for it in faults if it.machine == item.subject))
+        return item.subject in roots and item.topic in topics
 
     items = {fault: _advice(fault) for fault in (*roots.values(), *shown.values())}
     causes = (RootCause(name, _RULES[it.kind][0], items[it].says, items[it].command) for name, it in roots.items())
@@ -111,4 +111,6 @@ def _may_be_cause(condition: Condition) -> bool:
 def _advice(fault: Condition) -> Advice:
     (_, runbook, remedy), command = _RULES[fault.kind], fault.command or "plasma cluster members"
     says = f"{fault.message}. {remedy}" if remedy else fault.message
-    return Advice(subject=fault.machine, says=says, command=command, down=fault.down, runbook=runbook)
+    return Advice(
+        subject=fault.machine, says=says, command=command, down=fault.down, runbook=runbook, topic=fault.topic
+    )

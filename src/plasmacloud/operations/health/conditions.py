@@ -9,7 +9,7 @@ from plasmacloud.operations.health.links import find_link_conditions
 from plasmacloud.operations.health.sites import site_conditions
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.storage_links import storage_link_conditions
-from plasmacloud.vmc.model.devices import STATE_PROCESS_DIED
+from plasmacloud.vmc.model.devices import PlugProblem
 from plasmacloud.vmc.model.records import RunState
 
 VM_DEVICE: Final = "vm-device"
@@ -25,12 +25,12 @@ def _failed_devices(snapshot: Snapshot) -> Iterator[Condition]:
         report = vm.current_report
         if report is None or report.plugged is None or report.state is RunState.ENDED:
             continue
-        if report.plugged.problem == STATE_PROCESS_DIED:
+        if report.plugged.has_problem(PlugProblem.STATE_PROCESS):
             yield Condition(
                 machine=report.host,
                 kind=VM_DEVICE,
                 subject=name,
-                message=f"runs {name} with a failed device: {STATE_PROCESS_DIED}",
+                message=f"runs {name} with a failed device: {report.plugged.problem}",
                 command=f"plasma vm restart {name}",
             )
 

@@ -219,11 +219,11 @@ def unsafe_services(snapshot: Snapshot) -> dict[str, tuple[bool, str]]:
 
     The key is the service's CLI command, and the value is whether it is still serving, with a description.
     """
-    objects, metrics = snapshot.objects, snapshot.metrics
+    objects, metrics, networks = snapshot.objects, snapshot.metrics, judge_networks(snapshot.networks)
     used = (
         ("s3", object_health(objects), objects.disks),
         ("flaredb", judge_metrics(metrics), metrics.tenants),
-        ("network", judge_networks(snapshot.networks), True),
+        ("network", networks, not networks.lacks_ovn),
     )
     return {name: (health.serving, health.sentence) for name, health, there in used if there and not health.safe}
 

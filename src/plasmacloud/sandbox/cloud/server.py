@@ -36,6 +36,7 @@ class RoleStatus(msgspec.Struct, frozen=True):
     pid: int = 0
     restarts: int = 0
     problem: str = ""
+    problem_kind: str = ""
 
 
 class _StateFile(msgspec.Struct):

@@ -17,8 +17,6 @@ MAX_CPUS: Final = 255
 """A guest without an IOMMU can use only the APIC IDs below this."""
 MAX_MEMORY_MIB: Final = 4 << 20
 DIMM_SLOTS: Final = 32
-GROWTH_STEP: Final = "the vCPUs and memory"
-"""What `Plugged.problem` names if they cannot be plugged in."""
 _SMALLEST_BLOCK_MIB, _LARGEST_BLOCK_MIB = 128, 2048
 _LARGE_BLOCKS_FROM_MIB: Final = 62 << 10
 

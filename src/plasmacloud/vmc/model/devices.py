@@ -8,6 +8,7 @@ import hashlib
 import re
 import uuid
 from collections.abc import Collection
+from enum import StrEnum
 from typing import Final, Literal
 
 import msgspec
@@ -57,6 +58,15 @@ STATE_PROCESS_DIED: Final = (
     "restart the VM"
 )
 """The `Plugged.problem` of such a guest."""
+GROWTH_STEP: Final = "the vCPUs and memory"
+"""The subject of the `Plugged.problem` of a guest that cannot grow. Release 0.7.0 compares both texts."""
+
+
+class PlugProblem(StrEnum):
+    """The kinds of `Plugged.problem` that others react to."""
+
+    STATE_PROCESS = "state-process"
+    GROWTH = "growth"
 
 
 class Disk(msgspec.Struct, frozen=True, kw_only=True):
@@ -167,9 +177,14 @@ class Plugged(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     sizes: dict[str, int] = {}  # by volume: the size that the guest has been told
     closing: frozenset[str] = frozenset()  # the disks that the guest has released, but that QEMU still has open
     problem: str = ""  # why a change has not been applied
+    problem_kind: str = ""  # a `PlugProblem`, if one applies
     taps: TapFeatures = TapFeatures()
     board: Board | None = None
     assigned: tuple[HostDevice, ...] = ()  # the host's choice for each of `Devices.host_devices`
+
+    def has_problem(self, kind: PlugProblem) -> bool:
+        text_of_0_7 = STATE_PROCESS_DIED if kind is PlugProblem.STATE_PROCESS else GROWTH_STEP
+        return self.problem_kind == kind if self.problem_kind else text_of_0_7 in self.problem
 
 
 class GuestStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

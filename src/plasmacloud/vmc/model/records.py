@@ -82,13 +82,19 @@ SEEDS = store_keys.VMC + "seeds/v1/"
 CONTROLLER_ELECTION = "vmc-controller"
 
 POWER_CUT = "ended by the host"
-"""The `Report.status` of a guest that its host has powered off, as opposed to one that has shut down."""
+"""The `Report.status`, and then the `Owner.reason`, of a guest that its host has powered off without a shutdown.
+
+This is a stored code that no user sees, and not a message: `vm_state.describe_reason` has the wording.
+"""
 
 HOST_STOPPED = "ended because its host is stopping"
 """The `Report.status` of a guest that its stopping host has powered down before the controller asked for that."""
 
 NOT_CONVERGING = "the guest changes its memory faster than it can be sent"
-"""The beginning of the `Departure.problem` of a migration that would never have ended."""
+"""The beginning of the `Departure.problem` of a migration that would never have ended. Release 0.7.0 compares it."""
+
+UPGRADE = "plasma upgrade"
+"""The `Drain.reason` by which upgrades of every release recognize their own drains. It is a code, not a message."""
 
 DISK_STALL, QEMU_STALL = "disk", "qemu"
 """The values of `Report.stall`: disk requests get no reply, or QEMU's monitor does not respond."""
@@ -233,6 +239,10 @@ class Drain(msgspec.Struct, frozen=True, kw_only=True):
     reason: str = ""
     disks: bool = False  # whether the disks that it serves are moved too
     since_ns: int = 0
+
+    @property
+    def is_for_upgrade(self) -> bool:
+        return self.reason == UPGRADE
 
 
 class ConfirmedDeath(msgspec.Struct, frozen=True, kw_only=True):
@@ -600,6 +610,11 @@ class Departure(msgspec.Struct, frozen=True, kw_only=True):
     complete: bool = False  # all memory is copied, and the source guest is paused
     stopped_ns: int = 0  # when the source guest was paused
     problem: str = ""  # why the copy failed; the guest keeps running on the source
+    not_converging: bool | None = None  # whether the copy would never have ended; release 0.7.0 does not say
+
+    @property
+    def would_never_end(self) -> bool:
+        return self.problem.startswith(NOT_CONVERGING) if self.not_converging is None else self.not_converging
 
 
 class Move(msgspec.Struct, frozen=True, kw_only=True):

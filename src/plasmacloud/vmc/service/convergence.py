@@ -2,8 +2,7 @@
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.vmc.controller.migration import was_booted
-from plasmacloud.vmc.model.board import GROWTH_STEP
-from plasmacloud.vmc.model.devices import hot_plugged
+from plasmacloud.vmc.model.devices import PlugProblem, hot_plugged
 from plasmacloud.vmc.model.hardware import has_hot_plug
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import Owner, Phase, RunState, VmSpec
@@ -86,7 +85,7 @@ def has_grown(vm: Vm | None, ordered: VmSpec) -> bool:
     if board is None or owner.denied_size == ordered.size:
         return True
     if board.reachable(ordered.size) != board.size:
-        if report and report.plugged and GROWTH_STEP in report.plugged.problem:
+        if report and report.plugged and report.plugged.has_problem(PlugProblem.GROWTH):
             raise NotConverging(f"{ordered.name}: {report.plugged.problem}")
         return False
     return board.size in (board.boot, vm.guest.uptake and vm.guest.uptake.size) or ordered.paused

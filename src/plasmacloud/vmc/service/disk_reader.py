@@ -23,8 +23,8 @@ from plasmacloud.vmc.storage.shared.images.connection import (
     open_volumes,
 )
 from plasmacloud.vmc.storage.shared.images.protocol import (
-    GAVE_WAY,
-    NOT_HERE,
+    DiskNotHere,
+    DiskTakenAway,
     ImageRefused,
     ReadDisk,
     ReadSnapshot,
@@ -133,10 +133,10 @@ async def on_primary(
             raise ConnectionLost(f"the storage server {copies.server} is offline", hint="see `plasma pool list`")
         except ImageRefused as error:
             deadline = deadline or time.monotonic() + _FAILOVER_S
-            if not isinstance(error, ConnectionLost) and str(error) not in (NOT_HERE, GAVE_WAY):
+            if not isinstance(error, ConnectionLost | DiskNotHere | DiskTakenAway):
                 raise
             if time.monotonic() > deadline:
-                if str(error) != NOT_HERE:
+                if not isinstance(error, DiskNotHere):
                     raise
                 said = f"the disk of {spec.name} is not available on {copies.server}"
                 raise ImageRefused(f"{said}: {error.hint}" if error.hint else said) from error

@@ -14,7 +14,6 @@ from plasmacloud.vmc.controller.drain import departures, planned_restarts
 from plasmacloud.vmc.controller.migration import MIGRATIONS_PER_HOST
 from plasmacloud.vmc.controller.placement import Choice
 from plasmacloud.vmc.model.inventory import Inventory, Vm
-from plasmacloud.vmc.model.records import NOT_CONVERGING
 
 _ASSUMED_RATE: Final = 300 << 20
 """In bytes per second: about what one core encrypts."""
@@ -103,6 +102,4 @@ def expected_bytes(vm: Vm) -> int:
 def _may_restart(vm: Vm) -> bool:
     if vm.spec is None or vm.owner is None or vm.departure is None or vm.spec.require_live_migration:
         return False
-    return (
-        vm.departure.problem.startswith(NOT_CONVERGING) and vm.departure.generation != vm.owner.unthrottled_generation
-    )
+    return vm.departure.would_never_end and vm.departure.generation != vm.owner.unthrottled_generation

@@ -106,7 +106,7 @@ def reason_of(vm: Vm, inventory: Inventory) -> str:
 
 
 def describe_reason(reason: str) -> str:
-    """Return an owner's reason for people. Other releases compare the stored text, which therefore cannot change."""
+    """Return an owner's reason for people, with a stored code put into words."""
     return "powered off without a guest shutdown" if reason == POWER_CUT else reason
 
 

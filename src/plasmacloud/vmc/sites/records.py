@@ -124,6 +124,7 @@ class Replicated(msgspec.Struct, frozen=True, kw_only=True):
     activity: str = ""
     problem: str = ""
     is_urgent: bool = False  # two sites may be writing, or the VM runs at neither
+    is_transitional: bool = False  # every change of roles has this problem for a while
     is_running: bool = False  # at its primary site
     should_run: bool = False
     was_powered_off: bool = False  # its last guest at this site did not shut down by itself
@@ -133,6 +134,11 @@ class Replicated(msgspec.Struct, frozen=True, kw_only=True):
     lacks: tuple[str, ...] = ()  # what the VM has at its primary site, and would not have at the other
     start_order: int = 0  # in the plan of a takeover: its place among the starts, from 1
     after: tuple[str, ...] = ()  # in that plan: the VMs that it depends on
+
+    @property
+    def obstacle(self) -> str:
+        """The problem, unless it follows every change of roles: no acknowledgement, or no first round yet."""
+        return "" if self.is_transitional else self.problem
 
     @property
     def lag_text(self) -> str:

@@ -16,7 +16,7 @@ from plasmacloud.vmc.model.lifecycle import has_powered_off
 from plasmacloud.vmc.model.records import POWER_CUT, VmSpec
 from plasmacloud.vmc.model.site_roles import ACTIVE, AWAITS_PEER, FORMER, SOURCES, Role, SiteLink, knows
 from plasmacloud.vmc.service.machine_loss import join_names
-from plasmacloud.vmc.sites.advice import advise
+from plasmacloud.vmc.sites.advice import Advice, advise
 from plasmacloud.vmc.sites.records import (
     Provisions,
     Replicated,
@@ -30,11 +30,12 @@ from plasmacloud.vmc.sites.records import (
     refusal_of_pool,
 )
 
-NO_STANDBY: Final = "it has no complete standby yet"
+_NO_STANDBY: Final = "it has no complete standby yet"
 _NOT_SHUT_DOWN: Final = (
     "the guest did not shut down in time; run `plasma vm stop --force {name}` to continue, or `plasma site resume`"
 )
 _NO_REPLICA: Final = "no working drive has its data; see `plasma status` at its site"
+_UNAVAILABLE: Final = f"its standby is unavailable: {_NO_REPLICA}"
 _OVERDUE_S: Final = 10.0
 _SENDING_ROLES: Final = (*SOURCES, "promoted")
 
@@ -155,11 +156,16 @@ def vm_status(inventory: Inventory, state: SiteState, spec: VmSpec, link: SiteLi
         differing_bytes=progress.compared.get(link.comparison),
         lacks=_lacks(spec, (observed if is_source else observed.peer).progress.provisions, side.provisions),
     )
-    problem = urgent or _copy_problem(item, link, other, progress, state.settings)
+    problem = urgent or _role_problem(link, other)
+    is_retired = Role.RETIRED in (link.role, other.role if other else None)
+    if is_copied := not (problem or is_retired or link.role is Role.PROMOTING):
+        problem = _UNAVAILABLE if is_unavailable else _copy_problem(item, link, progress, state.settings)
+    is_unacknowledged = bool(urgent) and link.role is Role.PRIMARY and advice is not Advice.PROMOTED_AND_WAITING
+    awaits_first_round = is_copied and lag_s is None and not (is_unavailable or progress.problem)
     shares_name = is_source or link.role is Role.STANDBY
     if not problem and shares_name and theirs is not None and theirs.name not in ("", spec.name):
         problem = f"it is {theirs.name} at the other site, and the standby waits for its new name to be free"
-    return replace(item, problem=problem)
+    return replace(item, problem=problem, is_transitional=is_unacknowledged or awaits_first_round)
 
 
 def _lacks(spec: VmSpec, of_source: Provisions, of_standby: Provisions) -> tuple[str, ...]:
@@ -180,9 +186,8 @@ def _handover_problem(own: SiteLink, other: SiteLink | None, progress: StandbyPr
     return ""
 
 
-def _copy_problem(
-    item: Replicated, own: SiteLink, other: SiteLink | None, progress: StandbyProgress, settings: SiteSettings
-) -> str:
+def _role_problem(own: SiteLink, other: SiteLink | None) -> str:
+    """Describe a pair of roles between which nothing is replicated."""
     if own.role is Role.PROMOTING:
         return ""
     if Role.RETIRED in (roles := {own.role, other.role if other else own.role}):
@@ -196,10 +201,12 @@ def _copy_problem(
         return "it is not replicated, because it is fenced at the other site; see `plasma site status` there"
     if other is not None and other.role not in FORMER and not knows(own, other) and not knows(other, own):
         return "its standby is from an earlier source; to overwrite the standby, run `plasma site demote` at its site"
-    if item.cannot_run == _NO_REPLICA:
-        return f"its standby is unavailable: {_NO_REPLICA}"
+    return ""
+
+
+def _copy_problem(item: Replicated, own: SiteLink, progress: StandbyProgress, settings: SiteSettings) -> str:
     if item.lag_s is None:
-        return NO_STANDBY + (progress.problem and f": {progress.problem}")
+        return _NO_STANDBY + (progress.problem and f": {progress.problem}")
     if item.lag_s > settings.lag_target_s:
         cause = progress.problem and f": {progress.problem}"
         return f"its standby is more than {settings.lag_target_s:g}s behind{cause}"

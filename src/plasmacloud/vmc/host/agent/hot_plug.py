@@ -37,8 +37,8 @@ from plasmacloud.vmc.host.qemu.disk_limits import apply_disk_limits
 from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
 from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError, connect
 from plasmacloud.vmc.host.qemu.nic_options import TapMode, nic_device, tap_mode
-from plasmacloud.vmc.model.board import GROWTH_STEP, Size
-from plasmacloud.vmc.model.devices import NIC_SLOTS, Devices, Disk, Nic, hot_plugged, in_order
+from plasmacloud.vmc.model.board import Size
+from plasmacloud.vmc.model.devices import GROWTH_STEP, NIC_SLOTS, Devices, Disk, Nic, PlugProblem, hot_plugged, in_order
 from plasmacloud.vmc.model.hardware import VERSIONS, has_hot_plug
 from plasmacloud.vmc.model.network_names import bridge_of, tap_name, uses_switch
 from plasmacloud.vmc.model.records import Owner, VmSpec
@@ -124,7 +124,7 @@ class HotPlug:
             problems += work.postponed
         if problems and "; ".join(problems) != self._plugged.of(guest).problem:
             log.warning("cannot change the guest's devices", vm=guest.vm, problem="; ".join(problems))
-        self._plugged.update(guest, problem="; ".join(problems))
+        self._plugged.update(guest, problem="; ".join(problems), problem_kind=work.problem_kind)
         if work.found_released:
             attempt.again_s = 0.0
         elif not problems and not work.awaited and not work.postponed and attempt.again_s == again_s:
@@ -149,6 +149,7 @@ class _Pass:
         self._vms = vms
         self._present: set[str] = set()
         self.problems: list[str] = []
+        self.problem_kind = ""
         self.awaited: list[str] = []  # the devices that the guest has been asked to release
         self.postponed: list[str] = []  # why disks that it has released cannot be closed yet
         self.found_released = False  # the next pass closes that disk, once the host has reported its release
@@ -172,6 +173,7 @@ class _Pass:
         volumes = {name.removeprefix(DISK_PREFIX) for name in names if name.startswith(DISK_PREFIX)}
         disks = {disk.volume: disk for disk in target.disks}
         nics = {nic.slot: nic for nic in target.nics}
+        growth = self._grow(size)
         steps = [
             *(
                 (f"disk {volume}", self._disk(volume, disks.get(volume)))
@@ -182,7 +184,7 @@ class _Pass:
             ("the links of the NICs", self._links(target)),
             ("the CD drive", self._cd(CD_DRIVE, "cdrom", target.cdrom)),
             ("the driver CD drive", self._cd(DRIVER_CD_DRIVE, "driver_cdrom", target.driver_cdrom)),
-            (GROWTH_STEP, self._grow(size)),
+            (GROWTH_STEP, growth),
             *((target.host_devices[it], attach_usb(self._monitor, it, usb[it], self._present)) for it in usb),
         ]
         for what, step in steps:
@@ -192,6 +194,8 @@ class _Pass:
                 self.postponed.append(f"{what}: {error}")
             except (MonitorError, ConfigError, OSError) as error:
                 self.problems.append(f"{what}: {error}")
+                if step is growth:
+                    self.problem_kind = PlugProblem.GROWTH.value
 
     async def _grow(self, size: Size) -> None:
         if (board := self._plugged.of(self._guest).board) is not None and size.at_least(board.boot) != board.boot:

@@ -222,11 +222,12 @@ async def _follow(
     """
     convergence, allowed_ms, problem = Convergence(throttle=throttle), FIRST_PAUSE_MS, ""
     told_s = running_s = time.monotonic()
+    not_converging = False
     while True:
         status = await monitor.migration_status(within_s=_PROGRESS_S)
         now_s = time.monotonic()
         if status.get("status") in FINAL:
-            yield {**status, "error-desc": problem} if problem else status
+            yield {**status, "error-desc": problem, "not-converging": not_converging} if problem else status
             return
         if not problem:
             guest = (await monitor.execute("query-status")).get("status")
@@ -237,6 +238,7 @@ async def _follow(
                 problem = f"the target did not confirm the switchover within {SWITCHOVER_S:g} s"
             elif guest == "running":
                 problem = convergence.observe(status, now_s)
+                not_converging = bool(problem)
             if problem:
                 await _cancel(monitor, disconnect)
         if now_s >= told_s + _PROGRESS_S:
@@ -258,7 +260,8 @@ def _read(arrival: MigrationTarget, host: str, status: dict[str, Any], stopped_n
         unexplained = (
             f"{arrival.host} did not load the VM's state" if ended == "failed" else "the migration was aborted"
         )
-        return _departure(arrival, host, problem=status.get("error-desc", unexplained))
+        problem, not_converging = status.get("error-desc", unexplained), status.get("not-converging")
+        return _departure(arrival, host, problem=problem, not_converging=not_converging)
     complete = ended == "completed"
     since_ns = stopped_ns or time.time_ns() - int(status.get("downtime", 0)) * 1_000_000
     return _departure(

@@ -18,7 +18,7 @@ from plasmacloud.vmc.storage.builtin.engine.volume_repair import read_local, rea
 from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS
 from plasmacloud.vmc.storage.builtin.scrub.disk_scrub import close_if_unused
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, joined
-from plasmacloud.vmc.storage.shared.images.protocol import NOT_HERE, ImageRefused
+from plasmacloud.vmc.storage.shared.images.protocol import DiskNotHere, ImageRefused
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _MAX_LISTED: Final = 1000
@@ -91,7 +91,7 @@ def check_connected(disk: Disk, copies: Copies, volume: Volume) -> dict[str, Lin
     """Return the links by server. Raises `ImageRefused` unless a write would reach all in-sync replicas."""
     links = {link.server: link for link in disk.replica.files.group.links(volume) if link.strict}
     if not disk.is_primary_in(None if copies.awaited else copies.term) or not links.keys() >= set(copies.synced):
-        raise ImageRefused(NOT_HERE, hint="its replicas are not connected")
+        raise DiskNotHere(hint="its replicas are not connected")
     return links
 
 

@@ -51,8 +51,8 @@ from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.disks.record_view import decoded
 from plasmacloud.vmc.storage.shared.images.connection import Connection
 from plasmacloud.vmc.storage.shared.images.protocol import (
-    NOT_HERE,
     Answer,
+    DiskNotHere,
     ImageRefused,
     IntegrityRequest,
     ListBadBlocks,
@@ -132,7 +132,7 @@ class Scrubber:
         """Answer a request about a disk whose primary this server is. Raises `PlasmaError` and ``OSError``."""
         copies = await self._find_disk(ScrubSubject("disk", request.disk))
         if copies.server != self._server.name or request.disk not in self._disks:
-            raise ImageRefused(NOT_HERE)
+            raise DiskNotHere
         if isinstance(request, ScrubVolume):
             subject = ScrubSubject("disk", request.disk, request.volume)
             async with contextlib.aclosing(self._volume_steps(subject, request.region)) as steps:

@@ -18,7 +18,14 @@ from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.builtin.engine.arrivals import LOADING
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.images import feeding
-from plasmacloud.vmc.storage.shared.images.protocol import NOT_HERE, Answer, FeedDisk, ImageRefused
+from plasmacloud.vmc.storage.shared.images.protocol import (
+    Answer,
+    DiskNotHere,
+    FeedDisk,
+    FeederNotNeeded,
+    ImageRefused,
+    kind_of,
+)
 from plasmacloud.vmc.storage.shared.images.session import Session
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
@@ -33,6 +40,7 @@ class FeederSessions:
     def __init__(self, disks: Mapping[str, DiskHandle]) -> None:
         self._disks = disks
         self._restores: dict[str, tuple[RestoreProgress, float]] = {}  # by disk, with the time of the last report
+        self._unfed: set[str] = set()  # the disks whose problem is only that no feeder reports
 
     def describe(self) -> dict[str, RestoreProgress]:
         """Return the value of `DiskServer.restores`."""
@@ -44,12 +52,14 @@ class FeederSessions:
                     progress, heard_at = RestoreProgress(rollback=rollback), now
                 elif now > heard_at + failure_timeout_s(_SILENT_S):
                     progress = replace(progress, feeder="", problem=_NO_MAP if rollback == LOADING else _NO_FEEDER)
+                    self._unfed.add(name)
                 self._restores[name] = progress, heard_at
+        self._unfed &= self._restores.keys()
         return {name: progress for name, (progress, _) in self._restores.items()}
 
     async def serve(self, request: FeedDisk, session: Session) -> None:
         if (disk := self._disks.get(request.disk)) is None or not await disk.run(_is_primary):
-            raise ImageRefused(NOT_HERE)
+            raise DiskNotHere
         await session.respond(Answer())
         while True:
             frame = await session.receive_frame(feeding.MAX_FRAME_BYTES)
@@ -59,23 +69,25 @@ class FeederSessions:
                     self._note(request, call)
                 reply = await disk.run(_call, request.rollback, call)
             except (PlasmaError, OSError, msgspec.MsgspecError) as error:
-                reply = feeding.Reply(problem=getattr(error, "strerror", None) or str(error) or "timeout")
+                problem = getattr(error, "strerror", None) or str(error) or "timeout"
+                reply = feeding.Reply(problem=problem, kind=kind_of(error))
             frame = msgspec.msgpack.encode(reply)
             await session.send(len(frame).to_bytes(4) + frame)
 
     def _note(self, request: FeedDisk, poll: feeding.Poll) -> None:
         before, _ = self._restores.get(request.disk, (None, 0.0))
         if before is None or before.rollback != request.rollback or before.feeder not in ("", request.feeder):
-            raise ImageRefused(feeding.NOT_NEEDED)
+            raise FeederNotNeeded
         if poll.resigns:
             progress = replace(before, feeder="", problem=f"{request.feeder}: {poll.problem}")
         else:
-            is_resolved = poll.done_bytes > before.done_bytes or before.problem == _NO_FEEDER
+            is_resolved = poll.done_bytes > before.done_bytes or request.disk in self._unfed
             problem, done_bytes = (
                 poll.problem or ("" if is_resolved else before.problem),
                 max(before.done_bytes, poll.done_bytes),
             )
             progress = replace(before, feeder=request.feeder, problem=problem, done_bytes=done_bytes)
+        self._unfed.discard(request.disk)
         self._restores[request.disk] = (
             replace(progress, total_bytes=poll.total_bytes or before.total_bytes),
             time.monotonic(),
@@ -92,7 +104,7 @@ async def _is_primary(disk: Disk) -> bool:
 async def _call(disk: Disk, rollback: str, call: feeding.Call) -> feeding.Reply:
     arrivals = disk.replica.arrivals
     if arrivals is None or arrivals.closed or arrivals.state != rollback:
-        raise ImageRefused(feeding.NOT_NEEDED)
+        raise FeederNotNeeded
     match call:
         case feeding.Poll(resigns=False):
             arrivals.lost = call.lost

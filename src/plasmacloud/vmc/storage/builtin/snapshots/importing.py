@@ -17,7 +17,7 @@ from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, 
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES
 from plasmacloud.vmc.storage.shared.images.importing import UPLOAD_IDLE_S, Parts, receive_writes
-from plasmacloud.vmc.storage.shared.images.protocol import UPLOAD, Answer, ImageRefused, ImportSnapshot, WriteExtents
+from plasmacloud.vmc.storage.shared.images.protocol import Answer, ImageRefused, ImportSnapshot, WriteExtents
 from plasmacloud.vmc.storage.shared.images.session import Session
 from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES, check_space
 
@@ -87,7 +87,7 @@ async def _make_space(
 ) -> None:
     """Raise `ImageRefused` unless the data fits. Interrupted ``uploads`` are deleted if that frees enough."""
     try:
-        check_space(directory, size_bytes, UPLOAD)
+        check_space(directory, size_bytes, "the upload")
     except ImageRefused:
         idle_bytes = sum(state.done_bytes for name, state in uploads.items() if not follower.is_in_use(name))
         if size_bytes > idle_bytes + measure(directory).until(Fullness.BACKFILLFULL):
@@ -95,7 +95,7 @@ async def _make_space(
         for name in (each for each in uploads if not follower.is_in_use(each)):
             with follower.in_use(name):
                 await asyncio.to_thread(files.discard, name)
-        check_space(directory, size_bytes, UPLOAD)
+        check_space(directory, size_bytes, "the upload")
 
 
 async def _receive_volumes(

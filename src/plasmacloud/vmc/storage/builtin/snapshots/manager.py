@@ -33,9 +33,9 @@ from plasmacloud.vmc.storage.builtin.snapshots.space import rollback_bytes, whol
 from plasmacloud.vmc.storage.shared.chunks import intersection
 from plasmacloud.vmc.storage.shared.images.protocol import (
     DISK_CHANGED,
-    NOT_HERE,
     Answer,
     CheckRollback,
+    DiskNotHere,
     FindUpload,
     ImageRefused,
     ImportSnapshot,
@@ -156,11 +156,11 @@ class SnapshotManager:
 
     async def _capture(self, disk: str, label: str = "", since: str = "") -> MomentSource:
         if disk not in self._disks:
-            raise ImageRefused(NOT_HERE)
+            raise DiskNotHere
         try:
             return await self._disks[disk].open_moment(label, since)
         except PlasmaError as error:
-            raise ImageRefused(NOT_HERE, hint=str(error)) from error
+            raise DiskNotHere(hint=str(error)) from error
 
     async def _check_rollback(self, snapshot_id: str) -> int:
         """Return the space that a rollback needs. A patch must still apply, and gets its fingerprints."""

@@ -26,10 +26,10 @@ from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
 from plasmacloud.vmc.storage.shared.disks.usage import Usage
 from plasmacloud.vmc.storage.shared.images.importing import UPLOAD_IDLE_S, Parts, receive_writes
 from plasmacloud.vmc.storage.shared.images.protocol import (
-    GAVE_WAY,
-    NOT_HERE,
     Answer,
     CheckRollback,
+    DiskNotHere,
+    DiskTakenAway,
     FindUpload,
     ImageRefused,
     ImportSnapshot,
@@ -80,7 +80,7 @@ class SnapshotRequests:
 
     async def _capture(self, name: str, snapshot_id: str, template: RbdSnapshot) -> RbdSnapshot:
         if (disk := self._pool.disks.get(name)) is None:
-            raise ImageRefused(NOT_HERE)
+            raise DiskNotHere
         try:
             async with asyncio.timeout(_CAPTURE_S), disk.lock:
                 # librbd can wait for one image's lock forever, and the guest cannot write to the others meanwhile.
@@ -91,7 +91,7 @@ class SnapshotRequests:
             raise ImageRefused(f"Ceph did not take the snapshot within {_CAPTURE_S:.0f} s", hint=hint) from None
         except (Fenced, CephError) as error:
             if isinstance(error, Fenced) or error.errno == errno.ESHUTDOWN:
-                raise ImageRefused(GAVE_WAY) from error  # The client repeats its request to the next primary.
+                raise DiskTakenAway from error  # The client repeats its request to the next primary.
             raise
 
     async def _take(self, request: TakeSnapshot, session: Session) -> None:
@@ -103,7 +103,7 @@ class SnapshotRequests:
         sizes = {volume: saved.image.size_bytes for volume, saved in taken.volumes.items()}
         complete = replace(reserved, sizes=sizes, holders=reserved.servers)
         if not await swap_snapshot(self._pool.client, reserved, complete):
-            raise ImageRefused(GAVE_WAY)
+            raise DiskTakenAway
         log.info("took a snapshot", disk=request.disk, snapshot=request.name)
 
     async def _read_disk(self, request: ReadDisk, session: Session) -> None:

@@ -26,7 +26,7 @@ from plasmacloud.vmc.storage.shared.ceph.disk_record import (
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, ignoring
 from plasmacloud.vmc.storage.shared.ceph.librbd import Group
 from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
-from plasmacloud.vmc.storage.shared.images.protocol import GAVE_WAY, NOT_HERE, ImageRefused
+from plasmacloud.vmc.storage.shared.images.protocol import DiskNotHere, DiskTakenAway, ImageRefused
 
 _GROUP_SNAPSHOT: Final = ".group."
 
@@ -47,12 +47,16 @@ def saved_volumes(ceph: Ceph, disk: str, snapshot_id: str) -> dict[str, SavedVol
     return snapshot.volumes
 
 
+class _Revoked(Fenced, DiskTakenAway):
+    """Another primary has revoked a writer, so the client repeats its request there."""
+
+
 async def commit(disk: RbdDisk, writer: Ceph, change: Change) -> DiskRecord:
     """Record the work of a writer, unless it was revoked. Another primary may have undone that work since."""
 
     def guarded(record: DiskRecord) -> DiskRecord:
         if writer.address not in record.writers:
-            raise Fenced(GAVE_WAY)
+            raise _Revoked
         return change(record)
 
     return await disk.update(guarded)
@@ -61,7 +65,7 @@ async def commit(disk: RbdDisk, writer: Ceph, change: Change) -> DiskRecord:
 async def take_snapshot(disk: RbdDisk, snapshot_id: str, template: RbdSnapshot) -> RbdSnapshot:
     """Capture all volumes. The caller holds the disk's lock."""
     if ROOT not in disk.record.volumes or disk.record.restoring:
-        raise ImageRefused(NOT_HERE, hint="it is being created or rolled back")
+        raise DiskNotHere(hint="it is being created or rolled back")
     if snapshot_id in disk.record.snapshots:
         raise ImageRefused(f"there is already a snapshot with the ID {snapshot_id}")
     async with disk.writer() as ceph:

@@ -26,6 +26,7 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     Request,
     ServerWithoutStore,
     read_line,
+    refusal_from,
 )
 from plasmacloud.vmc.storage.shared.images.volume_io import split_extents
 
@@ -104,8 +105,10 @@ class Connection:
         if answer.outcome_unknown:
             raise ImageOutcomeUnknown(answer.problem, hint=answer.hint or None)
         if answer.problem:
-            refusal = ServerWithoutStore if answer.store_unavailable else ImageRefused
-            self._refusal = refusal(answer.problem, hint=answer.hint or None)
+            if answer.store_unavailable:
+                self._refusal = ServerWithoutStore(answer.problem, hint=answer.hint or None)
+            else:
+                self._refusal = refusal_from(answer.kind, answer.problem, answer.hint)
             raise self._refusal
         return answer
 

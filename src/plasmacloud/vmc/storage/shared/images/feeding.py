@@ -11,7 +11,6 @@ import msgspec
 from plasmacloud.vmc.storage.shared.images.protocol import READ_BYTES, Extent
 
 MAX_FRAME_BYTES: Final = 2 * READ_BYTES
-NOT_NEEDED: Final = "the restore has ended, or has another feeder or primary replica"
 
 Wanted = tuple[str, int, int]
 """The volume, offset and length of a range that a guest waits for."""
@@ -51,6 +50,7 @@ class Fill(msgspec.Struct, frozen=True, tag=True):
 
 class Reply(msgspec.Struct, frozen=True, kw_only=True):
     problem: str = ""
+    kind: str = ""  # of the problem; see `protocol.refusal_from`
     wanted: list[Wanted] = []
     missing: list[Extent] = []
     end: int = 0

@@ -16,7 +16,7 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.tls import ServerTls
 from plasmacloud.client import Client, ClientError, Unavailable
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, ImageServer, encode_record
-from plasmacloud.vmc.storage.shared.images.protocol import LINE_BYTES, Answer, Request
+from plasmacloud.vmc.storage.shared.images.protocol import LINE_BYTES, Answer, Request, kind_of
 from plasmacloud.vmc.storage.shared.images.session import Session
 
 _LEASE_S: Final = 3
@@ -75,6 +75,7 @@ async def _answer(handler: Handler, request: Request, session: Session) -> Answe
     except PlasmaError as error:
         return Answer(
             problem=str(error),
+            kind=kind_of(error),
             hint=error.hint or "",
             store_unavailable=isinstance(error, Unavailable),
             outcome_unknown=error.exit_code is ExitCode.OUTCOME_UNKNOWN,

@@ -11,7 +11,7 @@ any number of `ListExtents` and `ReadRange`. The response to the latter is follo
 
 import asyncio
 import re
-from typing import Final
+from typing import ClassVar, Final
 
 import msgspec
 
@@ -35,6 +35,58 @@ class ImageRefused(PlasmaError):
     """A storage server has refused a request, or cannot be reached."""
 
     exit_code = ExitCode.NOT_EXECUTED
+    kind: ClassVar[str] = ""
+    """The name under which the class travels in a response, if clients tell it from other refusals."""
+
+
+class NoSpace(ImageRefused):
+    """The data does not fit on the server's drive."""
+
+    kind = "no-space"
+
+
+class _FixedRefusal(ImageRefused):
+    """A refusal with a fixed ``text``, which release 0.7.0 sends and compares in place of the kind."""
+
+    text: ClassVar[str]
+
+    def __init__(self, message: str = "", *, hint: str | None = None) -> None:
+        super().__init__(message or self.text, hint=hint)
+
+
+class DiskNotHere(_FixedRefusal):
+    """The server is not the disk's working primary. The client finds the primary again, and retries."""
+
+    kind = "disk-not-here"
+    text = "no server can copy its disk now: the VM has never run, or its second copy is being made"
+
+
+class DiskTakenAway(_FixedRefusal):
+    """A move or a failover has interrupted the request. The client repeats it on the next primary."""
+
+    kind = "disk-taken-away"
+    text = "the disk was needed for a move or a failover meanwhile"
+
+
+class FeederNotNeeded(_FixedRefusal):
+    """A live restore does not need this feeder, which is not a failure."""
+
+    kind = "feeder-not-needed"
+    text = "the restore has ended, or has another feeder or primary replica"
+
+
+def refusal_from(kind: str, problem: str, hint: str = "") -> ImageRefused:
+    """Return the error that a response describes."""
+    fixed = (DiskNotHere, DiskTakenAway, FeederNotNeeded)
+    by_kind = {each.kind: each for each in (NoSpace, *fixed)}
+    by_text = {each.text: each for each in fixed}
+    refusal = by_kind.get(kind, ImageRefused) if kind else by_text.get(problem, ImageRefused)
+    return refusal(problem, hint=hint or None)
+
+
+def kind_of(error: Exception) -> str:
+    """Return the ``kind`` of a response that reports this error."""
+    return error.kind if isinstance(error, ImageRefused) else ""
 
 
 class ServerWithoutStore(ImageRefused):
@@ -266,11 +318,7 @@ class Narrow(msgspec.Struct, frozen=True, kw_only=True, tag="narrow"):
 
 
 UPLOAD: Final = "the upload"
-"""The subject of the message with which a server refuses an `ImportSnapshot` that does not fit."""
 DISK_CHANGED: Final = "the disk may have changed since it was compared with the backup"
-# Clients of other releases compare these two texts, so they must not change.
-GAVE_WAY: Final = "the disk was needed for a move or a failover meanwhile"
-NOT_HERE: Final = "no server can copy its disk now: the VM has never run, or its second copy is being made"
 SnapshotRequest = ReadSnapshot | ReadDisk | TakeSnapshot | ImportSnapshot | FindUpload | CheckRollback
 SiteRequest = SendRounds | ReceiveRounds
 IntegrityRequest = ListBadBlocks | OfferReplica | ScrubVolume
@@ -302,6 +350,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A response. An empty ``problem`` means that the request succeeded or may continue."""
 
     problem: str = ""
+    kind: str = ""  # of the problem; see `refusal_from`
     hint: str = ""
     store_unavailable: bool = False  # the cause of the problem
     outcome_unknown: bool = False  # the request may have taken effect despite the problem

@@ -16,7 +16,7 @@ from typing import Final, Protocol, Self
 from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.base.units import format_size
 from plasmacloud.vmc.storage.shared.chunks import joined, sparse_parts, write_at
-from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES, READ_BYTES, Extent, ImageRefused
+from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES, READ_BYTES, Extent, NoSpace
 from plasmacloud.vmc.storage.shared.page_cache import DropBehind
 
 SYNC_BYTES: Final = 64 << 20
@@ -159,11 +159,11 @@ def reflink(source: Path, target: Path) -> bool:
 
 
 def check_space(directory: Path, size_bytes: int, subject: str = "the copy") -> None:
-    """Raise `ImageRefused` unless ``size_bytes`` fit below the level at which a drive gets no new copies."""
+    """Raise `NoSpace` unless ``size_bytes`` fit below the level at which a drive gets no new copies."""
     space = measure(directory)
     if size_bytes > (free := space.until(Fullness.BACKFILLFULL)):
         hint = f"{format_size(space.margin(Fullness.BACKFILLFULL))} is reserved for the writes of guests"
-        raise ImageRefused(f"{subject} needs {format_size(size_bytes)}, but {format_size(free)} is free", hint=hint)
+        raise NoSpace(f"{subject} needs {format_size(size_bytes)}, but {format_size(free)} is free", hint=hint)
 
 
 async def copy_volume(
