@@ -28,6 +28,7 @@ from plasmacloud.backup.jobs.model import JOBS, BackupJob, JobSettings
 from plasmacloud.client import missing
 from plasmacloud.common.network_model.nics import Nic as Address
 from plasmacloud.common.network_model.records import TOPOLOGY
+from plasmacloud.common.network_model.state import read_state
 from plasmacloud.control.conditions import encode_report, report_key
 from plasmacloud.identity.records import Binding
 from plasmacloud.operations.api.site_provisions import read_provisions
@@ -46,6 +47,7 @@ from plasmacloud.vmc.sites import coordinator, operations, pairing, rehearsal, s
 from plasmacloud.vmc.sites.follower import Site
 from plasmacloud.vmc.sites.peer import Peer, SiteAddress
 from plasmacloud.vmc.sites.records import PEER, SETTINGS, Observations, SiteError, SiteSelection, SiteSettings
+from plasmacloud.vmc.sites.security_groups import follow_rules
 from plasmacloud.vmc.sites.status import describe_lacks, site_status
 from plasmacloud.vmc.storage.shared.images.rounds import Contents
 from support.virtual_time import in_virtual_time, running
@@ -414,3 +416,30 @@ def test_a_host_must_not_die_while_no_other_is_cleared_for_its_vm():
     cluster.settle()
     (risk,) = MachineLosses(InventoryReader().read(cluster.store.view), None, None).risks("h1")
     assert risk.why.startswith("web would wait, because the other site")
+
+
+@pytest.mark.parametrize(
+    ("role", "edited", "expected"),
+    [
+        (Role.STANDBY, None, ("tcp/22 from 10.0.0.0/8",)),
+        (Role.STANDBY, ["icmp"], ("icmp",)),
+        (Role.PRIMARY, None, ("any",)),
+    ],
+    ids=["only standbys", "edited here", "a member of this site"],
+)
+@in_virtual_time
+async def test_a_tightened_security_group_reaches_the_second_site_unless_it_is_that_sites_own(role, edited, expected):
+    def write_group(allow):
+        network = {"lan": {"subnet": "10.0.0.0/24", "backend": "ovn"}}
+        cloud.write(TOPOLOGY, {"network": network, "group": {"ssh": {"members": ["web"], "allow": allow}}})
+
+    async def receive_rules(*allow):
+        await follow_rules(cloud, msgspec.json.encode(VmDefinition(SPEC, groups={"ssh": {"allow": allow}})))
+
+    (cloud := Cloud()).provide(replace(SPEC, segment=str(Address("ovn", "lan", "10.0.0.5", 24))), role)
+    write_group(["any"])
+    await receive_rules("any")
+    if edited:
+        write_group(edited)
+    await receive_rules("tcp/22 from 10.0.0.0/8", "tcp/5432 from unknown")
+    assert (await read_state(cloud)).confirmed.group["ssh"].allow == expected

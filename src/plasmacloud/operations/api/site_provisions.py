@@ -1,5 +1,6 @@
 """Lists what this site provides to replicated VMs. The difference between two sites is what a takeover would lose."""
 
+import zlib
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatch
@@ -14,6 +15,7 @@ from plasmacloud.identity.records import BINDINGS, EVERYWHERE, GROUP, GROUPS, Bi
 from plasmacloud.vmc.model.network_names import network_of
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.sites.records import Provisions, decode
+from plasmacloud.vmc.sites.security_groups import rules_of
 
 
 async def read_provisions(client: Client, specs: Sequence[VmSpec]) -> Provisions:
@@ -35,6 +37,8 @@ def _of_vm(spec: VmSpec, jobs: Sequence[BackupJob], topology: Topology) -> Itera
         yield "a router"
     if any(floating.to == spec.name for floating in topology.floating.values()):
         yield "a floating address"
+    for name, group in topology.groups_of(spec.name).items():
+        yield f"the rules of the security group {name} (version {zlib.crc32(repr(rules_of(group)).encode()):08x})"
     yield from (f"the load balancer {name}" for name, it in topology.balancer.items() if spec.name in it.members)
     yield from (f"the shared address {name}" for name, it in topology.port.items() if spec.name in it.members)
 

@@ -22,6 +22,7 @@ from plasmacloud.vmc.sites import standbys
 from plasmacloud.vmc.sites.local_disk import open_disk_channel
 from plasmacloud.vmc.sites.peer import Peer
 from plasmacloud.vmc.sites.records import SiteError, SiteReport, SiteSettings, StandbyProgress
+from plasmacloud.vmc.sites.security_groups import follow_rules
 from plasmacloud.vmc.sites.transfer import Throttle, Transfer, call
 from plasmacloud.vmc.storage.shared.images import rounds
 
@@ -140,6 +141,7 @@ class _Follower:
                 await standbys.apply_definition(
                     self._site.client, spec, committed, self._site.settings, self._site.fence
                 )
+                await follow_rules(self._site.client, committed.definition)
                 self._progress.unfit = ""
             except standbys.RoleChanged:
                 self._applied = None

@@ -23,6 +23,8 @@ _PRIVATE: Final = store_keys.VMC + "site-secrets/v1/"
 PEER: Final = _PRIVATE + "peer"
 INVITATION: Final = _PRIVATE + "invitation"
 COORDINATOR: Final = _PRIVATE + "coordinator"
+RECEIVED_RULES: Final = _PRIVATE + "group-rules/"
+"""By security group: the rules that it last got from the other site. See `security_groups`."""
 REHEARSAL: Final = _PRIVATE + "rehearsal"
 """A rehearsal creates copies only while this key is unchanged, so that none appears after its cleanup."""
 
