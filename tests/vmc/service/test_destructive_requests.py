@@ -33,6 +33,7 @@ from plasmacloud.vmc.ec2 import retained_volumes, snapshots, termination, volume
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.ec2.view import read_view
+from plasmacloud.vmc.host.qemu.platform_options import generation_id
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS
 from plasmacloud.vmc.model.devices import Devices, Disk, GuestStatus, Plugged
@@ -451,6 +452,13 @@ async def test_ending_the_wait_for_a_replica_ends_the_guests_generation():
     cloud = VirtualCloud(edit(COPIES_KEY, awaited=["b"]), edit(OWNER_KEY, generation=7))
     assert await promote_replica(cloud, "web") == "a"
     assert has(COPIES_KEY, awaited=[], seen_generation=100_007)(cloud)
+
+
+@in_virtual_time
+async def test_a_promotion_tells_the_guest_that_it_has_gone_back_in_time():
+    before = generation_id((cloud := VirtualCloud(*REQUESTS["promote an outdated replica"].setup)).spec)
+    await promote_replica(cloud, "web")
+    assert (generation_id(cloud.spec) != before, cloud.spec.rollback) == (True, "")
 
 
 @in_virtual_time

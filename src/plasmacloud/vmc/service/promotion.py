@@ -3,6 +3,7 @@
 This loses acknowledged writes, so no server ever does it on its own.
 """
 
+import secrets
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Final
 
@@ -50,9 +51,13 @@ async def promote_replica(client: "Client", vm: str, server: str = "", *, dry_ru
     if violation := judge(vm, copies, promoted, Grounds(has_consent=True)):
         await refuse(client, violation)
     commit = Txn().when(mod_revision(key) == stored.mod_revision).then(put(key, rewrite(stored, promoted)))
+    if not (before := decode_record(spec.value, VmSpec)).rollback:  # A pending rollback has changed the ID already.
+        # The guest must learn that it has gone back in time; see `generation_id`. Requests have numbers above 0.
+        renewed = replace(before, last_rollback=f"0:{secrets.token_hex(8)}")
+        commit = commit.when(mod_revision(VMS + vm) == spec.mod_revision).then(put(VMS + vm, rewrite(spec, renewed)))
     if not dry_run and not (await client.txn(commit)).succeeded:
         raise VmError(
-            f"the replicas of {vm!r} have just changed, so nothing was changed", hint="check `plasma vm show`"
+            f"{vm!r} or its replicas have just changed, so nothing was changed", hint="check `plasma vm show`"
         )
     return server
 

@@ -48,8 +48,8 @@ def processor_option(spec: VmSpec, accelerator: str, board: Board | None = None)
 def generation_id(spec: VmSpec) -> uuid.UUID:
     """Return the VM generation ID, by which a guest notices that its disks were copied or set back in time.
 
-    A clone has its own UUID, a restored VM its own creation time, and each rollback its own number. The ID is unrelated
-    to `Owner.generation`: a restart, a migration or a failover loses no data, and leaves it unchanged.
+    A clone has its own UUID, a restored VM its own creation time, and each rollback or promotion its own
+    `VmSpec.last_rollback`. The ID is unrelated to `Owner.generation`: a restart, migration or failover loses no data.
     """
     return uuid.uuid5(uuid.UUID(spec.uuid), f"{spec.created_ns}/{spec.last_rollback}")
 
