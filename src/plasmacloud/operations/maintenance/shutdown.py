@@ -20,7 +20,14 @@ from plasmacloud.cluster.supervisor.readiness import ask, ask_state
 from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.maintenance.machine import NotNow
 from plasmacloud.vmc.model.inventory import Vm
-from plasmacloud.vmc.model.records import HAS_GUEST, MAX_SHUTDOWN_TIMEOUT_S, POWER_CUT, Phase, VmSpec
+from plasmacloud.vmc.model.records import (
+    DEFAULT_STOP_TIMEOUT_S,
+    HAS_GUEST,
+    MAX_SHUTDOWN_TIMEOUT_S,
+    POWER_CUT,
+    Phase,
+    VmSpec,
+)
 from plasmacloud.vmc.model.storage_records import REPLICA_HOLD
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.vms.errors import NotPrimary
@@ -97,12 +104,14 @@ class ClusterPower:
                 task.tee(self._say)(f"starting {', '.join(wave)}")
                 for name in wave:
                     if (spec := vms[name].spec) is not None and not spec.running:
-                        # A guest that is still shutting down now gets only its host's timeout.
+                        # A guest that is still shutting down gets only its usual timeout, and then counts as running.
                         await vm_service.stop(self._client, name, force=spec.force)
                         with contextlib.suppress(NotPrimary):
                             await vm_service.start(self._client, name)
+                stopping = [it for name in wave if (it := vms[name].spec) and _phase(vms[name]) is Phase.STOPPING]
+                shutdown_s = max((spec.guest_timeout_s(DEFAULT_STOP_TIMEOUT_S) for spec in stopping), default=0.0)
                 late += await self._wait_for_vms(
-                    wave, lambda vm: _phase(vm) is Phase.RUNNING or _is_taken_over(vm), within_s
+                    wave, lambda vm: _phase(vm) is Phase.RUNNING or _is_taken_over(vm), within_s + shutdown_s
                 )
             task.result = "started the VMs"
             if late:
@@ -153,7 +162,7 @@ class ClusterPower:
                 self._say(f"powering off {', '.join(late)}")
                 await self._stop_wave(late, _FORCED_S, force=True)
             elif late:
-                hint = "repeat with --force to power it off, or undo with `plasma cluster start`, which restarts it"
+                hint = "repeat with --force to power it off, or undo with `plasma cluster start`"
                 raise Incomplete(f"{', '.join(late)} did not shut down within {timeout_s:.0f} s", hint=hint)
 
     async def _stop_wave(self, names: list[str], timeout_s: float, *, force: bool) -> list[str]:

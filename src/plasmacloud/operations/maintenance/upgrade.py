@@ -29,6 +29,7 @@ from plasmacloud.operations.maintenance.rollout.waves import Waves
 from plasmacloud.operations.maintenance.upgrade_path import require_path
 from plasmacloud.vmc.controller.drain import DrainWait, progress
 from plasmacloud.vmc.controller.migration import MIGRATIONS_PER_HOST
+from plasmacloud.vmc.model.records import DEFAULT_STOP_TIMEOUT_S
 from plasmacloud.vmc.service import hosts
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.convergence import NotConverging, has_moved, has_stayed
@@ -164,7 +165,9 @@ class Upgrade:
             await _insist(lambda: hosts.drain(site.client, site.name, reason=REASON, disks=False))
         site.say(f"draining: {join_names(vms) or 'no VMs'}")
         wait, known = DrainWait(), site.cloud.current().inventory.vms
-        shutdowns_s = sum(vm.spec.guest_timeout_s() for name, vm in known.items() if name in vms and vm.spec)
+        shutdowns_s = sum(
+            vm.spec.guest_timeout_s(DEFAULT_STOP_TIMEOUT_S) for name, vm in known.items() if name in vms and vm.spec
+        )
 
         def leaving() -> str:
             now = site.cloud.current().inventory
