@@ -12,6 +12,7 @@ from plasmacloud.vmc.host.passthrough.qemu_devices import passthrough_options
 from plasmacloud.vmc.host.passthrough.sysfs import Sysfs, UnusableDevice
 from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.host_devices import parse_devices
+from support.cli import Cli
 
 FIRST, SECOND, DONGLE = parse_devices(
     ["l4=pci:41:00,id=10DE:27B8", "l4=pci:0000:42:00.0,id=10de:27b8", "key=usb:0529:0001,serial=A1"]
@@ -133,3 +134,22 @@ def test_storage_controllers_and_large_bars_are_recognised(tree: Tree) -> None:
     assert HostDevices([FIRST], sysfs=Sysfs(tree.root)).storage_names == ("l4",)
     options = passthrough_options([Sysfs(tree.root).locate(SECOND)], Devices(firmware="uefi"))
     assert f"name=opt/ovmf/X-PciMmio64Mb,string={128 << 10}" in options
+
+
+def test_a_drive_reaches_another_project_only_after_an_operator_has_erased_it(tree: Tree, tmp_path) -> None:
+    async def start(project):
+        devices = HostDevices([FIRST], sysfs=Sysfs(tree.root), data_dir=tmp_path)
+        async with devices.acquire(["l4"], project) as (located,):
+            return located.device
+
+    assert asyncio.run(start("blog")) == asyncio.run(start("shop")) == FIRST, "a GPU keeps no data"
+    tree.write(CARD, **{"class": "0x010802"})
+    assert asyncio.run(start("shop")) == asyncio.run(start("shop")) == FIRST
+    with pytest.raises(UnusableDevice, match=f"another project.*--erased {FIRST.address}"):
+        asyncio.run(start("blog"))
+    plasma = Cli("host", "devices", "--data-dir", str(tmp_path), "--erased")
+    assert f"{FIRST.address} (shop)" in plasma.fails("l4")
+    plasma.ok(FIRST.address)
+    assert asyncio.run(start("blog")) == FIRST
+    with pytest.raises(UnusableDevice, match="another project"):
+        asyncio.run(start("shop"))

@@ -16,6 +16,7 @@
     gateway.log             output of the VM networks' gateways
     accelerator.json        the accelerator that was verified, and during which boot
     cpu-models.json         the CPU models that this host provides
+    drive-users.json        the project that last had each passed-through drive
     guest-ca.pem            the certificate and key of the CA that certifies this host's guests
     vms/VM-UUID.console     the guest's serial console log
     vms/VM-UUID.tap         the name of the VM's TAP interface

@@ -181,6 +181,7 @@ class Plugged(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     taps: TapFeatures = TapFeatures()
     board: Board | None = None
     assigned: tuple[HostDevice, ...] = ()  # the host's choice for each of `Devices.host_devices`
+    silenced: bool = False  # the guest has booted in a silent cluster; see `host.agent.silenced_nics`
 
     def has_problem(self, kind: PlugProblem) -> bool:
         text_of_0_7 = STATE_PROCESS_DIED if kind is PlugProblem.STATE_PROCESS else GROWTH_STEP

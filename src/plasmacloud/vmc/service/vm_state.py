@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from plasmacloud.control.silence import RESUME_COMMAND
 from plasmacloud.vmc.controller.capacity import reasons_to_leave
 from plasmacloud.vmc.controller.migration import transfer
 from plasmacloud.vmc.controller.placement import format_cpus
@@ -94,6 +95,8 @@ def reason_of(vm: Vm, inventory: Inventory) -> str:
         return f"{host.name} is drained; the VM moves when {condition}"
     if vm.owner.phase is Phase.RUNNING and not vm.owner.reason and vm.owner.failed_restart == vm.spec.restarts > 0:
         return f"its restart has failed: {NOT_SHUT_DOWN}"
+    if (report := vm.current_report) and report.plugged and report.plugged.silenced and not vm.owner.reason:
+        return f"it is disconnected from outside networks until `{RESUME_COMMAND}`"
     if vm.spec.paused and state_of(vm, inventory) == RunState.PAUSED.value:
         return "paused by the user"
     if vm.owner.phase is Phase.RUNNING and not vm.owner.reason and (conditions := reasons_to_leave(vm, inventory)):

@@ -8,14 +8,14 @@ import pytest
 from msgspec.structs import replace
 
 from plasmacloud.vmc.host.agent import hot_plug
-from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices
+from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices, stem_of
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.passthrough.assignment import HostDevices
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.host.qemu import nbd_connection
 from plasmacloud.vmc.host.qemu.device_options import disk_drive
 from plasmacloud.vmc.host.qemu.monitor import CommandRefused
-from plasmacloud.vmc.model.devices import Devices, Disk
+from plasmacloud.vmc.model.devices import Devices, Disk, Nic, Plugged
 from plasmacloud.vmc.model.hardware import NEWEST
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import Owner, Phase, Report, RunState, VmSpec, Volume
@@ -42,6 +42,7 @@ class Qemu:
 
     def __init__(self):
         self.devices, self.nodes, self.is_busy = set(), set(), False
+        self.links = {}
 
     async def execute(self, command, arguments=None):
         match command:
@@ -53,6 +54,8 @@ class Qemu:
                 return [{"node-name": name, "image": {"virtual-size": 512}} for name in self.nodes]
             case "blockdev-add" | "blockdev-del":
                 self.nodes ^= {arguments["node-name"]}
+            case "set_link":
+                self.links[arguments["name"]] = arguments["up"]
             case "device_add" | "device_del":
                 self.devices ^= {arguments["id"]}
         return []
@@ -77,15 +80,17 @@ def qemu(monkeypatch):
     return qemu
 
 
-async def reconcile(directory, qemu, spec):
+async def reconcile(directory, qemu, spec, boots_with=None, **situation):
     """Let a newly started agent make a few passes. Return the VM's records."""
     data_dir = DataDir(directory)
     data_dir.worker = SimpleNamespace(call=lambda work: work())
     plugged, connectors = PluggedDevices(data_dir, int), SimpleNamespace(open=mock.AsyncMock(return_value=qemu))
     agent = hot_plug.HotPlug(directory, str, connectors, plugged, HostDevices())
+    if boots_with:
+        plugged.record(stem_of(GUEST), boots_with)
     for _ in range(4):
         agent.check_again("web")
-        assert agent.is_due(GUEST, spec, OWNER, EXPORT)
+        assert agent.is_due(GUEST, spec, OWNER, EXPORT, **situation)
         await agent.apply(GUEST, EXPORT)
     report = Report(
         uuid=UUID, generation=1, host="h1", state=RunState.RUNNING, hardware=NEWEST, plugged=plugged.of(GUEST)
@@ -118,3 +123,15 @@ async def test_a_failover_leaves_out_a_disk_that_the_guest_has_just_released(tmp
     nodes, moved = set(qemu.nodes), replace(EXPORT, address="127.0.0.1:2")
     await nbd_connection.attach(qemu, DRIVE, nbd_connection.NbdConnector(qemu, moved, "", ""))
     assert qemu.nodes == nodes
+
+
+@pytest.mark.parametrize("silenced", [True, False], ids=["booted after the restore", "running before it"])
+@in_virtual_time
+async def test_a_guest_that_boots_in_a_silent_cluster_reaches_only_built_in_networks(tmp_path, qemu, silenced):
+    nics = tuple(Nic(slot=slot, network=it) for slot, it in enumerate(("lan", "bridge:br0", "user"), 1))
+    spec = replace(DETACHED, network="user", devices=Devices(nics=nics, disconnected_nics=("nic3",)))
+    qemu.devices = {"nic0", "nic1", "nic2", "nic3"}
+    await reconcile(tmp_path, qemu, spec, Plugged(devices=spec.devices, silenced=silenced), is_silent=True)
+    assert [name for name, up in qemu.links.items() if not up] == ["nic0", "nic2"] * silenced + ["nic3"]
+    vm = await reconcile(tmp_path, qemu, spec, is_silent=False)
+    assert ([name for name, up in qemu.links.items() if not up], vm.report.plugged.silenced) == (["nic3"], False)

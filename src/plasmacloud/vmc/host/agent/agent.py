@@ -72,7 +72,7 @@ async def run_agent(config: AgentConfig) -> None:
         gateways: Gateways = Gateways(data_dir, lambda: keeper.guests, plugged)
         credentials = TlsCredentials(files, data_dir.path / "tls") if is_complete(files) else None
         progress = ProgressWatch(PoolTls(credentials), changed)
-        devices = HostDevices(config.host.devices, lambda: plugged.held_by(keeper.view.guests))
+        devices = HostDevices(config.host.devices, lambda: plugged.held_by(keeper.view.guests), data_dir=data_dir.path)
         guests = GuestLoop(
             config,
             qemu,

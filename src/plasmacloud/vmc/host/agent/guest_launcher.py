@@ -22,6 +22,7 @@ from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices
 from plasmacloud.vmc.host.agent.reconcile import (
     startable_devices,
 )
+from plasmacloud.vmc.host.agent.silenced_nics import Silence, outside_nics
 from plasmacloud.vmc.host.agent.tls import HostTls, Run
 from plasmacloud.vmc.host.data_dir import DataDir, file_stem, run_stem
 from plasmacloud.vmc.host.firmware.launcher import StateProcesses
@@ -34,6 +35,7 @@ from plasmacloud.vmc.host.qemu.nic_slots import write_slot_table
 from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import Devices, Plugged
+from plasmacloud.vmc.model.hardware import has_hot_plug
 from plasmacloud.vmc.model.records import COPIES, Owner, Report, VmSpec
 from plasmacloud.vmc.model.storage_records import ROOT, Copies, Export
 from plasmacloud.vmc.qemu_programs import Qemu
@@ -57,6 +59,7 @@ class GuestLauncher:
     _plugged: PluggedDevices
     _firmware: StateProcesses
     _host_devices: HostDevices
+    _silence: Silence
 
     @property
     def _program(self) -> Program:
@@ -71,7 +74,8 @@ class GuestLauncher:
             return False
         spec, run = replace(spec, devices=devices), Run(spec.name, spec.uuid, owner.generation)
         credentials, socket = self._tls.for_disk(run, export), self._tls.local_socket(run, export)
-        async with self._host_devices.acquire(devices.host_devices) as located:
+        silenced = has_hot_plug(spec.hardware) and bool(outside_nics(spec)) and await self._silence.check()
+        async with self._host_devices.acquire(devices.host_devices, spec.project) as located:
             groups = [file for each in located if each.functions for file in each.files]
             taps = tap_features(spec, self._accelerator)
             board = choose_board(spec, host_processors(self._accelerator), has_vfio=bool(groups))
@@ -80,7 +84,9 @@ class GuestLauncher:
             )
             argv += tuple(passthrough_options(located, devices))
             assigned = tuple(each.device for each in located)
-            plugged = Plugged(devices=devices, sizes=export.volumes, taps=taps, board=board, assigned=assigned)
+            plugged = Plugged(
+                devices=devices, sizes=export.volumes, taps=taps, board=board, assigned=assigned, silenced=silenced
+            )
             await self._provide_devices(spec, owner.generation, plugged, export)
             log.info("starting guest", vm=spec.name, generation=owner.generation, export=export.name)
             await self._launch(spec, owner.generation, epoch, argv, groups, boots=export.rbd is not None)
@@ -91,6 +97,8 @@ class GuestLauncher:
         spec, generation = as_running(spec, owner, report), owner.next_generation
         await self._create_console_log(spec)
         source = report.plugged if report and report.plugged else Plugged()
+        if source.silenced:
+            await self._silence.check()
         taps = migrated_tap_features(source.taps)
         board = migrated_board(source.board, host_processors(self._accelerator))
         none = Export(uuid=owner.uuid, generation=generation, name="")

@@ -17,7 +17,9 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.host.agent.bridge_nics import create_nic_tap, remove_nic_tap
 from plasmacloud.vmc.host.agent.disk_connectors import DiskConnectors
+from plasmacloud.vmc.host.agent.migration_target import as_started
 from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices, stem_of
+from plasmacloud.vmc.host.agent.silenced_nics import outside_nics
 from plasmacloud.vmc.host.passthrough.assignment import HostDevices
 from plasmacloud.vmc.host.passthrough.qemu_devices import attach_usb
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
@@ -60,6 +62,7 @@ class _Target(NamedTuple):
     devices: Devices
     size: Size
     usb: dict[int, Path | None]
+    silenced_nics: tuple[str, ...]
 
 
 class _Attempt(msgspec.Struct):
@@ -89,7 +92,7 @@ class HotPlug:
         self._plugged = plugged
         self._attempts: dict[str, _Attempt] = {}  # by VM
 
-    def is_due(self, guest: GuestView, spec: VmSpec, owner: Owner, export: Export) -> bool:
+    def is_due(self, guest: GuestView, spec: VmSpec, owner: Owner, export: Export, *, is_silent: bool = False) -> bool:
         """Return whether `apply` has work for the guest now."""
         if not has_hot_plug(spec.hardware) or not has_hot_plug(running_hardware(guest)):
             return False
@@ -97,7 +100,13 @@ class HotPlug:
             return False
         plugged = self._plugged.of(guest)
         devices = hot_plugged(plugged.devices, spec.devices, export.volumes, running_hardware(guest))
-        target = _Target(devices, Size(owner.cpus, owner.memory_mib), self._host_devices.usb_files(plugged.assigned))
+        size, usb = Size(owner.cpus, owner.memory_mib), self._host_devices.usb_files(plugged.assigned)
+        silenced = (
+            outside_nics(msgspec.structs.replace(as_started(spec, owner), devices=devices))
+            if plugged.silenced and is_silent
+            else ()
+        )
+        target = _Target(devices, size, usb, silenced)
         attempt = self._attempts.get(guest.vm)
         if attempt is None or (attempt.stem, attempt.target) != (stem_of(guest), target):
             attempt = self._attempts[guest.vm] = _Attempt(stem_of(guest), target, time.monotonic())
@@ -162,7 +171,9 @@ class _Pass:
     def _closing(self) -> frozenset[str]:
         return self._plugged.of(self._guest).closing
 
-    async def run(self, target: Devices, size: Size, usb: dict[int, Path | None]) -> None:
+    async def run(
+        self, target: Devices, size: Size, usb: dict[int, Path | None], silenced_nics: tuple[str, ...]
+    ) -> None:
         try:
             check_devices(target)
         except UnusableSpecError as error:
@@ -181,7 +192,7 @@ class _Pass:
             ),
             ("the disk limits", self._limits(target)),
             *((f"nic{slot}", self._nic(slot, nics.get(slot))) for slot in NIC_SLOTS),
-            ("the links of the NICs", self._links(target)),
+            ("the links of the NICs", self._links(target, silenced_nics)),
             ("the CD drive", self._cd(CD_DRIVE, "cdrom", target.cdrom)),
             ("the driver CD drive", self._cd(DRIVER_CD_DRIVE, "driver_cdrom", target.driver_cdrom)),
             (GROWTH_STEP, growth),
@@ -263,12 +274,15 @@ class _Pass:
             log.info("plugged in a NIC", vm=guest.vm, nic=name, network=wanted.network)
             await self._record(nics=tuple(sorted([*others, wanted], key=lambda nic: nic.slot)))
 
-    async def _links(self, target: Devices) -> None:
+    async def _links(self, target: Devices, silenced_nics: tuple[str, ...]) -> None:
         """Set the links. QEMU starts with all of them up, whatever the record says, and a migration keeps them."""
         present = self._present | {nic.name for nic in self._devices.nics}
-        for name in sorted(present & {*target.disconnected_nics, *self._devices.disconnected_nics}):
-            await self._monitor.execute("set_link", {"name": name, "up": name not in target.disconnected_nics})
+        down, was_silenced = {*target.disconnected_nics, *silenced_nics}, self._plugged.of(self._guest).silenced
+        maybe_down = [f"nic{slot}" for slot in (0, *NIC_SLOTS)] if was_silenced else self._devices.disconnected_nics
+        for name in sorted(present & {*down, *maybe_down}):
+            await self._monitor.execute("set_link", {"name": name, "up": name not in down})
         await self._record(disconnected_nics=target.disconnected_nics)
+        self._plugged.update(self._guest, silenced=bool(silenced_nics))
 
     async def _backend(self, nic: Nic, mode: TapMode) -> dict[str, object]:
         if bridge_of(nic.network):

@@ -12,8 +12,11 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.base.errors import reported_as
 from plasmacloud.base.files.file_worker import FileWorker
 from plasmacloud.control.conditions import Condition
+from plasmacloud.identity.projects import DEFAULT_PROJECT
+from plasmacloud.vmc.host.passthrough.drive_users import DriveUse, label_of, read_uses, record_use
 from plasmacloud.vmc.host.passthrough.sysfs import Located, Sysfs, UnusableDevice
 from plasmacloud.vmc.model.host_devices import PCI, USB, HostDevice
 
@@ -25,14 +28,20 @@ class DeviceBusy(Exception):
 
 
 class HostDevices:
-    """The ``listed`` devices of a host. ``held`` returns those of its QEMU processes."""
+    """The ``listed`` devices of a host. ``held`` returns those of its QEMU processes.
+
+    Without a ``data_dir``, the users of drives are not recorded.
+    """
 
     def __init__(
         self,
         listed: Sequence[HostDevice] = (),
         held: Callable[[], Iterable[HostDevice]] = tuple,
         sysfs: Sysfs | None = None,
+        data_dir: Path | None = None,
     ) -> None:
+        self._data_dir = data_dir
+        self._choosing = asyncio.Lock()
         self._listed = listed
         self._held = held
         self._sysfs = sysfs or Sysfs()
@@ -66,23 +75,46 @@ class HostDevices:
         return {at: usable[it].files[0] if it in usable else None for at, it in enumerate(assigned) if it.bus == USB}
 
     @contextlib.asynccontextmanager
-    async def acquire(self, names: Sequence[str]) -> AsyncIterator[list[Located]]:
+    async def acquire(self, names: Sequence[str], project: str = DEFAULT_PROJECT) -> AsyncIterator[list[Located]]:
         """Prepare a free device for each name, and reserve them while a guest is started.
 
         Raises `UnusableDevice` or `DeviceBusy`.
         """
         for name in Counter(names) - Counter(self.counts):
             raise UnusableDevice(f"the host has too few usable devices named {name}")
-        free, chosen = [each.device for each in self._free()], list[HostDevice]()
-        for name in names:
-            if (device := next((it for it in free if it.name == name and it not in chosen), None)) is None:
-                raise DeviceBusy(f"another QEMU still holds the device {name}")
-            chosen.append(device)
-        self._starting += chosen
+        chosen = await self._reserve(names, project) if names else []
         try:
             yield [await self._bind(device) for device in chosen]
         finally:
             self._starting = [device for device in self._starting if device not in chosen]
+
+    async def _reserve(self, names: Sequence[str], project: str) -> list[HostDevice]:
+        directory = self._data_dir if any(name in self.storage_names for name in names) else None
+        with reported_as(UnusableDevice, "cannot record who uses the host's drives"):
+            async with asyncio.timeout(_BIND_WITHIN_S), self._choosing:
+                uses = await asyncio.to_thread(read_uses, directory) if directory else []
+                chosen = self._choose(names, project, uses)
+                for device in chosen:
+                    if directory and device.name in self.storage_names:
+                        await asyncio.to_thread(record_use, directory, DriveUse(device, project))
+                self._starting += chosen
+                return chosen
+
+    def _choose(self, names: Sequence[str], project: str, uses: Sequence[DriveUse]) -> list[HostDevice]:
+        """Prefer the drives that the project has used, and never choose one that has another project's data."""
+        users = {it: {use.project for use in uses if use.device.overlaps(it)} for it in self._listed}
+        free, chosen = sorted((each.device for each in self._free()), key=lambda it: not users[it]), list[HostDevice]()
+        for name in names:
+            named = [it for it in free if it.name == name and it not in chosen]
+            if not named:
+                raise DeviceBusy(f"another QEMU still holds the device {name}")
+            if (device := next((it for it in named if users[it] <= {project}), None)) is None:
+                raise UnusableDevice(
+                    f"the drive {name} has the data of another project; an operator must erase it, "
+                    f"and then run `plasma host devices --erased {label_of(named[0])}` on its host"
+                )
+            chosen.append(device)
+        return chosen
 
     def take_back(self) -> None:
         """Make root the owner of the IOMMU groups that no guest has any more."""
