@@ -47,7 +47,7 @@ def test_projects_have_separate_networks_images_quotas_and_backups(store: Store,
         assert b"local-hostname: web\n" in next(files.glob("web@shop-*.seed")).read_bytes()
         plasma("vm", "create", "caller", LONGEST, "--network", "lan")
         plasma("vm", "nic", "add", LONGEST, "n" * 32)
-        plasma("vm", "clone", "web@shop", "copy")
+        plasma("vm", "clone", "web@shop", "copy", "--start")
         wait_until(lambda: heard("web@shop") and heard("copy@shop"), "the guests of one project hear each other")
         assert (len(heard("web@shop")), len(heard("copy@shop")), heard(LONGEST)) == (1, 1, set())
 

@@ -65,7 +65,7 @@ def test_an_imported_vm_is_cloned_backed_up_and_restored(cluster, ceph, tmp_path
     cluster.plasma("vm", "create", "golden", "clock")
     cluster.plasma("vm", "disk", "create", "clock", "2TiB", "--name", "large")
     cluster.plasma("backup", "run", backups)
-    cluster.plasma("vm", "clone", "clock", "twin")
+    cluster.plasma("vm", "clone", "clock", "twin", "--start")
     cluster.plasma("vm", "stop", "clock", "--force")
     stopped = cluster.exported("clock")
     assert stopped != root.read_bytes()

@@ -131,7 +131,7 @@ def test_clones_images_and_exports_have_the_data_of_their_source(store, tmp_path
                 await root.write(100, b"old")
                 assert (await plasma(first, "vm", "snapshot", "create", "web", "old")).exit_code == 0
                 await root.write(100, b"new")
-            done = await plasma(first, "vm", "clone", "web", "now", "--stopped")
+            done = await plasma(first, "vm", "clone", "web", "now")
             assert done.stdout.startswith("now is stopped"), done.stderr
             await copies.clone_vm(client, "web", "then", None, snapshot="old", running=False)
             assert [each.name for each in await operations.list_snapshots(client, "web")] == ["old"]

@@ -34,12 +34,12 @@ _snapshot_option = option(
 @vm_argument
 @click.argument("name")
 @_snapshot_option
-@option("--stopped", is_flag=True, help="Create the clone without starting it.")
-@option("--wait/--no-wait", default=True, help="Wait until the clone runs, or return once it is requested.")
+@option("--start/--stopped", default=False, help="Start the clone, although it may have the addresses of the original.")
+@option("--wait/--no-wait", default=True, help="With --start, wait until the clone runs.")
 @duration_option("--within", default="30m", help="How long to wait.")
 @project_command("vm")
-def clone(settings: CloudSettings, vm: str, name: str, snapshot: str, stopped: bool, wait: bool, within: float) -> None:
-    """Create a VM called NAME as a copy of VM, which may keep running, and start it.
+def clone(settings: CloudSettings, vm: str, name: str, snapshot: str, start: bool, wait: bool, within: float) -> None:
+    """Create a VM called NAME as a copy of VM, which may keep running. The clone is stopped.
 
     The clone has the same settings and data, but its own MAC addresses and cloud-init instance ID. It does not depend
     on the original or on the snapshot, and has no snapshots of its own. Bad blocks are listed, and the exit code is
@@ -54,12 +54,12 @@ def clone(settings: CloudSettings, vm: str, name: str, snapshot: str, stopped: b
         errors.say(message)
 
     async def work(cloud: "Cloud") -> str | None:
-        ordered = await cloud.clone(vm, name, snapshot, warn, TransferProgress().tell, running=not stopped)
-        return None if stopped or not wait else await follow_start(cloud, name, ordered, within)
+        ordered = await cloud.clone(vm, name, snapshot, warn, TransferProgress().tell, running=start)
+        return await follow_start(cloud, name, ordered, within) if start and wait else None
 
     began_s = time.monotonic()
     host = settings.run(work)
-    took_s, state = time.monotonic() - began_s, "running" if host else "stopped" if stopped else "requested"
+    took_s, state = time.monotonic() - began_s, "running" if host else "requested" if start else "stopped"
     text = f"{name} is {state}{f' on {host}' if host else ''} after {format_duration(took_s)}"
     print_result({"name": name, "state": state, "host": host, "seconds": round(took_s, 3)}, settings.output, text)
     if any(INCOMPLETE_CLONE in each for each in warnings):

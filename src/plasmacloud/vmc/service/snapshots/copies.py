@@ -98,7 +98,7 @@ async def clone_vm(
     tls: "TlsFiles | None",
     *,
     snapshot: str = "",
-    running: bool = True,
+    running: bool = False,
     warn: vms.Warn = None,
     progress: Progress = no_progress,
 ) -> VmSpec:

@@ -117,7 +117,7 @@ class Lifecycle:
         clone = f"clone-{when or 'only'}"
         rig.guests.watch(clone)
         self._expect(clone, self._snapshots[name])
-        words = ("vm", "clone", VM, clone, "--snapshot", name)
+        words = ("vm", "clone", VM, clone, "--snapshot", name, "--start")
         await self._perform(_Step(words=words, key=f"{PREFIX}copies/{clone}", vm=clone, new_disk=True), when)
         await rig.run("vm", "delete", clone, "--force")
 
