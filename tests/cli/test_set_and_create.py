@@ -28,6 +28,7 @@ from plasmacloud.common.http_api.access import make_access
 from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.iam.passwords import Passwords
 from plasmacloud.operations.api.app import make_app
+from plasmacloud.vmc.model.pool_settings import POOL_SETTINGS
 from plasmacloud.vmc.model.records import POOLS, VMS, VmSpec, encode_record
 from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.model.storage_records import PoolRecord
@@ -174,6 +175,7 @@ KINDS = [  # Each may use the earlier ones.
         "--duplicates --replica-label --token-file",
         "POST /v1/flaredb/tenants, PATCH /v1/flaredb/tenants/{name}",
     ),
+    Kind("pool", "default", settings="--replicas 2|3 --overcommit 2|4", routes="PATCH /v1/pools/{name}"),
     Kind(
         "site",
         settings="--network a=b|a=c --pool a=b|a=c --bandwidth 1MiB|2MiB --lag-target 1m|2m",
@@ -323,6 +325,7 @@ def cloud(tmp_path_factory):
         first = Snapshot(id="0" * 16, name="first", uuid=db.uuid, disk=db.disk, pool="default", taker="s1")
         keys.put(LEVEL_KEY, str(LEVEL))
         keys.put(POOLS + "default", encode_record(PoolRecord(name="default", address="", images=("ticker",))))
+        keys.put(POOL_SETTINGS + "default", "{}")
         keys.put(VMS + db.name, encode_record(db))
         keys.put(first.key, msgspec.json.encode(first))
         keys.put(SETTINGS, msgspec.json.encode(SiteSettings(paired=True)))

@@ -27,6 +27,7 @@ from plasmacloud.vmc.model import records as vm_records
 from plasmacloud.vmc.model.failover_settings import LEASE_KEY, RESTART_DELAY_KEY
 from plasmacloud.vmc.model.host_selectors import HOST_TAGS
 from plasmacloud.vmc.model.migration_settings import AUTO_REPAIR_KEY, HOST_STOP_KEY, SETTINGS_KEY
+from plasmacloud.vmc.model.pool_settings import POOL_SETTINGS
 from plasmacloud.vmc.model.resync_rate import RESYNC_RATE_KEY
 from plasmacloud.vmc.model.site_roles import SiteLink
 from plasmacloud.vmc.service.vms import read_inventory
@@ -117,6 +118,7 @@ async def declare_disks_lost(client: Client, point: PointInTime | None = None) -
         await client.txn(Txn().then(*(put(UNSEARCHED + kind) for kind in KINDS if kind != "objects")))
     kept = [(prefix + name).encode() for name in unused for prefix in (vm_records.VMS, vm_records.SEEDS)]
     kept += [key.encode() for key in _VM_SETTINGS]
+    kept += [(POOL_SETTINGS + pool).encode() for pool in await read_names(client, POOL_SETTINGS)]
     kept += [(HOST_TAGS + host).encode() for host in await read_names(client, HOST_TAGS)]
     await _delete_except(client, store_keys.VMC.encode(), [(key, key + b"\0") for key in kept])
     await _delete_except(client, objects.PREFIX, [(each, prefix_end(each)) for each in _KEPT_OF_OBJECTS])

@@ -21,6 +21,7 @@ _FIRST_LEVELS: Final = (0,)
 
 FEATURE_LEVELS: Final[Mapping[str, int]] = {
     # An entry and its checks are deleted once its level is `PREVIOUS_LEVEL`.
+    "pool-settings": 8,
     "deferred-audit-entries": 8,
     "private-images": 8,
     "webhook-projects": 8,

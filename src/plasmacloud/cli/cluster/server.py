@@ -48,7 +48,7 @@ bootstrap = true                # create a cluster; or: join = ["10.0.0.2:2379"]
 
 [pool]                          # plasma pool serve
 #name = "default"
-#replicas = 2
+#replicas = 2                   # of a new pool; see `plasma pool set`
 
 [host]                          # plasma host run
 #memory = "48GiB"               # for guests

@@ -17,6 +17,7 @@ from plasmacloud.cli.storage.adopt import adopt
 from plasmacloud.cli.storage.bad_blocks import bad_blocks
 from plasmacloud.cli.storage.ceph import add, remove
 from plasmacloud.cli.storage.drive import drive
+from plasmacloud.cli.storage.pool_set import set_pool
 from plasmacloud.cli.storage.promote import cancel_rollback, end_roll_call, promote
 from plasmacloud.cli.storage.resync_rate import resync_rate_command
 from plasmacloud.cli.storage.scrub import scrub
@@ -74,6 +75,7 @@ class _Drives(Parsed["DriveSetting"]):
         remove,
         resync_rate_command,
         scrub,
+        set_pool,
     ],
     epilog=examples("plasma pool list", "plasma pool scrub default"),
 )
@@ -124,15 +126,13 @@ def pool() -> None:
 @option(
     "--replicas",
     type=click.IntRange(1, 3),
-    default=2,
-    help="Replicas of each disk, unless its VM sets a number. Give all servers of a pool the same value.",
+    help="Replicas of each disk in a new pool; the default is 2. Change it later with `plasma pool set`.",
 )
 @option(
     "--overcommit",
     type=float,
-    default=3.0,
     metavar="FACTOR",
-    help="Refuse disks whose sizes add up to more than this multiple of a server's capacity. The same on all servers.",
+    help="The overcommit limit of a new pool; the default is 3. Change it later with `plasma pool set`.",
 )
 @option(
     "--resync-rate",
@@ -169,8 +169,8 @@ def serve(
     settings: Settings,
     drive: tuple["DriveSetting", ...],
     image_port: int | None,
-    replicas: int,
-    overcommit: float,
+    replicas: int | None,
+    overcommit: float | None,
     resync_rate: int,
     scrub_rate: int,
     scrub_interval: float,
@@ -218,7 +218,7 @@ def list_pools(settings: CloudSettings) -> None:
     """List pools with their servers and images, and any disks that lack a replica.
 
     \b
-    ADDRESS   the server that holds the pool's record and settings, or the RBD pool in Ceph
+    ADDRESS   the server that holds the pool's record, or the RBD pool in Ceph
     DISKS     number of disks; "in sync" disks survive the loss of any one machine
     PROMISED  the sum of the sizes to which a server's thin disks may grow
     """

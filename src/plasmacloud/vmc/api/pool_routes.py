@@ -2,22 +2,25 @@
 
 from typing import Annotated, Any
 
-from litestar import get, post
+from litestar import get, patch, post
 from litestar.params import QueryParameter
 from litestar.types import Scope
 
 from plasmacloud.base.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE
 from plasmacloud.client import Client
+from plasmacloud.common.http_api.confirmation import Yes
 from plasmacloud.common.http_api.guard import actor_of, lists, needs
 from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.identity.request_notes import current_notes
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.model.bad_blocks import BadBlocks, Resolution
+from plasmacloud.vmc.model.pool_settings import SharedSettings
 from plasmacloud.vmc.model.scrubs import ScrubRequest
 from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.service.adoption import adopt_disk, list_orphans
 from plasmacloud.vmc.service.bad_blocks import ask_primary
 from plasmacloud.vmc.service.image_sharing import read_catalog
+from plasmacloud.vmc.service.pool_settings import PoolPatch, change_pool
 from plasmacloud.vmc.service.promotion import promote_replica
 from plasmacloud.vmc.service.requests import pool_requests
 from plasmacloud.vmc.service.requests.pool_requests import (
@@ -42,6 +45,12 @@ async def list_pools(client: Client, scope: Scope) -> list[PoolRecord]:
     """Return the pools that have a running server, with the images that the caller may see."""
     catalog = await read_catalog(client)
     return [visible_pool(pool, actor_of(scope), catalog) for pool in (await read_inventory(client)).pools.values()]
+
+
+@patch("/v1/pools/{name:str}", summary="Change a pool", opt=needs("cluster.change"), **_ACTION)
+async def patch_pool(name: str, data: PoolPatch, client: Client, yes: Yes = False) -> SharedSettings:
+    """Change the given settings of a built-in pool. Existing disks follow a new number of replicas."""
+    return await change_pool(client, name, data, yes=yes)
 
 
 @post("/v1/pools/{name:str}/scrub", summary="Scrub a pool", opt=needs("cluster.change"), **_ACTION)

@@ -90,7 +90,7 @@ def _judge(then: Placement, spec: VmSpec) -> Iterable[str]:
             raise PoolFull(
                 f"the disk of {spec.name} does not fit in the pool {spec.pool!r}: its server {server.name} would have "
                 f"{promised}, and the overcommit limit is {loads.overcommit:g} times the capacity",
-                hint="choose a smaller disk, add a server, or raise the limit with `plasma pool serve --overcommit`",
+                hint="choose a smaller disk, add a server, or raise the limit with `plasma pool set --overcommit`",
             )
         if 0 < server.total_bytes < loads.promised[server.name]:
             yield f"the storage server {server.name} is overcommitted: it has {promised}"

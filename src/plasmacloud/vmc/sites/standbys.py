@@ -292,7 +292,7 @@ def merged(own: VmSpec, source: VmSpec, sizes: Mapping[str, int], networks: tupl
 
 
 def _with_groups(topology: Topology, definition: VmDefinition, vm: str) -> Topology:
-    """Return the topology with the VM in exactly its source's security groups. Existing groups keep their rules here."""
+    """Return the topology with the VM in exactly its source's security groups. Existing groups keep their rules."""
     for name in topology.groups_of(vm).keys() ^ definition.groups.keys():
         group = topology.group.get(name) or replace(definition.groups[name], members=())
         others = tuple(member for member in group.members if member != vm)

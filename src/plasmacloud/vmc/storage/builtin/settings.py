@@ -8,7 +8,6 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.model.drives import check_class
-from plasmacloud.vmc.model.storage_records import DEFAULT_OVERCOMMIT, DEFAULT_REPLICAS
 
 DEFAULT_RESYNC_RATE: Final = 100 << 20
 """Bytes per second. This is most of a 1 Gbit/s link, and less than a hard disk's sequential rate."""
@@ -45,10 +44,10 @@ def parse_drive(text: str) -> DriveSetting:
 
 
 class PoolSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """A storage server's settings. ``replicas`` and ``overcommit`` count only if it holds the pool's record."""
+    """A storage server's settings. ``replicas`` and ``overcommit`` are only the initial `SharedSettings`."""
 
-    replicas: int = DEFAULT_REPLICAS
-    overcommit: float = DEFAULT_OVERCOMMIT
+    replicas: int | None = None
+    overcommit: float | None = None
     drives: tuple[DriveSetting, ...] = ()
     resync_rate: int = DEFAULT_RESYNC_RATE
     """The limit on the bytes per second that all resyncs of this server send together. 0 means no limit."""

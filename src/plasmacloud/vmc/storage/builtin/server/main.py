@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import math
 import os
 import re
 import sys
@@ -21,6 +20,7 @@ from plasmacloud.base.tls import ServerTls, TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.control.cluster_level import check_release_if_reachable, keep_level
 from plasmacloud.control.directory_identity import claim_in_store
+from plasmacloud.vmc.model.pool_settings import MAX_OVERCOMMIT
 from plasmacloud.vmc.model.records import ImageServer
 from plasmacloud.vmc.model.storage_records import DIRECTORIES, DiskServer
 from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
@@ -83,7 +83,7 @@ def make_config(
     if not _NAME.fullmatch(name):
         raise ConfigError(f"--name {name!r} is not a valid pool name", hint="use lower-case letters, digits, . and -")
     settings = settings or PoolSettings()
-    if not 0 < settings.overcommit < math.inf:
+    if settings.overcommit is not None and not 0 < settings.overcommit <= MAX_OVERCOMMIT:
         raise ConfigError(f"--overcommit {settings.overcommit:g} is not a positive number", hint="1 forbids overcommit")
     if shared and settings.drives:
         raise ConfigError("--drive cannot be combined with --shared", hint="a standby server could not use the drives")

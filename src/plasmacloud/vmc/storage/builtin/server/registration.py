@@ -1,7 +1,7 @@
 """Registers a storage server in the store, under a lease.
 
 Each server of a pool has its own record, and works only while that record exists. One server also holds the pool's
-record, which advertises the images and the settings. A server never replaces another's
+record, which advertises the images and the pool's `SharedSettings`. A server never replaces another's
 record. It recognises a record left from before its own restart by the address.
 
 Every machine watches these records, so they are rewritten only for changes that can affect a decision. New figures
@@ -13,15 +13,18 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.files.directory_watch import watch_directories
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.waiting import until_tick_s, wait_for_event
-from plasmacloud.client import Client, ClientError, Mirror, Txn
+from plasmacloud.client import Client, ClientError, KeyValue, Mirror, Txn
 from plasmacloud.client.leases import Lease
 from plasmacloud.client.ops import delete, mod_revision, put
+from plasmacloud.control.record_rewrite import swap_record
+from plasmacloud.vmc.model.pool_settings import POOL_SETTINGS, SharedSettings, initial_settings, with_flags
 from plasmacloud.vmc.model.records import POOLS, SERVERS, decode_record, encode_record
 from plasmacloud.vmc.model.replica_status import SERVER_REPORTS
 from plasmacloud.vmc.model.storage_records import STORAGE_STOPS, DiskServer, PoolRecord
@@ -67,13 +70,8 @@ class Registration:
         self._name, self._server, self._address = server.pool, server.name, server.address
         self._images = ImageScanner(images)
         self._describe = describe
-        self._pool = PoolRecord(
-            name=server.pool,
-            address=server.address,
-            tls=server.tls,
-            replicas=settings.replicas,
-            overcommit=settings.overcommit,
-        )
+        self._flags = SharedSettings(replicas=settings.replicas, overcommit=settings.overcommit)
+        self._pool = PoolRecord(name=server.pool, address=server.address, tls=server.tls)
         self._pool = with_images(self._pool, self._images.scan(inspect=False))
         self._errors = ErrorThrottle("register with the pool")
 
@@ -121,7 +119,7 @@ class Registration:
             await asyncio.sleep(_RETRY_S)
 
     async def _keep(self, lease: Lease) -> None:
-        published: tuple[DiskServer, PoolRecord] | None = None
+        published: tuple[DiskServer, PoolRecord, KeyValue | None] | None = None
         reported: DiskServer | None = None
         self._lease, name = lease, f"{self._name}/{self._server}"
         while not lease.lost.is_set():
@@ -133,13 +131,33 @@ class Registration:
                 server, reported = published[0], latest
             pool = replace(self._pool, free_bytes=server.free_bytes)
             may_lead = not self.leads and not self._is_undisputed(SERVERS + name, lease)
-            outdated = (server, pool) != published or may_lead or lease.store_id not in (0, self.store_id)
+            settings = None if self.mirror is None else self.mirror.current.get(POOL_SETTINGS + self._name)
+            outdated = (server, pool, settings) != published or may_lead or lease.store_id not in (0, self.store_id)
             if outdated and await self._write(SERVERS + name, server, lease):
                 if self._first_held_at is None and server.host:
                     await self._client.delete(STORAGE_STOPS + server.host)
-                self._registered(await self._write(POOLS + self._name, pool, lease))
-                published, reported = (server, pool), latest
+                advertised = (await self._shared_settings()).applied_to(pool)
+                self._registered(await self._write(POOLS + self._name, advertised, lease))
+                published, reported = (server, pool, settings), latest
             await wait_for_event(lease.lost, until_tick_s(UPDATE_S if self.leads else _RETRY_S))
+
+    async def _shared_settings(self) -> SharedSettings:
+        """Read the pool's settings, after storing this server's flags where they count. Raises `ClientError`."""
+        key = POOL_SETTINGS + self._name
+        while True:  # A write fails only if another one has succeeded.
+            stored = (await self._client.get(key)).first
+            if (before := decode_or_none(stored, SharedSettings)) is not None:
+                settings = with_flags(before, self._flags)
+            else:
+                advertised = decode_or_none((await self._client.get(POOLS + self._name)).first, PoolRecord)
+                settings = initial_settings(self._flags, advertised)
+            if settings == before or await swap_record(self._client, key, stored, settings):
+                break
+        pool = settings.applied_to(self._pool)
+        for name, own in asdict(self._flags).items():
+            if own not in (None, getattr(pool, name)) and self._first_held_at is None:
+                log.warning(f"ignoring this server's {name}; use `plasma pool set`", pool=getattr(pool, name), own=own)
+        return settings
 
     def _is_undisputed(self, key: str, lease: Lease) -> bool:
         """Return whether the mirror shows this server's record at ``key``, and another server's record of the pool."""

@@ -24,6 +24,7 @@ from plasmacloud.vmc.model.failover_settings import FAILOVER, failover_settings_
 from plasmacloud.vmc.model.grants import GRANT_OPTION
 from plasmacloud.vmc.model.invariant_alerts import RETRY_REFUSED_S, raise_alert
 from plasmacloud.vmc.model.invariants import Violation
+from plasmacloud.vmc.model.pool_settings import POOL_SETTINGS
 from plasmacloud.vmc.model.records import ALIVE, COPIES, DEATHS, EXPORTS, HOSTS, VMS
 from plasmacloud.vmc.model.replica_status import SERVER_REPORTS
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS
@@ -83,6 +84,7 @@ _PREFIXES: Final = (
     EXPORTS,
     FAILOVER,
     HOSTS,
+    POOL_SETTINGS,
     REPLICA_HOLD,
     ROLLBACK_MARK,
     STORAGE_STOPS,

@@ -162,12 +162,13 @@ async def _resume_guests(storm: Storm) -> None:
             await ensure_running(storm, vm)
 
 
-@operation("POST /v1/pools/{name}/rebalance", "PATCH /v1/cluster/resync-rate")
+@operation("POST /v1/pools/{name}/rebalance", "PATCH /v1/cluster/resync-rate", "PATCH /v1/pools/{name}")
 async def rebalance(storm: Storm, step: Step) -> None:
     storm.following |= storm.uuids  # The moves may outlast the next audit.
     await change(storm, "POST /v1/pools/default/rebalance")
     if all(server.plan.python == sys.executable for server in storm.deployment.servers.values()):
         await change(storm, "PATCH /v1/cluster/resync-rate", {"bytes_per_s": step.pick(0, 200 << 20)})
+        await change(storm, "PATCH /v1/pools/default", {"overcommit": step.pick(3, 4)})
 
 
 @operation(slow=True)
