@@ -60,6 +60,11 @@ def format_duration(seconds: float) -> str:
     return f"{hours}h{minutes:02d}m{rest:02d}s" if hours else f"{minutes}m{rest:02d}s"
 
 
+def counted(number: int, noun: str) -> str:
+    """Format a number with its noun, as in ``1 image`` or ``2,000 VMs``."""
+    return f"{number:,} {noun}{'s' * (number != 1)}"
+
+
 def parse_size(text: str) -> int:
     """Parse a size such as ``4G``, ``64MiB`` or ``1.5GB`` into bytes. Raises `ConfigError` for anything else."""
     match = _SIZE.fullmatch(text.strip())

@@ -1,16 +1,15 @@
 """Background work of an identity server: the heartbeat, key rotation and audit log expiry."""
 
-import asyncio
 import time
 from typing import Final
 
 import msgspec
 
-from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
 from plasmacloud.common.audit.deferred import log_expired
 from plasmacloud.common.audit.store import adopt_intent, forget
+from plasmacloud.control.duties import repeat
 from plasmacloud.iam.changes import change
 from plasmacloud.iam.signing import rotate
 from plasmacloud.identity import records
@@ -27,21 +26,16 @@ log = get_logger("iam")
 
 async def run_housekeeping(client: Client, verifier: Verifier, audit_days: int = AUDIT_DAYS) -> None:
     """Run the periodic tasks until cancelled. Failed work is retried in the next round."""
-    problem = ""
-    while True:
-        try:
-            await _once(client, verifier, time.time())
-            await forget(client, time.time(), audit_days * _DAY_S)
-            await log_expired(client)
-            for _ in range(_INTENTS_PER_ROUND):
-                if not await adopt_intent(client, time.time()):
-                    break
-            problem = ""
-        except PlasmaError as error:
-            if str(error) != problem:
-                problem = str(error)
-                log.warning("IAM housekeeping cannot write to the store; retrying", problem=problem)
-        await asyncio.sleep(EVERY_S)
+
+    async def step() -> None:
+        await _once(client, verifier, time.time())
+        await forget(client, time.time(), audit_days * _DAY_S)
+        await log_expired(client)
+        for _ in range(_INTENTS_PER_ROUND):
+            if not await adopt_intent(client, time.time()):
+                break
+
+    await repeat("IAM housekeeping", step, EVERY_S)
 
 
 async def _once(client: Client, verifier: Verifier, now_s: float) -> None:

@@ -15,6 +15,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.waiting import backoff_s
 from plasmacloud.client import Client, Txn, delete, exists, mod_revision, put
 from plasmacloud.client.ops import Compare
 from plasmacloud.common.http_api.http_client import fetch, parse_url
@@ -107,7 +108,7 @@ class WebhookSender:
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._pauses: dict[Webhook, tuple[float, float]] = {}  # after a failure: the pause, and when it ends
+        self._pauses: dict[Webhook, tuple[int, float]] = {}  # the failures in a row, and the end of the pause
 
     async def step(self) -> None:
         """Deliver to all webhooks for a few seconds. Raises `ClientError`."""
@@ -115,17 +116,16 @@ class WebhookSender:
         await asyncio.gather(*(self._turn(each) for each in found))
 
     async def _turn(self, webhook: Webhook) -> None:
-        pause_s, until_s = self._pauses.get(webhook, (0.0, 0.0))
+        failures, until_s = self._pauses.get(webhook, (0, 0.0))
         if (began_s := time.monotonic()) < until_s:
             return
         try:
             while time.monotonic() - began_s < _TURN_S and await self._deliver_page(webhook, began_s + _TURN_S):
-                pause_s = 0.0
+                failures = 0
         except PlasmaError as error:
-            if not pause_s:
+            if not failures:
                 log.warning("cannot deliver a notification; retrying", webhook=webhook.name, problem=str(error))
-            pause_s = min(_LONGEST_PAUSE_S, 2 * pause_s or 0.5)
-            self._pauses[webhook] = pause_s, time.monotonic() + pause_s
+            self._pauses[webhook] = failures + 1, time.monotonic() + backoff_s(failures, 0.5, _LONGEST_PAUSE_S)
         else:
             self._pauses.pop(webhook, None)
 

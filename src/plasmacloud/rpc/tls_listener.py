@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
+from plasmacloud.base.address import Address
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import ServerTls
 from plasmacloud.base.tls_errors import AlertCallback, describe_tls_error, speaks_no_tls
@@ -83,7 +84,7 @@ class TlsListener:
                 continue
             if len(self._handshakes) >= self._max_handshakes:
                 next(iter(self._handshakes)).cancel()
-            task = self._loop.create_task(self._let_in(connection, _format_address(address)))
+            task = self._loop.create_task(self._let_in(connection, str(Address(*address[:2]))))
             self._handshakes[task] = None
             task.add_done_callback(partial(self._ended, connection))
 
@@ -135,10 +136,6 @@ def write_final_bytes(connection: socket.socket, farewell: bytes) -> None:
     with suppress(OSError):  # the peer may already be gone
         os.write(connection.fileno(), farewell)
         connection.shutdown(socket.SHUT_WR)
-
-
-def _format_address(address: tuple[str, int]) -> str:
-    return f"[{address[0]}]:{address[1]}" if ":" in address[0] else f"{address[0]}:{address[1]}"
 
 
 async def bind(host: str, port: int, *, backlog: int) -> list[socket.socket]:

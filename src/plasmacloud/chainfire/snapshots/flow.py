@@ -23,6 +23,7 @@ from plasmacloud.base.errors import PlasmaError, StorageError, reported_as
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
+from plasmacloud.base.waiting import backoff_s
 from plasmacloud.chainfire.snapshots.frames import Abort, Done, Frame, Offer, decode_frame, encode_frame
 from plasmacloud.chainfire.snapshots.transfer import Receiver, Sender, TransferConfig, TransferState
 from plasmacloud.raft_storage.disk import Disk, DiskFile
@@ -212,7 +213,7 @@ class SnapshotFlow:
         log.warning("snapshot not delivered", to=self._name_of(member), reason=sender.reason)
         failures = self._failures[member] = self._failures.get(member, 0) + 1
         # Back off: Raft asks again as soon as the failure is reported, even if the receiver's disk stays full.
-        self._loop.call_later(min(_RETRY_S * 2 ** (failures - 1), _MAX_RETRY_S), self._report, member, False)
+        self._loop.call_later(backoff_s(failures - 1, _RETRY_S, _MAX_RETRY_S), self._report, member, False)
 
     def stop_sending(self, why: str) -> None:
         """Abort all outgoing transfers, for example after losing leadership; the next leader offers its own."""

@@ -161,7 +161,8 @@ def table(header: Sequence[str], rows: Iterable[Sequence[object]], *, details: C
     """Print an aligned table with a header. Numeric columns are right-aligned.
 
     On a terminal, long cells are truncated to fit. If the table is still too wide, the columns in ``details`` are
-    dropped, and as a last resort each row is printed as a paragraph.
+    dropped, and as a last resort each row is printed as a paragraph. `rich.table` is not used, because it needs more
+    than a second for 2,000 rows, which is 60 times as long.
     """
     cells = [[_cell(cell) for cell in row] for row in rows]
     widths = [max(map(_columns, column)) for column in zip(header, *cells, strict=True)]

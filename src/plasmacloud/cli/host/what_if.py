@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 import click
 
 from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.units import counted
 from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
@@ -77,7 +78,7 @@ def _why_not(outlook: "Outlook") -> str:
     for risk in (risk for host in outlook.hosts for risk in host.risks):
         if risk.kind is Kind.HOST and risk.vms:
             count = len(risk.vms)
-            reasons.append(f"{count} VM{'s' if count > 1 else ''} of {risk.machine} would not fit on another host")
+            reasons.append(f"{counted(count, 'VM')} of {risk.machine} would not fit on another host")
         elif risk.kind is Kind.SUSPENDED:
             reasons.append(risk.why)
         elif risk.kind is not Kind.STORE or not outlook.store_waits_for:

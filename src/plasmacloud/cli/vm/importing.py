@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
-from plasmacloud.base.units import format_duration, format_size
+from plasmacloud.base.units import counted, format_duration, format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
@@ -243,7 +243,7 @@ async def _copy(cloud: "Cloud", plan: "Plan", contents: "Mapping[str, DiskData]"
 
 def _print_plan(plan: "Plan", files: Mapping[str, list[str]]) -> None:
     vm = plan.vm
-    details = [f"{vm.cpus} vCPU{'s' * (vm.cpus != 1)}", format_size((vm.memory_mib or 0) << 20), str(vm.firmware)]
+    details = [counted(vm.cpus or 0, "vCPU"), format_size((vm.memory_mib or 0) << 20), str(vm.firmware)]
     details += ["TPM"] * bool(vm.tpm) + [f"{vm.guest_type} guest"] + [f"UUID {vm.smbios_uuid}"] * bool(vm.smbios_uuid)
     details += [f"host device {name}" for name in vm.host_devices or ()]
     click.echo(f"{vm.name}: {', '.join(details)}")

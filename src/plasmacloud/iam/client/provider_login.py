@@ -17,8 +17,9 @@ from plasmacloud.base.printable import without_commands
 from plasmacloud.iam.client.errors import NotLoggedIn, Refused, Unanswered
 
 PATH: Final = "/callback"
-_REQUEST_S: Final = 5.0
-_MAX_REQUEST_BYTES: Final = 65_536
+_RESPONSE_S: Final = 5.0
+_MAX_HEADER_BYTES: Final = 65_536
+"""A browser sends the cookies of every other program on 127.0.0.1."""
 _SLOWER_S: Final = 5
 
 Ask = Callable[[str, object], Awaitable[Any]]
@@ -66,28 +67,26 @@ def check_answer(answer: dict[str, str], page: dict[str, Any]) -> str:
 
 async def log_in_by_browser(ask: Ask, port: int, wait_s: float, show: Show) -> Any:
     """Run the browser flow and return the tokens. Raises `NotLoggedIn`, and the errors of ``ask``."""
+    from aiohttp import web
+
     own = Secrets(*(secrets.token_urlsafe(32) for _ in Secrets._fields))
     came: asyncio.Future[dict[str, str]] = asyncio.get_running_loop().create_future()
 
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            async with asyncio.timeout(_REQUEST_S):
-                request = await reader.readuntil(b"\r\n\r\n")
-                target = request.partition(b"\r\n")[0].decode("latin-1").split(" ")[1]
-                answer = read_answer(target, own.state)
-                writer.write(_respond(answer))
-                await writer.drain()
-            if answer is not None and not came.done():
-                came.set_result(answer)
-        except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError, IndexError, ValueError):
-            pass  # not the expected browser redirect
-        finally:
-            writer.close()
+    async def serve(request: web.BaseRequest) -> web.Response:
+        """Answer the browser, without echoing anything from its request."""
+        if (answer := read_answer(request.raw_path, own.state)) is None:
+            return web.Response(status=400, text="This request is not part of the login.\n")
+        if not came.done():
+            came.set_result(answer)
+        return web.Response(text="Go back to the terminal.\n")
 
-    with reported_as(ConfigError, f"cannot listen on 127.0.0.1:{port}", hint="change --callback-port"):
-        server = await asyncio.start_server(serve, "127.0.0.1", port, limit=_MAX_REQUEST_BYTES)
+    server = web.Server(serve, access_log=None, max_line_size=_MAX_HEADER_BYTES, max_field_size=_MAX_HEADER_BYTES)
+    runner = web.ServerRunner(server, shutdown_timeout=_RESPONSE_S)
+    await runner.setup()
     try:
-        redirect_uri = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}{PATH}"
+        with reported_as(ConfigError, f"cannot listen on 127.0.0.1:{port}", hint="change --callback-port"):
+            await web.TCPSite(runner, "127.0.0.1", port).start()
+        redirect_uri = f"http://127.0.0.1:{runner.addresses[0][1]}{PATH}"
         request = {"state": own.state, "nonce": own.nonce, "code_challenge": own.challenge}
         page = await ask("authorization", {"redirect_uri": redirect_uri, **request})
         show("open this in a browser on this machine, and log in:")
@@ -99,7 +98,7 @@ async def log_in_by_browser(ask: Ask, port: int, wait_s: float, show: Show) -> A
             hint = "allow more time with --wait, or use --device on a machine without a browser"
             raise NotLoggedIn(f"the browser login was not completed within {wait_s:g} s", hint=hint) from None
     finally:
-        server.close()
+        await runner.cleanup()
     code = check_answer(answer, page)
     body = {"code": code, "redirect_uri": redirect_uri, "nonce": own.nonce, "code_verifier": own.verifier}
     with reported_as(NotLoggedIn, "the login could not be completed", Unanswered, hint="log in again"):
@@ -127,11 +126,3 @@ async def log_in_by_device(ask: Ask, wait_s: float, show: Show) -> Any:
                     pause_s += _SLOWER_S if refused.kind == "slow-down" else 0
     except TimeoutError:
         raise NotLoggedIn(f"the code was not entered within {lasts_s:g} s", hint="log in again") from None
-
-
-def _respond(answer: dict[str, str] | None) -> bytes:
-    """Build the HTTP response for the browser. It never echoes anything from the request."""
-    status = "400 Bad Request" if answer is None else "200 OK"
-    text = "This request is not part of the login.\n" if answer is None else "Go back to the terminal.\n"
-    head = f"HTTP/1.1 {status}\r\ncontent-type: text/plain\r\ncontent-length: {len(text)}\r\nconnection: close\r\n\r\n"
-    return (head + text).encode()

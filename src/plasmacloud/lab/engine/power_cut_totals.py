@@ -8,6 +8,7 @@ says that only processes were killed.
 from collections.abc import Sequence
 from typing import Final
 
+from plasmacloud.base.units import counted
 from plasmacloud.lab.engine.result import PowerCutTotals
 from plasmacloud.verify.checks import Check, Verdict, shorten
 from plasmacloud.verify.events import Event, FaultInjected, UnsyncedDropped
@@ -54,7 +55,7 @@ def summary(totals: PowerCutTotals) -> str:
     problems = "; ".join(totals.problems)
     if not totals.cuts:
         return f"only processes were killed, and unsynced writes survived: {problems}"
-    parts = [f"{totals.dropped_bytes:,} unsynced bytes dropped in {totals.cuts} power cut{'s' * (totals.cuts != 1)}"]
+    parts = [f"{totals.dropped_bytes:,} unsynced bytes dropped in {counted(totals.cuts, 'power cut')}"]
     if totals.untracked:
         more = len(totals.untracked) - _NAMED_FILES
         files = ", ".join(totals.untracked[:_NAMED_FILES]) + (f" and {more} more" if more > 0 else "")

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from plasmacloud.base.units import counted
 from plasmacloud.lab.scenarios.storm.schedule import AnySchedule, Schedule
 from plasmacloud.verify.delta_debugging import fewest
 
@@ -30,8 +31,8 @@ class CandidateResult(msgspec.Struct, frozen=True):
         faults, rounds = len(self.schedule.faults), len(self.schedule.rounds)
         noun = "fault" if isinstance(self.schedule, Schedule) else "step"
         return (
-            f"{faults} {noun}{'s' * (faults != 1)} in {rounds} round{'s' * (rounds != 1)}: "
-            f"failed in {self.failures} of {self.runs} run{'s' * (self.runs != 1)}"
+            f"{counted(faults, noun)} in {counted(rounds, 'round')}: "
+            f"failed in {self.failures} of {counted(self.runs, 'run')}"
         )
 
 

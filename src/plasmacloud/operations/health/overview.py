@@ -6,6 +6,7 @@ from collections.abc import Mapping
 import msgspec
 
 from plasmacloud.backup.coverage import describe_gaps
+from plasmacloud.base.units import counted
 from plasmacloud.control.conditions import Condition
 from plasmacloud.operations.health.advice import Advice, advise
 from plasmacloud.operations.health.causes import RootCause, explain, recorded_faults
@@ -155,7 +156,7 @@ def _where_to(snapshot: Snapshot, status: HostStatus) -> str:
     if not targets:
         return "it has no VMs"
     count = sum(targets.values())
-    return f"{count} VM{'s' if count > 1 else ''} to {', '.join(sorted(targets))}"
+    return f"{counted(count, 'VM')} to {', '.join(sorted(targets))}"
 
 
 def _why_not(status: HostStatus, dangers: list[Risk]) -> str:

@@ -6,6 +6,7 @@ delivery is retried for up to an hour, without delaying the other sinks.
 
 import asyncio
 import contextlib
+import itertools
 import socket
 import time
 from collections.abc import Sequence
@@ -19,6 +20,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
+from plasmacloud.base.waiting import backoff_s
 from plasmacloud.client import Client, ClientError, Leadership, Txn, put
 from plasmacloud.common.http_api.http_client import Url, fetch
 from plasmacloud.control.duties import TTL_S
@@ -57,8 +59,9 @@ class _Outbox:
     async def run(self) -> None:
         while True:
             notice, at = await self._waiting.get()
-            pause_s, until_s = 1.0, time.monotonic() + _RETRY_FOR_S
-            while True:
+            until_s = time.monotonic() + _RETRY_FOR_S
+            for failures in itertools.count():
+                pause_s = backoff_s(failures, 1.0, 60.0)
                 try:
                     await self._sink.send(notice, at)
                     break
@@ -68,7 +71,6 @@ class _Outbox:
                     if not again:
                         break
                 await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, 60.0)
 
 
 async def run_notifier(

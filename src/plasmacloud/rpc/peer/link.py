@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from typing import Protocol, cast
 
+from plasmacloud.base.address import Address
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tls_errors import describe_tls_error
 from plasmacloud.base.transports import close_once
@@ -99,7 +100,8 @@ class PeerLink(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transports are compatible but not a subclass
         _tune(transport.get_extra_info("socket"))
-        self.remote = format_address(transport.get_extra_info("peername"))
+        peer = transport.get_extra_info("peername")
+        self.remote = str(Address(peer[0], peer[1])) if isinstance(peer, tuple) else "?"
         secured = transport.get_extra_info("ssl_object")
         self.certificate = None if secured is None else read_certificate(secured)
         self.made_at = self.last_received = self._loop.time()
@@ -380,11 +382,3 @@ def _tune(sock: socket.socket | None) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     with contextlib.suppress(OSError):  # a kernel may lack it
         sock.setsockopt(socket.IPPROTO_TCP, _TCP_THIN_LINEAR_TIMEOUTS, 1)
-
-
-def format_address(address: object) -> str:
-    """Format a socket name or (host, port) pair as ``host:port``, with IPv6 addresses in brackets."""
-    if not isinstance(address, tuple) or len(address) < 2:
-        return "?"
-    host, port = address[0], address[1]
-    return f"[{host}]:{port}" if ":" in str(host) else f"{host}:{port}"

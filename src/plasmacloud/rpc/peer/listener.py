@@ -8,10 +8,11 @@ import ssl
 from collections.abc import Callable
 from typing import Protocol
 
+from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import ServerTls
 from plasmacloud.base.tls_errors import describe_tls_error
-from plasmacloud.rpc.peer.link import IncomingLink, format_address
+from plasmacloud.rpc.peer.link import IncomingLink
 from plasmacloud.rpc.peer.options import PeerOptions
 from plasmacloud.rpc.peer.wire import PeerRefusal, RefusalCode, encode_refusal
 from plasmacloud.rpc.segment_size import avoid_jumbo_frames
@@ -74,7 +75,7 @@ def describe(error: OSError | UnicodeError) -> str:
 
 def listen_refused(host: str, port: int, error: OSError) -> ConfigError:
     """Convert a failure to listen into a `ConfigError` with a hint for the operator."""
-    address = format_address((host, port))
+    address = Address(host, port)
     if error.errno == errno.EADDRINUSE:
         hint = "another process (an earlier instance of this member?) listens there; stop it or change --listen-peer"
         return ConfigError(f"peer address {address} is in use", hint=hint)

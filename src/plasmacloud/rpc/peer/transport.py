@@ -19,12 +19,13 @@ from collections.abc import Callable
 
 import msgspec
 
+from plasmacloud.base.address import Address
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import ClientTls, ServerTls
 from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.rpc.peer.admission import PeerAdmission, PeerValidator
 from plasmacloud.rpc.peer.frames import PeerProtocolError
-from plasmacloud.rpc.peer.link import IncomingLink, OutgoingLink, PeerLink, format_address
+from plasmacloud.rpc.peer.link import IncomingLink, OutgoingLink, PeerLink
 from plasmacloud.rpc.peer.listener import Listener, describe, listen, listen_refused
 from plasmacloud.rpc.peer.log_filter import DuplicateMemberDetector, OncePerReason
 from plasmacloud.rpc.peer.options import PeerOptions, PeerState
@@ -55,7 +56,7 @@ class _Peer:
 
     @property
     def address(self) -> str:
-        return format_address((self.host, self.port))
+        return str(Address(self.host, self.port))
 
 
 class PeerTransport:

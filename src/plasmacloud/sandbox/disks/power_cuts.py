@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.base.units import counted
 from plasmacloud.sandbox.disks.protocol import Dropped
 from plasmacloud.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
 
@@ -62,9 +63,7 @@ def describe(dropped: Dropped) -> str:
     """Return what a power cut did to the files of a node, as a clause for the proof of the fault."""
     if dropped.problem:
         return f"only processes were killed: {dropped.problem}"
-    text = (
-        f"{dropped.dropped_bytes:,} unsynced bytes were dropped from {dropped.files} file{'s' * (dropped.files != 1)}"
-    )
+    text = f"{dropped.dropped_bytes:,} unsynced bytes were dropped from {counted(dropped.files, 'file')}"
     if dropped.rolled_back:
         text += f": {', '.join(dropped.rolled_back)}"
     return f"{text}; only processes were killed for {', '.join(dropped.untracked)}" if dropped.untracked else text

@@ -7,7 +7,7 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from plasmacloud.base import store_keys
-from plasmacloud.base.units import format_size
+from plasmacloud.base.units import counted, format_size
 
 SCRUB_REQUESTS: Final = store_keys.VMC + "scrubs/v1/"
 """Each pool's latest `ScrubRequest`, which users write. A server obeys each request once."""
@@ -104,11 +104,7 @@ def describe_scrub(status: ScrubStatus | None) -> str:
         if run.skipped or not (status.damage or run.repaired_chunks):
             parts.append("incomplete" if run.skipped else "no damage")
     if run is not None and run.repaired_chunks:
-        parts.append(f"{_chunks(run.repaired_chunks)} repaired")
+        parts.append(f"{counted(run.repaired_chunks, 'chunk')} repaired")
     if status.damage:
-        parts.append(f"{_chunks(sum(each.chunks for each in status.damage))} DAMAGED")
+        parts.append(f"{counted(sum(each.chunks for each in status.damage), 'chunk')} DAMAGED")
     return ", ".join(parts)
-
-
-def _chunks(count: int) -> str:
-    return f"{count} chunk{'' if count == 1 else 's'}"

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from statistics import fmean
 from typing import Final, NamedTuple
 
-from plasmacloud.base.units import format_size
+from plasmacloud.base.units import counted, format_size
 from plasmacloud.vmc.controller.drain import departures, planned_restarts
 from plasmacloud.vmc.controller.migration import MIGRATIONS_PER_HOST
 from plasmacloud.vmc.controller.placement import Choice
@@ -30,7 +30,7 @@ class Rate(NamedTuple):
     samples: int
 
     def __str__(self) -> str:
-        basis = f"as measured in {self.samples} migration{'s' * (self.samples > 1)}"
+        basis = f"as measured in {counted(self.samples, 'migration')}"
         return (
             f"{format_size(round(self.total))}/s, {basis if self.samples else 'assumed until a migration is measured'}"
         )

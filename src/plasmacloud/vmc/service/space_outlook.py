@@ -6,7 +6,7 @@ from collections.abc import Iterable
 import msgspec
 
 from plasmacloud.base.files.free_space import Fullness
-from plasmacloud.base.units import format_size
+from plasmacloud.base.units import counted, format_size
 from plasmacloud.vmc.model.space_ledger import SpaceLedger
 from plasmacloud.vmc.model.storage_records import Copies, DiskServer
 from plasmacloud.vmc.storage.shared.disks.placement import Placement, promised_by_class
@@ -33,13 +33,13 @@ class PoolSpace(msgspec.Struct, frozen=True, kw_only=True):
 
 def space_of(placement: Placement, servers: Iterable[DiskServer]) -> PoolSpace:
     """Return the combined space of some servers of one pool. Those of Ceph all report the same."""
-    counted = {it.backend or it.name: it for it in sorted(servers, key=lambda it: it.total_bytes)}.values()
-    usages = [usage for server in counted for usage in server.file_systems]
+    distinct = {it.backend or it.name: it for it in sorted(servers, key=lambda it: it.total_bytes)}.values()
+    usages = [usage for server in distinct for usage in server.file_systems]
     growth = sum(usage.growth_bytes_per_day or 0 for usage in usages)
     room = sum(usage.room(Fullness.FULL) for usage in usages if usage.classes)
     return PoolSpace(
-        used_bytes=sum(max(0, server.total_bytes - server.free_bytes) for server in counted),
-        promised_bytes=sum(placement.loads(server.pool).promised[server.name] for server in counted),
+        used_bytes=sum(max(0, server.total_bytes - server.free_bytes) for server in distinct),
+        promised_bytes=sum(placement.loads(server.pool).promised[server.name] for server in distinct),
         days_left=round(room / growth, 2) if growth > 0 else None,
     )
 
@@ -59,7 +59,7 @@ class RebuildOutlook(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def sentence(self) -> str:
-        replicas = f"its {self.replicas} replica{'s' * (self.replicas > 1)} ({format_size(self.data_bytes)})"
+        replicas = f"its {counted(self.replicas, 'replica')} ({format_size(self.data_bytes)})"
         if self.without_room:
             return f"the other servers lack the room to rebuild {self.without_room} of {replicas}"
         if self.without_server:

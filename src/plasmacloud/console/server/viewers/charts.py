@@ -6,6 +6,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from plasmacloud.base.units import counted
 from plasmacloud.vmc.host.usage.samples import Point
 
 Unit = Literal["cores", "bytes", "bytes/s", ""]
@@ -100,4 +101,4 @@ def _forecast(left_s: float | None) -> str:
         return "At the rate of this period, the pool lasts for more than a year."
     unit, unit_s = ("day", 86_400) if left_s >= 172_800 else ("hour", 3600) if left_s >= 7200 else ("minute", 60)
     count = max(1, round(left_s / unit_s))
-    return f"At the rate of this period, the pool is full in about {count} {unit}{'s' * (count > 1)}."
+    return f"At the rate of this period, the pool is full in about {counted(count, unit)}."

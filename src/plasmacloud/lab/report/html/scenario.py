@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from plasmacloud.base.markup import Child, Markup, el, join, trusted
+from plasmacloud.base.units import counted
 from plasmacloud.lab.engine.metrics import in_order, metric_label
 from plasmacloud.lab.engine.power_cut_totals import summary as power_cut_summary
 from plasmacloud.lab.engine.result import ScenarioResult
@@ -112,7 +113,7 @@ def section(result: ScenarioResult, scene: Scene | None, trials: Sequence[TrialD
 
 
 def _counts(result: ScenarioResult) -> str:
-    trials = f"{result.trials} trial{'s' if result.trials != 1 else ''}; " if result.trials else ""
+    trials = f"{counted(result.trials, 'trial')}; " if result.trials else ""
     text = (
         f"{trials}{result.acknowledged:,} writes acknowledged, {result.refused:,} certainly not executed, "
         f"{result.unknown:,} with an unknown outcome; {result.read_back:,} read back on every node."

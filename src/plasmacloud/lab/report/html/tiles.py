@@ -6,6 +6,7 @@ from itertools import pairwise
 import msgspec
 
 from plasmacloud.base.markup import Child, Markup, el
+from plasmacloud.base.units import counted
 from plasmacloud.lab.engine.metrics import PARTS, metric_label
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.registry.suites import JUDGED_SUITES, is_of_vms
@@ -109,7 +110,7 @@ def _outage(subjects: Sequence[ScenarioResult], scenes: Mapping[str, Scene]) -> 
 
 
 def _faults(count: int) -> str:
-    return f"{count:,} fault{'s' if count != 1 else ''}"
+    return counted(count, "fault")
 
 
 def _closest(measured: Sequence[ScenarioResult], scenes: Mapping[str, Scene]) -> str:
@@ -196,7 +197,7 @@ def _checks(subjects: Sequence[ScenarioResult]) -> Tile:
             worst[check.verdict.value] = worst.get(check.verdict.value, 0) + 1
     other = ", ".join(f"{count} {word}" for word, count in sorted(worst.items()))
     kinds = len({check.name for check in checks})
-    sub = f"{kinds} kinds of check in {len(subjects)} scenario{'s' if len(subjects) != 1 else ''}"
+    sub = f"{kinds} kinds of check in {counted(len(subjects), 'scenario')}"
     big = f"{passed} of {len(checks)}"
     verdict = combine(check.verdict for check in checks)
     return Tile("Checks passed", big, f"{sub}; {other}" if other else sub, "limit: all", verdict)
