@@ -12,7 +12,8 @@ from pathlib import Path
 import msgspec
 
 from plasmacloud.backup.chunks.blobs import FolderBlobs
-from plasmacloud.backup.chunks.manifest import Extent, Manifest, StoredFile
+from plasmacloud.backup.chunks.extents import Extent
+from plasmacloud.backup.chunks.manifest import Manifest, StoredFile
 from plasmacloud.backup.chunks.reader import ChunkReader
 from plasmacloud.backup.chunks.writer import ChunkWriter
 from plasmacloud.base.errors import StorageError
