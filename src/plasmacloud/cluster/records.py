@@ -161,6 +161,7 @@ class RejectedRelease(msgspec.Struct, frozen=True, kw_only=True):
 
     machine: str
     problem: str
+    is_on_trial: bool = False  # The trial has not finished, so the machines of the same wave may try the release too.
 
 
 Record = TypeVar("Record", MachineRecord, MachineStatus, TokenRecord, DrillRecord, RejectedRelease)

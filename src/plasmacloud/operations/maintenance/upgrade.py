@@ -29,7 +29,7 @@ from plasmacloud.operations.maintenance.rollout.waves import Waves
 from plasmacloud.operations.maintenance.upgrade_path import require_path
 from plasmacloud.vmc.controller.drain import DrainWait, progress
 from plasmacloud.vmc.controller.migration import MIGRATIONS_PER_HOST
-from plasmacloud.vmc.model.records import DEFAULT_STOP_TIMEOUT_S
+from plasmacloud.vmc.model.records import DEFAULT_STOP_TIMEOUT_S, UPGRADE
 from plasmacloud.vmc.service import hosts
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.convergence import NotConverging, has_moved, has_stayed
@@ -37,13 +37,10 @@ from plasmacloud.vmc.service.drain_forecast import forecast_drain
 from plasmacloud.vmc.service.evacuated_vms import read_evacuated_vms
 from plasmacloud.vmc.service.machine_loss import join_names
 
-REASON: Final = "plasma upgrade"
-"""The reason recorded for an upgrade's drain. A drain with any other reason is the operator's, and is kept."""
 TURN_S: Final = 24 * 3600.0
 """How long to wait for each machine that may be ahead in the queue."""
 _STALL_S: Final = 3600.0
 """How long to wait for VMs while no migration advances."""
-_ON_TRIAL: Final = "its trial has not finished"
 _RESTART_S: Final = 120.0
 _SETTLE_S: Final = 2.0
 _RETRY_S: Final = 1.0
@@ -107,7 +104,7 @@ class Upgrade:
         ):
             why = records.decode(kv.value, RejectedRelease)
             is_this_release = f"{kv.key.decode()}/".startswith(f"{self._rejections}/")
-            if is_this_release and not (why.machine in self._wave and why.problem == _ON_TRIAL):
+            if is_this_release and not (why.machine in self._wave and why.is_on_trial):
                 raise NotNow(f"{self.name} failed on {why.machine}: {why.problem}", hint="use --again to retry it")
         # A role that is not ready may be the very reason for going back. In a wave, the others may already be down.
         why_not = site.why_degraded if self._back else self._why_not_together if self._wave else site.why_needed
@@ -162,7 +159,7 @@ class Upgrade:
         for vm in forecast_drain(site.cloud.current().inventory, site.name).restarts:
             site.say(f"{vm} will be restarted, because it cannot migrate")
         if not host.drained:
-            await _insist(lambda: hosts.drain(site.client, site.name, reason=REASON, disks=False))
+            await _insist(lambda: hosts.drain(site.client, site.name, reason=UPGRADE, disks=False))
         site.say(f"draining: {join_names(vms) or 'no VMs'}")
         wait, known = DrainWait(), site.cloud.current().inventory.vms
         shutdowns_s = sum(
@@ -190,7 +187,7 @@ class Upgrade:
     async def _try(self, turn: Turn) -> str:
         """Run the release on trial. Return why it was rolled back, or "" if it was accepted."""
         site, before = self._site, self._current_release()
-        await self._reject(turn, _ON_TRIAL)
+        await self._reject(turn, "its trial has not finished", is_on_trial=True)
         site.say(f"starting {self.name} on trial")
         with hold(site.run_dir, TRIAL, self._release.environment):
             if not (problem := await self._why_failed()):
@@ -237,8 +234,8 @@ class Upgrade:
         if await asyncio.to_thread(restart_supervisor, site.run_dir):
             site.say("the supervisor did not roll back, and was restarted")
 
-    async def _reject(self, turn: Turn, problem: str) -> None:
-        note = records.encode(RejectedRelease(machine=self._site.name, problem=problem))
+    async def _reject(self, turn: Turn, problem: str, *, is_on_trial: bool = False) -> None:
+        note = records.encode(RejectedRelease(machine=self._site.name, problem=problem, is_on_trial=is_on_trial))
         await self._commit(turn, Txn().then(put(self._own_rejection, note)))
 
     async def _commit(self, turn: Turn, txn: Txn) -> None:
@@ -248,7 +245,7 @@ class Upgrade:
     async def _undrain(self) -> None:
         site = self._site
         host = site.cloud.current().inventory.hosts.get(site.name)
-        if host is None or host.drain is None or host.drain.reason != REASON:
+        if host is None or host.drain is None or not host.drain.is_for_upgrade:
             return
         away = await _insist(lambda: read_evacuated_vms(site.client, site.name))
         await _insist(lambda: hosts.undrain(site.client, site.name))
