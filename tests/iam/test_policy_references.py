@@ -1,5 +1,7 @@
 """A user, group or project inherits no policy from a deleted one of the same name."""
 
+import contextlib
+
 import pytest
 from realm import NOW_S, Installation
 
@@ -57,3 +59,26 @@ def test_an_update_keeps_the_creation_time_of_a_project():
     for now_s in (5.0, 9.0):
         realm.write(plans.put_project(realm.directory, "new", "", now_s))
     assert realm.directory.projects["new"].created_s == 5.0
+
+
+@pytest.mark.parametrize(
+    ("scope", "condition", "slip"),
+    [
+        ('principal == User::"smm", action, resource', "true", "no user smm"),
+        ('principal is User in Group::"opps", action, resource', "true", "no group opps"),
+        ('principal, action, resource == Resource::"db"', "true", "with its project"),
+        ('principal, action, resource == Resource::"shp/db"', "true", "no project shp"),
+        ("principal, action, resource", 'resource in [Project::"shop", Project::"shp"]', "no project shp"),
+        ("principal, action, resource", 'principal == Group::"ops"', "needs a User"),
+        ("principal, action, resource", 'resource == Project::"shop"', "needs a Resource"),
+        ("principal, action, resource", "resource has nmae", "only attribute"),
+        ("principal, action, resource", "false", "never holds"),
+        ('principal in Group::"ops", action, resource == Resource::"default/later"', "resource has name", None),
+        ('principal == User::"deleted:bob", action, resource in Project::"*"', 'principal in [User::"sam"]', None),
+    ],
+)
+def test_a_prohibition_that_can_never_match_is_refused(scope, condition, slip):
+    realm = Installation()
+    create_all(realm)
+    with pytest.raises(plans.BadPolicy, match=slip) if slip else contextlib.nullcontext():
+        plans.put_policy(realm.directory, "keep", f"forbid({scope}) when {{ {condition} }};")
