@@ -103,11 +103,8 @@ class OtlpExport:
         for resource in self._request.resource_metrics:
             about, newest = _labels(resource.resource.attributes), 0
             job = "/".join(filter(None, (about.pop("service_namespace", ""), about.pop("service_name", ""))))
-            target = {
-                name: value
-                for name, value in (("job", job), ("instance", about.pop("service_instance_id", "")))
-                if value
-            }
+            instance = about.pop("service_instance_id", "") or about.get("host_name", "")
+            target = {name: value for name, value in (("job", job), ("instance", instance)) if value}
             for metric in (metric for scope in resource.scope_metrics for metric in scope.metrics):
                 for sample in self._of_metric(metric, target):
                     newest = max(newest, sample[1])

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import re
 from datetime import UTC, datetime
 from typing import Final
 
@@ -11,6 +12,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.common.http_api.http_client import Url, client_tls, fetch
 from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.flaredb.labels import read_key
+from plasmacloud.flaredb.records import DEFAULT_TENANT
 from plasmacloud.flaredb.rules.alerts import Notice
 
 _BATCH: Final = 500
@@ -18,6 +20,7 @@ _MAX_QUEUED: Final = 1_000_000
 """The maximum number of notices that wait for one tenant and receiver."""
 _TIMEOUT_S: Final = 10.0
 _MAX_PAUSE_S: Final = 5.0
+_RESERVED: Final = re.compile(r"(?:exported_)*tenant")
 
 log = get_logger("flaredb")
 
@@ -64,7 +67,7 @@ class AlertQueue:
         waiting = self._waiting[tenant]
         batch = [*itertools.islice(waiting.values(), _BATCH)]
         try:
-            headers, body = {"x-scope-orgid": tenant}, msgspec.json.encode([*map(_alert, batch)])
+            headers, body = {"x-scope-orgid": tenant}, msgspec.json.encode([_alert(tenant, each) for each in batch])
             answer = await fetch(
                 "POST", self.url, body=body, headers=headers, timeout_s=_TIMEOUT_S, tls=self._tls, external=True
             )
@@ -92,6 +95,16 @@ class AlertQueue:
         return True
 
 
-def _alert(notice: Notice) -> dict[str, object]:
+def receiver_labels(tenant: str, labels: dict[str, str]) -> dict[str, str]:
+    """Add the tenant to an alert's labels, because Alertmanager ignores the tenant's header.
+
+    An alert's own label of that name gets a prefix, as in a Prometheus scrape. No two alerts get the same labels.
+    """
+    renamed = {f"exported_{name}" if _RESERVED.fullmatch(name) else name: value for name, value in labels.items()}
+    return renamed if tenant == DEFAULT_TENANT else renamed | {"tenant": tenant}
+
+
+def _alert(tenant: str, notice: Notice) -> dict[str, object]:
     starts, ends = (datetime.fromtimestamp(each / 1000, UTC) for each in (notice.starts_ms, notice.ends_ms))
-    return {"labels": read_key(notice.key), "annotations": notice.annotations, "startsAt": starts, "endsAt": ends}
+    labels = receiver_labels(tenant, read_key(notice.key))
+    return {"labels": labels, "annotations": notice.annotations, "startsAt": starts, "endsAt": ends}
