@@ -98,3 +98,12 @@ async def test_progress_that_predates_a_promotion_or_another_destination_is_not_
         link = await read_link(site.client, "a")
         await site.client.put(prefix + "a", link.stored[prefix + "a"].value)
         assert not (await site.client.txn(link.update(state=link.state))).succeeded
+
+
+@asynchronous
+async def test_a_superseded_tenant_refuses_clients_but_its_restored_successor_can_be_filled(site):
+    site.other = replace(PLAIN, record=SiteRecord(term=Term(5, THEIRS)))
+    for known in (Term(), Term(5, THEIRS)):  # An earlier release may have learned of the promotion.
+        await forward(site, known)
+        record = (await read_link(site.client, "a")).site
+        assert (record.accepts_clients(OURS), record.accepts_clients(3)) == (False, True)

@@ -71,17 +71,20 @@ def test_the_status_of_the_site_has_the_lag_of_a_forwarded_tenant(flare, first, 
 
 def test_a_returning_site_overwrites_nothing_and_gets_its_role_back(flare, first, second):
     assert "never promoted" in first.run("switchover", code=1)
+    first.run("replicate", "--stop")  # as if the link were down, so that it misses the promotion
     second.run("promote", "--yes")
     newer, unsent = {("0", 1000): -1.0, ("0", 7000): 7.0}, {("0", 6000): 6.0}
     assert second.write(newer) == first.write(unsent | {("0", 1000): 99.0}) == 204
     for term, status in (("0/0", 412), ("1/1", 412), ("nonsense", 400)):
         headers = {"X-Scope-OrgID": second.name, "X-FlareDB-Term": term}
         assert http(f"{flare.url()}/write", b"late v=1", headers)[0] == status
+    first.forward_to(second)
     first.wait_for("role", "fenced")
     assert differences(first) == [1, 1, 1]
+    wait_until(lambda: first.write({}) == 503, "the fenced site refuses clients")
 
     second.forward_to(first)
-    wait_until(lambda: first.write({}) == 503, "the standby refuses clients")
+    first.wait_for("role", "standby")
     assert "1 samples exist only at the other site" in second.run("switchover", code=1)
     wait_until(lambda: second.write({}) == 204, "the refused failback has ended its pause")
     assert second.samples() == HISTORY | newer

@@ -108,6 +108,7 @@ def test_an_emptied_destination_is_refilled_and_the_lag_covers_the_oldest_change
     assert "3 equal" in first.run("compare", "--metadata")
     assert s3.head_object(Bucket=second.name, Key="hot")["Metadata"] == {}
 
+    s3.put_bucket_versioning(Bucket=second.name, VersioningConfiguration={"Status": "Enabled"})
     s3.put_object_tagging(Bucket=second.name, Key="hot", Tagging={"TagSet": [{"Key": "a", "Value": "b"}]})
     second.write(other=b"")
     assert first.differences("--metadata", "--repair") == {"hot": "different", "other": "extra"}
@@ -122,6 +123,7 @@ def test_refusals_are_listed_and_newer_objects_survive_without_a_promotion(sites
     first.replicate_to(second)
     first.disconnect()
     first.write(changed=b"old", deleted=None, large=bytes(2000), small=b"fits")
+    second.write(deleted=None)
     second.write(changed=b"new", deleted=b"new")
     first.connect()
     first.wait_for(pending=1, refused=3)

@@ -10,8 +10,10 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 from virtual_sites import TwoSites
 
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.identity.project_limits import LIMITS, ProjectLimits
 from plasmacloud.lightningstor.records import now_ms
 from plasmacloud.lightningstor.sites import administration
@@ -236,3 +238,36 @@ async def test_only_the_operator_ends_replication_and_only_the_source_reports(tm
         await sites.b.s3.ok("PUT /data/own", key=tenant)
         assert (await sites.b.s3.ask(*report, key=tenant)).code == "AccessDenied"
         assert await sites.b.receipt() is None
+
+
+@pytest.mark.parametrize("is_standby", [True, False])
+@in_virtual_time
+async def test_a_deleted_object_returns_with_a_promotion_only_on_request(tmp_path, is_standby):
+    async with TwoSites(tmp_path) as sites:
+        await sites.a.configure(remote=replace((await sites.a.s3.catalog.bucket("data")).remote, deletes=False))
+        if is_standby:
+            await administration.demote(sites.b.s3.catalog, "data")
+        await asyncio.sleep(10)
+        for line in ("PUT /data/key", "DELETE /data/key"):
+            await sites.a.s3.ok(line)
+            assert await sites.catch_up()
+        if not is_standby:
+            with pytest.raises(ConfigError, match="keeps deleted objects"):
+                await administration.promote(sites.b.s3.catalog, "data")
+        await administration.promote(sites.b.s3.catalog, "data", keep_deleted=not is_standby)
+        assert [*await sites.b.state()] == ([] if is_standby else ["key"])
+
+
+@in_virtual_time
+async def test_a_destination_that_was_not_demoted_accepts_no_write_that_it_would_lose(tmp_path):
+    async with TwoSites(tmp_path) as sites:
+        await sites.b.s3.ok("PUT /data/own", b"b")
+        await asyncio.sleep(100)
+        for key in ("own", "replica"):
+            await sites.a.s3.ok(f"PUT /data/{key}", b"aa")
+        assert await sites.catch_up()
+        assert (await sites.b.s3.ask("PUT /data/replica", b"b")).code == "InvalidBucketState"
+        assert {key: state[0] for key, state in (await sites.b.state()).items()} == {"own": 1, "replica": 2}
+        await administration.stop_replication(sites.a.s3.catalog, "data")
+        await asyncio.sleep(3)
+        await sites.b.s3.ok("PUT /data/replica", b"b")

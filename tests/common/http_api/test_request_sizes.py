@@ -1,6 +1,7 @@
 """The server and application that all control APIs share refuse a request before they have buffered it."""
 
 import contextlib
+import http.client
 import socket
 import subprocess
 import sys
@@ -62,3 +63,9 @@ def test_a_request_that_exceeds_the_servers_memory_is_refused(server, start, sta
     with memory_cap(32 << 20, pid):
         assert status_of(address, start, 64) == status
         assert status_of(address, VALID) == 201
+
+
+def test_the_refusal_of_a_body_states_the_limit(server):
+    with contextlib.closing(http.client.HTTPConnection(*server[1], timeout=DEADLINE_S)) as connection:
+        connection.request("POST", "/", headers={"Content-Length": "999999"})
+        assert b"limit of 256" in connection.getresponse().read()

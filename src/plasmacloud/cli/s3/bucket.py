@@ -125,7 +125,7 @@ def delete(settings: CloudSettings, name: str) -> None:
 @click.argument("name")
 @click.argument("target", required=False, metavar="[s3://BUCKET/PREFIX]")
 @option("--s3-credentials", type=FILE, help="Endpoint and keys of the target.  [default: as `aws` finds them]")
-@option("--deletes", is_flag=True, help="Also replicate deletions. By default the target is a backup.")
+@option("--deletes", is_flag=True, help="Also replicate deletions to a target that is not a standby.")
 @option("--stop", is_flag=True, help="Stop replicating the bucket. A standby becomes writable.")
 @cluster_command
 def replicate(

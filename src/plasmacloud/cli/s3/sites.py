@@ -74,9 +74,10 @@ def compare(settings: CloudSettings, name: str, **given: Any) -> None:
 
 @click.command(epilog=examples("plasma s3 bucket promote photos logs --yes"))
 @_NAMES
+@option("--keep-deleted", is_flag=True, help="Promote a backup, although the objects that its source deleted return.")
 @yes_option
 @cloud_command
-def promote(settings: CloudSettings, names: tuple[str, ...], *, yes: bool) -> None:
+def promote(settings: CloudSettings, names: tuple[str, ...], *, keep_deleted: bool, yes: bool) -> None:
     """Let this site take over buckets from the site that replicates to it.
 
     The other site need not be reachable. It can no longer overwrite what clients write here, and it becomes read-only
@@ -87,7 +88,8 @@ def promote(settings: CloudSettings, names: tuple[str, ...], *, yes: bool) -> No
         say(f"s3://{name}: {received['summary'] if received else 'no source has reported how current it is'}")
     if not yes:
         confirm(f"Take over {', '.join(names)}, and make the other site read-only?")
-    _change_roles(settings, names, "promote", "is promoted; send clients to this site")
+    body = {"keep_deleted": True} if keep_deleted else None
+    _change_roles(settings, names, "promote", "is promoted; send clients to this site", body)
 
 
 @click.command(epilog=examples("plasma s3 bucket demote photos --yes"))

@@ -20,7 +20,7 @@ class Role(StrEnum):
     PRIMARY = "primary"
     """The site accepts clients and forwards. This is also the role of a tenant that was never promoted."""
     FENCED = "fenced"
-    """Another site was promoted. This one forwards nothing but accepts clients, who may have nowhere else to write."""
+    """Another site was promoted, or the tenant was restored. This site forwards nothing."""
     STANDBY = "standby"
     """The primary forwards to this site, which refuses the writes of clients."""
 
@@ -39,18 +39,23 @@ class SiteRecord(msgspec.Struct, frozen=True, kw_only=True):
     """A tenant's term, and the highest epoch that a sender has shown.
 
     ``standby`` is the identity that the tenant had when it became a standby, so that a restore can still write to it.
+    ``superseded`` is likewise its identity when it learned of another primary, whose samples would overwrite its own.
     After a failback, ``resend_from_ms`` is the time of the oldest sample that only the new primary has.
     """
 
     term: Term = Term()
     seen_epoch: int = 0
     standby: int | None = None
+    superseded: int | None = None
     resend_from_ms: int | None = None
 
     def role(self, identity: int) -> Role:
         if not self.term.epoch or self.term.primary == identity:
             return Role.PRIMARY
         return Role.STANDBY if self.standby == identity else Role.FENCED
+
+    def accepts_clients(self, identity: int) -> bool:
+        return self.role(identity) is Role.PRIMARY or identity not in (self.standby, self.superseded)
 
     def next_term(self, primary: int, now_s: float) -> Term:
         """Return a later term. The clock orders it after terms that a restored or replaced site has never seen."""
@@ -73,8 +78,10 @@ class SiteInfo(msgspec.Struct, frozen=True, kw_only=True):
 def follow(record: SiteRecord, identity: int, other: SiteInfo) -> SiteRecord:
     """Return a tenant's record after it has heard from its destination."""
     if other.record.term.epoch > record.term.epoch:
-        record = replace(record, term=other.record.term, resend_from_ms=None)
+        record = replace(record, term=other.record.term, superseded=identity, resend_from_ms=None)
     if record.role(identity) is Role.PRIMARY:
-        return replace(record, standby=None)
+        return replace(record, standby=None, superseded=None)
+    if record.term.primary == other.identity:
+        record = replace(record, superseded=identity)
     is_fed = record.term.primary == other.identity and other.destination == identity
     return replace(record, standby=identity) if is_fed else record

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from plasmacloud.flaredb.errors import BadData, RegionUnavailable, SenderFenced
 from plasmacloud.flaredb.node.router import RegionRouter
-from plasmacloud.flaredb.sites.roles import TERM_HEADER, Role, Term
+from plasmacloud.flaredb.sites.roles import TERM_HEADER, Term
 from plasmacloud.flaredb.sites.state import read_link
 
 _MAX_SEEN_EPOCH: Final = 10**15
@@ -38,8 +38,8 @@ class WriteGate:
                 await self._check_sender(name, term_header)
             elif name in now.paused:
                 raise RegionUnavailable(f"writes to tenant {name} are paused for a failback; try again")
-            elif name in now.sites and now.sites[name].role(self._router.tenant(name).identity) is Role.STANDBY:
-                raise RegionUnavailable(f"tenant {name} is a standby: write to the primary site, or promote this one")
+            elif name in now.sites and not now.sites[name].accepts_clients(self._router.tenant(name).identity):
+                raise RegionUnavailable(f"tenant {name} has another primary site: write there, or promote this one")
             yield
         finally:
             self._in_progress.remove(now.site_revision)

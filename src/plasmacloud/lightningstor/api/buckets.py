@@ -130,6 +130,7 @@ async def put_source_report(request: S3Request) -> Response:
         raise S3Error(FENCED, f"{bucket.name} is {bucket.site.role} and accepts no reports from this source")
     if not report.stopped:
         receipt = Receipt(bucket.created_ms, min(report.complete_ms, now_ms()), report.refused, request.user)
+        receipt = replace(receipt, keeps_deleted=report.keeps_deleted)
         await client.put(receipt_key(bucket.name), msgspec.json.encode(receipt))
     elif bucket.site.role is SiteRole.PRIMARY:  # A standby still has to say how old it is.
         await client.delete(receipt_key(bucket.name))

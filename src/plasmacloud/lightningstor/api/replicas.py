@@ -9,10 +9,11 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.client import Client
 from plasmacloud.lightningstor.encryption import BY_CUSTOMER
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.metadata.object_change import ObjectChange
-from plasmacloud.lightningstor.records import BucketUsage, SiteRole, fencing_key, outbox_key
+from plasmacloud.lightningstor.records import Bucket, BucketUsage, SiteRole, fencing_key, outbox_key
 from plasmacloud.lightningstor.sites.outbox import Cause, decode_pending
 from plasmacloud.lightningstor.sites.precedence import (
     FENCED,
@@ -24,6 +25,7 @@ from plasmacloud.lightningstor.sites.precedence import (
     mark_of,
 )
 from plasmacloud.lightningstor.sites.roles import Mode, accepts
+from plasmacloud.lightningstor.sites.status import read_receipt
 
 _VALID_MARK: Final = re.compile(r"\w{1,32}\.\d{1,14}\.[\w-]{0,64}", re.ASCII)
 
@@ -45,6 +47,24 @@ def check_writable(change: ObjectChange) -> None:
     """Raise `S3Error` if the bucket's role forbids writes by clients."""
     if not change.bucket.site.is_writable and not change.restores:
         raise S3Error("InvalidBucketState", f"{change.bucket.name} is read-only at this site; write to the other site")
+
+
+def changes_replica(change: ObjectChange) -> bool:
+    """Return whether a client's change concerns a replica in a bucket that neither keeps versions nor has a role."""
+    is_replica = change.head is not None and bool(mark_of(change.head).source)
+    return is_replica and not change.restores and _is_shared(change.bucket) and not change.bucket.site.promotions
+
+
+async def check_source_has_left(client: Client, bucket: Bucket) -> None:
+    """Raise `S3Error` while a source replicates to the bucket, because it would overwrite a change of its replica."""
+    if await read_receipt(client, bucket) is not None:
+        problem = f"this object of {bucket.name} is a replica, which its source would overwrite"
+        raise S3Error("InvalidBucketState", f"{problem}; write to the other site, or promote this bucket")
+
+
+def _is_shared(bucket: Bucket) -> bool:
+    """Return whether both clients and a source can write to a bucket, and each would destroy the other's objects."""
+    return bucket.site.role is SiteRole.PRIMARY and bucket.versioning != "Enabled"
 
 
 async def admit_replica(change: ObjectChange, write: ReplicatedWrite) -> None:
@@ -73,6 +93,8 @@ async def _has_newer_data(change: ObjectChange, write: ReplicatedWrite) -> bool:
     if write.mode is Mode.FAILBACK:  # This bucket has sent everything that it could read to the promoted site.
         return head.sealed_key.startswith(BY_CUSTOMER) and not write.overwrite
     existing = mark_of(head)
+    if not existing.source and _is_shared(change.bucket):  # A client wrote it here, and this may be its only copy.
+        return not write.overwrite
     if write.mode is Mode.MERGE and not existing.source and existing.written_ms >= site.promoted_ms:
         return True
     if write.mark.source == site.successor != existing.source and not write.backfill:

@@ -13,7 +13,13 @@ from plasmacloud.common.s3_protocol.documents import DECLARATION, Xml, document
 from plasmacloud.common.s3_protocol.signing import Signer, split_query
 from plasmacloud.identity.verifier import Verifier
 from plasmacloud.lightningstor.api.proxies import RemoteClient, TrustedProxies
-from plasmacloud.lightningstor.api.replicas import admit_replica, check_writable, replicated_write
+from plasmacloud.lightningstor.api.replicas import (
+    admit_replica,
+    changes_replica,
+    check_source_has_left,
+    check_writable,
+    replicated_write,
+)
 from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.data.peers import DiskPeers
 from plasmacloud.lightningstor.encryption import Keyring
@@ -158,6 +164,10 @@ class S3Request:
                 await record_early_deletion(self.catalog.client, change.bucket.name, write.early_ms)
             return await decide(change)
 
+        async def over_replica(change: ObjectChange) -> T:
+            await check_source_has_left(self.catalog.client, change.bucket)
+            return await decide(change)
+
         def unless_abandoned(change: ObjectChange) -> Awaitable[T]:
             if time.monotonic() - self.http.stream.ended_s > _ABANDONED_S:
                 raise S3Error("RequestTimeout", "the client has closed its connection")
@@ -165,7 +175,8 @@ class S3Request:
             if (write := replicated_write(self.headers)) is not None:
                 return as_replica(change, write)
             check_writable(change)
-            return decide(change)
+            deletes = self.http.method == "DELETE" or "delete" in self.query  # That is how a backup is pruned.
+            return over_replica(change) if changes_replica(change) and not deletes else decide(change)
 
         return self.catalog.change(self.bucket, key, unless_abandoned, seen)
 

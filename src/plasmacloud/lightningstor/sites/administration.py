@@ -15,6 +15,7 @@ from plasmacloud.lightningstor.sites import roles
 from plasmacloud.lightningstor.sites.destination import Destination
 from plasmacloud.lightningstor.sites.outbox import forget_destination
 from plasmacloud.lightningstor.sites.roles import PeerState
+from plasmacloud.lightningstor.sites.status import read_receipt
 
 
 def destination_of(bucket: Bucket) -> RemoteBucket:
@@ -56,8 +57,14 @@ async def stop_replication(catalog: Catalog, name: str) -> None:
     await catalog.client.txn(Txn().then(*ops))
 
 
-async def promote(catalog: Catalog, name: str) -> None:
+async def promote(catalog: Catalog, name: str, *, keep_deleted: bool = False) -> None:
     """Make a bucket writable and fence its source. This does not contact the other site."""
+    receipt = await read_receipt(catalog.client, bucket := await catalog.bucket(name))
+    if receipt is not None and receipt.keeps_deleted and not (keep_deleted or bucket.site.role in roles.IN_CHARGE):
+        raise ConfigError(
+            f"s3://{name} is a backup that keeps deleted objects, so they would return, also at the other site",
+            hint="to promote it with those objects, pass --keep-deleted",
+        )
     new_id = secrets.token_hex(8)
     await catalog.update_bucket(name, lambda old: replace(old, site=roles.promoted(old.site, new_id, now_ms())))
 

@@ -138,14 +138,14 @@ class BucketLink:
         self._workers.recent.clear()
         if mode is not Mode.MERGE or self._backfill.scanning:
             await self._backfill.step(native=self._peer is not None, only_if_empty=not remote.guarded)
-        self._workers.resume(Route(remote, site.id or str(bucket.created_ms), mode, self._peer))
+        self._workers.resume(route := Route(remote, site.id or str(bucket.created_ms), mode, self._peer))
         self._problem = ""
         if site.role is SiteRole.RETURNING and not self._backfill.scanning:
             await self._finish_return()
         if self._peer is not None and mode is not Mode.MERGE and not remote.prefix:
-            await self._report(mode, peer.site.promotion)
+            await self._report(route, peer.site.promotion)
 
-    async def _report(self, mode: Mode, promotion: str) -> None:
+    async def _report(self, route: Route, promotion: str) -> None:
         """Tell the destination how current it is, if that is due."""
         if time.monotonic() < self._report_at_s:
             return
@@ -155,7 +155,8 @@ class BucketLink:
         if not is_age_known and not self._backfill.scanning:
             return  # The last report still holds.
         complete_ms = min(filter(None, (began_ms, backlog.behind_ms, self._behind_ms(backlog))))
-        report = SourceReport(mode, promotion, 0 if self._backfill.scanning else complete_ms, backlog.refused)
+        complete_ms = 0 if self._backfill.scanning else complete_ms
+        report = SourceReport(route.mode, promotion, complete_ms, backlog.refused, keeps_deleted=not route.deletes)
         try:
             await self._destination.report(report)
             self._reported = report

@@ -52,6 +52,7 @@ class SourceReport(msgspec.Struct, frozen=True):
     """What a source tells its destination: every change before ``complete_ms`` has arrived, except ``refused`` keys.
 
     ``complete_ms`` is 0 while the source is still looking for missing objects. ``stopped`` withdraws the last report.
+    ``keeps_deleted`` says that the source sends no deletions.
     """
 
     mode: Mode
@@ -59,6 +60,7 @@ class SourceReport(msgspec.Struct, frozen=True):
     complete_ms: Annotated[int, msgspec.Meta(ge=0, le=10**14)]
     refused: Annotated[int, msgspec.Meta(ge=0, le=10**14)]
     stopped: bool = False
+    keeps_deleted: bool = False
 
 
 def promoted(own: Site, new_id: str, at_ms: int) -> Site:

@@ -15,7 +15,7 @@ from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.encryption import BY_CUSTOMER, Keyring, read_data
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metadata.manifests import Manifest
-from plasmacloud.lightningstor.records import RemoteBucket, Version, now_ms
+from plasmacloud.lightningstor.records import RemoteBucket, SiteRole, Version, now_ms
 from plasmacloud.lightningstor.sites import precedence
 from plasmacloud.lightningstor.sites.destination import DENIED, Destination, RemoteObject
 from plasmacloud.lightningstor.sites.outbox import CONFLICT, CUSTOMER_KEY, Cause, Pending
@@ -55,6 +55,11 @@ class Route(NamedTuple):
     token: str = ""
     deletions_wait: bool = False
     is_early: bool = False
+
+    @property
+    def deletes(self) -> bool:
+        """Whether deletions are sent. Only an ordinary bucket can be a backup, which keeps deleted objects."""
+        return self.remote.deletes or (self.peer is not None and self.peer.site.role is not SiteRole.PRIMARY)
 
 
 class ObjectSender:
@@ -140,7 +145,7 @@ class ObjectSender:
         if route.mode is Mode.FAILBACK:
             return Withheld(key, NEWER, "the destination has the only copy of an SSE-C object with this key")
         if route.mode is Mode.FORWARD:
-            return Withheld(key, NEWER, "the destination's object may be newer, and was kept")
+            return Withheld(key, NEWER, "the destination's object may be newer or its only copy, and was kept")
         if write.backfill or version.marker:
             return None
         copy_key = conflict_key(key, version)
@@ -207,4 +212,4 @@ def sends_deletion(route: Route, head: Version | None, pending: Pending) -> bool
     if head is not None and not head.marker:
         return False
     was_deleted = pending.cause is Cause.CHANGE or (head is not None and pending.cause is Cause.BACKFILL)
-    return was_deleted and (route.remote.deletes or route.mode is Mode.FAILBACK)
+    return was_deleted and route.deletes

@@ -45,6 +45,7 @@ class Receipt(msgspec.Struct, frozen=True):
     refused: int
     user: str = ""
     deleted_early: bool = False
+    keeps_deleted: bool = False
 
     def describe(self) -> str:
         if not self.complete_ms:

@@ -65,8 +65,6 @@ class Switchover:
         """Wait until the other site has sent its remaining changes, and return its ID."""
         while roles.sending_mode(self._site, peer := await self._read_peer(destination)) is not roles.Mode.FAILBACK:
             await self._pause(roles.describe_blockage(self._site, peer.site), self._deadline_s)
-        if not peer.deletes:
-            self.warnings.append("the other site replicates without --deletes, so objects that it had deleted are back")
         return peer.site.id
 
     async def _read_peer(self, destination: Destination) -> PeerState:

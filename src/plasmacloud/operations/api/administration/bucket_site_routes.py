@@ -43,6 +43,12 @@ class BucketComparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     limit: Annotated[int, msgspec.Meta(ge=1)] = 100
 
 
+class BucketPromotion(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """``keep_deleted`` promotes a backup, although the objects that its source has deleted return."""
+
+    keep_deleted: bool = False
+
+
 class BucketFailback(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """``force`` proceeds although SSE-C objects cannot be replicated."""
 
@@ -92,11 +98,16 @@ class BucketSiteRoutes(Controller):
 
     @post("/buckets/{name:str}/promote", summary="Take a bucket over", **CHANGE)
     async def promote_bucket(
-        self, name: str, client: Client, pools: PoolAccess, request: LongRequest
+        self,
+        name: str,
+        client: Client,
+        pools: PoolAccess,
+        request: LongRequest,
+        data: BucketPromotion | None = None,
     ) -> dict[str, str]:
         """Make the bucket writable and fence its source, which need not be reachable."""
         async with _administering(name, client, pools, request, task="promote") as (catalog, _):
-            await administration.promote(catalog, name)
+            await administration.promote(catalog, name, keep_deleted=data is not None and data.keep_deleted)
             return await _read_role(catalog, name)
 
     @post("/buckets/{name:str}/demote", summary="Make a bucket a standby", **CHANGE)
