@@ -47,7 +47,7 @@ async def list_pools(client: Client, scope: Scope) -> list[PoolRecord]:
     return [visible_pool(pool, actor_of(scope), catalog) for pool in (await read_inventory(client)).pools.values()]
 
 
-@patch("/v1/pools/{name:str}", summary="Change a pool", opt=needs("cluster.change"), **_ACTION)
+@patch("/v1/pools/{name:str}", summary="Change a pool", opt=needs("cluster.admin"), **_ACTION)
 async def patch_pool(name: str, data: PoolPatch, client: Client, yes: Yes = False) -> SharedSettings:
     """Change the given settings of a built-in pool. Existing disks follow a new number of replicas."""
     return await change_pool(client, name, data, yes=yes)

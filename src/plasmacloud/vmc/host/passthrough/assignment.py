@@ -15,7 +15,7 @@ from typing import Final
 from plasmacloud.base.errors import reported_as
 from plasmacloud.base.files.file_worker import FileWorker
 from plasmacloud.control.conditions import Condition
-from plasmacloud.identity.projects import DEFAULT_PROJECT
+from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.vmc.host.passthrough.drive_users import DriveUse, label_of, read_uses, record_use
 from plasmacloud.vmc.host.passthrough.sysfs import Located, Sysfs, UnusableDevice
 from plasmacloud.vmc.model.host_devices import PCI, USB, HostDevice
