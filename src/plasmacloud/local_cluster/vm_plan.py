@@ -19,7 +19,7 @@ from plasmacloud.sandbox.cloud.plan import CloudPlan, MachinePlan
 
 MACHINES_FILE = "machines.json"
 STORAGE, SECOND_STORAGE = "storage", "storage2"
-_STOP_GUESTS = "5s"
+_STOP_GUESTS = "30s"  # Ctrl-C gives a machine only a minute.
 
 
 class HostPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
