@@ -68,7 +68,9 @@ def test_a_seed_has_no_new_failure(run, profile, seed):
 def test_commands_succeed_in_a_healthy_cloud(run, profile, effects):
     """Any command may be refused, so the seeds would also pass if all of them were."""
     # With seed 0, the hold comes late, and may rightly lose its race against a prune.
-    outcome = run(Plan(profile, 1, tuple(Step(kind, 12.0, int(kind == "hold-backup")) for kind in effects)))
+    pauses_s = {"promote": 30.0}  # The first round after the switchover may need retries on the unreliable link.
+    steps = tuple(Step(kind, pauses_s.get(kind, 12.0), int(kind == "hold-backup")) for kind in effects)
+    outcome = run(Plan(profile, 1, steps))
     assert not outcome.rule, report(outcome)
     assert set(effects.values()) <= outcome.states.keys(), report(outcome)
 
