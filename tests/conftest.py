@@ -165,7 +165,7 @@ def _register_plugins(config: pytest.Config) -> None:
         config.pluginmanager.register(Worker(workerinput) if workerinput else Controller(), "parallel-run")
         config.pluginmanager.register(CrashRecorder(workerinput) if workerinput else CrashReports(), "worker-crashes")
     # A forked server has the modules of this process, so compiled servers beside interpreted tests need real starts.
-    may_fork = not config.getoption("real_starts") and (compiled or os.environ[VARIABLE] != "1")
+    may_fork = not config.getoption("real_starts") and (compiled or os.environ[VARIABLE] == "0")
     if config.getoption("quick"):
         config.pluginmanager.register(QuickTests(config.rootpath), "quick-tests")
     elif kernel.is_supported() and may_fork and runs_tests:

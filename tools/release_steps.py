@@ -7,13 +7,14 @@ from tools.manual import figures
 from tools.mutation.sites import KINDS
 from tools.run_canary import MUST_FAIL
 
+from plasmacloud.base.compiled import VARIABLE as COMPILED
 from plasmacloud.lab.engine.plan import COMPLETE
 from plasmacloud.lab.registry.scenarios import SCENARIOS
 from plasmacloud.lab.registry.suites import SUITES
 
 PARTS = {
     "versions": "the lowest allowed versions of the dependencies, and the newest Python",
-    "compiled": "the complete mypyc build, and clusters that run it",
+    "compiled": "the mypyc build, which the servers of all other steps run",
     "mutation": "tests notice each removed sync and permission check, and the simulator finds planted storage bugs",
     "scenarios": "the end-to-end tests and model searches that do not fit into CI",
     "third-party": "long runs with other systems, OpenTofu and Ansible",
@@ -70,7 +71,7 @@ _MEASURED = (
 )
 """Scenarios that need both cores, or whose times the README publishes."""
 _BUILD = "compiled/build"
-"""Servers use the compiled modules as soon as they exist. The package has them, so the measured scenarios need them."""
+"""Servers use the compiled modules as soon as they exist. The package has them, so every run begins with them."""
 _DEBIAN_PACKAGES = {
     "package": ("systemd-container", "debootstrap", "e2fsprogs"),
     "third-party/tests": ("mmdebstrap", "fdisk", "e2fsprogs", "dosfstools"),
@@ -90,14 +91,14 @@ def all_steps() -> Steps:
     The steps that share the machine come first, because they try most of the product in the least time. The package
     and the end-to-end tests each fill both cores at times, so the lab's small scenarios run between them.
     """
-    tests = (sys.executable, "-m", "pytest", "--strict-skips", "--numprocesses=2")
+    # Tests turn the compiled modules off unless the variable is set. An empty value means that servers use the build.
+    tests = ("env", f"{COMPILED}=", sys.executable, "-m", "pytest", "--strict-skips", "--numprocesses=2")
     client = (sys.executable, "tests/vmc/ec2_clients_run.py")
     scenarios = _lab_steps()
     shared = {step: command for step, command in scenarios.items() if not _is_measured(step)}
     steps: dict[str, Sequence[str]] = {
         _BUILD: (sys.executable, "tools/compile_modules.py"),
         "package": ("./dev", "package", "test"),
-        "compiled/tests": (*tests, "--release", "compiled"),
         "versions": (*tests, "--release", "versions"),
         **{step: command for step, command in shared.items() if step.removeprefix("lab/") not in SUITES},
         "scenarios/tests": (*tests, *(f"--ignore={path}" for path in _LAB_RUNS), "--release", "scenarios"),
@@ -155,15 +156,14 @@ def runs_alone(step: str) -> bool:
 def select(steps: Steps, names: Sequence[str]) -> Steps:
     """Return the named steps and all steps of the named parts, or else those that decide a release.
 
-    A measured scenario also selects the compiled build. Raises `ValueError` for an unknown name.
+    The compiled build is always selected. Raises `ValueError` for an unknown name.
     """
     if unknown := [name for name in names if name not in steps and name not in PARTS]:
         raise ValueError(f"there is no part or step {unknown[0]!r}; --list shows them")
     if not names:
         return {step: command for step, command in steps.items() if decides_a_release(step)}
     named = {step for step in steps if {step, step.split("/")[0]} & {*names}}
-    named |= {_BUILD} if any(map(_is_measured, named)) else set()
-    return {step: command for step, command in steps.items() if step in named}
+    return {step: command for step, command in steps.items() if step in (*named, _BUILD)}
 
 
 def preparation(steps: Steps) -> list[str]:

@@ -31,7 +31,7 @@ FAILOVERS = {
 }
 """The one failover with real processes that the default tier runs for each component."""
 
-RELEASE_PARTS = ("versions", "compiled", "scenarios", "third-party", "nested-kvm")
+RELEASE_PARTS = ("versions", "scenarios", "third-party", "nested-kvm")
 
 
 def costly_modules(limit=CHEAP):

@@ -40,8 +40,8 @@ def test_a_release_needs_a_year_a_long_storm_and_an_upgrade_that_each_have_the_m
     assert not [word for command in steps.values() for word in command if word.startswith("--seed")]
 
 
-@pytest.mark.parametrize("names", [[], ["lab"], ["lab/vm-power-cut"]])
-def test_published_times_are_measured_with_the_compiled_modules_that_the_package_has(names):
+@pytest.mark.parametrize("names", [[], ["lab"], ["lab/vm-power-cut"], ["scenarios/tests"]])
+def test_every_run_begins_with_the_compiled_modules_that_the_package_has(names):
     step, command = next(iter(select(all_steps(), names).items()))
     assert command[-1] == "tools/compile_modules.py"
     assert runs_alone(step)
@@ -96,7 +96,7 @@ def test_a_canary_passes_its_step_only_by_failing_the_check_for_its_defect(tmp_p
 
 
 def test_parts_and_single_steps_can_be_chosen():
-    assert list(select(all_steps(), ["lab/storm", "package"])) == ["package", "lab/storm"]
+    assert list(select(all_steps(), ["lab/storm", "package"])) == ["compiled/build", "package", "lab/storm"]
     with pytest.raises(ValueError, match="no part or step 'labs'"):
         select(all_steps(), ["labs"])
 

@@ -5,7 +5,7 @@ hash of all sources that can affect them. A process uses that directory only if 
 stale binary never runs. Without a build, the Python sources run.
 
 Node processes call `use_compiled` before importing any of these modules. Everything else runs the Python sources,
-because tests and the simulator subclass them and compiled classes do not allow that. ``PLASMA_COMPILED=0`` disables
+because the simulator subclasses them and compiled classes do not allow that. ``PLASMA_COMPILED=0`` disables
 compiled modules; ``PLASMA_COMPILED=1`` requires them.
 
 A process uses all compiled modules or none. The first line of a member's log says which, in the field ``modules``.
