@@ -1,4 +1,4 @@
-"""Cuts the power of a host with many idle guests, in an installed cluster with TLS and the default timers."""
+"""Cuts the power of a host with many idle guests, in an installed cluster with TLS and no restart delay."""
 
 import asyncio
 import contextlib
@@ -54,7 +54,8 @@ def measure_mass_failover(directory: Path, guests: int) -> MassFailover:
     tables = roles("store", "pool", host={"cpus": guests, "memory": f"{guests}GiB"})
     with contextlib.closing(Machines(names, directory)) as machines:
         machines.open()
-        plan = CloudPlan(tuple(MachinePlan(name, machines.address(name), directory / name, tables) for name in names))
+        plans = tuple(MachinePlan(name, machines.address(name), directory / name, tables) for name in names)
+        plan = CloudPlan(plans, restart_delay_s=0, auto_repair="off")  # The guests must stay on the victim.
         with contextlib.closing(LocalCloud(plan, directory, machines, timeout_s=_TIMEOUT_S)) as cloud:
             asyncio.run(_prepare(cloud, directory, guests))
             return asyncio.run(_cut_power(cloud, machines, guests))

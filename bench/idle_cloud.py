@@ -10,7 +10,7 @@ from typing import Final
 from bench._cluster_size import cpu_seconds
 from plasmacloud.base.process import free_ports
 from plasmacloud.sandbox.cloud.local_cloud import LocalCloud
-from plasmacloud.sandbox.cloud.plan import NEW_RESTART_DELAY_S, CloudPlan, MachinePlan
+from plasmacloud.sandbox.cloud.plan import CloudPlan, MachinePlan
 
 _SETTLE_S: Final = 30.0
 
@@ -19,7 +19,7 @@ async def _measure(seconds: float) -> None:
     with tempfile.TemporaryDirectory() as folder:
         root, network = Path(folder), "127.{}.{}".format(*divmod(free_ports(1)[0], 256))
         machines = tuple(MachinePlan(f"n{it}", f"{network}.{it}", root / f"n{it}") for it in (1, 2, 3))
-        with contextlib.closing(LocalCloud(CloudPlan(machines, restart_delay_s=NEW_RESTART_DELAY_S), root)) as cloud:
+        with contextlib.closing(LocalCloud(CloudPlan(machines), root)) as cloud:
             await cloud.start()
             await asyncio.sleep(_SETTLE_S)
             began = cpu_seconds(cloud)

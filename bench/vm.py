@@ -41,7 +41,7 @@ _LAB_S: Final = 3600.0
 _OTHERS: Final = "Proxmox 2 min; Harvester 5 to 8 min; CloudStack 15 to 20 min; Incus: off by default, no fence"
 _SUITES: Final = {
     "vm-power-cut": ("Linux VM and its primary lose power: runs again", "running_ms", 4000.0),
-    "vm-host-death": ("host loses its power: ticks elsewhere", "rto_ms", 6000.0),
+    "vm-host-death": ("host loses its power: ticks elsewhere", "rto_ms", 21_000.0),
     "vm-qemu-kill": ("QEMU is killed: ticks again", "rto_ms", 1000.0),
     "vm-agent-kill": ("agent is killed: another one is there", "agent_ms", None),
     "vm-live-migration": ("moves while it runs: longest time without a tick", "gap_ms", 250.0),

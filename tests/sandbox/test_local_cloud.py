@@ -14,9 +14,9 @@ from plasmacloud.cluster import roles as installed_roles
 from plasmacloud.cluster.bootstrap import bootstrap_machine
 from plasmacloud.cluster.join.admission import ALL_ROLES
 from plasmacloud.sandbox.cloud import plan as cloud_plan
-from plasmacloud.sandbox.cloud.installation import RESTART_DELAY_KEY, install
+from plasmacloud.sandbox.cloud.installation import install
 from plasmacloud.sandbox.cloud.local_cloud import CloudError, LocalCloud
-from plasmacloud.sandbox.cloud.plan import DEFAULT_ROLES, NEW_RESTART_DELAY_S, CloudPlan, MachinePlan, roles
+from plasmacloud.sandbox.cloud.plan import DEFAULT_ROLES, CloudPlan, MachinePlan, roles
 from plasmacloud.sandbox.network.machines import Machines, machines_problem
 from support.wait import DEADLINE_S, wait_until
 
@@ -29,7 +29,7 @@ def two_machines(directory):
     with contextlib.closing(Machines(list(ROLES), directory)) as machines:
         machines.open()
         plans = (MachinePlan(name, machines.address(name), directory / name, ROLES[name]) for name in ROLES)
-        plan = CloudPlan(tuple(plans), restart_delay_s=NEW_RESTART_DELAY_S)
+        plan = CloudPlan(tuple(plans))
         with contextlib.closing(LocalCloud(plan, directory, machines, timeout_s=DEADLINE_S)) as cloud:
             yield cloud
 
@@ -45,7 +45,8 @@ def run_installer(server, *command, until):
 async def describe(cloud):
     """Return a cloud's files and records, without its random keys, times and paths."""
     description = {"closed": await cloud.plasma("kv", "get", "/plasmacloud/cluster/v1/closed", "--print-value-only")}
-    description["restart delay"] = json.loads(await cloud.plasma("kv", "get", RESTART_DELAY_KEY, "--print-value-only"))
+    for settings in ("failover", "migration"):
+        description[settings] = json.loads(await cloud.plasma("cluster", settings, "show", "-o", "json"))
     for machine in cloud.plan.machines:
         key, certificate = f"/plasmacloud/cluster/v1/machines/{machine.name}", machine.tls.certificate
         record = json.loads(await cloud.plasma("kv", "get", key, "--print-value-only"))

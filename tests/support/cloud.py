@@ -81,7 +81,8 @@ class Cloud:
             name: MachinePlan(name, address, directory / name, tables, environment=LONG_TIMERS)
             for (name, tables), address in zip(machines.items(), addresses, strict=True)
         }
-        self.plan = CloudPlan(tuple(self.machines.values()), **security)
+        # After `start`, a failover does not wait, and VMs stay where the test has put them.
+        self.plan = CloudPlan(tuple(self.machines.values()), restart_delay_s=0, auto_repair="off", **security)
         self._cloud = LocalCloud(self.plan, logs, self._network, timeout_s=3 * DEADLINE_S)
         self.servers = self._cloud.servers
 

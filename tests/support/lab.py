@@ -18,6 +18,8 @@ HANG_TIMEOUT_S = 7 * DEADLINE_S
 lab_timeout = pytest.mark.timeout(HANG_TIMEOUT_S + 2 * DEADLINE_S)
 """The marker for tests that run the lab. It keeps pytest's timeout, which explains less, from expiring first."""
 _LOG_TAIL = 1500
+_NO_WAITING = {"PLASMA_LAB_RESTART_DELAY": "0s"}
+"""The scenarios whose subject is the restart delay still wait for it."""
 
 
 def run_lab(out, *arguments, status=0, **options):
@@ -64,7 +66,7 @@ class LabRun:
             "lab",
             [*program, "lab", *map(str, arguments)],
             log_path=self.out.with_name(f"{self.out.name}-{arguments[0]}.log"),
-            env=os.environ | (env or {}),
+            env=os.environ | _NO_WAITING | (env or {}),
             cwd=cwd,
         )
 

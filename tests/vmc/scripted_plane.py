@@ -12,6 +12,7 @@ import msgspec
 from plasmacloud.client import Client, Txn, mod_revision, put
 from plasmacloud.client.types import KeyValue
 from plasmacloud.control.conditions import encode_report, report_key
+from plasmacloud.sim.vms.cluster import PLAIN_SETTINGS
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
@@ -50,6 +51,7 @@ class ScriptedPlane:
         self._pool: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
+        await self.client.txn(Txn().then(*(put(key, value) for key, value in PLAIN_SETTINGS.items())))
         record = PoolRecord(name="default", address=POOL_ADDRESS, images=("ticker",))
         await self.client.put(records.POOLS + "default", encode_record(record))
         for name in self.names:

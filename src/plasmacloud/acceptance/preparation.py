@@ -26,7 +26,7 @@ async def plan_test(site: Site, machine: MachineConfig, options: Options) -> Pla
     listed, leftover = await list_machines(site.client), await read_project(site.client)
     plan = make_plan(options, machine.name, listed, site.cloud.current(), leftover.name if leftover else "")
     settings = failover_settings_in(site.cloud.view)  # A frozen or partitioned machine gives no evidence of death.
-    needed_s = settings.lease_s + (settings.restart_delay_s or 0) + _FAILOVER_S
+    needed_s = settings.lease_s + settings.restart_delay_s + _FAILOVER_S
     if options.hold_s < needed_s and any(step.is_fault for steps in plan.steps.values() for step in steps):
         hint = f"pass --hold {needed_s}s or more, and a longer --within"
         raise NotNow(

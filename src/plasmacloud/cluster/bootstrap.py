@@ -59,6 +59,14 @@ def describe(machine: MachineConfig, roles: Sequence[str]) -> MachineRecord:
     )
 
 
+async def choose_members_automatically(client: Client, machine: MachineConfig) -> None:
+    """Let the cluster that this machine is founding choose its store's members. Call this before `register`.
+
+    An operator turns that off by deleting the key, so this default has to be stored.
+    """
+    await client.txn(Txn().when(missing(records.MACHINES + machine.name)).then(put(records.AUTO_MEMBERS)))
+
+
 async def register(client: Client, machine: MachineConfig, roles: Sequence[str]) -> None:
     """Register the first machine in the running store. The others are registered when they join."""
     record, key = describe(machine, roles), records.MACHINES + machine.name

@@ -10,6 +10,7 @@ from plasmacloud.backup.records import Report
 from plasmacloud.cli.status.doctor import doctor
 from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.cluster.supervisor.machine_state import RoleReport
+from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.doctor_checks import DAY_S, DoctorInputs, Space, run_checks
 from plasmacloud.vmc.model.storage_records import DiskServer
 
@@ -90,20 +91,13 @@ def test_a_host_that_has_fallen_back_to_emulation_is_reported() -> None:
     assert [it.subject for it in findings if "cannot use KVM" in it.says] == ["h2"]
 
 
-@pytest.mark.parametrize(("hosts", "is_unset", "findings"), [(2, True, 1), (1, True, 0), (2, False, 0)])
-def test_migration_at_a_host_stop_is_suggested_until_the_operator_has_chosen(hosts, is_unset, findings):
-    host = msgspec.structs.replace(MACHINE, roles=(RoleReport(name="host", state="ready"),))
-    facts = msgspec.structs.replace(WELL, machines=(host,) * hosts, lacks_host_stop_setting=is_unset)
-    assert sum("--on-host-stop migrate" in advice.command for advice in run_checks(facts)) == findings
-
-
 @pytest.mark.parametrize(("without_kvm", "exit_code"), [((), 0), (("h2",), 1)])
 def test_a_suggestion_is_printed_but_does_not_change_the_exit_code(without_kvm, exit_code, capsys):
-    host = changed(MACHINE, roles=(RoleReport(name="host", state="ready"),))
-    facts = changed(WELL, machines=(host, host), lacks_host_stop_setting=True, hosts_without_kvm=without_kvm)
-    settings = SimpleNamespace(output="table", run=lambda _: run_checks(facts))
+    suggestion = Advice(subject="a drive", says="is not encrypted", command="lsblk", optional=True)
+    findings = [*run_checks(changed(WELL, hosts_without_kvm=without_kvm)), suggestion]
+    settings = SimpleNamespace(output="table", run=lambda _: findings)
     assert inspect.unwrap(doctor.callback)(settings) == exit_code
-    assert "--on-host-stop migrate" in capsys.readouterr().out
+    assert "lsblk" in capsys.readouterr().out
 
 
 def test_old_restarts_of_a_stable_role_are_not_reported() -> None:

@@ -82,7 +82,7 @@ def test_failover_waits_longer_when_most_hosts_are_missing() -> None:
     cluster.lease("h1")
     cluster.settle(after_s=5)
     assert cluster.where() == before, "the others may follow"
-    cluster.settle(after_s=10)
+    cluster.settle(after_s=40)
     assert cluster.where() == {"a": "running h1", "b": "running h1", "c": "running h3"}
 
 

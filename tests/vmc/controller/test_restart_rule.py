@@ -18,32 +18,32 @@ from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import HostLinks, HostRecord, Phase
 from plasmacloud.vmc.service.what_if import outlook
 
-NEW, OLD = FailoverSettings(restart_delay_s=15), FailoverSettings()
+DEFAULT, PROMPT = FailoverSettings(), FailoverSettings(restart_delay_s=0)
 DARK = {"had_redundant_links": True, "reply": Reply.SILENT_ALONE}
 
 
 @pytest.mark.parametrize(
-    ("facts", "new_s", "reason", "old_s"),
+    ("facts", "default_s", "reason", "prompt_s"),
     [
         ({}, 15, Reason.DELAY, 0.2),
         ({"reply": Reply.SILENT_ALONE}, 15, Reason.DELAY, 0.2),
         ({"confirmed_dead": True, "shared_outage_s": 0}, 0, Reason.CONFIRMED, 0),
         ({"reply": Reply.REFUSES}, 0.2, Reason.KEEPER_GONE, 0.2),
-        ({"reply": Reply.REFUSES, "shared_outage_s": 0}, 0.2, Reason.KEEPER_GONE, 30),
-        ({"reply": Reply.REFUSES, "shared_outage_s": 0, "observer_started_s": -2}, 60, Reason.SHARED_OUTAGE, 30),
+        ({"reply": Reply.REFUSES, "shared_outage_s": 0}, 0.2, Reason.KEEPER_GONE, 0.2),
+        ({"reply": Reply.REFUSES, "shared_outage_s": 0, "observer_started_s": -2}, 60, Reason.SHARED_OUTAGE, 60),
         (DARK, 0.2, Reason.LINKS_SILENT, 0.2),
         (DARK | {"reply": Reply.ANSWERS}, 15, Reason.DELAY, 0.2),
         (DARK | {"reply": Reply.SILENT}, 15, Reason.DELAY, 0.2),
         (DARK | {"is_alone": False}, 15, Reason.DELAY, 0.2),
         (DARK | {"observer_started_s": -4}, 15, Reason.DELAY, 0.2),
         (DARK | {"observer_rejoined_s": -3}, 15, Reason.DELAY, 2),
-        (DARK | {"shared_outage_s": -3}, 57, Reason.SHARED_OUTAGE, 27),
+        (DARK | {"shared_outage_s": -3}, 57, Reason.SHARED_OUTAGE, 57),
     ],
 )
-def test_the_time_of_a_restart_with_a_delay_and_in_a_cluster_that_never_had_one(facts, new_s, reason, old_s):
+def test_the_time_of_a_restart_with_the_default_delay_and_with_none(facts, default_s, reason, prompt_s):
     absence = Absence(since_s=0, **facts)
-    assert restart_time(absence, NEW, Rules()) == (new_s, reason)
-    assert restart_time(absence, OLD, Rules()).at_s == old_s
+    assert restart_time(absence, DEFAULT, Rules()) == (default_s, reason)
+    assert restart_time(absence, PROMPT, Rules()).at_s == prompt_s
 
 
 _PAST = st.just(-math.inf) | st.floats(-100, 100)
@@ -75,9 +75,10 @@ def test_only_evidence_shortens_the_delay_and_only_a_suspension_waits_forever(ab
 class Room(Cluster):
     """A new cluster with the VM web on h1, and the controller on h2. Its probes get ``reply``."""
 
-    def __init__(self, hosts=3, *, delay_s=15, nics=("eno1",)):
-        self.reply, self.outage, self.probes = Reply.SILENT_ALONE, None, 0
+    def __init__(self, hosts=3, *, delay_s=None, nics=("eno1",)):
+        self.reply, self.outage = Reply.SILENT_ALONE, None
         super().__init__(hosts, alike=True)
+        self.store.delete(RESTART_DELAY_KEY)
         if delay_s is not None:
             self.put(RESTART_DELAY_KEY, RestartDelay(delay_s=delay_s))
         record = records.decode_record(self.store.view[records.HOSTS + "h1"].value, HostRecord)
@@ -95,7 +96,6 @@ class Room(Cluster):
         return Observer(rejoined_ago_s=ago_s, outage=self.outage and Outage(self.outage[0], ago_s))
 
     def _probe(self, absent, _others):
-        self.probes += 1
         return dict.fromkeys(absent, self.reply)
 
     def reboot_switch(self, *returning):
@@ -170,7 +170,7 @@ def test_redundant_links_are_no_evidence_if_another_host_fell_silent_too():
     assert room.restarts_after(15)
 
 
-@pytest.mark.parametrize(("delay_s", "wait_s"), [(15, 60), (0, 60), (90, 90 + 3), (None, 30)])
+@pytest.mark.parametrize(("delay_s", "wait_s"), [(15, 60), (0, 60), (90, 90 + 3)])
 def test_a_late_host_gets_its_time_after_a_switch_reboot_also_under_a_new_controller(delay_s, wait_s):
     room = Room(delay_s=delay_s, nics=("a", "b"))
     room.reboot_switch("h2", "h3")
@@ -183,7 +183,7 @@ def test_a_late_host_gets_its_time_after_a_switch_reboot_also_under_a_new_contro
     assert room.has_restarted(0.6)
 
 
-@pytest.mark.parametrize(("delay_s", "wait_s"), [(15, 15), (None, 0.2)])
+@pytest.mark.parametrize(("delay_s", "wait_s"), [(15, 15), (0, 0.2)])
 def test_a_host_that_has_returned_from_a_shared_outage_gets_only_the_delay(delay_s, wait_s):
     room = Room(delay_s=delay_s)
     room.reboot_switch("h1", "h2", "h3")
@@ -233,19 +233,12 @@ def test_a_migrated_guest_outlasts_the_start_timeout_on_a_host_that_returns():
     assert room.where() == {"web": f"running {target}"}
 
 
-def test_a_cluster_that_never_had_a_delay_sends_no_probes():
-    room = Room(delay_s=None)
-    room.lose("h1")
-    assert room.restarts_after(0.2)
-    assert not room.probes
-
-
 @pytest.mark.parametrize(
     ("delay_s", "nics", "wait_s", "clause"),
     [
         (15, ("a",), 15, "about 19 s after a power cut; a second link would shorten that to 4 s"),
         (15, ("a", "b"), 0.2, "about 4 s after a power cut"),
-        (None, ("a",), 0.2, "about 4 s after a power cut"),
+        (0, ("a",), 0.2, "about 4 s after a power cut"),
     ],
 )
 def test_the_forecast_is_what_the_controller_does(delay_s, nics, wait_s, clause):

@@ -86,7 +86,7 @@ def test_the_highest_priority_gets_the_remaining_capacity() -> None:
     cluster.settle()
     cluster.lose("h1", "h2")
     cluster.boot("h3")
-    cluster.settle(after_s=40)
+    cluster.settle(after_s=70)
     assert cluster.where()["shop"] == "running h3"
     assert "no host has capacity" in cluster.reason("batch")
 

@@ -38,8 +38,7 @@ def test_a_drain_migrates_a_running_guest_and_keeps_its_hardware_version(store: 
         plasma("backup", "restore-vm", str(tmp_path / "backups"), "clock", "--as", "restored")
         assert json.loads(plasma("vm", "show", "restored", "-o", "json"))["hardware"] == 1, "a backup keeps the version"
 
-        assert cluster.cli.json("cluster", "migration", "show")["on_host_stop"] == "shutdown"
-        plasma("cluster", "migration", "set", "--on-host-stop", "migrate")
+        assert cluster.cli.json("cluster", "migration", "show")["on_host_stop"] == "migrate"
         plasma("host", "undrain", "h1")
         keeper = cluster.hosts["h2"].process
         keeper.signal(signal.SIGTERM)

@@ -20,6 +20,7 @@ from support.wait import wait_until
 def test_a_guest_whose_host_hangs_is_fenced_and_restarts_with_all_its_writes(ceph, vm_store, tmp_path):
     with administrator(ceph) as admin, CephCluster(tmp_path, vm_store, admin) as cluster:
         cluster.plasma(*ceph.pool_add_command("default"))
+        cluster.plasma("cluster", "failover", "set", "--restart-delay", "0s")
         cluster.plasma("vm", "create", "ticker", "clock")
         old = cluster.record(REPORTS, Report)
         (console,), (monitor,) = (tmp_path.glob(f"{old.host}/vms/clock-*.{kind}") for kind in ("console", "qmp"))

@@ -28,7 +28,7 @@ def test_a_confirmed_death_skips_the_failover_delay() -> None:
     cluster.settle()
     assert cluster.where() == {"a": "running h1", "b": "running h2", "c": "running h3"}
     cluster.lose("h1", "h2")
-    cluster.settle(after_s=Rules().outage_without_delay_s - 1)
+    cluster.settle(after_s=Rules().shared_outage_s - 1)
     assert cluster.where()["a"] == "running h1", "most hosts are missing: they may come back"
 
     confirm(cluster, "h1")

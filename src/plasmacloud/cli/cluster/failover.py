@@ -101,6 +101,4 @@ def _request(settings: CloudSettings, **change: object) -> None:
         state += f" ({printable(suspension.reason.encode())})" if suspension.reason else ""
     click.echo(f"failover  {state}")
     click.echo(f"lease     {format_duration(found.lease_s) if found.lease_s else 'set by each host (default: 3s)'}")
-    delay_s = found.restart_delay_s
-    delay = "not set, so VMs restart when the lease ends" if delay_s is None else f"{delay_s}s before VMs restart"
-    click.echo(f"delay     {delay}")
+    click.echo(f"delay     {found.restart_delay_s}s before VMs restart")

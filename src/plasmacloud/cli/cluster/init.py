@@ -76,7 +76,6 @@ def init(
     from plasmacloud.cluster import bootstrap
     from plasmacloud.cluster.supervisor.machine_state import running_supervisor
     from plasmacloud.control.zone_records import ZONES, encode_zone
-    from plasmacloud.operations.defaults import adopt_if_new
 
     given = MachineOptions(**flags)
     if given.from_backup is None and (disks_lost or backup_name):
@@ -91,7 +90,7 @@ def init(
     async def when_ready(machine: MachineConfig) -> None:
         async with connect(machine) as client:
             if not bootstrap.is_being_restored(machine):
-                await adopt_if_new(client, machine.name)
+                await bootstrap.choose_members_automatically(client, machine)
             await bootstrap.forget_other_machines(client, machine)
             bootstrap.finish_restore(machine)
             if given.zone:

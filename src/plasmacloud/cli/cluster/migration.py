@@ -28,7 +28,7 @@ def show(settings: CloudSettings) -> None:
 @migration.command(
     "set",
     epilog=examples(
-        "plasma cluster migration set --bandwidth 80MiB", "plasma cluster migration set --on-host-stop migrate"
+        "plasma cluster migration set --bandwidth 80MiB", "plasma cluster migration set --auto-repair rules"
     ),
 )
 @click.option(
@@ -38,13 +38,14 @@ def show(settings: CloudSettings) -> None:
     "--on-host-stop",
     type=click.Choice([policy.value for policy in HostStop]),
     help="When a host stops or reboots: migrate its guests live and return them afterwards, or shut them down and "
-    "start them on other hosts.",
+    "start them on other hosts. A cluster begins with migrate.",
 )
 @click.option(
     "--auto-repair",
     type=click.Choice([mode.value for mode in AutoRepair]),
     help="Migrate VMs automatically. rules restores failover capacity, anti-affinity groups, and required and "
-    "preferred hosts; full also evens out the load, and gives a new storage server its share of the disks.",
+    "preferred hosts; full also evens out the load, and gives a new storage server its share of the disks. "
+    "A cluster begins with full.",
 )
 @cloud_command
 def change(

@@ -75,8 +75,8 @@ COMPONENTS: Final = (
     Component(
         "Virtual machines",
         ("vm-", "service-restart"),
-        "Most of these scenarios run [without a restart delay](../standalone/lab.md#cables-switches-and-the-ups). In a "
-        "new cluster with one link, a silent host's VMs restart 15 s later.\n\n"
+        "The scenarios with a stale instance have a [restart delay](../standalone/lab.md#cables-switches-and-the-ups) "
+        "of 0 s. By default, a silent host's VMs restart 15 s later, unless it has two links.\n\n"
         "**Not survived**: a VM whose disk has a single replica stalls until its storage server is back "
         "(`plasma vm show` warns about this). If two hosts fail at once, their VMs restart on other hosts as far as "
         "capacity allows, and the rest wait.\n\n"

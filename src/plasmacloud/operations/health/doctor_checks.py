@@ -61,7 +61,6 @@ class DoctorInputs(msgspec.Struct, frozen=True, kw_only=True):
     shut_down: bool = False
     unscoped_keys: tuple[str, ...] = ()
     hosts_without_kvm: tuple[str, ...] = ()
-    lacks_host_stop_setting: bool = False
     inventory: Inventory = Inventory(hosts={}, pools={}, vms={})
     lease_s: int = 0
     with_second_link: tuple[str, ...] = ()
@@ -84,21 +83,7 @@ def run_checks(facts: DoctorInputs) -> list[Advice]:
         *_of_certificates(facts),
         *_of_releases(facts),
         *_of_access_keys(facts),
-        *_of_host_stops(facts),
     ]
-
-
-def _of_host_stops(facts: DoctorInputs) -> Iterator[Advice]:
-    hosts = sum(role.name == "host" for machine in facts.machines for role in machine.roles)
-    if facts.lacks_host_stop_setting and hosts > 1:
-        yield Advice(
-            subject="a host that reboots",
-            says="shuts its guests down: let them migrate live instead",
-            command="plasma cluster migration set --on-host-stop migrate",
-            cures=True,
-            runbook="reboots-shut-guests-down",
-            optional=True,
-        )
 
 
 def _of_access_keys(facts: DoctorInputs) -> Iterator[Advice]:

@@ -19,7 +19,7 @@ from plasmacloud.control.cluster_level import read_status
 from plasmacloud.lightningstor.recovery.store_link import metadata_store
 from plasmacloud.operations.health.doctor_checks import DoctorInputs, Space
 from plasmacloud.vmc.model.failover_settings import LEASE_KEY, failover_settings_in
-from plasmacloud.vmc.model.migration_settings import HostStop, lacks_host_stop, read_host_stop
+from plasmacloud.vmc.model.migration_settings import HostStop, read_host_stop
 from plasmacloud.vmc.model.records import SERVERS
 from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.service.store_health import store_health_if_known
@@ -55,7 +55,6 @@ async def gather_inputs(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
         coverage=await read_coverage(client),
         shut_down=bool((await client.get(cluster_records.SHUTDOWN)).kvs),
         unscoped_keys=await _unscoped_keys(client, tls),
-        lacks_host_stop_setting=await lacks_host_stop(client),
         hosts_without_kvm=tuple(name for name, it in inventory.hosts.items() if it.record and it.record.kvm_unusable),
         inventory=inventory,
         with_second_link=tuple(machine.name for machine in listed if machine.second_address),

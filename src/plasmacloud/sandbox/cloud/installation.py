@@ -20,6 +20,7 @@ from plasmacloud.sandbox.network.base import LOOPBACK
 
 _PREFIX: Final = store_keys.CLUSTER
 RESTART_DELAY_KEY: Final = store_keys.VM_STATE + "failover/restart-delay"
+AUTO_REPAIR_KEY: Final = store_keys.VM_STATE + "migration/auto-repair"
 _DEBIAN_PACKAGE: Final = "/usr/lib/plasmacloud"
 
 
@@ -66,7 +67,7 @@ def write_config(cloud: CloudPlan, machine: MachinePlan, *, bootstrap: bool = Fa
 
 def store_records(cloud: CloudPlan) -> dict[str, str]:
     """Return the keys and values that admit the machines to the cluster, and those of the plan's settings."""
-    records = {
+    records: dict[str, object] = {
         f"{_PREFIX}machines/{machine.name}": {
             "name": machine.name,
             "address": machine.address,
@@ -82,6 +83,8 @@ def store_records(cloud: CloudPlan) -> dict[str, str]:
         records[f"{_PREFIX}closed"] = {}
     if cloud.restart_delay_s is not None:
         records[RESTART_DELAY_KEY] = {"delay_s": cloud.restart_delay_s}
+    if cloud.auto_repair is not None:
+        records[AUTO_REPAIR_KEY] = cloud.auto_repair
     return {key: msgspec.json.encode(value).decode() for key, value in records.items()}
 
 

@@ -20,8 +20,8 @@ LONG_TIMERS: Final = {
     "PLASMA_CHAINFIRE_SERVE_HEARTBEAT_INTERVAL": "250ms",
 }
 """A machine's environment for a starved computer. These timers still expire soon enough to test a failover."""
-NEW_RESTART_DELAY_S: Final = 15
-"""The restart delay that `plasma cluster init` gives a new cluster."""
+DEFAULT_RESTART_DELAY_S: Final = 15
+"""The restart delay of a cluster whose operator has not chosen one."""
 
 RoleTables = Mapping[str, Mapping[str, Any]]
 """The tables of a ``server.toml``, by role."""
@@ -76,13 +76,14 @@ class MachinePlan:
 class CloudPlan:
     """A cloud, of which at least one machine has the store role. Without ``tls``, it is insecure and never closed.
 
-    Without ``restart_delay_s``, VMs restart as soon as their host's lease ends, as in a cluster from release 0.6.0.
+    ``restart_delay_s`` and ``auto_repair`` replace the cluster's defaults, as an operator's commands would.
     """
 
     machines: tuple[MachinePlan, ...]
     tls: bool = True
     closed: bool = True
-    restart_delay_s: float | None = None
+    restart_delay_s: int | None = None
+    auto_repair: str | None = None
 
     @property
     def is_closed(self) -> bool:

@@ -1,6 +1,7 @@
 """An in-memory cluster around the real controller: a store, scripted hosts, a pool and a manual clock."""
 
 import math
+from typing import Final
 
 import msgspec
 
@@ -10,8 +11,10 @@ from plasmacloud.control.conditions import encode_report, report_key
 from plasmacloud.vmc.controller.reconciler import Controller
 from plasmacloud.vmc.controller.restart.absences import Observer
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.failover_settings import RESTART_DELAY_KEY, RestartDelay
 from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE
 from plasmacloud.vmc.model.inventory import InventoryReader, Vm
+from plasmacloud.vmc.model.migration_settings import AUTO_REPAIR_KEY, HOST_STOP_KEY, AutoRepair, HostStop
 from plasmacloud.vmc.model.records import (
     Departure,
     Drain,
@@ -25,6 +28,13 @@ from plasmacloud.vmc.model.records import (
     VmSpec,
 )
 from plasmacloud.vmc.model.storage_records import Export, PoolRecord
+
+PLAIN_SETTINGS: Final = {
+    RESTART_DELAY_KEY: RestartDelay(delay_s=0).record,
+    AUTO_REPAIR_KEY: AutoRepair.OFF.record,
+    HOST_STOP_KEY: HostStop.SHUTDOWN.record,
+}
+"""The settings under which the controller neither waits nor migrates by itself, so that each step shows alone."""
 
 
 class MemoryStore:
@@ -72,6 +82,8 @@ class Cluster:
     def __init__(self, hosts: int = 3, *, pool: bool = True, alike: bool = False) -> None:
         self.alike = alike
         self.store = MemoryStore()
+        for key, value in PLAIN_SETTINGS.items():
+            self.store.put(key, value)
         self.now_s = 1000.0
         self.here_s = math.inf  # how long the controller's host has been there
         self.controller = self.new_controller()

@@ -28,7 +28,7 @@ def impatient() -> Controller:
 def _controller(start_within_s: float) -> Controller:
     rules = Rules(
         lease_grace_s=0.0,
-        outage_without_delay_s=0.0,
+        shared_outage_s=0.0,
         kill_within_s=0.0,
         lapse_s=0.0,
         backoff_s=(0.0,) * 5,

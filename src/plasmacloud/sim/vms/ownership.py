@@ -18,6 +18,7 @@ from plasmacloud.client.ops import CompareTarget, Delete, Put, Relation, Txn
 from plasmacloud.client.types import KeyValue
 from plasmacloud.control.conditions import Condition, Effect, encode_report, report_key
 from plasmacloud.control.reconciler import Reconciler
+from plasmacloud.sim.vms.cluster import PLAIN_SETTINGS
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE
 from plasmacloud.vmc.model.lifecycle import Cause
@@ -179,7 +180,7 @@ class Controllers:
 
 def _view(store: Values) -> dict[str, KeyValue]:
     """Return the store as a controller reads it, with every key at revision 2."""
-    values = {key: value for key, value in zip(KEYS, store, strict=True) if value is not None}
+    values = PLAIN_SETTINGS | {key: value for key, value in zip(KEYS, store, strict=True) if value is not None}
     values[records.POOLS + "default"] = encode_record(PoolRecord(name="default", address="storage:10809"))
     for host, lease in zip(HOSTS, LEASES, strict=True):
         if lease in values:

@@ -55,7 +55,7 @@ class Evacuations:
         An interruption as long as the cluster's lease silences an agent, but moves nothing. No guest is restarted for a
         condition that is younger than the restart delay.
         """
-        self._restart_delay_s = settings.restart_delay_s or 0
+        self._restart_delay_s = settings.restart_delay_s
         present = [
             (name, each.kind, each.subject, host.history.interruptions if host.history else 0)
             for name, host in inventory.hosts.items()

@@ -24,8 +24,8 @@ SUSPENSION_KEY: Final = FAILOVER + "suspension"
 MIN_LEASE_S: Final = 2
 MAX_LEASE_S: Final = 3600
 MAX_RESTART_DELAY_S: Final = 3600
-NEW_RESTART_DELAY_S: Final = 15
-"""The restart delay of a new cluster. It outlasts a replugged cable, and is about what a guest's reboot costs."""
+DEFAULT_RESTART_DELAY_S: Final = 15
+"""This delay outlasts a replugged cable, and is about what a guest's reboot costs."""
 
 
 class LeaseSetting(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,25 +53,20 @@ class Suspension(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FailoverSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings in force.
-
-    ``lease_s`` is 0 if each host uses its own setting. ``restart_delay_s`` is null in a cluster that has never had a
-    restart delay, and so keeps the timing of release 0.6.0.
-    """
+    """The settings in force. ``lease_s`` is 0 if each host uses its own setting."""
 
     lease_s: int = 0
     suspension: Suspension | None = None
-    restart_delay_s: int | None = None
+    restart_delay_s: int = DEFAULT_RESTART_DELAY_S
 
 
 def failover_settings_in(view: Mapping[str, KeyValue]) -> FailoverSettings:
-    """Return the settings in a view of the store. Of the undecodable records, only the lease is ignored."""
-    lease_s, suspension, delay_s = 0, None, None
+    """Return the settings in a view of the store. An undecodable suspension still suspends."""
+    lease_s, suspension, delay_s = 0, None, DEFAULT_RESTART_DELAY_S
     if lease := decode_or_none(view.get(LEASE_KEY), LeaseSetting):
         lease_s = lease.lease_s
     if SUSPENSION_KEY in view:
         suspension = decode_or_none(view[SUSPENSION_KEY], Suspension) or Suspension()
-    if RESTART_DELAY_KEY in view:
-        delay = decode_or_none(view[RESTART_DELAY_KEY], RestartDelay)
-        delay_s = delay.delay_s if delay else NEW_RESTART_DELAY_S
+    if delay := decode_or_none(view.get(RESTART_DELAY_KEY), RestartDelay):
+        delay_s = delay.delay_s
     return FailoverSettings(lease_s=lease_s, suspension=suspension, restart_delay_s=delay_s)

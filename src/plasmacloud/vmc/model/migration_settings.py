@@ -31,7 +31,7 @@ class MigrationSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HostStop(StrEnum):
-    """What happens to the guests of a host that stops. A cluster without the setting shuts them down."""
+    """What happens to the guests of a host that stops. By default, they migrate."""
 
     MIGRATE = "migrate"
     SHUTDOWN = "shutdown"
@@ -43,7 +43,7 @@ class HostStop(StrEnum):
 
 
 class AutoRepair(StrEnum):
-    """Which of the planner's moves the controller makes by itself. A cluster without the setting makes none."""
+    """Which of the planner's moves the controller makes by itself. By default, it makes all."""
 
     OFF = "off"
     RULES = "rules"  # all but those that only even out the load
@@ -56,9 +56,10 @@ class AutoRepair(StrEnum):
 
 
 def auto_repair_in(view: Mapping[str, "KeyValue"]) -> AutoRepair:
-    """Return the setting in a view of the store."""
-    stored = view.get(AUTO_REPAIR_KEY)
-    return next((each for each in AutoRepair if stored is not None and stored.value == each.record), AutoRepair.OFF)
+    """Return the setting in a view of the store. An unknown value permits no moves."""
+    if (stored := view.get(AUTO_REPAIR_KEY)) is None:
+        return AutoRepair.FULL
+    return decode_or_none(stored, AutoRepair) or AutoRepair.OFF
 
 
 async def read_auto_repair(client: "Client") -> AutoRepair:
@@ -73,18 +74,12 @@ async def write_auto_repair(client: "Client", mode: AutoRepair) -> None:
 
 def host_stop_in(view: Mapping[str, "KeyValue"]) -> HostStop:
     """Return the setting in a view of the store."""
-    is_set = HOST_STOP_KEY in view and view[HOST_STOP_KEY].value == HostStop.MIGRATE.record
-    return HostStop.MIGRATE if is_set else HostStop.SHUTDOWN
+    return decode_or_none(view.get(HOST_STOP_KEY), HostStop) or HostStop.MIGRATE
 
 
 async def read_host_stop(client: "Client") -> HostStop:
     """Return what happens to the guests of a host that stops. Raises `ClientError`."""
     return host_stop_in({stored.key.decode(): stored for stored in await client.get(HOST_STOP_KEY)})
-
-
-async def lacks_host_stop(client: "Client") -> bool:
-    """Return whether the setting has not been chosen. Raises `ClientError`."""
-    return not (await client.get(HOST_STOP_KEY)).kvs
 
 
 async def write_host_stop(client: "Client", policy: HostStop) -> None:

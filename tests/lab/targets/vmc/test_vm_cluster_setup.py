@@ -43,8 +43,9 @@ def test_a_layout_with_all_roles_is_a_default_closed_installation(tmp_path):
 @pytest.mark.parametrize(
     ("earlier", "later", "untimed", "is_shared"),
     [
-        ("vm-host-freeze", "vm-drain", False, True),
-        ("vm-host-freeze", "vm-host-death", True, False),  # The power cut would not drop any write.
+        ("vm-qemu-kill", "vm-drain", False, True),
+        ("vm-host-freeze", "vm-drain", False, False),  # The first has no restart delay.
+        ("vm-qemu-kill", "vm-host-death", True, False),  # The power cut would not drop any write.
         ("vm-host-death", "vm-drain", False, False),  # Write tracking would distort the measured times.
         ("vm-host-death", "vm-drain", True, True),
         ("vm-host-death", "vm-replica-failover", True, False),

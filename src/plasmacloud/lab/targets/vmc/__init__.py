@@ -6,8 +6,8 @@ lab enters an operator's commands on a further machine, `client`, and learns the
 records. With `--store etcd`, the supervisor runs etcd in the place of the store role. The machines inherit the
 variables of `LONG_TIMERS` from the lab. Set them only for scenarios whose fault lasts until the VMs have recovered.
 
-The scenarios of `room`, and the power cuts of `linux`, have the restart delay of a new cluster. The others test fencing
-and storage, and have none, so a VM restarts as soon as its host's lease ends.
+The cluster has the default settings. Only the scenarios that race a restart against a stale instance or a migration set
+the restart delay to 0 s. `PLASMA_LAB_RESTART_DELAY` changes the delay of the scenarios that work with any.
 
 A role that a fault kills is restarted by its supervisor, with the usual backoff, unless the fault is a lasting outage.
 Any other exit of a role fails the check `completed`, even if the supervisor repairs it. The evidence has each machine's

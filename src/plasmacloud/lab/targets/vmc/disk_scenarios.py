@@ -101,7 +101,7 @@ class VmStorageLost(VmHostDeath):
     """Permanently partitions a host from the storage, while the host keeps its lease."""
 
     name = "vm-storage-lost"
-    must_hold = "host loses the storage permanently: after about 16 s its VMs restart on a host that can reach it"
+    must_hold = "host loses the storage permanently: after about 22 s its VMs restart on a host that can reach it"
     default_trials = 2
     goes_first = False
     thresholds: ClassVar[dict[str, float]] = {"rto_p50_ms": 45_000, "rto_max_ms": 50_000}

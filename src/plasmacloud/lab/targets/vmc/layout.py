@@ -13,7 +13,6 @@ from plasmacloud.sandbox.cloud.plan import (
     DEFAULT_ROLES,
     IDENTITY_PORT,
     LONG_TIMERS,
-    NEW_RESTART_DELAY_S,
     PEER_PORT,
     CloudPlan,
     MachinePlan,
@@ -56,8 +55,8 @@ class Layout:
     """Whether the pool is in a Ceph cluster on the machine `names.CEPH`."""
     witness: bool = False
     """Whether the third store member runs on `names.WITNESS` instead of the third host."""
-    has_restart_delay: bool = False
-    """Whether the cluster has the restart delay of a new cluster. Otherwise, VMs restart when the lease ends."""
+    restart_delay_s: int | None = None
+    """The restart delay that replaces the cluster's default."""
     has_second_link: bool = False
 
     @property
@@ -106,4 +105,4 @@ class Layout:
             machines.append(
                 MachinePlan(name, address_of(name), data / name, tables, settings, timers, witness=is_witness)
             )
-        return CloudPlan(tuple(machines), restart_delay_s=NEW_RESTART_DELAY_S if self.has_restart_delay else None)
+        return CloudPlan(tuple(machines), restart_delay_s=self.restart_delay_s)

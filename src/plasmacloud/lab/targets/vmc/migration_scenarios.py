@@ -93,6 +93,7 @@ class VmMigrationFaults(_MigrationSuite):
     default_trials = 14
     storages = names.STORAGES
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 12_000}
+    restart_delay_s = 0  # The restart must race with what is left of the migration.
     fault = MigrateAndFail
     event = ""
 

@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import importlib.metadata
+import os
 import subprocess
 import sys
 from collections.abc import Mapping
@@ -12,6 +13,7 @@ from typing import ClassVar
 import msgspec
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.units import parse_duration
 from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed, check_traffic, experiment_checks
 from plasmacloud.lab.engine.cluster_sharing import RunningCluster
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
@@ -46,6 +48,7 @@ from plasmacloud.lab.targets.vmc.keeper_faults import FreezeKeeper, KillKeeper
 from plasmacloud.lab.targets.vmc.layout import Layout
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.steps import SECOND_COPY, drive
+from plasmacloud.sandbox.cloud.plan import DEFAULT_RESTART_DELAY_S
 from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.verify.checks import Check
 
@@ -54,6 +57,10 @@ MIN_TICKS = 30
 VMS = 2
 SUPERVISED = "supervised"
 """The plan option which says that `plasma server` ran the roles. Evidence from before release 0.4.0 lacks it."""
+DELAY_VARIABLE = "PLASMA_LAB_RESTART_DELAY"
+"""Gives another restart delay to the scenarios that work with any, such as ``0s`` for a shorter run."""
+PROMPT_RESTART = {"rto_p50_ms": 6000.0, "rto_max_ms": 10_000.0}
+"""The limits of a restart that does not wait for the restart delay."""
 _FIND_QEMU = """
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.qemu_programs import find_qemu
@@ -66,17 +73,26 @@ except ConfigError as error:
 """A script that finds QEMU. It runs in a subprocess, because the lab must not import the VM code under test."""
 
 
+def after_delay(thresholds: Mapping[str, float]) -> dict[str, float]:
+    """Return the same limits for a restart that waits for the default restart delay."""
+    return {name: limit_ms + DEFAULT_RESTART_DELAY_S * 1000 for name, limit_ms in thresholds.items()}
+
+
+def _chosen_delay_s() -> int | None:
+    return round(parse_duration(text)) if (text := os.environ.get(DELAY_VARIABLE)) else None
+
+
 class VmHostDeath(Suite):
     """Cuts the power of one of three hosts in each trial, while VMs write a counter to their disks."""
 
     name = "vm-host-death"
     target = "vmc"
     target_is = "three hosts with QEMU, disks served from a fourth machine"
-    must_hold = "host lost: its VMs restart elsewhere in seconds, never run twice, and lose no acknowledged write"
+    must_hold = "host lost: its VMs restart elsewhere after the delay, never run twice, and lose no acknowledged write"
     default_trials = 10
     of_vms = True
     goes_first = True
-    thresholds: ClassVar[dict[str, float]] = {"rto_p50_ms": 6000, "rto_max_ms": 10_000}
+    thresholds: ClassVar[dict[str, float]] = after_delay(PROMPT_RESTART)
 
     # `Layout` explains these attributes.
     storages: tuple[str, ...] = (names.STORAGE,)
@@ -86,8 +102,9 @@ class VmHostDeath(Suite):
     replicas = 2
     pool_settings: ClassVar[Mapping[str, object]] = {}
     small_disks = False
-    has_restart_delay = False
     has_second_link = False
+    restart_delay_s: int | None = None
+    """The delay that the scenario's subject needs. Otherwise, it has the cluster's default, or `DELAY_VARIABLE`."""
     fault: NewFault = PowerCut
     event = "host lost"
     """What the headline calls the fault. If it is empty, there is no headline."""
@@ -105,7 +122,7 @@ class VmHostDeath(Suite):
         version = importlib.metadata.version("plasmacloud")
         other = "" if store.name == "chainfire" else f", {store.version()}"
         vms = min(VMS, request.clients or VMS)
-        return self.new_plan(
+        plan = self.new_plan(
             request,
             f"plasmacloud {version}, {find_qemu()[0]}{other}",
             Traits(term_lags=False, graceful_statuses=(0,), election_timeout_ms=3000),
@@ -116,6 +133,7 @@ class VmHostDeath(Suite):
             shortened=request.preset.shortened,
             options={"vms": str(vms), "store": store.name, SUPERVISED: "yes"},
         )
+        return msgspec.structs.replace(plan, recovery_deadline_s=plan.recovery_deadline_s + DEFAULT_RESTART_DELAY_S)
 
     def layout(self, plan: ScenarioPlan) -> Layout:
         return Layout(
@@ -128,7 +146,7 @@ class VmHostDeath(Suite):
             small_disks=self.small_disks,
             tracks_writes=self.fault().cuts_power,
             etcd=plan.options["store"] == "etcd",
-            has_restart_delay=self.has_restart_delay,
+            restart_delay_s=_chosen_delay_s() if self.restart_delay_s is None else self.restart_delay_s,
             has_second_link=self.has_second_link,
         )
 
@@ -213,7 +231,8 @@ class _HostComesBack(VmHostDeath):
 
     default_trials = 5
     goes_first = False
-    thresholds: ClassVar[dict[str, float]] = {**VmHostDeath.thresholds, "old_copy_max_ms": 10_000}
+    restart_delay_s = 0  # The new instance must start while the stale one is most likely to write.
+    thresholds: ClassVar[dict[str, float]] = {**PROMPT_RESTART, "old_copy_max_ms": 10_000}
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         return [*super().judge(case, directory), check_old_copies(case, load(case, directory))]
@@ -275,6 +294,7 @@ class VmKeeperKill(VmHostDeath):
     must_hold = "a host's keeper killed: its guests die with it and are restarted; no acknowledged write is lost"
     default_trials = 5
     goes_first = False
+    thresholds: ClassVar[dict[str, float]] = PROMPT_RESTART
     fault = KillKeeper
 
     def headline(self, judgement: ScenarioResult) -> str:

@@ -11,7 +11,7 @@ from typing import ClassVar
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import Facts
 from plasmacloud.base.waiting import Polling, wait_for_event
-from plasmacloud.client import Client
+from plasmacloud.client import Client, put
 from plasmacloud.sim.cloud import storage_steps
 from plasmacloud.sim.cloud.cloud import Action
 from plasmacloud.sim.cloud.guest import Guest
@@ -24,6 +24,7 @@ from plasmacloud.sim.cloud.storage_steps import duration_s
 from plasmacloud.sim.cloud.store import Backup
 from plasmacloud.sim.kernel import Kernel, Process
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.failover_settings import RESTART_DELAY_KEY, RestartDelay
 from plasmacloud.vmc.model.storage_records import PoolRecord
 from plasmacloud.vmc.service.what_if import simulate_host_loss
 
@@ -58,6 +59,8 @@ class HostCloud(ServerCloud):
         self._is_aimed = False
         self.has_old_records = False
         """Whether the store has been restored or put back."""
+        # Most faults end within the default delay, and would never race with a restart. A step changes the delay.
+        self.store.execute("Put", put(RESTART_DELAY_KEY, RestartDelay(delay_s=0).record).message().SerializeToString())
 
     async def start(self) -> None:
         rng = self.kernel.rng

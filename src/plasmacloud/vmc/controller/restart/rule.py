@@ -10,7 +10,7 @@ An operator has confirmed the death.                   at once, even while failo
 The machine refuses connections to its keeper.         at once
 The host has a lease again, in a new incarnation.      at once; it is not absent, see `HostState.RESTARTED`
 Its redundant links fell silent, and no other host's.  at once
-Other hosts were cut off too.                          `SHARED_OUTAGE_S` after that outage, whatever links it has
+Other hosts were cut off too.                          `outage_patience_s` after that outage, whatever links it has
 Anything else.                                         after the cluster's restart delay
 =====================================================  ============================================================
 
@@ -38,8 +38,6 @@ from plasmacloud.vmc.controller.next_step import Rules
 from plasmacloud.vmc.controller.returning_hosts import STARTING_S
 from plasmacloud.vmc.model.failover_settings import FailoverSettings
 
-SHARED_OUTAGE_S: Final = 60.0
-"""The time that hosts get to return from a shared outage. Spanning tree blocks a port for up to 50 s."""
 REJOIN_S: Final = 5.0
 """The time that a keeper gets to acquire a lease once the network and the store work again."""
 RECONNECT_S: Final = 3.0
@@ -100,13 +98,13 @@ def restart_time(absence: Absence, settings: FailoverSettings, rules: Rules) -> 
         return Restart(absence.since_s, Reason.CONFIRMED)
     if settings.suspension is not None:
         return Restart(math.inf, Reason.SUSPENDED)
-    evidence = None if settings.restart_delay_s is None else _evidence(absence, settings)
+    evidence = _evidence(absence, settings)
     if evidence is Reason.KEEPER_GONE:
         return Restart(absence.since_s + rules.lease_grace_s, evidence)
     # A lease is renewed six times per TTL, so an interruption can end it up to a sixth of the TTL early.
     grace_s = max(rules.lease_grace_s, settings.lease_s / 6 + RECONNECT_S if settings.lease_s else 0.0)
     at_s = max(
-        absence.since_s + max(grace_s, 0.0 if evidence else settings.restart_delay_s or 0.0),
+        absence.since_s + max(grace_s, 0.0 if evidence else settings.restart_delay_s),
         absence.reachable_again_s + REJOIN_S,
         min(absence.observer_rejoined_s, absence.since_s + REJOIN_S) + REJOIN_S,
     )
@@ -116,8 +114,7 @@ def restart_time(absence: Absence, settings: FailoverSettings, rules: Rules) -> 
 
 def outage_patience_s(settings: FailoverSettings, rules: Rules) -> float:
     """Return how long hosts may take to return from a shared outage."""
-    delay_s = settings.restart_delay_s
-    return rules.outage_without_delay_s if delay_s is None else max(SHARED_OUTAGE_S, delay_s)
+    return max(rules.shared_outage_s, settings.restart_delay_s)
 
 
 def _evidence(absence: Absence, settings: FailoverSettings) -> Reason | None:

@@ -82,8 +82,10 @@ class Deployment:
     machine_roles: Mapping[str, Sequence[str]] = _ROLES
     witness = ""
     """The name of the machine that is a witness, if there is one."""
-    restart_delay_s: float | None = None
-    """The cluster's restart delay, or None while it has never been set."""
+    restart_delay_s: int = 0
+    """The cluster's restart delay. The default would keep most of the storm's short faults from any failover."""
+    auto_repair: str | None = "off"
+    """An operation turns the repair on for a while. At other times, the storm's model expects every VM to stay."""
 
     def __init__(
         self,
@@ -144,7 +146,7 @@ class Deployment:
             own = environment | drives if Equipment.DRIVES in equipment else environment
             address, is_witness = self.machines.address(name), name == self.witness
             plans.append(MachinePlan(name, address, self.directory / name, tables, {}, own, python, is_witness))
-        cloud_plan = CloudPlan(tuple(plans), restart_delay_s=self.restart_delay_s)
+        cloud_plan = CloudPlan(tuple(plans), restart_delay_s=self.restart_delay_s, auto_repair=self.auto_repair)
         self.cloud = LocalCloud(cloud_plan, self.directory, self.machines, timeout_s=_TIMEOUT_S)
         self.servers = self.cloud.servers
         self._second_site = self._plan_second_site(environment) if SECOND_SITE in hosts else None

@@ -40,7 +40,7 @@ class Restraint:
         self._generations = {uuid: status["generation"] for uuid, status in running.items()}
         self._hosts = {uuid: storm.consoles.guest(uuid).host for uuid in running}
         self._disks = {it.disk: uuid for uuid, it in (await storm.read(lambda: read_replicas(storm.api))).items()}
-        storm.causes = Causes(starved=self._is_starved, restart_delay_s=storm.deployment.restart_delay_s or 0)
+        storm.causes = Causes(starved=self._is_starved, restart_delay_s=storm.deployment.restart_delay_s)
 
     async def _needless_restart(self, name: str, uuid: str) -> str:
         storm, guest = self._storm, self._storm.consoles.guest(uuid)

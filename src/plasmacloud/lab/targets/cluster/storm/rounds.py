@@ -35,7 +35,7 @@ from plasmacloud.lab.targets.cluster.storm.service_load import ServiceLoad
 from plasmacloud.lab.targets.cluster.storm.standbys import audit_standbys
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, RoundFailed, Storm
 from plasmacloud.lab.targets.cluster.storm.status_judge import StatusJudge
-from plasmacloud.sandbox.cloud.plan import NEW_RESTART_DELAY_S
+from plasmacloud.sandbox.cloud.plan import DEFAULT_RESTART_DELAY_S
 from plasmacloud.verify.events import AnyEvent, FaultProof
 
 
@@ -120,8 +120,8 @@ class Round:
         """Use a new cluster's delay if the round tests it. Otherwise, it would keep most faults from any failover."""
         deployment = self._storm.deployment
         is_tested = any(step.do in (CABLE_REPLUG, SWITCH_REBOOT, UPS_SHUTDOWN) for step in steps)
-        delay_s = NEW_RESTART_DELAY_S if is_tested and self._is_current_release else 0
-        if delay_s != (deployment.restart_delay_s or 0):
+        delay_s = DEFAULT_RESTART_DELAY_S if is_tested and self._is_current_release else 0
+        if delay_s != deployment.restart_delay_s:
             await follow_manual(self._storm, "cluster", "failover", "set", "--restart-delay", f"{delay_s}s")
             deployment.restart_delay_s = delay_s
 

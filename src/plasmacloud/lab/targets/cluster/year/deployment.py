@@ -10,7 +10,7 @@ from typing import Final
 
 from plasmacloud.lab.targets.cluster.storm.deployment import Deployment
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable
-from plasmacloud.sandbox.cloud.plan import LONG_TIMERS, NEW_RESTART_DELAY_S
+from plasmacloud.sandbox.cloud.plan import DEFAULT_RESTART_DELAY_S, LONG_TIMERS
 
 BALLAST: Final = "ballast"
 _FULLNESS: Final = 0.6
@@ -39,7 +39,8 @@ class YearDeployment(Deployment):
 
     storage_workers = 1
     host_memory = "2560MiB"
-    restart_delay_s: float | None = NEW_RESTART_DELAY_S
+    restart_delay_s: int = DEFAULT_RESTART_DELAY_S
+    auto_repair: str | None = None
 
     def __init__(self, directory: Path, drive_bytes: int, lease_s: int, *, has_backups: bool) -> None:
         unused_roles = ("objects", "metrics", *(() if has_backups else ("backup",)))

@@ -81,7 +81,6 @@ class YearRig(DeploymentRig):
 
     async def _configure(self, deployment: Deployment, api: Api) -> None:
         await deployment.set_up("cluster", "failover", "set", "--lease", f"{self._lease_s}s")
-        await deployment.set_up("cluster", "migration", "set", "--on-host-stop", "migrate", "--auto-repair", "full")
 
     @property
     def _lease_s(self) -> int:

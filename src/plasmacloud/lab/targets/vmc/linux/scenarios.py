@@ -39,8 +39,8 @@ from plasmacloud.lab.targets.vmc.linux.reference.rig import ReferenceRig
 from plasmacloud.lab.targets.vmc.migration_scenarios import check_live_fence, check_moved
 from plasmacloud.lab.targets.vmc.paused_copy import PAUSES, copy_ms, pausing_qemu
 from plasmacloud.lab.targets.vmc.rig import VmRig
-from plasmacloud.lab.targets.vmc.scenarios import MIN_TICKS, VmHostDeath
-from plasmacloud.sandbox.cloud.plan import NEW_RESTART_DELAY_S
+from plasmacloud.lab.targets.vmc.scenarios import MIN_TICKS, VmHostDeath, after_delay
+from plasmacloud.sandbox.cloud.plan import DEFAULT_RESTART_DELAY_S
 from plasmacloud.verify.checks import Check
 from plasmacloud.verify.files import read_optional_lines
 
@@ -213,7 +213,7 @@ class VmPowerCut(LinuxSuite):
         "the machine with a VM and its primary replica loses power: with two links, the VM restarts on another one "
         "within seconds, with every acknowledged write"
     )
-    has_restart_delay = True
+    restart_delay_s = DEFAULT_RESTART_DELAY_S
     has_second_link = True
 
 
@@ -225,7 +225,7 @@ class VmPowerCutOneLink(VmPowerCut):
     goes_first = False
     has_second_link = False
     thresholds: ClassVar[dict[str, float]] = {
-        **{name: limit + NEW_RESTART_DELAY_S * 1000 for name, limit in LinuxSuite.thresholds.items()},
+        **after_delay(LinuxSuite.thresholds),
         "running_p50_ms": 20_000,
     }
 
@@ -240,7 +240,7 @@ class VmPowerCutAll(LinuxSuite):
     )
     default_trials = 4
     goes_first = False
-    has_restart_delay = True
+    restart_delay_s = DEFAULT_RESTART_DELAY_S
     all_roles = False
     thresholds: ClassVar[dict[str, float]] = {
         "running_p50_ms": 25_000,

@@ -21,6 +21,7 @@ from plasmacloud.lab.targets.vmc.linux.live_restore import InterruptedLiveRestor
 from plasmacloud.lab.targets.vmc.linux.observations import load_observations
 from plasmacloud.lab.targets.vmc.linux.pool_faults import InterruptedResync, ManyDisks, Trim, UnmountedDisk
 from plasmacloud.lab.targets.vmc.linux.reference.rig import DISCARDS_REPLICAS, ReferenceRig
+from plasmacloud.lab.targets.vmc.scenarios import after_delay
 from plasmacloud.lab.targets.vmc.steps import LASTS_S
 from plasmacloud.sandbox.disks.protocol import SyncAction
 from plasmacloud.sandbox.disks.syncs import syncs_problem
@@ -187,7 +188,7 @@ class VmDiskStorm(VmDiskError):
     )
     default_trials = 10
     discards_replicas = True
-    thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 45_000, "client_p50_ms": 45_000, "client_max_ms": 50_000}
+    thresholds: ClassVar[dict[str, float]] = after_delay(VmResyncInterrupted.thresholds)
     may_restart = True
     fault = DiskStorm
 

@@ -21,13 +21,14 @@ from plasmacloud.lab.targets.vmc.migration_faults import Migrate
 from plasmacloud.lab.targets.vmc.rbd.faults import FreezeAndWakeGuest
 from plasmacloud.lab.targets.vmc.rbd.rig import RbdRig
 from plasmacloud.lab.targets.vmc.rig import VmRig
-from plasmacloud.lab.targets.vmc.scenarios import VmSecondCopy
+from plasmacloud.lab.targets.vmc.scenarios import VmSecondCopy, after_delay
 from plasmacloud.sandbox.ceph import ceph_problem
 from plasmacloud.verify.checks import Check
 from plasmacloud.verify.files import read_optional_lines
 
 _MONITOR_COMMIT_MS: Final = 1000
 """Ceph's default ``paxos_propose_interval``. A migrating guest is paused until its source is on the blocklist."""
+_PROMPT_RESTART: Final = {**LinuxSuite.thresholds, "running_max_ms": 6000}
 
 
 class _OnCeph(LinuxSuite):
@@ -56,8 +57,8 @@ class RbdPowerCut(_OnCeph):
     """Cuts the power of the VM's host."""
 
     name = "vm-rbd-power-cut"
-    must_hold = "the host of a VM on Ceph loses power: the VM runs elsewhere within 6 s, with every acknowledged write"
-    thresholds: ClassVar[dict[str, float]] = {**LinuxSuite.thresholds, "running_max_ms": 6000}
+    must_hold = "the host of a VM on Ceph loses power: the VM runs elsewhere within 21 s, with every acknowledged write"
+    thresholds: ClassVar[dict[str, float]] = after_delay(_PROMPT_RESTART)
     fault: NewFault = PowerCut
 
     def checks_of_fault(self, recoveries: list[Failover], evidence: Evidence) -> list[Check]:
@@ -73,7 +74,8 @@ class RbdHostFreeze(RbdPowerCut):
     name = "vm-rbd-host-freeze"
     must_hold = "the host of a VM on Ceph freezes: the VM runs elsewhere within 6 s, and the stale guest cannot write"
     all_roles = False
-    thresholds: ClassVar[dict[str, float]] = {**RbdPowerCut.thresholds, "old_copy_max_ms": 10_000}
+    restart_delay_s = 0  # The stale guest must wake while its writes are still in flight.
+    thresholds: ClassVar[dict[str, float]] = {**_PROMPT_RESTART, "old_copy_max_ms": 10_000}
     fault: NewFault = FreezeAndWakeGuest
 
     def judge(self, case: Case, directory: Path) -> list[Check]:

@@ -11,7 +11,7 @@ from plasmacloud.lab.targets.vmc.host_faults import HostFault, PowerCut
 from plasmacloud.lab.targets.vmc.infrastructure_faults import all_in_sync, all_tick
 from plasmacloud.lab.targets.vmc.observations import ClusterState, Interruption
 from plasmacloud.lab.targets.vmc.rig import VmRig
-from plasmacloud.sandbox.cloud.plan import NEW_RESTART_DELAY_S
+from plasmacloud.sandbox.cloud.plan import DEFAULT_RESTART_DELAY_S
 from plasmacloud.sandbox.network import isolate
 from plasmacloud.sandbox.network.cables import Cables
 from plasmacloud.verify.events import FaultInjected
@@ -20,7 +20,7 @@ UNPLUGGED_S: Final = (10, 5, 3)
 """How long the cable is out in each trial."""
 SWITCH_REBOOTS_S: Final = ((30, 0), (5, 35), (120, 0), (5, 0), (30, 45), (120, 35))
 """How long the switch is off in each trial, and how much later than the others one port begins to forward."""
-_RESTART_DUE_S: Final = NEW_RESTART_DELAY_S + 6
+_RESTART_DUE_S: Final = DEFAULT_RESTART_DELAY_S + 6
 """The delay begins when the lease of 3 s ends, and a restarted guest needs a moment for its first write."""
 _STEADY_S: Final = 4.0
 """How long the lab watches the guests after they have resumed, because a disk may still move."""
@@ -60,7 +60,7 @@ class ReplugCable(HostFault):
         cables = await self._unplug(rig, (rig.victim,))
         await self._wait(UNPLUGGED_S[(rig.trial - 1) % len(UNPLUGGED_S)])
         proof = await cables.plug()
-        landed = proof.landed and proof.seconds < NEW_RESTART_DELAY_S
+        landed = proof.landed and proof.seconds < DEFAULT_RESTART_DELAY_S
         rig.record_proof(self.name, landed, proof.text)
         rig.recorder.append(names.INTERRUPTIONS, Interruption(rig.trial, proof.began_ns, proof.ended_ns))
         return self._began_ns

@@ -24,6 +24,7 @@ from plasmacloud.lab.targets.vmc.room.faults import (
 )
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
 from plasmacloud.lab.targets.vmc.zones.checks import last_stay
+from plasmacloud.sandbox.cloud.plan import DEFAULT_RESTART_DELAY_S
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.files import read_optional_lines
 
@@ -42,7 +43,7 @@ class VmNeighbourDeath(VmHostDeath):
     default_trials = 4
     goes_first = False
     storages = names.HOSTS
-    has_restart_delay = True
+    restart_delay_s = DEFAULT_RESTART_DELAY_S
     thresholds: ClassVar[dict[str, float]] = {
         "rto_p50_ms": 20_000,
         "rto_max_ms": 25_000,

@@ -26,7 +26,7 @@ from plasmacloud.lab.targets.vmc.checks import (
 from plasmacloud.lab.targets.vmc.failovers import Evidence, acknowledged_ticks, failovers
 from plasmacloud.lab.targets.vmc.layout import Layout
 from plasmacloud.lab.targets.vmc.rig import VmRig
-from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
+from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath, after_delay
 from plasmacloud.lab.targets.vmc.zones.checks import check_zones, last_stay
 from plasmacloud.lab.targets.vmc.zones.faults import (
     LinkCut,
@@ -40,18 +40,20 @@ from plasmacloud.lab.targets.vmc.zones.steps import drive
 from plasmacloud.verify.checks import Check
 from plasmacloud.verify.files import read_optional_lines
 
+_PROMPT_RESTART = {"rto_p50_ms": 10_000.0, "rto_max_ms": 10_000.0, "gap_max_ms": 10_000.0}
+
 
 class ZonePowerCut(VmHostDeath):
     """Cuts the power of each room in turn, with and without the store's leader."""
 
     name = "vm-zone-power-cut"
     must_hold = (
-        "a zone loses power: its VMs run in the other within 10 s, never run twice, and lose no acknowledged write"
+        "a zone loses power: its VMs run in the other within 25 s, never run twice, and lose no acknowledged write"
     )
     default_trials = 4
     goes_first = False
     storages = names.HOSTS
-    thresholds: ClassVar[dict[str, float]] = {"rto_p50_ms": 10_000, "rto_max_ms": 10_000, "gap_max_ms": 10_000}
+    thresholds: ClassVar[dict[str, float]] = after_delay(_PROMPT_RESTART)
     fault: Callable[[], ZoneFault] = RoomPowerCut
     event = "zone lost"
 
@@ -116,7 +118,8 @@ class ZoneLinkCut(ZonePowerCut):
         "and the stale instances cannot write"
     )
     default_trials = 2
-    thresholds: ClassVar[dict[str, float]] = {**ZonePowerCut.thresholds, "old_copy_max_ms": 10_000}
+    restart_delay_s = 0  # The new instances must start while the stale ones are most likely to write.
+    thresholds: ClassVar[dict[str, float]] = {**_PROMPT_RESTART, "old_copy_max_ms": 10_000}
     fault = LinkCut
     event = "zone cut off"
 

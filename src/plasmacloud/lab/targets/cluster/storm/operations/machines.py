@@ -186,7 +186,6 @@ async def ups_shutdown(storm: Storm, step: Step) -> None:
         raise NotApplicable("an earlier release expects all machines to stop together")
     await heal(storm)
     await _resume_guests(storm)
-    await follow_manual(storm, "cluster", "migration", "set", "--on-host-stop", "migrate")
     await stop_on_ups_signal(storm, step.pick(*UPS_ORDERS.values()))
 
 
