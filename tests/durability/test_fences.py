@@ -90,6 +90,7 @@ def test_a_fence_waits_for_a_write_in_flight_which_is_never_acknowledged(run, ro
     run(test)
 
 
+@pytest.mark.interpreted
 def test_a_write_that_waits_for_the_lock_during_a_fence_reaches_no_replica(run, monkeypatch):
     async def test(guest, primary, secondary):
         group, (export,) = primary.files.group, primary.disk.exports()
@@ -256,6 +257,7 @@ def test_a_fua_write_is_synced_although_an_ordinary_write_arrives_with_it(run):
     run(test)
 
 
+@pytest.mark.interpreted
 def test_a_step_down_cuts_the_guest_off_before_it_releases_the_writes_that_the_secondary_lacks(run):
     async def test(guest, primary, secondary):
         (export,), was_closed = primary.disk.exports(), []

@@ -32,6 +32,7 @@ def test_a_reset_closes_from_every_live_state() -> None:
             assert next_state(state, event) is S.CLOSED
 
 
+@pytest.mark.interpreted
 def test_an_illegal_event_raises_and_changes_nothing() -> None:
     class Peer:
         peer_initial_window = 10

@@ -86,6 +86,7 @@ def test_a_pending_handshake_is_dropped_when_the_required_version_rises() -> Non
     run(main)
 
 
+@pytest.mark.interpreted
 def test_a_refused_member_logs_once_and_keeps_retrying() -> None:
     async def main() -> None:
         retry = steady_options(refused_retry_min_s=0.01, refused_retry_max_s=0.02)
