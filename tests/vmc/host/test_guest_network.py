@@ -15,9 +15,11 @@ from websockets.exceptions import ConnectionClosedError, InvalidStatus
 from websockets.sync.client import connect
 
 from plasmacloud.base.process import free_ports
+from plasmacloud.control.silence import SILENT
 from plasmacloud.guests import caller
 from plasmacloud.vmc.host.data_dir import file_stem
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.hardware import NEWEST
 from plasmacloud.vmc.model.records import HostLease, HostRecord, RunState
 from plasmacloud.vmc.network.control_protocol import PeerSwitch, SwitchSpec
 from plasmacloud.vmc.network.switch import Switch
@@ -171,3 +173,21 @@ def test_a_host_forwards_connections_to_its_guests(world: World) -> None:
     assert b"clock is not on a network that supports port forwarding" in told.stderr
     with pytest.raises(InvalidStatus, match="404"):
         connect(url, proxy=None)
+
+
+def test_a_guest_that_boots_in_a_silent_cluster_gets_its_link_when_that_is_resumed(world: World) -> None:
+    def has_link() -> bool:
+        """Read the status field of the NIC's legacy registers, as a driver would."""
+        (nic,) = (it for bus in world.ask_qemu("query-pci") for it in bus["devices"] if it["qdev_id"] == "nic0")
+        port = next(region["address"] for region in nic["regions"] if region["type"] == "io") + 26
+        return bool(int(world.ask_qemu("human-monitor-command", **{"command-line": f"i/b {port}"}).split()[-1], 16) & 1)
+
+    world.client.put(SILENT, "")
+    world.launch(network="user", hardware=NEWEST)
+    assert world.wait_until(RunState.RUNNING).plugged.silenced
+    world.wait_for_ticks()
+    assert not has_link(), "before the agent's first hot-plug pass"
+    world.set_phase(records.Phase.RUNNING)
+    world.client.delete(SILENT)
+    wait_until(lambda: not world.report().plugged.silenced, "the agent has noticed the resumption")
+    assert has_link()

@@ -125,6 +125,7 @@ class Start(_Request, frozen=True, kw_only=True, tag="start"):
     arrives: bool = False
     boots: bool = False  # see `GuestView`
     segment: str = ""
+    disconnected_nics: tuple[str, ...] = ()  # their links are down before the guest first runs
 
 
 class Pause(_Request, frozen=True, kw_only=True, tag="pause"):

@@ -88,8 +88,9 @@ class GuestLauncher:
                 devices=devices, sizes=export.volumes, taps=taps, board=board, assigned=assigned, silenced=silenced
             )
             await self._provide_devices(spec, owner.generation, plugged, export)
+            down = (*devices.disconnected_nics, *(outside_nics(spec) if silenced else ()))
             log.info("starting guest", vm=spec.name, generation=owner.generation, export=export.name)
-            await self._launch(spec, owner.generation, epoch, argv, groups, boots=export.rbd is not None)
+            await self._launch(spec, owner.generation, epoch, argv, groups, boots=export.rbd is not None, down=down)
         return True
 
     async def prepare_target(self, spec: VmSpec, owner: Owner, report: Report | None) -> None:
@@ -152,6 +153,7 @@ class GuestLauncher:
         *,
         arrives: bool = False,
         boots: bool = False,
+        down: tuple[str, ...] = (),
     ) -> None:
         stem = file_stem(spec.name, spec.uuid)
         await self._keeper.request(
@@ -166,4 +168,5 @@ class GuestLauncher:
             arrives=arrives or boots,
             boots=boots,
             segment=spec.segment,
+            disconnected_nics=down,
         )

@@ -275,7 +275,7 @@ class _Pass:
             await self._record(nics=tuple(sorted([*others, wanted], key=lambda nic: nic.slot)))
 
     async def _links(self, target: Devices, silenced_nics: tuple[str, ...]) -> None:
-        """Set the links. QEMU starts with all of them up, whatever the record says, and a migration keeps them."""
+        """Set the links, whatever the record says, since a new NIC has its link up. A migration keeps them."""
         present = self._present | {nic.name for nic in self._devices.nics}
         down, was_silenced = {*target.disconnected_nics, *silenced_nics}, self._plugged.of(self._guest).silenced
         maybe_down = [f"nic{slot}" for slot in (0, *NIC_SLOTS)] if was_silenced else self._devices.disconnected_nics

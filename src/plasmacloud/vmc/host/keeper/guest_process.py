@@ -192,6 +192,8 @@ class Guest:
             guest.monitor.close()
             raise ProcessError(f"cannot monitor {process.name}: {error.strerror}") from error
         guest._say("qmp_capabilities", {"enable": ["oob"]})
+        for name in order.disconnected_nics:
+            guest._say("set_link", {"name": name, "up": False}, reply_id="initial-link")
         return guest
 
     @classmethod
@@ -547,9 +549,11 @@ class Guest:
             self._unanswered = command
             self._say(command)
 
-    def _say(self, command: str, arguments: Mapping[str, object] | None = None, *, at_once: bool = False) -> None:
+    def _say(
+        self, command: str, arguments: Mapping[str, object] | None = None, *, at_once: bool = False, reply_id: str = ""
+    ) -> None:
         """Send a QMP command. ``at_once`` sends it out of band, which only a few commands support."""
-        order = {"exec-oob" if at_once else "execute": command, "arguments": arguments or {}, "id": command}
+        order = {"exec-oob" if at_once else "execute": command, "arguments": arguments or {}, "id": reply_id or command}
         try:
             self.monitor.send(msgspec.json.encode(order) + b"\n")
         except Disconnected:
