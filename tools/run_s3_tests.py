@@ -10,6 +10,7 @@ import base64
 import collections
 import configparser
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -22,8 +23,6 @@ from plasmacloud.base.process import ManagedProcess
 
 PLASMA = [sys.executable, "-m", "plasmacloud"]
 PORT = 8000
-NOT_RUN = ("bucket_logging", "lifecycle_expiration", "lifecycle_transition", "cloud_transition", "cloud_restore")
-"""Tests of Ceph's bucket logging, and tests that need a server whose days last ten seconds."""
 
 
 def configure(checkout: Path, scratch: Path) -> Path:
@@ -66,14 +65,8 @@ def run(checkout: Path, python: str, arguments: list[str], scratch: Path) -> Non
             server.start()
         wait_until_ready()
         os.environ["S3TEST_CONF"] = str(configure(checkout, scratch))
-        (scratch / "not_run.py").write_text(
-            "import pytest\n"
-            "def pytest_collection_modifyitems(items):\n"
-            "    for item in items:\n"
-            f"        if any(map(item.get_closest_marker, {NOT_RUN})):\n"
-            "            item.add_marker(pytest.mark.skip)\n"
-        )
-        pytest = [python, "-m", "pytest", "-q", "--tb=no", "-p", "not_run", "--timeout=120", "--junitxml=results.xml"]
+        shutil.copy(Path(__file__).with_name("s3_tests_plugin.py"), scratch / "plugin.py")
+        pytest = [python, "-m", "pytest", "-q", "--tb=no", "-p", "plugin", "--timeout=120", "--junitxml=results.xml"]
         environment = os.environ | {"PYTHONPATH": str(scratch)}
         subprocess.run(
             [*pytest, "s3tests/functional/test_s3.py", *arguments], cwd=checkout, env=environment, check=False
