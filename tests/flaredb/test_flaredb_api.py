@@ -141,7 +141,8 @@ def test_invalid_samples_are_reported_and_valid_ones_are_written(flare):
 
 def test_line_protocol_and_otlp_are_ingested(flare):
     lines = '# of a room\r\nair,n=a\\ b\\,c t=21.5,note="x, y\nz",open=T,count=3i 60\r\n\r\n'
-    assert post(flare, "/api/v2/write?precision=s", gzip.compress(lines.encode()), Content_Encoding="gzip")[0] == 204
+    status, body = post(flare, "/api/v2/write?precision=s", gzip.compress(lines.encode()), Content_Encoding="gzip")[:2]
+    assert (status, b"partial write: 1 text fields were dropped" in body) == (400, True)
     assert flare.samples('{n="a b,c"}', "__name__") == {
         ("air_t", 60_000): 21.5,
         ("air_open", 60_000): 1,
@@ -182,14 +183,14 @@ def test_samples_are_imported_exported_and_queried_in_sql(flare, tmp_path):
     for statement in (f"FROM '{table}'", f"COPY samples TO '{tmp_path}/out'", "SET enable_external_access = true"):
         assert flare.get("sql", query=statement, status=400)
     rows = map(str.split, flare.run("flaredb", "query", "t", "--at", "20", "--tenant", first).output.splitlines())
-    assert [len(row) for row in rows if row[0] == 't{n="b"}'] == [3], "scripts read the value as the third word"
+    assert [row[-1] for row in rows if row[0] == 't{n="b"}'] == ["7"]
 
 
 def test_rollups_outlive_the_retention(flare):
     raw, rolled = new_tenant(flare), new_tenant(flare)
     flare.write([({"__name__": "r"}, at, value) for at, value in ((0, 5), (1, 1), (59_999, 3))], tenant=raw)
     flare.run("flaredb", "tenant", "set", raw, "--rollup", f"1m:{raw}", code=6)
-    flare.run("flaredb", "tenant", "set", raw, "--rollup", f"1m:{rolled}", "--retention", "30d")
+    flare.run("flaredb", "tenant", "set", raw, "--rollup", f"1m:{rolled}", "--retention", "30d", "--yes")
     wanted = {
         (name, 60_000): value
         for name, value in {"min": 1, "max": 5, "sum": 9, "count": 3, "last": 3, "first": 5, "increase": 3}.items()
@@ -244,14 +245,29 @@ def test_merged_samples_and_dropped_points_are_reported(flare, tmp_path):
 
     (merged, dropped), now = counters(), int(time.time()) * 10**9
     lines = "".join(f"burst v={n} {now + 1000 * n}\n" for n in range(1001)) + 'burst note="text"'
-    status, _, headers = http(flare.url() + "/write", lines.encode())
-    assert (status, headers["X-FlareDB-Samples-Merged"], headers["X-FlareDB-Points-Dropped"]) == (204, "999", "1")
+    status, body, _ = http(flare.url() + "/write", lines.encode())
+    assert (status, b"1 text fields were dropped" in body, b"999 samples were replaced" in body) == (400, True, True)
     assert counters() == [merged + 999, dropped + 1]
     assert sorted(flare.samples("burst_v").values()) == [999, 1000]
     (tmp_path / "lines").write_text(lines)
-    output = flare.run("flaredb", "import", tmp_path / "lines").output
+    output = flare.run("flaredb", "import", tmp_path / "lines", code=9).output
     assert "999 samples were replaced" in output
     assert "1 text fields were dropped" in output
+    status, _, headers = http(flare.url() + "/write", f"again v=1 {now}\nagain v=2 {now}".encode())
+    assert (status, headers["X-FlareDB-Samples-Merged"]) == (204, "1"), "InfluxDB overwrites such a point too"
+
+
+def test_the_points_of_different_databases_stay_apart(flare, tmp_path):
+    at_ns = (now := int(time.time())) * 10**9
+    paths = ("write?db=prod&rp=autogen", "write?db=prod&rp=year", "api/v2/write?bucket=test", "write?db=default")
+    for value, path in enumerate(paths):
+        assert post(flare, f"/{path}", f"sales,db=own v={value} {at_ns}".encode())[0] == 204
+    assert b"is reserved" in post(flare, "/write?db=prod", b"sales,influx_db=test v=9")[1]
+    contexts = "# CONTEXT-DATABASE:a\n# CONTEXT-RETENTION-POLICY:autogen\n", "# CONTEXT-RETENTION-POLICY:week\n"
+    (tmp_path / "export").write_text("".join(f"{it}sales,db=own v=7 {at_ns}\n" for it in ("", *contexts)))
+    flare.run("flaredb", "import", tmp_path / "export", "--database", "bucket")
+    stored = {"prod": 0, "prod/year": 1, "test": 2, None: 3, "bucket": 7, "a": 7, "a/week": 7}
+    assert flare.samples('sales_v{db="own"}', "influx_db") == {(it, now * 1000): stored[it] for it in stored}
 
 
 def test_influxdb_clients_can_set_up(flare):

@@ -1,6 +1,7 @@
 """Import and export of sample files: Parquet, line protocol and Prometheus text. Text files may be gzipped."""
 
 import gzip
+import re
 import time
 import zlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
@@ -14,13 +15,15 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.files.text_file import decode_chunks
 from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.formats.exposition import read_exposition
-from plasmacloud.flaredb.formats.line_protocol import read_lines
+from plasmacloud.flaredb.formats.line_protocol import count_collisions, database_label, read_lines
 from plasmacloud.flaredb.formats.rejections import Rejections
 from plasmacloud.flaredb.formats.tables import HISTOGRAM, SCHEMA, from_table
 from plasmacloud.flaredb.remote import MetricsRemote, split_into_requests
 from plasmacloud.flaredb.storage.samples import SampleBatch, make_batch, union
 
 _TEXT_CHARS: Final = 4 << 20
+_CONTEXT: Final = re.compile(r"^(?=# CONTEXT-(?:DATABASE|RETENTION-POLICY):)", re.MULTILINE)
+"""Splits InfluxDB's export before each comment that names a database or a retention policy."""
 
 
 class UnreadableSamples(PlasmaError):
@@ -70,12 +73,19 @@ async def import_batches(
 
 
 def read_file(
-    path: Path, kind: str = "lines", precision: str = "ns", rejections: Rejections | None = None
+    path: Path,
+    kind: str = "lines",
+    precision: str = "ns",
+    rejections: Rejections | None = None,
+    *,
+    database: str = "",
+    tenant: str = "",
 ) -> Iterator[SampleBatch]:
     """Yield the samples of a file in batches, or raise `UnreadableSamples`.
 
     ``kind`` is the format of a text file: lines, prometheus or openmetrics. Its invalid lines are noted in
-    ``rejections``; a file that begins with megabytes of them is unreadable.
+    ``rejections``; a file that begins with megabytes of them is unreadable. ``database`` is that of line protocol,
+    until a comment of InfluxDB's export names another one.
     """
     try:
         with path.open("rb") as file:
@@ -84,7 +94,7 @@ def read_file(
                 return
             plain = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
             pieces = decode_chunks(iter(lambda: plain.read(_TEXT_CHARS), b""), errors="surrogateescape")
-            yield from _read_text(_whole_lines(pieces), kind, precision, rejections or Rejections())
+            yield from _read_text(_whole_lines(pieces), kind, precision, rejections or Rejections(), database, tenant)
     except UnicodeError:
         raise UnreadableSamples(f"{path} is neither Parquet nor text in UTF-8 or UTF-16") from None
     except (OSError, EOFError, zlib.error, pa.ArrowException, BadData) as error:
@@ -105,11 +115,20 @@ def _whole_lines(pieces: Iterable[str]) -> Iterator[str]:
         yield rest
 
 
-def _read_text(texts: Iterable[str], kind: str, precision: str, rejections: Rejections) -> Iterator[SampleBatch]:
-    line, now_ms = 1, time.time_ns() // 1_000_000
-    for text in texts:
+def _read_text(
+    texts: Iterable[str], kind: str, precision: str, rejections: Rejections, database: str, tenant: str
+) -> Iterator[SampleBatch]:
+    line, now_ms, policy = 1, time.time_ns() // 1_000_000, ""
+    for text in (section for each in texts for section in _CONTEXT.split(each) if section):
         if kind == "lines":
-            batch = make_batch(read_lines(text, precision, now_ms, rejections, line))
+            if text.startswith("# CONTEXT-DATABASE:"):
+                database, policy = _context_value(text), ""
+            elif text.startswith("# CONTEXT-RETENTION-POLICY:"):
+                policy = _context_value(text)
+            label = database_label(database, policy, tenant)
+            batch = make_batch(read_lines(text, precision, now_ms, rejections, line, database=label))
+            if batch.keys and len(union([batch], last_wins=True).times) < len(batch.run.ids):
+                rejections.collisions += count_collisions(text, precision, now_ms)
         else:
             batch = make_batch(
                 read_exposition(text, now_ms, {}, rejections, seconds=kind == "openmetrics", first_line=line)
@@ -118,3 +137,7 @@ def _read_text(texts: Iterable[str], kind: str, precision: str, rejections: Reje
             raise BadData(str(rejections))
         yield batch
         line += text.count("\n")
+
+
+def _context_value(text: str) -> str:
+    return text.partition("\n")[0].partition(":")[2].strip()

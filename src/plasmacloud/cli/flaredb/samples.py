@@ -144,13 +144,14 @@ def sql(settings: Settings, statement: str, **given: Any) -> None:
     default="ns",
     help="Unit of the timestamps in line protocol.",
 )
+@option("--database", default="", metavar="NAME", help="InfluxDB database or bucket, if the file does not name it.")
 @_where
 @cluster_command
-def import_samples(settings: Settings, file: Path, kind: str, precision: str, **given: Any) -> None:
+def import_samples(settings: Settings, file: Path, kind: str, precision: str, database: str, **given: Any) -> None:
     """Import samples from a Parquet file written by `export`, or from a text file (optionally gzipped).
 
-    Invalid lines are skipped and named; exit code 9 means that some were. Repeating an import does not duplicate
-    samples that have a timestamp.
+    Exit code 9 means that some data was left out, such as invalid lines or text fields. Repeating an import does not
+    duplicate samples that have a timestamp.
     """
     need_flaredb()
     from plasmacloud.flaredb.formats.rejections import Rejections
@@ -158,21 +159,20 @@ def import_samples(settings: Settings, file: Path, kind: str, precision: str, **
 
     rejections, merged = Rejections(), list[int]()
     tell = throttled(lambda count: say(f"{count} samples so far"))
+    batches = read_file(file, kind, precision, rejections, database=database, tenant=given["tenant"])
     count, refusal = _run(
         settings,
         given,
-        lambda remote: import_batches(remote, read_file(file, kind, precision, rejections), tell, merged.append),
+        lambda remote: import_batches(remote, batches, tell, merged.append),
         kind="import",
-        warning=lambda result: "some samples were refused" if result[1] or str(rejections) else "",
+        warning=lambda result: "some samples were refused" if result[1] or rejections.losses() else "",
     )
-    refusal = "; ".join(filter(None, (str(rejections), refusal)))
+    refusal = "; ".join(filter(None, (rejections.losses(), refusal)))
     click.echo(
         f"{count} samples were sent" + (f"; some were refused: {printable(refusal.encode())}" if refusal else "")
     )
-    if any(merged):
-        say(f"{sum(merged)} samples were replaced by later ones of the same series and millisecond", color="yellow")
-    if rejections.text_fields:
-        say(f"{rejections.text_fields} text fields were dropped, because FlareDB stores only numbers", color="yellow")
+    if (repeated := sum(merged) - rejections.collisions) > 0:
+        say(f"{repeated} samples were replaced by later ones of the same series and time", color="yellow")
     if refusal:
         raise click.exceptions.Exit(ExitCode.INCOMPLETE)
 

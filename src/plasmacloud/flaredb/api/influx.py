@@ -30,7 +30,7 @@ def health(*, ready: bool) -> web.Response:
 
 
 async def query(request: MetricsRequest) -> web.Response:
-    """Answer the InfluxQL statements that set up a writer. They change nothing: a tenant holds all databases."""
+    """Answer the InfluxQL statements that set up a writer. They change nothing: a database is only a label."""
     await request.read_form()
     tenant, results = request.backend.router.tenant(request.tenant), []
     for number, statement in enumerate(filter(str.strip, request.text("q").split(";"))):

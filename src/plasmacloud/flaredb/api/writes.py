@@ -8,7 +8,7 @@ from aiohttp import web
 from plasmacloud.flaredb.api import influx
 from plasmacloud.flaredb.api.request import MetricsRequest
 from plasmacloud.flaredb.errors import BadData
-from plasmacloud.flaredb.formats.line_protocol import read_lines
+from plasmacloud.flaredb.formats.line_protocol import count_collisions, database_label, read_lines
 from plasmacloud.flaredb.formats.protobuf import unsnap
 from plasmacloud.flaredb.formats.rejections import Rejections
 from plasmacloud.flaredb.formats.remote_write import read_remote_write, with_histograms
@@ -51,16 +51,18 @@ async def remote_write(request: MetricsRequest) -> web.Response:
 
 
 async def write_lines(request: MetricsRequest) -> web.Response:
-    """Ingest InfluxDB 1 or 2 line protocol. The header selects the tenant; database and bucket names are ignored."""
+    """Ingest InfluxDB 1 or 2 line protocol. Whatever InfluxDB would keep is either stored, or named in an error."""
     text = (await _body_for_objects(request)).decode("utf-8-sig", "surrogateescape").replace("\r\n", "\n")
-    batch = await _collect(
-        read_lines(text, request.text("precision", "ns"), request.now_ms, rejections := Rejections())
+    precision, rejections = request.text("precision", "ns"), Rejections()
+    database = database_label(
+        request.text("db", "") or request.text("bucket", ""), request.text("rp", ""), request.tenant
     )
+    batch = await _collect(read_lines(text, precision, request.now_ms, rejections, database=database))
     outcome = await _write(request, batch)
+    if outcome.merged:  # A repetition of the exact timestamp is no loss, because InfluxDB overwrites the point too.
+        rejections.collisions = await asyncio.to_thread(count_collisions, text, precision, request.now_ms)
     losses = _report_losses(request, outcome.merged, invalid=rejections.count, text=rejections.text_fields)
-    if problems := "; ".join(filter(None, (str(rejections), outcome.refusal))):
-        if outcome.merged or rejections.text_fields:
-            problems += f"; {outcome.merged} samples were merged and {rejections.text_fields} text fields dropped"
+    if problems := "; ".join(filter(None, (rejections.losses(), outcome.refusal))):
         raise BadData(f"partial write: {problems}")
     return web.Response(status=204, headers=influx.HEADERS | losses)
 

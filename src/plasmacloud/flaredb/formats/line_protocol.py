@@ -1,6 +1,7 @@
 """Parser for the InfluxDB line protocol. Each field becomes a series ``MEASUREMENT_FIELD``, as in Telegraf.
 
-Booleans become 1 and 0. String fields are skipped and counted.
+Booleans become 1 and 0. String fields are skipped and counted. The database becomes a label, so that the points of two
+databases never replace each other.
 """
 
 import re
@@ -21,6 +22,7 @@ NANOSECONDS: Final = {
     "m": 60 * 10**9,
     "h": 3600 * 10**9,
 }
+DATABASE_LABEL: Final = "influx_db"
 _WORD: Final = r"(?:[^\\,= \n]++|\\.)++"
 _VALUE: Final = r'"(?:[^"\\]++|\\[\s\S])*+"|[^, \n"]++'
 _LINE: Final = re.compile(
@@ -37,10 +39,26 @@ _MAX_PAIRS: Final = 100_000
 _BOOLEANS: Final = {"t": 1.0, "true": 1.0, "f": 0.0, "false": 0.0}
 
 
+def database_label(database: str, retention_policy: str, tenant: str) -> str:
+    """Return the value of `DATABASE_LABEL`, which is empty for the database that is named after the tenant.
+
+    InfluxDB 1.8 maps the bucket ``DATABASE/POLICY`` of its version 2 API to the same pair.
+    """
+    name = (f"{database}/{retention_policy}" if retention_policy else database).removesuffix("/")
+    return "" if (name := name.removesuffix("/autogen")) == tenant else name
+
+
 def read_lines(
-    text: str, precision: str, now_ms: int, rejections: Rejections, first_line: int = 1
+    text: str,
+    precision: str,
+    now_ms: int,
+    rejections: Rejections,
+    first_line: int = 1,
+    *,
+    database: str = "",
+    unit_ns: int = 10**6,
 ) -> Iterator[tuple[bytes, int, float]]:
-    """Yield the series key, timestamp and value of each sample. Lines must be separated by line feeds.
+    """Yield the series key, timestamp in ``unit_ns`` and value of each sample. Lines must be separated by line feeds.
 
     An invalid line is skipped as a whole and noted in ``rejections``. The DDL of InfluxDB's export files is ignored.
     """
@@ -53,24 +71,37 @@ def read_lines(
         try:
             if line is None and not _DDL.match(text, at):
                 raise BadData("expected MEASUREMENT,TAG=TEXT FIELD=NUMBER TIME")
-            yield from _samples(line, precision, now_ms, rejections) if line and line[1] else ()
+            yield from _samples(line, precision, now_ms, rejections, database, unit_ns) if line and line[1] else ()
         except (BadData, UnicodeError) as error:
             first_line, counted = first_line + text.count("\n", counted, at), at
             rejections.add(first_line, str(error) if isinstance(error, BadData) else "the line is not UTF-8")
         at = end
 
 
+def count_collisions(text: str, precision: str, now_ms: int) -> int:
+    """Count the samples that InfluxDB would keep, but that share their series and millisecond with another one."""
+    exact, truncated = set(), set()
+    for key, at_ns, _ in read_lines(text, precision, now_ms, Rejections(), unit_ns=1):
+        series = hash(key)  # The keys of one request can be many times its size.
+        exact.add((series, at_ns))
+        truncated.add((series, at_ns // 10**6))
+    return len(exact) - len(truncated)
+
+
 def _samples(
-    line: re.Match[str], precision: str, now_ms: int, rejections: Rejections
+    line: re.Match[str], precision: str, now_ms: int, rejections: Rejections, database: str, unit_ns: int
 ) -> Iterator[tuple[bytes, int, float]]:
     """Validate a whole line, and then build its keys one at a time, because each of them repeats the tags."""
     if line[0].count("=") > _MAX_PAIRS:
         raise BadData(f"the line has more than {_MAX_PAIRS} tags and fields")
-    tags, samples = make_key({_plain(name): _plain(value) for name, value in _TAG.findall(line[2])}), []
+    labels, samples = {_plain(name): _plain(value) for name, value in _TAG.findall(line[2])}, []
+    if database and labels.setdefault(DATABASE_LABEL, database) != database:
+        raise BadData(f"the tag {DATABASE_LABEL} is reserved for the name of the database")
+    tags = make_key(labels)
     name = make_key({NAME: f"{_plain(line[1])}_"})
     check_key_size(name + tags, rollup=True)  # The writer applies the exact limit.
-    at_ms = int(line[4]) * NANOSECONDS[precision] // 10**6 if line[4] else now_ms
-    if not _YEAR_1973_MS < at_ms < 2 * now_ms:
+    at_ns = int(line[4]) * NANOSECONDS[precision] if line[4] else now_ms * 10**6
+    if not _YEAR_1973_MS < (at_ms := at_ns // 10**6) < 2 * now_ms:
         for unit in ("s", "ms", "us", "ns"):
             if _YEAR_2001_MS < int(line[4] or 0) * NANOSECONDS[unit] // 10**6 < now_ms + 86_400_000:
                 where = "in the 1970s" if at_ms <= _YEAR_1973_MS else "far in the future"
@@ -83,7 +114,7 @@ def _samples(
         elif not value.startswith('"'):
             raise BadData(f"{value[:40]!r} is neither a number nor a quoted string")
     rejections.text_fields += len(fields) - len(samples)
-    return ((name + field + tags, at_ms, number) for field, number in samples)
+    return ((name + field + tags, at_ns // unit_ns, number) for field, number in samples)
 
 
 def _plain(text: str) -> str:
