@@ -10,6 +10,7 @@ import shutil
 from types import SimpleNamespace
 from unittest import mock
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 from simulated_disk import KEY, Opened
@@ -219,6 +220,21 @@ def schedule(vm, monkeypatch):
     return Schedule(
         place=lambda: vm.place, subjects=mock.AsyncMock(return_value=[]), machine="n1", key=KEY, keep={"last": 1}
     )
+
+
+@asynchronous
+async def test_a_job_fails_for_as_long_as_its_backup_lacks_the_locks_of_older_chunks(vm, schedule):
+    jobs = runner.JobRunner(vm.client, schedule, {"": lambda: vm.place})
+    await jobs.step()
+    await BACKUP_JOBS.put(vm.client, "locked", JobSettings(at="2:00"))
+    await BACKUP_JOBS.request_run(vm.client, "locked")
+    await jobs.step()
+    (backup,) = await vm.place.backups()
+    await vm.place.describe(msgspec.structs.replace(backup, unprotected="access denied"))
+    await BACKUP_JOBS.update(vm.client, "locked", lambda job: msgspec.structs.replace(job, due_ns=0))  # a retry
+    await jobs.step()
+    assert (await list_jobs(vm.client))[0].problem.endswith("is not immutable: access denied")
+    assert [each.proven for each in await vm.place.backups()] == [True]
 
 
 @asynchronous

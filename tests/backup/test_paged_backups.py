@@ -231,12 +231,13 @@ def test_a_failed_backup_does_not_make_the_next_one_store_everything(scaled, tmp
     assert disk.stored() == asyncio.run(disk.needed())
 
 
-def test_the_warning_about_a_missed_write_is_logged_and_survives_another_warning(scaled, tmp_path, capsys):
+def test_the_warning_about_a_missed_write_is_logged_and_a_backup_without_its_locks_fails(scaled, tmp_path, capsys):
     (disk := Tracked(tmp_path, 2)).back_up()
     disk.data[0] ^= 1
     with mock.patch.object(type(disk.place), "protect", side_effect=StorageError("refused")):
-        log_backup(disk.place, disk, disk.back_up(full=True))
-    assert "may lack this data; the object locks" in capsys.readouterr().err
+        log_backup(disk.place, disk, backup := disk.back_up(full=True))
+    assert "may lack this data" in capsys.readouterr().err
+    assert (backup.proven, "is not immutable" in backup.failure) == (True, True)
 
 
 def test_the_chunks_of_an_interrupted_attempt_are_verified_with_the_backup(scaled, tmp_path):

@@ -135,7 +135,7 @@ async def take_recorded_backup(
         task.identify(backup.identity)
         task.result = f"took {backup.name}" + (", verified by a test restore" if backup.proven else "")
         task.result += backup.full_read and f"; read all data, because {backup.full_read}"
-        if backup.failed:
+        if backup.failure:
             task.fail(backup.failure)
     return backup
 
@@ -213,12 +213,13 @@ async def _save_chunks(
 
 
 async def _protect(place: BackupDestination, backup: Backup) -> Backup:
-    """Extend the object locks that a backup depends on. It is usable without them, so a failure is only recorded."""
+    """Extend the object locks that a backup depends on. Without them it is kept, but it has a `Backup.failure`."""
     try:
         await place.protect(backup)
     except PlasmaError as error:
-        warnings = backup.warning, f"the object locks of its older data were not extended: {error}"
-        backup = msgspec.structs.replace(backup, warning="; ".join(filter(None, warnings)))
+        backup = msgspec.structs.replace(
+            backup, unprotected=f"the locks of its older chunks were not extended: {error}"
+        )
         await place.describe(backup)
     return backup
 

@@ -84,7 +84,7 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     full_read: str = ""
     """Why a backup that has a predecessor had to read all data of a disk, instead of only its changes."""
     skipped: int = 0
-    """The number of objects that were left out because they are encrypted with a client's key."""
+    """The number of objects that were left out because they use SSE-C, which happens only below release level 8."""
     read_all_ns: int = 0
     """When the chunks that it shares with earlier backups were last read back. 0 means never, or that one is bad.
 
@@ -108,6 +108,8 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a VM's file systems were frozen. Releases up to 0.5.0 did not record this."""
     warning: str = ""
     """A problem that does not keep the backup from being restored."""
+    unprotected: str = ""
+    """Why its older chunks are not locked for as long as it is. It can be restored, but its run has failed."""
     incomplete: str = ""
     """Says what the source failed to deliver, if anything."""
     damaged_chunks: int = 0
@@ -130,7 +132,9 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def failure(self) -> str:
-        """The error message of a run that has taken this backup, if it has `failed`."""
+        """The error message of a run that has taken this backup, or an empty string if that has succeeded."""
+        if not self.failed:
+            return self.unprotected and f"{self.name} is not immutable: {self.unprotected}"
         outcome = "is incomplete" if self.problem == self.incomplete else "failed its test restore"
         return f"{self.name} {outcome}: {self.problem}"
 

@@ -297,7 +297,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             await self._list(top, subject.below, run)
             if run.indexed_place and subject.below:
                 await note_listing(client, run.indexed_place, subject.below, await top.below(subject.below).backups())
-        if newest.failed:
+        if newest.failure:
             raise StorageError(newest.failure)
         run.errors[subject.below] = ""
 

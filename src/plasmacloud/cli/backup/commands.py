@@ -355,6 +355,8 @@ def key(file: Path) -> None:
 def _verification(backup: "Backup") -> str:
     if backup.failed:
         return f"cannot be restored{' completely' if backup.partial else ''}: {backup.problem}"
+    if backup.unprotected:
+        return f"not immutable: {backup.unprotected}"
     if backup.trial is None:
         return "not verified"
     skipped = f"incomplete: it lacks {backup.skipped} objects that need a client's key; " if backup.skipped else ""
