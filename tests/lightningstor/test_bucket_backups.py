@@ -7,9 +7,11 @@ import random
 import time
 from base64 import b64encode
 from datetime import UTC, datetime, timedelta
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
+from botocore.exceptions import ClientError
 from msgspec.structs import replace
 from s3_cluster import MIB, ROOT, S3Cluster, keys, open_up, read
 
@@ -206,7 +208,41 @@ def test_a_missing_chunk_costs_only_its_own_objects(
     assert describe(s3, f"{bucket}-2") == describe(s3, bucket)
 
 
-def test_objects_whose_keys_are_unavailable_are_reported(s3, bucket, call, back_up, restore):
+def test_sse_c_objects_come_back_as_ciphertext_that_only_their_key_reads(s3, bucket, call, back_up, restore, tmp_path):
+    key, secret = {"SSECustomerAlgorithm": "AES256", "SSECustomerKey": "k" * 32}, b"secret" * 20_000
+    bodies, parts = {"empty": b"", "whole": secret}, {"Bucket": bucket, "Key": "parts", **key}
+    for name, body in bodies.items():
+        s3.put_object(Bucket=bucket, Key=name, Body=body, **key)
+    parts["UploadId"] = s3.create_multipart_upload(**parts)["UploadId"]
+    uploaded = [
+        {"PartNumber": number, "ETag": s3.upload_part(**parts, PartNumber=number, Body=body)["ETag"]}
+        for number, body in ((2, bytes(5 * MIB)), (7, secret))
+    ]
+    s3.complete_multipart_upload(**parts, MultipartUpload={"Parts": uploaded})
+    bodies["parts"] = bytes(5 * MIB) + secret
+    first = back_up(bucket)
+    assert (first.proven, first.skipped, first.size_bytes > 5 * MIB) == (True, 0, True)  # Zeros would be compressed.
+    assert back_up(bucket).read_bytes == 0
+
+    assert [restore(bucket, "--as", "sse-c-1")["restored"] for _ in range(2)] == [3, 0]
+    back_up("sse-c-1")
+    restore("sse-c-1", "--as", "sse-c-2")
+    for name, body in bodies.items():
+        s3.delete_object(Bucket="sse-c-1", Key=name)
+        assert read(s3, "sse-c-2", name, **key) == body
+    assert read(s3, "sse-c-2", "parts", Range=f"bytes={5 * MIB - 1}-{5 * MIB + 5}", **key) == b"\0secret"
+    with pytest.raises(ClientError, match="different customer key"):
+        read(s3, "sse-c-2", "whole", **key | {"SSECustomerKey": "x" * 32})
+    usage = [call(lambda client, name=name: Catalog(client, "").usage(name)) for name in (bucket, "sse-c-2")]
+    assert usage[0].size == usage[1].size
+    etags = [[it["ETag"] for it in s3.list_objects_v2(Bucket=name)["Contents"]] for name in (bucket, "sse-c-2")]
+    assert etags[0] == etags[1]
+
+
+def test_objects_whose_keys_are_unavailable_are_reported(s3, bucket, call, back_up, restore, monkeypatch):
+    monkeypatch.setattr(
+        "plasmacloud.backup.services.buckets.allows", AsyncMock(return_value=False)
+    )  # during an upgrade
     for key, sealed_key in (("client", b"C" + bytes(40)), ("master", b"S" + bytes(40)), ("plain", b"")):
         s3.put_object(Bucket=bucket, Key=key, Body=b"data")
         edit_head(call, bucket, key, sealed_key=sealed_key)
@@ -249,7 +285,7 @@ def test_a_backup_in_the_format_of_0_3_0_is_restored_and_continued(s3, bucket, b
     assert back_up(bucket).read_bytes == 0
 
 
-@pytest.mark.parametrize("method", ["PUT", "POST"])
+@pytest.mark.parametrize("method", ["GET", "PUT", "POST"])
 def test_an_ordinary_key_cannot_use_the_restore_requests(objects, bucket, method):
     async def request():
         async with S3Client(S3Account(endpoint=objects.url(), access_key=ROOT[0], secret_key=ROOT[1])) as s3:
@@ -281,7 +317,7 @@ def test_a_locked_destination_works_with_a_key_that_cannot_delete(objects, s3, b
     )
     for _ in range(2):
         backup = call(lambda client: take_backup(client, place, source, machine="n1", key=None, trial=True, keep=1))
-        assert (backup.proven, backup.warning) == (True, "")
+        assert (backup.proven, backup.failure) == (True, "")
     until = {each: s3.head_object(Bucket="vault", Key=each)["ObjectLockRetainUntilDate"] for each in keys(s3, "vault")}
     assert "/chunks/" in max(until, key=until.get)
 

@@ -115,7 +115,7 @@ def test_an_unsigned_form_upload_to_a_private_bucket_is_refused(monkeypatch):
     assert_lacks("PutObject", request_by(None, "POST /bucket", {"content-type": "multipart/form-data"}))
 
 
-@pytest.mark.parametrize("method", ["POST", "PUT"])
+@pytest.mark.parametrize("method", ["GET", "POST", "PUT"])
 def test_restoring_a_version_needs_the_backup_key(method):
     with pytest.raises(S3Error, match="only plasma backup"):
         respond(request_by(key_without("GetObject"), f"{method} /bucket/key?plasma-restore"))

@@ -25,6 +25,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "deferred-audit-entries": 8,
     "private-images": 8,
     "webhook-projects": 8,
+    "ciphertext-backups": 8,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

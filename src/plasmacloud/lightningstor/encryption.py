@@ -161,8 +161,9 @@ async def _read_verified(store: Blobs, blob: Blob, start: int, end: int, key: by
                 remaining = blob.size - number * _STORED_SEGMENT_BYTES
                 if len(pending) < (length := min(remaining, _STORED_SEGMENT_BYTES)):
                     break
+                nonce = _nonce(blob.encrypted_as, number)
                 try:
-                    plain = gcm.decrypt(_nonce(blob.id, number), bytes(pending[:length]), bytes([length == remaining]))
+                    plain = gcm.decrypt(nonce, bytes(pending[:length]), bytes([length == remaining]))
                 except InvalidTag:
                     raise _altered() from None
                 del pending[:length]

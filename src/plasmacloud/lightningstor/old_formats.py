@@ -19,7 +19,7 @@ def cipher(data_key: bytes, blob_id: bytes, offset: int = 0) -> CipherContext:
 
 
 async def read_counter_mode(store: Blobs, blob: Blob, start: int, end: int, key: bytes) -> AsyncGenerator[Bytes, None]:
-    context = cipher(key, blob.id, start)
+    context = cipher(key, blob.encrypted_as, start)
     async with contextlib.aclosing(store.read([blob], start, end)) as pieces:
         async for piece in pieces:
             yield context.update(piece)

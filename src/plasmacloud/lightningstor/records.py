@@ -385,13 +385,19 @@ class Blob(msgspec.Struct, frozen=True, array_like=True):
     """The data of one upload request.
 
     ``id`` is twelve bytes from `blob_ids` and four of epoch. ``coded`` means 4+2 erasure coding instead of copies.
-    ``size`` is the stored size, which includes the ``tag_bytes`` of authenticated encryption.
+    ``size`` is the stored size, which includes the ``tag_bytes`` of authenticated encryption. ``original_id`` is set
+    in restored ciphertext, whose nonces come from the ID that it had when it was encrypted.
     """
 
     id: bytes
     size: int
     coded: bool
     tag_bytes: int = 0
+    original_id: bytes = b""
+
+    @property
+    def encrypted_as(self) -> bytes:
+        return self.original_id or self.id
 
     @property
     def plain_size(self) -> int:

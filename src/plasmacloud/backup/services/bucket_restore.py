@@ -26,10 +26,11 @@ from plasmacloud.client import Client
 from plasmacloud.common.s3_protocol.accounts import S3Path
 from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
 from plasmacloud.common.tasks.recorder import recording
+from plasmacloud.control.cluster_level import require
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.encryption import BY_SERVER
 from plasmacloud.lightningstor.metadata.catalog import Catalog
-from plasmacloud.lightningstor.metadata.restoring import SUBRESOURCE, VERSION_HEADER, place_version
+from plasmacloud.lightningstor.metadata.restoring import PART_HEADER, SUBRESOURCE, VERSION_HEADER, place_version
 from plasmacloud.lightningstor.records import Bucket, Version
 from plasmacloud.lightningstor.rules.lifecycle import expiry
 from plasmacloud.lightningstor.rules.policies import ARN
@@ -88,6 +89,8 @@ async def restore_objects(
     """
     manifest, done_bytes, expired = reader.manifest, 0, 0
     outcome = Outcome(missing={_label(item): f"not in the backup: {why}" for item, why in manifest.unreadable.items()})
+    if any(file.encrypted_parts for file in manifest.files.values()):
+        await require(client, "ciphertext-backups")
     async with object_metadata(client, tls) as metadata, own_s3(metadata, tls) as s3:
         if (bucket := (await read_buckets(metadata)).get(name)) is None:
             bucket = _renamed(records.decode_bucket(manifest.settings), name)
@@ -120,17 +123,22 @@ async def restore_objects(
 
 async def _upload(s3: S3Client, path: S3Path, saved: Version, reader: ChunkReader, item: str) -> None:
     file, headers = reader.manifest.files[item], {VERSION_HEADER: b64encode(records.pack(saved)).decode()}
-    parts = file.parts
-    if not file.record and saved.size > _LEGACY_PART_BYTES:
+    parts, encrypted = file.parts, records.decode_manifest(file.encrypted_parts) if file.encrypted_parts else []
+    described = {it.number: headers | {PART_HEADER: b64encode(records.pack(it)).decode()} for it in encrypted}
+    if encrypted and parts:
+        parts = [(it.number, it.blob.size) for it in encrypted]
+    elif not file.record and saved.size > _LEGACY_PART_BYTES:
         parts = list(enumerate((size for _, size in pieces([(0, saved.size)], _LEGACY_PART_BYTES)), 1))
     if not parts:
-        await s3.put_stream(path, reader.read(item, None, CHUNK_BYTES), saved.size, headers, **{SUBRESOURCE: ""})
+        data = reader.read(item, None, CHUNK_BYTES)
+        await s3.put_stream(path, data, file.size_bytes, described.get(1, headers), **{SUBRESOURCE: ""})
         return
     upload_id, offset = (await s3.ask("POST", path, b"", headers, **{SUBRESOURCE: ""})).decode(), 0
     try:
         for number, size in parts:
             data = reader.read(item, (offset, size), CHUNK_BYTES)
-            await s3.put_stream(path, data, size, {}, uploadId=upload_id, partNumber=str(number))
+            query = {SUBRESOURCE: upload_id} if encrypted else {"uploadId": upload_id, "partNumber": str(number)}
+            await s3.put_stream(path, data, size, described.get(number, {}), **query)
             offset += size
         await s3.ask("PUT", path, b"", headers, **{SUBRESOURCE: upload_id})
     except BaseException:

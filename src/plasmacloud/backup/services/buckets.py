@@ -2,10 +2,11 @@
 
 The metadata is read from the store each time, because tags, locks and ACLs change without a trace in a listing. Data is
 read through S3, unless the previous backup has it. A current object's file is named after its key, and any other
-version's is named ``KEY\\0VERSION-ID``.
+version's is named ``KEY\\0VERSION-ID``. Only its client can decrypt an SSE-C object, so its ciphertext is stored.
 """
 
 import contextlib
+import itertools
 from collections.abc import AsyncGenerator
 from typing import Final
 
@@ -23,10 +24,12 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.s3_protocol.accounts import S3Path
 from plasmacloud.common.s3_protocol.client import S3Client, S3Failed, cut
+from plasmacloud.control.cluster_level import allows
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.encryption import BY_CUSTOMER
 from plasmacloud.lightningstor.metadata.limits import check_hold
-from plasmacloud.lightningstor.records import Version
+from plasmacloud.lightningstor.metadata.restoring import SUBRESOURCE
+from plasmacloud.lightningstor.records import Part, Version
 from plasmacloud.lightningstor.rules.values import iso_time
 
 _ATTEMPTS: Final = 10
@@ -52,8 +55,10 @@ class BucketSource:
             if any(key.endswith(f"{self.below}/unfinished/{writer.name}") for key in listing):
                 hint = f"run: plasma backup exclude {self.below}"
                 raise ConfigError("this bucket is the destination, so it would be copied into itself", hint=hint)
+            has_sse_c = any(map(_is_sse_c, itertools.chain(*listing.values())))
+            skips_sse_c = has_sse_c and not await allows(client, "ciphertext-backups")
             async with own_s3(metadata, self._tls) as s3:
-                copy = _BucketCopy(metadata, s3, writer)
+                copy = _BucketCopy(metadata, s3, writer, skips_sse_c=skips_sse_c)
                 for key, versions in listing.items():
                     await copy.save_key(S3Path(self._name, key), versions)
         head = Manifest(
@@ -70,6 +75,10 @@ class BucketSource:
         """Do nothing: each version was compared with its record while it was read, and no setting blocks a restore."""
 
 
+def _is_sse_c(version: Version) -> bool:
+    return version.sealed_key.startswith(BY_CUSTOMER)
+
+
 class _Replaced(Exception):
     """A version no longer exists."""
 
@@ -77,10 +86,10 @@ class _Replaced(Exception):
 class _BucketCopy:
     """Collects the fields of one backup's manifest."""
 
-    def __init__(self, metadata: Client, s3: S3Client, writer: ChunkWriter) -> None:
+    def __init__(self, metadata: Client, s3: S3Client, writer: ChunkWriter, *, skips_sse_c: bool) -> None:
         self.files: dict[str, StoredFile] = {}
         self.unreadable: dict[str, str] = {}
-        self.skipped = 0
+        self.skipped, self._skips_sse_c = 0, skips_sse_c
         self._metadata, self._s3, self._writer = metadata, s3, writer
         before = {} if writer.base is None or writer.base.is_fragmented else writer.base.files
         self._stored = {(name.partition("\0")[0], file.version): file for name, file in before.items()}
@@ -97,32 +106,41 @@ class _BucketCopy:
 
     async def _save_versions(self, path: S3Path, versions: list[Version]) -> None:
         files, unreadable = {}, {}
-        readable = [each for each in versions if not each.sealed_key.startswith(BY_CUSTOMER)]
+        readable = [each for each in versions if not (self._skips_sse_c and _is_sse_c(each))]
         for version in readable:
             name = path.key if version is versions[0] and not version.marker else f"{path.key}\0{version.id}"
             content = f'"{version.etag}" {iso_time(version.modified_ms // 1000 * 1000)}'  # as in a listing
             known = self._stored.get((path.key, content))
-            parts = known.parts if known and known.record else await self._parts(version)
-            extents = known.extents if known else [] if version.marker else await self._read(path, version)
+            file = known if known and known.record else await self._describe(version)
+            extents = known.extents if known else [] if version.marker else await self._read(path, version, file)
             if isinstance(extents, str):
                 unreadable[name] = extents
                 continue
-            record = records.pack(replace(version, blob=None, upload_id="", sealed_key=version.sealed_key[:1]))
-            files[name] = self._stored[path.key, content] = StoredFile(
-                version.size, extents, content, {}, record, parts
+            sealed_key = version.sealed_key if _is_sse_c(version) else version.sealed_key[:1]
+            record = records.pack(replace(version, blob=None, upload_id="", sealed_key=sealed_key))
+            files[name] = self._stored[path.key, content] = replace(
+                file, extents=extents, version=content, record=record
             )
         self.files |= files
         self.unreadable |= unreadable
         self.skipped += len(versions) - len(readable)
 
-    async def _parts(self, version: Version) -> list[tuple[int, int]]:
+    async def _describe(self, version: Version) -> StoredFile:
+        """Return the size and the parts of a version's file."""
+        parts = await self._parts(version)
+        sizes = [(part.number, part.blob.plain_size) for part in parts if version.upload_id]
+        if _is_sse_c(version):
+            return StoredFile(sum(it.blob.size for it in parts), [], parts=sizes, encrypted_parts=records.pack(parts))
+        return StoredFile(version.size, [], parts=sizes)
+
+    async def _parts(self, version: Version) -> list[Part]:
         if not version.upload_id:
-            return []
+            return [] if version.blob is None else [Part(1, version.blob)]
         if (stored := (await self._metadata.get(records.MANIFESTS + version.upload_id.encode())).first) is None:
             raise _Replaced
-        return [(part.number, part.blob.plain_size) for part in records.decode_manifest(stored.value)]
+        return records.decode_manifest(stored.value)
 
-    async def _read(self, path: S3Path, version: Version) -> list[Extent] | str:
+    async def _read(self, path: S3Path, version: Version, file: StoredFile) -> list[Extent] | str:
         """Store a version's data and return its extents, or return why it cannot be read."""
         size_bytes, extents = 0, list[Extent]()
         async with contextlib.aclosing(self._download(path, version)) as pieces:
@@ -134,11 +152,12 @@ class _BucketCopy:
                         raise _Replaced from None
                     return await explain_failure(self._s3, path, error)
                 if not piece:
-                    return extents if size_bytes == version.size else "the server sent less data than the object has"
+                    return extents if size_bytes == file.size_bytes else "the server sent less data than the object has"
                 extents += await self._writer.add(size_bytes, piece)
                 size_bytes += len(piece)
 
     async def _download(self, path: S3Path, version: Version) -> AsyncGenerator[bytes, None]:
-        async with self._s3.open("GET", path, b"", {"if-match": f'"{version.etag}"'}, versionId=version.id) as answer:
+        query = {"versionId": version.id} | ({SUBRESOURCE: ""} if _is_sse_c(version) else {})
+        async with self._s3.open("GET", path, b"", {"if-match": f'"{version.etag}"'}, **query) as answer:
             async for piece in cut(answer.content.iter_any(), CHUNK_BYTES):
                 yield piece

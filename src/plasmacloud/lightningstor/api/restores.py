@@ -3,27 +3,55 @@
 ``PUT ?plasma-restore`` carries the data of a version that was uploaded whole, or nothing for a delete marker. For a
 multipart version, ``POST ?plasma-restore`` returns an upload ID for ordinary part uploads, and
 ``PUT ?plasma-restore=ID`` completes it. The bucket's defaults do not apply, and no events are sent.
+
+An SSE-C version travels as its ciphertext, which ``GET ?plasma-restore`` reads. Each ``PUT`` with such data describes
+it in `PART_HEADER`, and ``PUT ?plasma-restore=ID`` with that header uploads a part.
 """
 
 import os
 from base64 import b64decode
+from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
 from plasmacloud.client import delete, put
 from plasmacloud.lightningstor import records
-from plasmacloud.lightningstor.api import sse
-from plasmacloud.lightningstor.api.bodies import Digests, payload
+from plasmacloud.lightningstor.api import conditions, sse
+from plasmacloud.lightningstor.api.bodies import MOST_BYTES, Digests, payload
 from plasmacloud.lightningstor.api.multipart import multipart_etag
+from plasmacloud.lightningstor.api.object_reads import requested_version
 from plasmacloud.lightningstor.api.object_writes import store_blob
 from plasmacloud.lightningstor.api.request import S3Request
+from plasmacloud.lightningstor.encryption import BY_CUSTOMER
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.metadata.limits import weight
 from plasmacloud.lightningstor.metadata.object_change import ObjectChange, is_retained
-from plasmacloud.lightningstor.metadata.restoring import SUBRESOURCE, VERSION_HEADER, fallback_place, place_version
+from plasmacloud.lightningstor.metadata.restoring import (
+    PART_HEADER,
+    SUBRESOURCE,
+    VERSION_HEADER,
+    fallback_place,
+    place_version,
+)
 from plasmacloud.lightningstor.records import NULL, Blob, Part, Upload, Version, now_ms, pack
 from plasmacloud.lightningstor.rules import object_lock
+
+_MOST_CIPHERTEXT_BYTES: Final = MOST_BYTES + MOST_BYTES // 1024
+_T = TypeVar("_T")
+
+
+async def get_ciphertext(request: S3Request) -> Response:
+    """Return the stored bytes of an SSE-C version."""
+    _authorize(request)
+    version = await requested_version(request)
+    if not conditions.is_modified(request.headers, version) or not version.sealed_key.startswith(BY_CUSTOMER):
+        raise conditions.failed()
+    blobs = [part.blob for part in await request.catalog.parts_of(version)]
+    if not (size := sum(blob.size for blob in blobs)):
+        return request.reply()
+    stripes = request.backend.blobs.read(blobs, 0, size)
+    return Response(200, request.answer | {"Content-Length": str(size)}, await anext(stripes), stripes)
 
 
 async def begin_restore(request: S3Request) -> Response:
@@ -50,7 +78,10 @@ async def restore_version(request: S3Request) -> Response:
         change.adopt(blob)
         await _add(change, replace(saved, blob=blob, etag=digests.md5.hexdigest()))
 
-    if upload_id := request.query[SUBRESOURCE]:
+    upload_id = request.query[SUBRESOURCE]
+    if saved.sealed_key.startswith(BY_CUSTOMER) and (PART_HEADER in request.headers or not upload_id):
+        await _store_ciphertext(request, saved, upload_id)
+    elif upload_id:
         await request.change(request.key, lambda change: _complete(change, saved, upload_id))
     elif saved.marker:
         await request.change(request.key, lambda change: _add(change, saved))
@@ -59,29 +90,63 @@ async def restore_version(request: S3Request) -> Response:
     return request.reply()
 
 
-def _saved_version(request: S3Request) -> Version:
-    """Authorize the request and return its version, with a new data key if it was encrypted."""
+async def _store_ciphertext(request: S3Request, saved: Version, upload_id: str) -> None:
+    """Store a whole SSE-C version, or one of its parts. Its tags authenticate the data whenever it is read."""
+    part = _decode_header(request, PART_HEADER, Part)
+    part_key = records.part_key(upload_id, part.number)
+
+    async def decide(change: ObjectChange, written: Blob) -> None:
+        if written.size != part.blob.size:
+            raise S3Error("BadDigest", "the ciphertext does not match its size")
+        change.adopt(blob := replace(written, tag_bytes=part.blob.tag_bytes, original_id=part.blob.encrypted_as))
+        if not upload_id:
+            await _add(change, replace(saved, blob=blob))
+            return
+        await _read_draft(change, upload_id)
+        if (before := await change.read(part_key)) is not None:
+            change.discard(records.decode_part(before).blob)
+        change.ops.append(put(part_key, pack(Part(part.number, blob, part.checksum, modified_ms=now_ms()))))
+
+    digests = Digests("", request.headers, _MOST_CIPHERTEXT_BYTES)
+    await store_blob(request, digests, payload(request, _MOST_CIPHERTEXT_BYTES), decide, b"")
+
+
+def _authorize(request: S3Request) -> None:
     if request.caller is None or not request.caller.for_backup:
-        raise S3Error("AccessDenied", "only plasma backup may restore versions")
+        raise S3Error("AccessDenied", "only plasma backup may restore versions or read ciphertext")
+
+
+def _decode_header(request: S3Request, name: str, kind: type[_T]) -> _T:
     try:
-        saved = records.decode_for_change(b64decode(request.headers.get(VERSION_HEADER, "")), Version)
+        return records.decode_for_change(b64decode(request.headers.get(name, "")), kind)
     except ValueError:
-        raise S3Error("InvalidArgument", f"{VERSION_HEADER} is missing or invalid") from None
+        raise S3Error("InvalidArgument", f"{name} is missing or invalid") from None
+
+
+def _saved_version(request: S3Request) -> Version:
+    """Authorize the request and return its version, with a new data key if it used SSE-S3."""
+    _authorize(request)
+    saved = _decode_header(request, VERSION_HEADER, Version)
     if saved.legal_hold == "ON" or is_retained(saved, bypass=False):
         object_lock.require_lock(request.bucket)
-    if saved.sealed_key:
+    if saved.sealed_key and not saved.sealed_key.startswith(BY_CUSTOMER):
         sse.require_master_key(request.backend)
         saved = replace(saved, sealed_key=request.backend.keys.new_sealed_key())
     return replace(saved, blob=None, upload_id="", shared=False)
 
 
+async def _read_draft(change: ObjectChange, upload_id: str) -> Version:
+    if (record := await change.read(records.upload_key(change.bucket.name, change.key, upload_id))) is None:
+        raise S3Error("NoSuchUpload", "the upload has been completed or aborted")
+    return records.decode_for_change(record, Upload).draft
+
+
 async def _complete(change: ObjectChange, saved: Version, upload_id: str) -> None:
     upload_key, parts_key = records.upload_key(change.bucket.name, change.key, upload_id), records.part_key(upload_id)
-    if (record := await change.read(upload_key)) is None:
-        raise S3Error("NoSuchUpload", "the upload has been completed or aborted")
-    draft = records.decode_for_change(record, Upload).draft
+    draft = await _read_draft(change, upload_id)
     parts = [records.decode_for_change(each, records.Part) for each in await change.read_all(parts_key)]
-    if sum(part.blob.plain_size for part in parts) != saved.size or saved.etag not in ("", multipart_etag(parts)):
+    etag = saved.etag if saved.sealed_key.startswith(BY_CUSTOMER) else multipart_etag(parts)  # It needs the data key.
+    if sum(part.blob.plain_size for part in parts) != saved.size or saved.etag not in ("", etag):
         raise S3Error("BadDigest", "the parts do not match the version's size and ETag")
     manifest = pack([Part(part.number, part.blob, part.checksum) for part in parts])
     change.ops += [
@@ -90,7 +155,7 @@ async def _complete(change: ObjectChange, saved: Version, upload_id: str) -> Non
         put(records.MANIFESTS + upload_id.encode(), manifest),
     ]
     change.metadata -= weight(change.key, draft)
-    await _add(change, replace(saved, upload_id=upload_id, sealed_key=draft.sealed_key, etag=multipart_etag(parts)))
+    await _add(change, replace(saved, upload_id=upload_id, sealed_key=draft.sealed_key, etag=etag))
 
 
 async def _add(change: ObjectChange, saved: Version) -> None:

@@ -80,6 +80,7 @@ _ROUTES: Final = {
     "POST /bucket/key?uploadId": S3Route("PutObject", multipart.complete_upload, guarded=False),
     "DELETE /bucket/key?uploadId": S3Route("AbortMultipartUpload", multipart.abort_upload),
     "GET /bucket/key?uploadId": S3Route("ListMultipartUploadParts", multipart.list_parts),
+    f"GET /bucket/key?{restoring.SUBRESOURCE}": S3Route("GetObject", restores.get_ciphertext, guarded=False),
     f"POST /bucket/key?{restoring.SUBRESOURCE}": S3Route("PutObject", restores.begin_restore, guarded=False),
     f"PUT /bucket/key?{restoring.SUBRESOURCE}": S3Route("PutObject", restores.restore_version, guarded=False),
 }

@@ -10,6 +10,8 @@ from plasmacloud.lightningstor.records import Version
 SUBRESOURCE: Final = "plasma-restore"
 VERSION_HEADER: Final = "x-plasma-version"
 """The packed `Version` to restore, in base64. See `api.restores`."""
+PART_HEADER: Final = "x-plasma-part"
+"""The packed `Part` whose ciphertext the request carries, in base64."""
 _BEHIND_ALL: Final = 1 << 63
 
 
