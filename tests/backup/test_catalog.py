@@ -15,8 +15,9 @@ from plasmacloud.backup.creation import take_backup
 from plasmacloud.backup.encryption import make_key
 from plasmacloud.backup.folder import Folder
 from plasmacloud.backup.jobs.machine_table import Machine, MachineTable
-from plasmacloud.backup.jobs.model import TABLE_JOB, TableSettings
+from plasmacloud.backup.jobs.model import TABLE_JOB, JobSettings, TableSettings
 from plasmacloud.backup.jobs.runner import JobRunner
+from plasmacloud.backup.jobs.shorter_retention import describe_lost_backups
 from plasmacloud.backup.jobs.store import BACKUP_JOBS, list_jobs
 from plasmacloud.backup.services.ec2_records import read_ec2_records, restoring_ec2_records
 from plasmacloud.backup.services.restore_operation import Restore
@@ -107,6 +108,22 @@ def with_first_machine(test):
             await test(cloud)
 
     return functools.wraps(test)(lambda cloud: asyncio.run(main(cloud)))
+
+
+@with_first_machine
+async def test_a_shorter_retention_names_only_the_backups_of_its_job_that_it_deletes(cloud):
+    async def loss(keep):
+        new = job.edited(JobSettings(at="monthly", keep=keep), 0)
+        return await describe_lost_backups(cloud.client, Destinations(), job, new)
+
+    await BACKUP_JOBS.create(cloud.client, "shop", JobSettings(at="monthly", keep=9))
+    job, source = await BACKUP_JOBS.request_run(cloud.client, "shop"), Disks("vms/web", FIRST)
+    place, options = cloud.nas.open().below(source.below), {"machine": "n1", "key": None, "trial": True, "keep": 9}
+    for series in ("job/other", *[job.series] * 4):
+        await take_backup(cloud.client, place, source, series=series, **options)
+    assert (await loss(4), (await loss(2)).partition(",")[0]) == ("", "2 backups of vms/web")
+    (cloud.directory / "nas").rename(cloud.directory / "unmounted")
+    assert "cannot count them" in await loss(4)
 
 
 @with_first_machine

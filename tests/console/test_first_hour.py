@@ -1,13 +1,15 @@
 """An administrator goes from an empty cluster to a verified backup, using only a browser."""
 
+import pyotp
 import pytest
-from browser_cloud import ADMIN, browser_cloud
+from browser_cloud import ADMIN, PASSWORD, browser_cloud
 from form_steps import SCREENSHOTS, needs_axe, open_form, problems_of, refused, row, submit
 from playwright.sync_api import expect
 
 from plasmacloud.sandbox.cloud.plan import roles
 from support.browser import click
 from support.cloud import cloud_timeout
+from support.wait import wait_until
 
 pytestmark = [pytest.mark.release("scenarios"), cloud_timeout, needs_axe]
 ECHO = bytes.fromhex("b03e baf803 ee 30e4 cd16 ebf6").ljust(510, b"\0") + b"\x55\xaa"
@@ -29,6 +31,29 @@ def checked(where, name):
 def pictured(page, name):
     if SCREENSHOTS:
         page.screenshot(path=f"{SCREENSHOTS}/first-{name}.png")
+
+
+def shorten_the_retention(page, api):
+    submit(open_form(row(page, "jobs", "nightly"), "Run now"), "Requested a run")
+    wait_until(lambda: [it["verified"] for it in page.request.get(f"{api}/vms/web/backups").json()] == [True] * 2)
+    refused(open_form(page, "Add a job", job="nightly", at="04:00"), "already exists")
+    dialog = open_form(row(page, "jobs", "nightly"), "Edit", keep="1")
+    click(dialog.locator("[type=submit]"))
+    expect(dialog.get_by_role("alert")).to_contain_text("vms/web, taken")
+    expect(dialog.locator("[type=submit]")).to_have_text("Save and delete")
+    assert page.request.get(f"{api}/backup-jobs").json()[0]["settings"]["keep"] == 14
+    click(dialog.locator("[type=submit]"))
+    expect(dialog).to_be_hidden()
+    settings = page.request.get(f"{api}/backup-jobs").json()[0]["settings"]
+    assert (settings["keep"], settings["at"], settings["vms"]) == (1, "02:30", ["web"])
+
+
+def enable_a_second_factor_with_a_double_click(page):
+    page.locator("form[action$=totp] [name=password]").fill(PASSWORD)
+    click(page.get_by_role("button", name="Set up a second factor"))
+    page.locator("[name=code]").fill(pyotp.TOTP(page.locator("[name=secret]").input_value()).now())
+    page.get_by_role("button", name="Confirm").dblclick(delay=20)
+    expect(page.locator("#recovery-codes")).to_be_visible()
 
 
 def test_an_empty_cluster_gets_a_vm_and_a_verified_backup(tmp_path):
@@ -62,7 +87,7 @@ def test_an_empty_cluster_gets_a_vm_and_a_verified_backup(tmp_path):
         page.goto(f"{cloud.url}/backups")
         expect(page.locator("main")).to_contain_text("has no backup destination")
         expect(page.locator("main")).not_to_contain_text("overdue")
-        expect(page.locator("main [data-form]")).to_have_text(["Add destination"])
+        expect(page.locator("main [data-form]")).to_have_text(["Add destination", "Schedule snapshots"])
         pictured(page, "no-backups")
         refused(open_form(page, "Add destination", place=str(tmp_path)), "neither empty nor a backup destination")
         dialog = checked(open_form(page, "Add destination", place=str(tmp_path / "nas")), "destination")
@@ -78,6 +103,13 @@ def test_an_empty_cluster_gets_a_vm_and_a_verified_backup(tmp_path):
         page.goto(f"{cloud.url}/vms/web/backups")
         expect(page.locator(".vm-backups tbody")).to_contain_text("✓ verified")
         assert page.request.get(f"{cloud.url}/v1/vms/web/backups").json()[0]["encrypted"]
+        page.goto(f"{cloud.url}/backups")
+        shorten_the_retention(page, f"{cloud.url}/v1")
+        submit(open_form(page, "Schedule snapshots", job="daily", at="01:00"), "Created the snapshot job")
+        submit(open_form(row(page, "snapshot-jobs", "daily"), "Run now"), "Requested a run")
+        wait_until(lambda: page.request.get(f"{cloud.url}/v1/vms/web/snapshots").json(), "the job takes a snapshot")
+        page.goto(f"{cloud.url}/account")
+        enable_a_second_factor_with_a_double_click(page)
         assert cloud.script_errors == []
 
         (tmp_path / "saved.key").write_text(key)  # The copy that the form asked for is enough after a disaster.
