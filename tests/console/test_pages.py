@@ -137,4 +137,5 @@ def test_networks_without_a_host_are_shown_and_reported() -> None:
     assert page is not None
     assert "no host runs" in page.said
     assert "10.7.0.0/24" in document(page, scene(story))
-    assert "plasma network status" in [advice.command for advice in story.look().advice]
+    (advice,) = [each for each in story.look().advice if each.command == "plasma network status"]
+    assert advice.optional, "a project's network does not make the cluster unfit for an upgrade"

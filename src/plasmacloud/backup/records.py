@@ -135,7 +135,8 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
         """The error message of a run that has taken this backup, or an empty string if that has succeeded."""
         if not self.failed:
             return self.unprotected and f"{self.name} is not immutable: {self.unprotected}"
-        outcome = "is incomplete" if self.problem == self.incomplete else "failed its test restore"
+        is_damaged = self.damaged_chunks or (self.trial is not None and self.trial.problem)
+        outcome = "failed its test restore" if is_damaged else "is incomplete"
         return f"{self.name} {outcome}: {self.problem}"
 
     @property

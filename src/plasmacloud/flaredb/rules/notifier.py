@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.waiting import backoff_s
 from plasmacloud.common.http_api.http_client import Url, client_tls, fetch
 from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.flaredb.labels import read_key
@@ -54,14 +55,14 @@ class AlertQueue:
 
     async def run(self) -> None:
         """Deliver notices until cancelled. Failed requests are repeated, unless the receiver rejects their content."""
-        pause_s = 0.0
+        failures = 0
         while True:
             await self._filled.wait()
             delivered = [await self._deliver(tenant) for tenant in [*self._waiting]]
             if not self._waiting:
                 self._filled.clear()
-            pause_s = 0.0 if any(delivered) else min(_MAX_PAUSE_S, 2 * pause_s + 0.25)
-            await asyncio.sleep(pause_s)
+            failures = 0 if any(delivered) else failures + 1
+            await asyncio.sleep(backoff_s(failures - 1, 0.25, _MAX_PAUSE_S) if failures else 0)
 
     async def _deliver(self, tenant: str) -> bool:
         waiting = self._waiting[tenant]
