@@ -2,7 +2,6 @@
 
 from datetime import datetime
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -94,11 +93,6 @@ def test_moving_a_job_to_a_time_that_has_passed_does_not_start_it():
     job = BackupJob(name="a", id="1", settings=JobSettings(at="02:00"), created_ns=1, due_ns=26 * HOUR)
     job = job.edited(JobSettings(at="05:00"), 30 * HOUR)
     assert [job.pending_ns(now * HOUR) for now in (30, 53)] == [0, 53 * HOUR]
-
-
-@pytest.mark.parametrize(("at", "is_hidden"), [("2:30", False), ("hourly", True), ("mon 02:30", True)])
-def test_release_0_4_sees_only_the_schedules_that_it_can_run(at, is_hidden):
-    assert (b"time_zone" in msgspec.json.encode(JobSettings(at=at).normalized())) == is_hidden
 
 
 def test_unknown_projects_and_disks_get_a_warning():

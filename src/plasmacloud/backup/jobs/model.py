@@ -1,7 +1,6 @@
 """The records of backup and snapshot jobs, and the decisions of when they run and what they include. No I/O."""
 
 import contextlib
-import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Annotated, Final, Self, TypeVar
 
@@ -52,9 +51,8 @@ class JobRules(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return Calendar(self.at, self.zone)
 
     def normalized(self) -> Self:
-        """Return the settings to store. Release 0.4.0 ignores a job with a time zone, so any new schedule has one."""
-        is_daily_in_utc = self.zone == "UTC" and re.fullmatch(r"[0-9]+:[0-9]+", self.at)
-        return msgspec.structs.replace(self, time_zone=msgspec.UNSET if is_daily_in_utc else self.zone)
+        """Return the settings to store, which state their time zone."""
+        return msgspec.structs.replace(self, time_zone=self.zone)
 
     @property
     def retention(self) -> Retention:
