@@ -14,7 +14,7 @@ from hypothesis.internal.conjecture import providers
 from plasmacloud.base import logging
 from plasmacloud.base.compiled import VARIABLE
 from plasmacloud.base.files.free_space import SHARED_COMPUTER
-from runner.compiled_tests import CompiledTests, switch_to_compiled
+from runner.compiled_tests import CompiledTests, switch_if_asked
 from runner.costs import CostReport, CpuMeter
 from runner.quick_tests import RULE, QuickTests
 from runner.scheduling import computes
@@ -22,6 +22,8 @@ from runner.skips import StrictSkips
 from runner.tiers import RELEASE_PARTS, Tiers
 from support.fork_server import kernel
 from support.fork_server.plugin import ForkServer
+
+switch_if_asked()
 
 # With its fork support, grpcio restarts its threads in every child that a test starts. They abort the child when it
 # closes the inherited descriptors before exec. No test uses grpcio in a forked child.
@@ -116,8 +118,6 @@ def pytest_configure(config: pytest.Config) -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # as under nohup; a handler is not inherited
         signal.signal(signal.SIGHUP, lambda *_: None)
-    if config.getoption("compiled"):
-        switch_to_compiled()
     os.environ.setdefault(VARIABLE, "0")
     hypothesis.settings.register_profile(  # a busy machine must not fail a property
         "untimed",

@@ -5,9 +5,12 @@
 """
 
 import os
+import sys
 
 from plasmacloud.base.compiled import VARIABLE, use_compiled
 
+_IN_COMPILED_RUN = "PYTEST_COMPILED"
+"""Tells the workers of a parallel run, which do not have the options in their arguments."""
 FOLDERS = (
     "tests/chainfire/",
     "tests/client/",
@@ -26,10 +29,14 @@ def is_compiled_module(path):
     return path.startswith(FOLDERS) and path not in NEED_SOURCES
 
 
-def switch_to_compiled():
-    """Use the compiled build in this process, and require it in its children."""
-    os.environ[VARIABLE] = "1"
-    use_compiled("1")
+def switch_if_asked():
+    """With ``--compiled``, use the build in this process and require it in its children.
+
+    This must precede the other ``conftest.py`` files, which pytest imports before it has parsed its options.
+    """
+    if "--compiled" in sys.argv or _IN_COMPILED_RUN in os.environ:
+        os.environ[VARIABLE] = os.environ[_IN_COMPILED_RUN] = "1"
+        use_compiled("1")
 
 
 class CompiledTests:
