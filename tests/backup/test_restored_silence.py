@@ -35,6 +35,9 @@ def test_a_restored_store_leaves_the_backups_alone_until_it_is_resumed(tmp_path)
         assert "pass --yes" in plasma.fails("backup", "resume", input="")
         assert asyncio.run(silent(spare))
         assert folder.backups() == [first]
+        assert "plasma iam review" in plasma.fails("backup", "resume", "--yes")
+        assert "--accept" in plasma.fails("iam", "review", exit_code=9)
+        plasma.ok("iam", "review", "--accept")
         plasma.ok("backup", "resume", "--yes")
         plasma.ok(*back_up)
     assert [each.cluster for each in folder.backups()] == [first.cluster] * 2

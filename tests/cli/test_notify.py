@@ -16,6 +16,7 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client, ClientError
 from plasmacloud.common.http_api.http_client import parse_url
 from plasmacloud.control import silence
+from plasmacloud.iam import access_review
 from plasmacloud.operations.notifications import notifier, rules
 from plasmacloud.operations.notifications.notifier import TOLD, run_notifier
 from plasmacloud.operations.notifications.sinks import Webhook
@@ -138,6 +139,7 @@ def test_a_restored_cluster_sends_no_notification_until_it_is_resumed(store, hoo
                 await asyncio.to_thread(wait_until, lambda: checks.await_count > 20)
                 assert hook.heard.empty()
             finally:
+                await access_review.accept(client)
                 await silence.resume(client)
             assert await asyncio.to_thread(hook.heard.get, timeout=DEADLINE_S)
             await cancel_all(task)

@@ -189,8 +189,8 @@ KINDS = [  # Each may use the earlier ones.
     ),
 ]
 WITHOUT_TEST = {
-    "it has a single setting": r"(host|cluster (store|zone)|iam policy|vm (password|user-data)) set|"
-    r"PATCH /v1/(hosts/\S+|cluster/(zones|resync-rate|level)|vms/\S+/nics/\S+)|"
+    "it has a single setting": r"(host|image|cluster (store|zone)|iam policy|vm (password|user-data)) set|"
+    r"PATCH /v1/((hosts|images)/\S+|cluster/(zones|resync-rate|level)|vms/\S+/nics/\S+)|"
     r"PUT /v1/(policies|bindings|users|flaredb/tenants)/\S+|PUT \S+/(cdrom|hold)",
     "a request names one thing to change": r"PATCH /v1/(backup-coverage|vms/\S+/disks/\S+)",
     "it declares a whole resource, like `apply`": r"PUT /v1/(topology|(groups|projects|providers|backup-jobs)/\S+|"

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from plasmacloud.base.problems import Problem
-from plasmacloud.console.server.browser_sessions import Tokens, login_cookies, wall_cookie, with_identity
+from plasmacloud.console.server.browser_sessions import Tokens, login_cookies, wall_cookies, with_identity
 from plasmacloud.console.server.session_routes import renew_session, sign_in, sign_in_by_link, sign_out, sign_wall_in
 from plasmacloud.console.server.sign_in import own_path
 
@@ -51,7 +51,8 @@ def test_a_cookie_authorizes_writes_only_from_the_same_origin(headers: dict[str,
 def test_a_wall_display_cookie_is_read_only() -> None:
     assert token("GET", cookie="plasma-wall=WWW") == "Bearer WWW"
     assert token("POST", cookie="plasma-wall=WWW", **OURS) is None
-    assert token("GET", cookie=f"plasma-wall=WWW; {SIGNED_IN}") == "Bearer AAA"
+    assert token("GET", cookie=f"plasma-wall=WWW; {SIGNED_IN}") == "Bearer WWW"
+    assert token("POST", cookie=f"plasma-wall=WWW; {SIGNED_IN}", **OURS) is None
 
 
 def test_the_authorization_header_overrides_the_cookie() -> None:
@@ -74,9 +75,9 @@ def test_a_websocket_needs_the_same_origin_and_more_than_a_wall_display_cookie(m
 
 
 def test_no_script_reads_a_session_cookie_and_no_other_site_sends_the_refresh_token():
-    cookies = [*login_cookies(Tokens("access", "refresh"), secure=True), wall_cookie("wall", secure=True)]
+    cookies = [*login_cookies(Tokens("access", "refresh"), secure=True), *wall_cookies("wall", secure=True)]
     assert all(cookie.httponly and cookie.secure for cookie in cookies)
-    assert [cookie.samesite for cookie in cookies] == ["lax", "strict", "lax"]
+    assert [cookie.samesite for cookie in cookies if cookie.value] == ["lax", "strict", "lax"]
 
 
 def request_with(**headers):
@@ -99,3 +100,16 @@ def test_signing_out_ends_the_session_at_the_identity_service_and_clears_every_c
     answer = asyncio.run(sign_out.fn(request_with(cookie="plasma-refresh=RRR", **OURS), identities))
     identities.log_out.assert_awaited_once_with("RRR")
     assert {it.key for it in answer.cookies if it.max_age == 0} == {"plasma-access", "plasma-refresh", "plasma-wall"}
+
+
+def test_a_wall_link_replaces_the_browsers_session_and_a_login_replaces_the_wall():
+    identities, request = mock.AsyncMock(), request_with(cookie="plasma-refresh=RRR", **OURS)
+    request.body = mock.AsyncMock(return_value=b"WWW")
+    answer = asyncio.run(sign_wall_in.fn(request, identities, None))
+    identities.log_out.assert_awaited_once_with("RRR")
+    assert {it.key: it.value for it in answer.cookies} == {
+        "plasma-access": "",
+        "plasma-refresh": "",
+        "plasma-wall": "WWW",
+    }
+    assert [it.key for it in login_cookies(Tokens("a", "r"), secure=True) if it.max_age == 0] == ["plasma-wall"]

@@ -26,7 +26,7 @@ class TeamSite(ScriptedCloud):
         server.start()
         self.iam = server.url
         login = self.log_in("ann").json()["access_token"]
-        self.admin = self.ok("POST", f"{self.iam}/v1/api-tokens", {}, login)["token"]
+        self.admin = self.ok("POST", f"{self.iam}/v1/api-tokens", {"lifetime_s": 0}, login)["token"]
 
     def __exit__(self, *error: object) -> None:
         self.http.close()
@@ -49,4 +49,4 @@ class TeamSite(ScriptedCloud):
         """Create a service account with a role, and return an API token for it."""
         self.ok("POST", f"{self.iam}/v1/users/{name}", {"machine": True})
         self.ok("PUT", f"{self.iam}/v1/bindings/{project}/{name}", {"role": role})
-        return str(self.ok("POST", f"{self.iam}/v1/api-tokens", {"user": name})["token"])
+        return str(self.ok("POST", f"{self.iam}/v1/api-tokens", {"user": name, "lifetime_s": 0})["token"])

@@ -17,7 +17,10 @@ from openid_provider import CLIENT, SECRET, OpenIdProvider
 from plasmacloud.chainfire.services.iam_tokens import IamTokens
 from plasmacloud.client.errors import Unavailable
 from plasmacloud.common.http_api.access import make_access
-from plasmacloud.iam import plans
+from plasmacloud.common.s3_protocol.access_keys import AccessKey
+from plasmacloud.common.s3_protocol.signing import Signer
+from plasmacloud.control.silence import UnreviewedAccess, resume, silence
+from plasmacloud.iam import access_review, plans
 from plasmacloud.iam.api.app import make_app
 from plasmacloud.iam.changes import change, read_now
 from plasmacloud.iam.openid.logins import AuthorizationCode, AuthorizationRequest, ProviderLogins
@@ -27,9 +30,14 @@ from plasmacloud.iam.sessions import LOST_ANSWER_S, Sessions
 from plasmacloud.iam.sign_in_links import LIFETIME_S, create_sign_in_link
 from plasmacloud.iam.signing import new_key
 from plasmacloud.identity import records
+from plasmacloud.identity.certificate_callers import identify_certificate
 from plasmacloud.identity.records import Role
 from plasmacloud.identity.secret_tokens import LINK, REFRESH, make_token, parse_token
-from plasmacloud.identity.verifier import RECENT_LOGIN_S, Verifier
+from plasmacloud.identity.verifier import RECENT_LOGIN_S, Suspended, Verifier
+from plasmacloud.lightningstor.api.authentication import find_key
+from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.vmc.ec2 import authentication as ec2
+from plasmacloud.vmc.ec2.errors import Ec2Error
 from support.memory_store import MemoryClient, asynchronous
 
 pytestmark = pytest.mark.filterwarnings("ignore::litestar.exceptions.LitestarDeprecationWarning")
@@ -339,3 +347,61 @@ async def test_only_one_of_two_concurrent_logins_with_the_same_code_succeeds(iam
     iam.client.before_write(lambda: iam.sessions.second_factors.check("bob", code))
     with pytest.raises(IamError):
         await iam.sessions.second_factors.check("bob", code)
+
+
+@asynchronous
+async def test_after_a_restore_no_credential_works_until_the_review_which_ends_all_logins(iam):
+    tokens = {
+        name: (await iam.send(iam.ann, "POST /v1/api-tokens", {"user": name})).json()["token"]
+        for name in ("ann", "robot")
+    }
+    link, keys = await iam.link(), iam.verifier.directory.keys
+    await silence(iam.client)
+    for token in (iam.bob, *tokens.values()):
+        refusal = await iam.send(token, "GET /v1/whoami")
+        assert (refusal.status_code, "plasma iam review" in refusal.text) == (503, True)
+    for attempt in (
+        iam.sessions.log_in("bob", PASSWORD),
+        iam.sessions.check_password("bob", PASSWORD),
+        iam.sessions.refresh(iam.bob.refresh_token),
+        iam.sessions.begin("bob", 60),
+        iam.sessions.make_bound_token("robot", b""),
+    ):
+        with pytest.raises(LoginRefused, match="suspended"):
+            await attempt
+    with pytest.raises(Suspended):
+        identify_certificate(iam.verifier, b"")
+    with pytest.raises(UnreviewedAccess):
+        await resume(iam.client)
+
+    await access_review.disable_user(iam.client, "robot")
+    await access_review.accept(iam.client)
+    await resume(iam.client)
+    assert [await iam.accepts(it) for it in (tokens["ann"], tokens["robot"], iam.bob)] == [True, False, False]
+    for attempt in (iam.sessions.refresh(iam.bob.refresh_token), iam.sessions.log_in_by_link(link)):
+        with pytest.raises(LoginRefused):
+            await attempt
+    assert not keys.keys() & iam.verifier.directory.keys.keys()
+    assert await iam.accepts(await iam.sessions.log_in("bob", PASSWORD))
+
+
+@asynchronous
+async def test_a_new_api_token_expires_unless_the_request_says_otherwise(iam):
+    usual, lasting = [(await iam.send(iam.bob, "POST /v1/api-tokens", it)).json() for it in ({}, {"lifetime_s": 0})]
+    assert (round((usual["expires_s"] - usual["created_s"]) / 86_400), lasting["expires_s"]) == (90, 0)
+
+
+@asynchronous
+async def test_after_a_restore_only_the_root_key_signs_s3_and_ec2_requests(iam):
+    key, root = (AccessKey(id=it, secret="s", user="bob", iam_since_s=0, services=("s3", "ec2")) for it in "kr")
+    request = mock.Mock(backend=mock.Mock(root=root, identities=iam.verifier))
+    claim = ec2.Claim("k", "r", "20300101/r/ec2/aws4_request", "20300101T000000Z", "", "")
+    claim = claim._replace(signature=Signer("s", claim.timestamp, claim.scope).request(""))
+    uses = lambda: find_key(request, "k", "", msgspec.json.encode(key)), lambda: ec2.identify(claim, key, iam.verifier)
+    await silence(iam.client)
+    for use in uses:
+        with pytest.raises((S3Error, Ec2Error), match="suspended"):
+            use()
+    assert find_key(request, "r", "", None) == root
+    await access_review.accept(iam.client)
+    assert all(use() for use in uses)

@@ -80,6 +80,7 @@ def test_keys_and_intact_objects_of_the_chosen_time_come_back(tmp_path, webhook)
         call(lambda client: client.put(records.STORE, msgspec.json.encode(link)))
         assert call(lambda client: declare_disks_lost(client, monday)) == ["objects/settings"]
         call(silence)
+        cluster.run("iam", "review", "--accept")
 
         cluster.start("n1")
         (root := cluster.client()).create_bucket(Bucket="offsite")

@@ -94,11 +94,11 @@ async def restore(
 ) -> dict[str, Any]:
     """Create the member's data directory, and return the output of `plasma chainfire snapshot restore`.
 
-    With ``silent``, a backup that would not restore as a silent store is made to. The result's field ``silent`` says
-    whether the new store is silent. Raises `PlasmaError`.
+    With ``silent``, the store is silent and its credentials are suspended before its first request. The result's field
+    ``silent`` says whether the new store is silent. Raises `PlasmaError`.
     """
     async with fetched(place, backup, key) as snapshot:
-        is_silent = backup.restores_silent or (silent and await _silence_snapshot(snapshot, backup))
+        is_silent = (silent and await _silence_snapshot(snapshot, backup)) or backup.restores_silent
         arguments = ["--name", member, "--data-dir", str(data_dir), "--listen-peer", listen_peer]
         arguments += ["--cluster-token", f"restored-{secrets.token_hex(4)}", "--bump-revision", str(REVISION_BUMP)]
         output = await run_plasma_json(["chainfire", "snapshot", "restore", str(snapshot), *arguments], _LONGEST_S)

@@ -28,6 +28,8 @@ NOTICES: Final = CONTROL_PLANE + "notices/v1/"
 
 # Identities and projects
 IAM: Final = CONTROL_PLANE + "iam/v1/"
+UNREVIEWED_ACCESS: Final = IAM + "public/unreviewed"
+"""Exists from a restore until root has reviewed the access. Every service mirrors it with the public IAM records."""
 PROJECTS: Final = CONTROL_PLANE + "projects/v1/"
 
 # VMs. Every host mirrors `VM_STATE`, so records that are large or change often have their own prefix below `VMC`.

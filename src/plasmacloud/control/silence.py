@@ -5,6 +5,9 @@ older data, and the original may still be running. Every job that sends somethin
 
 `plasma cluster init --from-backup` calls `silence`. To cover every other way of restoring, a backup's snapshot is taken
 while the store holds a record with the store's own ID. A restored store has another ID, so it recognizes itself.
+
+The restore has also undone every revocation since the backup. The same write therefore suspends all credentials, until
+root has reviewed them (`iam.access_review`). That comes first, and a rehearsal may do it without resuming.
 """
 
 import asyncio
@@ -14,18 +17,26 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from plasmacloud.base import store_keys
-from plasmacloud.client import Client, ClientError, Txn, delete, exists, put
+from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.client import Client, ClientError, Txn, delete, exists, missing, put
 from plasmacloud.client.errors import RequestRefused
 from plasmacloud.rpc.status import StatusCode
 
 _PREFIX: Final = store_keys.BACKUP + "silence/"
 SILENT: Final = _PREFIX + "on"
 RESUME_COMMAND: Final = "plasma backup resume"
+REVIEW_COMMAND: Final = "plasma iam review"
 PAUSED: Final = "replication, forwarding, webhooks, alerts, notifications, lifecycle expiry, metrics expiry and backups"
 _SNAPSHOTS: Final = _PREFIX + "snapshots/"
 _ABANDONED_NS: Final = 3600 * 10**9
 _POLL_S: Final = 2.0
 REMINDER: Final = f"{PAUSED} are paused since the restore; unless this is a rehearsal, run: {RESUME_COMMAND}"
+
+
+class UnreviewedAccess(PlasmaError):
+    """A restored cluster cannot resume before its access has been reviewed. Nothing was changed."""
+
+    exit_code = ExitCode.NOT_EXECUTED
 
 
 async def is_silent(client: Client, *, serializable: bool = False) -> bool:
@@ -44,7 +55,7 @@ async def is_silent(client: Client, *, serializable: bool = False) -> bool:
     for record in answer.kvs:
         if record.value != b"%x" % answer.header.cluster_id:
             with contextlib.suppress(ClientError):  # Status watches only this key.
-                await client.txn(Txn().when(exists(record.key)).then(put(SILENT)))
+                await client.txn(Txn().when(exists(record.key)).then(put(SILENT), put(store_keys.UNREVIEWED_ACCESS)))
             return True
     return False
 
@@ -58,11 +69,14 @@ async def until_resumed(client: Client) -> None:
 
 
 async def silence(client: Client) -> None:
-    await client.put(SILENT)
+    await client.txn(Txn().then(put(SILENT), put(store_keys.UNREVIEWED_ACCESS)))
 
 
 async def resume(client: Client) -> None:
-    await client.delete(_PREFIX, prefix=True)
+    """End the silence. Raises `UnreviewedAccess` and `ClientError`."""
+    txn = Txn().when(missing(store_keys.UNREVIEWED_ACCESS)).then(delete(_PREFIX, prefix=True))
+    if not (await client.txn(txn)).succeeded:
+        raise UnreviewedAccess("the restored cluster's access has not been reviewed", hint=f"run `{REVIEW_COMMAND}`")
 
 
 @contextlib.asynccontextmanager

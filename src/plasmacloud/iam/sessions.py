@@ -14,7 +14,8 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.client import Client, KeyValue, RangeResult, Txn, get, put, value
+from plasmacloud.base.store_keys import UNREVIEWED_ACCESS
+from plasmacloud.client import Client, KeyValue, RangeResult, Txn, get, missing, put, value
 from plasmacloud.common.audit.requests import describe
 from plasmacloud.iam.passwords import Passwords
 from plasmacloud.iam.plans import LoginRefused
@@ -26,7 +27,7 @@ from plasmacloud.identity.access_tokens import AUDIENCE, LIFETIME_S, Claims, Con
 from plasmacloud.identity.directory import Directory, read_directory
 from plasmacloud.identity.records import Password, Session, User
 from plasmacloud.identity.secret_tokens import SecretToken, make_token, parse_token
-from plasmacloud.identity.verifier import MAX_STALE_S
+from plasmacloud.identity.verifier import MAX_STALE_S, SUSPENDED, Suspended
 
 __all__ = ["LOST_ANSWER_S", "SESSION_S", "BoundToken", "LoginRefused", "Sessions", "Tokens", "rotated"]
 
@@ -208,7 +209,9 @@ class Sessions:
     async def _read(self, user: str, *secrets: str) -> dict[str, bytes]:
         """Read the records needed to issue a user's token, plus the keys in ``secrets``, at one revision."""
         wanted = [get(records.REALM), get(records.KEYS, prefix=True), get(records.USERS + user), *map(get, secrets)]
-        done = await self._client.txn(Txn().then(*wanted))
+        done = await self._client.txn(Txn().when(missing(UNREVIEWED_ACCESS)).then(*wanted))
+        if not done.succeeded:
+            raise LoginRefused(SUSPENDED, hint=Suspended().hint)
         results = [result for result in done.responses if isinstance(result, RangeResult)]
         return {kv.key.decode(): kv.value for result in results for kv in result.kvs}
 

@@ -19,7 +19,9 @@ import msgspec
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.store_keys import UNREVIEWED_ACCESS
 from plasmacloud.client import Client, ClientError, KeyValue
+from plasmacloud.control.silence import REVIEW_COMMAND
 from plasmacloud.identity import records, secret_tokens
 from plasmacloud.identity.access_tokens import (
     Claims,
@@ -34,6 +36,7 @@ from plasmacloud.identity.records import PublicKey, User
 
 MAX_STALE_S: Final = 24 * 3600.0
 RECENT_LOGIN_S: Final = 3600.0
+SUSPENDED: Final = "all credentials are suspended until the access of the restored cluster has been reviewed"
 _MOST_KNOWN: Final = 10_000
 _PAUSE_S: Final = 1.0
 
@@ -42,6 +45,13 @@ log = get_logger("identity")
 
 class Stale(PlasmaError):
     """The store has been unavailable for so long that the mirrored IAM data is no longer trusted."""
+
+
+class Suspended(Stale):
+    """The IAM data was restored from a backup, and is not trusted until root has reviewed it."""
+
+    def __init__(self) -> None:
+        super().__init__(SUSPENDED, hint=f"root on a machine of the cluster can run: {REVIEW_COMMAND}")
 
 
 class Caller(msgspec.Struct, frozen=True, kw_only=True):
@@ -165,8 +175,14 @@ class Verifier:
 
     def check_fresh(self) -> None:
         """Raise `Stale` if the mirrored records are too old to authenticate anyone."""
+        self.check_reviewed()
         if self.stale_s > self._max_stale_s:
             raise Stale("cannot authenticate callers: the IAM data has been unavailable for too long")
+
+    def check_reviewed(self) -> None:
+        """Raise `Suspended` after a restore. Whatever accepts a credential from the store must call this."""
+        if UNREVIEWED_ACCESS in self._copy.view:
+            raise Suspended
 
     def _by_api_token(self, text: str) -> Caller:
         token = secret_tokens.parse_token(text, secret_tokens.API)

@@ -82,6 +82,7 @@ def check(cloud, expected):
     )
     if cloud.attempt(*run)[0] == 0:
         raise Wrong("the restored store is not silent")
+    cloud.run("iam", "review", "--accept")
     cloud.run("backup", "resume", "--yes")
     cloud.run(*run)
     if (place / "clusters").exists() or not {each["name"] for each in listed(cloud, "")} - known:

@@ -61,7 +61,7 @@ class Cloud:
         assert words in response.text
         assert "zebra" in f"{path} {body}" or user != "ann" or "zebra" not in response.text
 
-    async def advertise(self, total_bytes: int = 1000 * GIB, protocol: int = 2) -> None:
+    async def advertise(self, total_bytes: int = 1000 * GIB) -> None:
         pool = PoolRecord(name="default", address="127.0.0.1:1", images=tuple(IMAGES), image_bytes=IMAGES)
         server = DiskServer(
             name="s1",
@@ -69,7 +69,6 @@ class Cloud:
             address=pool.address,
             total_bytes=total_bytes,
             images=pool.images,
-            protocol=protocol,
         )
         await self.client.put(f"{CATALOG}default/debian", msgspec.json.encode(CatalogEntry(version="1", shared=True)))
         await self.client.put(records.POOLS + "default", records.encode_record(pool))

@@ -345,6 +345,7 @@ def test_a_site_that_is_rebuilt_from_backups_keeps_replicated_vms_off_until_an_o
             )
             a.ok("vm", "delete", name, "--force")
 
+        a.ok("iam", "review", "--accept")
         a.ok("backup", "resume", "--yes")
         b.ok("site", "pair", a.run("site", "token").stdout.strip())
         a.wait_for(role="fenced", other_role="primary")

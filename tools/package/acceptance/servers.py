@@ -178,6 +178,7 @@ def restore_cluster(cluster: Cluster) -> None:
         cluster, first.run(f"plasma cluster init --address {first.address} --systemd {flags} --disks-lost"), flags
     )
     first.run(f"plasma backup restore-all {_BACKUPS} --key-file /mnt/nas/backup.key")
+    first.run("plasma iam review --accept")
     first.run("plasma backup resume --yes")
     if "[network]" in first.read("cat /etc/plasma/server.toml"):
         first.run("plasma network rebuild --yes")

@@ -13,7 +13,7 @@ from plasmacloud.client.types import KeyValue, key_value
 from plasmacloud.identity import records
 from plasmacloud.identity.access_tokens import TokenRefused
 from plasmacloud.identity.records import GROUP
-from plasmacloud.identity.verifier import Verifier
+from plasmacloud.identity.verifier import Stale, Verifier
 from plasmacloud.rpc.proto import rpc_pb2
 
 _CHANGES = records.CHANGES.encode()
@@ -92,7 +92,7 @@ class IamTokens:
         """
         try:
             caller = self._verifier.identify(token)
-        except TokenRefused:
+        except (TokenRefused, Stale):
             return None
         if caller.session and self._records.has_ended(caller.session):
             return None

@@ -77,6 +77,7 @@ def restore_store(
     that have seen changes newer than the backup read everything again.
     """
     from plasmacloud.backup import restore as restoring
+    from plasmacloud.base.store_keys import UNREVIEWED_ACCESS
     from plasmacloud.control.silence import SILENT
 
     _, chosen, _ = found = _find_backup(place, "", name, **files)
@@ -88,10 +89,12 @@ def restore_store(
         return
     click.echo(f"{data_dir}: member {member} of a new store, with {done['total_keys']} records from {chosen.name}")
     if done["silent"]:
+        errors.say("its users, tokens and S3 keys are suspended until you run: plasma iam review")
         errors.say("its services will send nothing outside and take no backups until you run: plasma backup resume")
     else:
         errors.say("the store could not be silenced, so its services will replicate and take backups at once")
         errors.say(f"to prevent that, run this before you start any of them: plasma kv put {SILENT} yes")
+        errors.say(f"to suspend credentials that were revoked since the backup: plasma kv put {UNREVIEWED_ACCESS} yes")
     errors.say("start it with:")
     click.echo(f"  {done['start']} --listen-client HOST:PORT")
 

@@ -13,7 +13,8 @@ from plasmacloud.cli.common.lazy import examples
 def resume(settings: CloudSettings, *, yes: bool) -> None:
     """Let a restored cluster take the original's place: resume its backups, replication and notifications.
 
-    Never resume a rehearsal. It would prune the original's backups and write to its replicas.
+    Run `plasma iam review` first. Never resume a rehearsal. It would prune the original's backups and write to its
+    replicas.
     """
     from plasmacloud.control import silence
 

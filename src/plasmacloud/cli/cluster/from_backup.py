@@ -31,7 +31,7 @@ from plasmacloud.client import ClientError
 from plasmacloud.cluster.bootstrap import forget_other_machines, mark_restored
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.roles import PEER_PORT
-from plasmacloud.control.silence import PAUSED, RESUME_COMMAND, silence
+from plasmacloud.control.silence import PAUSED, RESUME_COMMAND, REVIEW_COMMAND, silence
 
 _STORE_START_S: Final = 120.0
 _ORIGIN: Final = "restored-from.json"
@@ -140,6 +140,7 @@ def adjust_store(config: Path, *, disks_lost: bool) -> None:
         lost = asyncio.run(adjust())
     finally:
         store.stop(30.0)
+    errors.say(f"Only root has access until you run `{REVIEW_COMMAND}`, because the restore undid later revocations.")
     errors.say(f"The cluster is silent: {PAUSED} are paused until you run `{RESUME_COMMAND}`.")
     if lost:
         errors.say(f"After the other machines have joined, `plasma backup restore-all` restores {name_sources(lost)}.")

@@ -33,7 +33,7 @@ def monitoring(settings: Settings, directory: Path) -> None:
     \b
     plasma iam user create prometheus --machine
     plasma iam bind prometheus viewer '*'
-    plasma token create --user prometheus > DIRECTORY/token
+    plasma token create --user prometheus --no-expiry > DIRECTORY/token
 
     Run it again after adding or removing machines. `plasma notify` sends alerts without Prometheus.
     """

@@ -16,6 +16,7 @@ from plasmacloud.identity.api_paths import at
         "serve": Lazy("plasmacloud.cli.iam.serve:serve", "Run an identity server."),
         "init": Lazy("plasmacloud.cli.iam.serve:init", "Create the first administrator."),
         "sign-in-link": Lazy("plasmacloud.cli.iam.serve:sign_in_link", "Print a single-use link to the console."),
+        "review": Lazy("plasmacloud.cli.iam.review:review", "Review who has access to a restored cluster."),
         "user": Lazy("plasmacloud.cli.iam.user:user", "Add, delete and disable users."),
         "totp": Lazy("plasmacloud.cli.iam.totp:totp", "Manage the second factor of password logins."),
         "group": Lazy("plasmacloud.cli.iam.group:group", "Manage groups of users."),

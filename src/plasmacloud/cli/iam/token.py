@@ -1,10 +1,12 @@
 """`plasma token`: API tokens for programs, and access tokens for tools such as curl."""
 
 import asyncio
+import sys
 from pathlib import Path
 
 import click
 
+from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.iam_session import CA_OPTION, SERVER_OPTION, IamClient, iam_command, split_servers
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE, option
@@ -22,16 +24,21 @@ def token() -> None:
 @token.command(epilog=examples("plasma token create --user backup --description nightly > token"))
 @option("--user", "whose", default="", metavar="NAME", help="Owner of the token; by default you.")
 @option("--description", default="", metavar="TEXT", help="What the token is for.")
-@duration_option("--lifetime", help="Time until the token expires, such as 720h.")
+@duration_option("--lifetime", help="Time until the token expires.  [default: 90d]")
+@option("--no-expiry", is_flag=True, help="Keep the token valid until it is revoked.")
 @iam_command
-def create(client: IamClient, whose: str, description: str, lifetime: float | None) -> None:
+def create(client: IamClient, whose: str, description: str, lifetime: float | None, no_expiry: bool) -> None:
     """Create an API token and print it. The token cannot be shown again.
 
     A program that presents the token has the permissions of its user.
     """
-    body = {"user": whose, "description": description, "lifetime_s": lifetime or 0.0}
-    said = client.call("POST", "/v1/api-tokens", body)
+    if lifetime and no_expiry:
+        raise click.UsageError("--lifetime and --no-expiry exclude each other")
+    asked = {"lifetime_s": lifetime or 0.0} if lifetime or no_expiry else {}
+    said = client.call("POST", "/v1/api-tokens", {"user": whose, "description": description, **asked})
     client.report(said["token"], said)
+    if not asked and said["expires_s"] and sys.stderr.isatty():
+        say(f"the token expires at {format_time(said['expires_s'])}; see --lifetime and --no-expiry")
 
 
 @token.command("delete", epilog=examples("plasma token delete 0f3a9c0e52b6d1a7c4e8f012"))

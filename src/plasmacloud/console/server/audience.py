@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 
 from plasmacloud.common.http_api.guard import actor_of, caller_of
-from plasmacloud.console.server.browser_sessions import ACCESS, WALL, cookies_of
+from plasmacloud.console.server.browser_sessions import WALL, cookies_of
 from plasmacloud.console.server.responses import AnyRequest
 from plasmacloud.identity.actor import Actor
 from plasmacloud.identity.directory import Directory
@@ -29,7 +29,7 @@ def audience_of(request: AnyRequest, verifier: Verifier | None, project: str) ->
     is_known = directory is not None and project in directory.projects
     return Audience(
         identity=(caller.name, caller.token_id) if caller is not None else (),
-        reads_only=WALL in cookies and ACCESS not in cookies,
+        reads_only=bool(cookies.get(WALL)),
         project=project if is_known and actor.may_in("vm.read", project) else "",
         actor=actor,
         directory=directory,

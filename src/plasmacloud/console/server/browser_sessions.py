@@ -16,7 +16,7 @@ from plasmacloud.common.http_api.websocket import is_handshake
 ACCESS: Final = "plasma-access"
 REFRESH: Final = "plasma-refresh"
 WALL: Final = "plasma-wall"
-"""The cookie of a wall display. It grants read-only access, whatever the user's role."""
+"""The cookie of a wall display. It grants read-only access, whatever the user's role and the other cookies."""
 PROVIDER_LOGIN: Final = "plasma-provider-login"
 """The cookie with the secrets of an OpenID login that is in progress."""
 CALLBACK: Final = "/session/callback"
@@ -61,7 +61,7 @@ def with_identity(scope: Any) -> Any:
         return scope
     cookies = cookies_of(headers)
     reads = scope["method"] in _READING and not is_handshake(scope)  # A WebSocket also carries input.
-    token = cookies.get(ACCESS) or (cookies.get(WALL) if reads else None)
+    token = (cookies[WALL] if reads else None) if cookies.get(WALL) else cookies.get(ACCESS)
     if not token or not (reads or is_our_page(named)):
         return scope
     return {**scope, "headers": [*headers, (b"authorization", b"Bearer " + token.encode("latin-1"))]}
@@ -76,6 +76,11 @@ def is_our_page(headers: dict[bytes, bytes]) -> bool:
 
 
 def login_cookies(tokens: Tokens, *, secure: bool) -> list[Cookie]:
+    """Return the cookies of a new login, which ends the browser's use as a wall display."""
+    return [*session_cookies(tokens, secure=secure), _cookie(WALL, "", 0, secure=secure)]
+
+
+def session_cookies(tokens: Tokens, *, secure: bool) -> list[Cookie]:
     """Return the session cookies. With ``secure``, browsers send them over TLS only."""
     return [
         _cookie(ACCESS, tokens.access_token, _ACCESS_S, secure=secure),
@@ -83,9 +88,10 @@ def login_cookies(tokens: Tokens, *, secure: bool) -> list[Cookie]:
     ]
 
 
-def wall_cookie(token: str, *, secure: bool) -> Cookie:
-    """Return the cookie for a read-only wall display."""
-    return _cookie(WALL, token, _WALL_S, secure=secure)
+def wall_cookies(token: str, *, secure: bool) -> list[Cookie]:
+    """Return the cookies that make the browser a read-only wall display, in place of any session."""
+    cleared = (_cookie(name, "", 0, secure=secure) for name in (ACCESS, REFRESH))
+    return [*cleared, _cookie(WALL, token, _WALL_S, secure=secure)]
 
 
 def provider_cookie(value: str, *, secure: bool) -> Cookie:

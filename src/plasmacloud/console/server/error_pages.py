@@ -7,7 +7,7 @@ from urllib.parse import quote
 from litestar import Response
 from litestar.exceptions import HTTPException
 
-from plasmacloud.base.problems import UNAUTHENTICATED, Problem
+from plasmacloud.base.problems import FORBIDDEN, UNAUTHENTICATED, Problem
 from plasmacloud.client import ClientError
 from plasmacloud.common.http_api.problems import (
     answer_defect,
@@ -50,7 +50,9 @@ def as_page(answer: Handler) -> Handler:
         text = sentence_of(problem) + (f".{_BEHIND_PROXY}" if origin and origin.partition("://")[2] != host else "")
         cookies = cookies_of(request.scope["headers"])
         signed_in = bool(cookies.get(ACCESS) or cookies.get(WALL))
-        return html(error_page(problem.kind.title, text, signed_in=signed_in), problem.kind.status)
+        is_home = signed_in and request.url.path == "/" and problem.kind is FORBIDDEN
+        text += ". Ask an administrator for a role in a project, and then reload this page." if is_home else ""
+        return html(error_page(problem.kind.title, text, signed_in=signed_in, is_home=is_home), problem.kind.status)
 
     return answer_browser
 

@@ -15,7 +15,8 @@ from plasmacloud.console.server.browser_sessions import (
     is_our_page,
     login_cookies,
     no_cookies,
-    wall_cookie,
+    session_cookies,
+    wall_cookies,
 )
 from plasmacloud.console.server.error_pages import answer_error, sentence_of
 from plasmacloud.console.server.provider_routes import PROVIDER_ROUTES, providers_of
@@ -78,11 +79,11 @@ async def renew_session(request: AnyRequest, identities: IdentityService) -> Res
     if not token:
         raise Problem(UNAUTHENTICATED, "not signed in")
     tokens = await identities.refresh(token)
-    return Response(None, status_code=204, cookies=login_cookies(tokens, secure=_is_secure(request)))
+    return Response(None, status_code=204, cookies=session_cookies(tokens, secure=_is_secure(request)))
 
 
 @post("/session/wall", status_code=204, opt=OPEN)
-async def sign_wall_in(request: AnyRequest, verifier: Verifier | None) -> Response[None]:
+async def sign_wall_in(request: AnyRequest, identities: IdentityService, verifier: Verifier | None) -> Response[None]:
     """Sign a wall display in with an API token. It gets read-only access to what the token's user can see."""
     _check_ours(request)
     token = (await request.body()).decode("latin-1").strip()
@@ -91,19 +92,24 @@ async def sign_wall_in(request: AnyRequest, verifier: Verifier | None) -> Respon
             verifier.identify(token)
         except (TokenRefused, Stale) as refused:
             raise Problem(UNAUTHENTICATED, str(refused)) from None
-    return Response(None, status_code=204, cookies=[wall_cookie(token, secure=_is_secure(request))])
+    await _end_session(request, identities)
+    return Response(None, status_code=204, cookies=wall_cookies(token, secure=_is_secure(request)))
 
 
 @post("/session/end", status_code=303, opt=OPEN)
 async def sign_out(request: AnyRequest, identities: IdentityService) -> Response[str]:
     """End the session everywhere or, if no identity server answers, at least in this browser."""
     _check_ours(request)
+    await _end_session(request, identities)
+    return Response("", status_code=303, headers={"Location": "/login"}, cookies=no_cookies(secure=_is_secure(request)))
+
+
+async def _end_session(request: AnyRequest, identities: IdentityService) -> None:
     if token := cookies_of(request.scope["headers"]).get(REFRESH):
         try:
             await identities.log_out(token)
         except Problem as problem:
             log.warning("sign-out could not revoke the session; only the cookies were cleared", problem=str(problem))
-    return Response("", status_code=303, headers={"Location": "/login"}, cookies=no_cookies(secure=_is_secure(request)))
 
 
 def _is_secure(request: AnyRequest) -> bool:

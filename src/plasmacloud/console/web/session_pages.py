@@ -35,9 +35,10 @@ def sign_in_page(
     return plain_document("Sign in", el("h1", "PlasmaCloud"), _alert(refused), form, *others)
 
 
-def error_page(title: str, text: str, *, signed_in: bool) -> str:
+def error_page(title: str, text: str, *, signed_in: bool, is_home: bool = False) -> str:
     """Render an error. Signing out is always possible, because the user may be allowed to see no other page."""
-    return plain_document(title, el("h1", title), el("p", text), _HOME, *([_SIGN_OUT] if signed_in else []))
+    onward = el("p", el("a", "Your account", href=ACCOUNT)) if is_home else _HOME
+    return plain_document(title, el("h1", title), el("p", text), onward, *([_SIGN_OUT] if signed_in else []))
 
 
 def account_page(name: str, factor: Mapping[str, Any], refused: str = "") -> str:

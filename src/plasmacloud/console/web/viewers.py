@@ -12,6 +12,7 @@ from plasmacloud.console.web.layout import Parts
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import HAS_GUEST
+from plasmacloud.vmc.service.visibility import sees_cluster
 
 ASSETS: Final = ("vendor/xterm/css/xterm.css", "vendor/uplot/dist/uPlot.min.css", "viewers.css", "viewers.js")
 _PERIODS: Final = {"1h": "Last hour", "6h": "6 hours", "24h": "24 hours", "7d": "7 days", "30d": "30 days"}
@@ -38,12 +39,12 @@ def vm_graphs(vm: Vm) -> Markup:
 
 def host_parts(scene: PageContext, name: str) -> Parts:
     """Render a host's graphs, for users who may see all projects."""
-    return {"usage": _graphs("Usage", f"hosts/{quote(name, safe='')}")} if scene.sees_cluster else {}
+    return {"usage": _graphs("Usage", f"hosts/{quote(name, safe='')}")} if sees_cluster(scene.actor) else {}
 
 
 def pool_parts(scene: PageContext) -> Parts:
     """Render the pools' graphs, for users who may see all projects."""
-    return {"usage": _graphs("Pool usage", "pools")} if scene.sees_cluster else {}
+    return {"usage": _graphs("Pool usage", "pools")} if sees_cluster(scene.actor) else {}
 
 
 def period_choice() -> Markup:

@@ -116,11 +116,14 @@ class RoleGiven(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
 
 class NewApiToken(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An API token to create. An empty ``user`` means the caller, and a ``lifetime_s`` of 0 means no expiry."""
+    """An API token to create. An empty ``user`` means the caller.
+
+    A ``lifetime_s`` of 0 means no expiry. The default is 90 days, or what remains of the caller's own API token.
+    """
 
     user: str = ""
     description: str = ""
-    lifetime_s: Annotated[float, msgspec.Meta(le=100 * 366 * 86_400)] = 0.0
+    lifetime_s: Annotated[float, msgspec.Meta(le=100 * 366 * 86_400)] | None = None
 
 
 class ApiTokenAnswer(msgspec.Struct, frozen=True, kw_only=True):

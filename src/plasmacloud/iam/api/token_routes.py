@@ -1,7 +1,7 @@
 """Routes for logins, API tokens, the caller's identity and the public signing keys."""
 
 import time
-from typing import Any
+from typing import Any, Final
 
 from litestar import Request, Response, delete, get, post
 from litestar.types import Scope
@@ -30,6 +30,8 @@ from plasmacloud.identity.records import EVERYWHERE, ApiToken, Role, user_name
 from plasmacloud.identity.verifier import Caller, Verifier, decide_for
 
 _KEYS_HOLD_S = 600
+
+_DEFAULT_LIFETIME_S: Final = 90 * 86_400.0
 
 
 @post(
@@ -172,17 +174,21 @@ async def make_api_token(
         raise Problem(FORBIDDEN, "a certificate-bound token cannot create a token that works without it", hint=hint)
     if not caller.by_api_token:
         require_lasting(scope)
-    if data.lifetime_s < 0:
+    lifetime_s = _DEFAULT_LIFETIME_S if data.lifetime_s is None else data.lifetime_s
+    if lifetime_s < 0:
         raise Problem(INVALID, "lifetime_s must not be negative")
     made = secret_tokens.make_token(secret_tokens.API)
     now_s = time.time()
+    expires_s = now_s + lifetime_s if lifetime_s else 0.0
+    if data.lifetime_s is None and limited and caller.by_api_token:
+        expires_s = min(expires_s, caller.expires_s)
     asked = ApiToken(
         id=made.id,
         user=user,
         digest=made.digest,
         description=data.description[:200],
         created_s=now_s,
-        expires_s=now_s + data.lifetime_s if data.lifetime_s else 0.0,
+        expires_s=expires_s,
     )
 
     record = asked

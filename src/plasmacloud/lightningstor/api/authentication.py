@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from plasmacloud.common.s3_protocol.access_keys import AccessKey
 from plasmacloud.common.s3_protocol.signing import ALGORITHM, TIME_FORMAT, UNSIGNED, Signer, canonical_request, same
+from plasmacloud.identity.verifier import Suspended
 from plasmacloud.lightningstor import sessions
 from plasmacloud.lightningstor.api.bodies import read_unverified
 from plasmacloud.lightningstor.api.request import S3Request
@@ -92,6 +93,11 @@ def find_key(request: S3Request, access_key: str, token: str, record: bytes | No
         key = decode_access_key(record)
         if key.services and "s3" not in key.services:
             raise S3Error("InvalidAccessKeyId", "this access key is not valid for S3")
+    if not request.by_root:  # The root key is in the server's configuration, which no restore changes.
+        try:
+            request.backend.identities.check_reviewed()
+        except Suspended as suspended:
+            raise S3Error("ServiceUnavailable", str(suspended)) from None
     if session is None:
         return key
     return replace(key, id=access_key, secret=sessions.secret_of(token, request.backend.secret, key.secret))

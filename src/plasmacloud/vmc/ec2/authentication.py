@@ -12,7 +12,7 @@ from plasmacloud.client import Client
 from plasmacloud.common.s3_protocol.access_keys import ACCESS_KEYS, STORE_LINK, AccessKey
 from plasmacloud.common.s3_protocol.key_scopes import services_of
 from plasmacloud.common.s3_protocol.signing import ALGORITHM, TIME_FORMAT, Signer, canonical_request, same
-from plasmacloud.identity.verifier import Caller, Verifier
+from plasmacloud.identity.verifier import Caller, Suspended, Verifier
 from plasmacloud.vmc.ec2.errors import Ec2Error
 
 Connect = Callable[[Sequence[str]], Client]
@@ -86,6 +86,10 @@ def identify(claim: Claim, key: AccessKey | None, verifier: Verifier) -> Caller:
         Signer(key.secret, claim.timestamp, claim.scope).request(claim.canonical), claim.signature
     ):
         raise Ec2Error("AuthFailure", "the access key does not exist, or the signature does not match its secret")
+    try:
+        verifier.check_reviewed()
+    except Suspended as suspended:
+        raise Ec2Error("Unavailable", str(suspended)) from None
     if key.iam_since_s is None:
         raise Ec2Error("AuthFailure", f"this access key belongs to no IAM user; {_HINT}")
     if key.policies:  # They restrict the key in terms that mean nothing here, and must not be ignored.

@@ -36,6 +36,7 @@ async def drive_recovery(rig: ClusterRig) -> None:
 
     began_s = time.monotonic()
     await rig.init_and_join(("--from-backup", place, *key), ("--disks-lost",))
+    await rig.plasma("h1", "iam", "review", "--accept")
     rig.progress.doing = "restoring"
     await rig.plasma("h1", "backup", "restore-all", place, *key)
     await until_ticking(rig, "db")

@@ -155,6 +155,7 @@ async def restore_store(storm: Storm, step: Step) -> None:
     for machine in deployment.names:
         if machine != first:
             await _join(storm, machine, first)
+    await follow_manual(storm, "iam", "review", "--accept")
     await machines_return(storm)
     if deployment.ceph is not None:
         await follow_manual(storm, *deployment.ceph.pool_add_command(DEFAULT_POOL), "--take-over")
