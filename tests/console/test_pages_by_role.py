@@ -79,7 +79,7 @@ def test_no_sentence_about_the_cluster_names_a_vm_that_a_policy_hides(host_is_lo
         scene = visible_context(whole, Actor.of("root", lambda: DIRECTORY), DIRECTORY)
         pages = crawl(scene)
     assert [path for path, html in pages.items() if "vault" in html] == []
-    assert all("[hidden VM]" in pages[path] for path in ("/", "/store", "/backups"))
+    assert all("[hidden]" in pages[path] for path in ("/", "/store", "/backups"))
     assert scene.overview.verdict.level is whole.overview.verdict.level
 
 

@@ -117,10 +117,10 @@ ALERTS: Final = (
     ),
     Alert(
         "PlasmaLoadBalancerDown",
-        "max by (balancer) (plasma_network_balancer_member_up) == 0",
+        "max(plasma_network_balancers_down) > 0",
         "1m",
         True,
-        "the load balancer {{ $labels.balancer }} has no healthy member",
+        "{{ $value }} load balancers have no healthy member",
         "plasma network balancer list",
     ),
     Alert(

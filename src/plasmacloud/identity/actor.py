@@ -53,6 +53,10 @@ class Actor:
         """Return whether the action is allowed on a project as a whole, or with `EVERYWHERE` on the cluster."""
         return self._decide is None or self._decide(action, project, "").allowed
 
+    def denied_projects(self, action: str) -> frozenset[str]:
+        """Return the existing projects in which the action is not allowed."""
+        return frozenset(project for project in self._known_projects() if not self.may_in(action, project))
+
     def require(self, action: str, full_name: str) -> None:
         """Raise a `Problem` with status 403 unless the action is allowed on an object."""
         self._require(action, project_of(full_name), short_name(full_name))

@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 from msgspec.structs import replace
+from prometheus_client.parser import text_string_to_metric_families
 
 from plasmacloud.client import KeyValue
 from plasmacloud.common.network_model import records
@@ -16,6 +17,7 @@ from plasmacloud.common.network_model.validation import checked
 from plasmacloud.common.network_model.visibility import visible_network_record
 from plasmacloud.identity.actor import UNRESTRICTED
 from plasmacloud.vmc.api.metrics import _network_metrics
+from plasmacloud.vmc.api.usage import render_balancers
 
 LAN = Network("10.0.0.0/24", "ovn")
 BASE = Topology(
@@ -44,7 +46,11 @@ def state_of(topology=BASE, *, hosts=(HOST,) * 3, failed_checks=(), paths=None):
 
 
 def samples(state, name):
-    (family,) = (each for each in _network_metrics(state) if each.name == f"plasma_network_{name}")
+    families = [
+        *_network_metrics(state),
+        *text_string_to_metric_families(render_balancers(state, UNRESTRICTED).decode()),
+    ]
+    (family,) = (each for each in families if each.name == f"plasma_network_{name}")
     return {" ".join(each.labels.values()): each.value for each in family.samples}
 
 
@@ -91,6 +97,8 @@ def test_each_member_has_the_result_of_the_check_of_its_own_port():
     state = state_of(failed_checks={"a": ["tcp/80"], "b": ["tcp/81", "udp/80"]})
     assert balancer_health(state) == {"shop": {"a": "failing", "b": "healthy", "idle": "stopped", "gone": "absent"}}
     assert samples(state, "balancer_member_up") == {"shop a": 0, "shop b": 1, "shop idle": 0, "shop gone": 0}
+    assert samples(state, "balancers_down") == {"": 0}
+    assert samples(state_of(failed_checks={"a": ["tcp/80"], "b": ["tcp/80"]}), "balancers_down") == {"": 1}
     assert balancer_health(state_of(failed_checks=None))["shop"]["a"] == "unknown"
     assert balancer_health(state_of(hosts=[HOST]))["shop"]["b"] == "unknown"
 

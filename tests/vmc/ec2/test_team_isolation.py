@@ -1,9 +1,13 @@
 """Nothing is inherited through a reused name, and a project stays within its limits."""
 
+import contextlib
+import re
 import time
 
 import pytest
-from botocore.exceptions import ClientError
+from botocore import xform_name
+from botocore.exceptions import ClientError, ParamValidationError
+from ec2_requests import run, subnet, tagged
 
 from plasmacloud.backup.catalog.index import note_listing
 from plasmacloud.backup.quota import admit_backup, requested_bytes
@@ -26,6 +30,7 @@ from plasmacloud.iam import plans
 from plasmacloud.iam.project_contents import release_project
 from plasmacloud.identity.records import API_TOKENS, CHANGES, PROJECTS, ApiToken, Change, Project
 from plasmacloud.vmc.ec2 import call as calls
+from plasmacloud.vmc.ec2.actions import ACTIONS
 from plasmacloud.vmc.ec2.records import derived_id
 from plasmacloud.vmc.model import associations
 from plasmacloud.vmc.model.ec2_keys import prefix_of
@@ -356,3 +361,23 @@ def test_a_deletion_removes_more_start_dependencies_than_fit_its_transaction(clo
     cloud.do(lambda client: vms.delete(client, database.name, force=True))
     inventory = cloud.do(vms.read_inventory)
     assert [inventory.vms[it.name].spec.after for it in followers] == [()] * 3
+
+
+def test_no_action_that_describes_names_an_object_of_another_project(cloud, project, ec2):
+    other = cloud.ec2(rival := cloud.add_project())
+    group = other.create_security_group(GroupName="zebra", Description="zebra")["GroupId"]
+    other.create_placement_group(GroupName="zebra", Strategy="spread")
+    other.create_key_pair(KeyName="zebra", KeyType="ed25519")
+    other.create_volume(AvailabilityZone="plasmaa", Size=1, TagSpecifications=tagged("volume", Name="zebra"))
+    run(other, "zebra", SubnetId=subnet(other, name="zebra"), SecurityGroupIds=[group])
+    run(ec2, "own")
+
+    def naming(client):
+        answers = {}
+        for action in (name for name in ACTIONS if name.startswith("Describe")):
+            with contextlib.suppress(ParamValidationError):  # It describes one object, by its ID.
+                answers[action] = str(getattr(client, xform_name(action))())
+        return {action for action, text in answers.items() if re.search(rf"zebra|\b{rival}\b", text)}
+
+    assert naming(other) >= {"DescribeInstances", "DescribeSubnets", "DescribeVolumes", "DescribeKeyPairs"}
+    assert naming(ec2) == set()

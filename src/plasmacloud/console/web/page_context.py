@@ -9,7 +9,7 @@ from plasmacloud.identity.actor import UNRESTRICTED, Actor
 from plasmacloud.identity.directory import Directory
 from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.operations.health.advice import Advice
-from plasmacloud.operations.health.hidden_vms import HiddenVms
+from plasmacloud.operations.health.hidden_names import HiddenNames
 from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.vmc.model.inventory import View
@@ -51,7 +51,7 @@ class PageContext(msgspec.Struct, frozen=True, kw_only=True):
     log_of: Callable[[str], Sequence[LogLine]] = lambda _task_id: ()
     """Returns the log of a task. It checks no permission."""
     actor: Actor = UNRESTRICTED
-    hidden: HiddenVms = HiddenVms()
+    hidden: HiddenNames = HiddenNames()
     """The VMs whose names must not appear in sentences about the whole cluster."""
     reads_only: bool = False
     """Whether this is a wall display, which offers no actions."""

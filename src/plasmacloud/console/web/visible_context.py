@@ -10,12 +10,12 @@ from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.identity.actor import Actor
 from plasmacloud.identity.directory import Directory
 from plasmacloud.identity.project_limits import keys_of
-from plasmacloud.operations.health.hidden_vms import HiddenVms
+from plasmacloud.operations.health.hidden_names import HiddenNames, Subjects
 from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.snapshot import Snapshot, SnapshotReader
 from plasmacloud.operations.health.verdict import judge_vms
 from plasmacloud.vmc.service.task_history import visible_tasks
-from plasmacloud.vmc.service.visibility import sees_image, sees_vm, visible_inventory, visible_replicas, visible_view
+from plasmacloud.vmc.service.visibility import sees_vm, visible_inventory, visible_replicas, visible_view
 
 
 def visible_context(whole: PageContext, actor: Actor, directory: Directory | None) -> PageContext:
@@ -28,7 +28,8 @@ def visible_context(whole: PageContext, actor: Actor, directory: Directory | Non
     sees_cluster = whole.sees_cluster
     hidden = {name for name in whole.snapshot.inventory.vms if not sees_vm(actor, name)}
     events = tuple(each for each in whole.events if (sees_vm(actor, each.name) if each.kind == "vm" else sees_cluster))
-    if sees_cluster and not hidden and _sees_all_images_and_networks(whole, actor):
+    hidden_names = HiddenNames.of(Subjects.of(whole.snapshot), actor) if sees_cluster else HiddenNames()
+    if sees_cluster and not hidden_names:
         return replace(whole, events=events)
     now, view = whole.snapshot, dict(visible_view(whole.view, actor))
     readable = actor.projects("quota.read") or ()
@@ -45,7 +46,7 @@ def visible_context(whole: PageContext, actor: Actor, directory: Directory | Non
     overview = replace(whole.overview, protections=protections, dangers=())
     if sees_cluster:
         reduced = replace(whole, view=view, snapshot=snapshot, overview=_without_vms(overview, hidden), events=events)
-        return _redacted(reduced, HiddenVms.of(now.inventory, actor))
+        return _redacted(reduced, hidden_names)
     return PageContext(
         actor=actor,
         directory=directory,
@@ -60,8 +61,8 @@ def visible_context(whole: PageContext, actor: Actor, directory: Directory | Non
     )
 
 
-def _redacted(scene: PageContext, hidden: HiddenVms) -> PageContext:
-    """Remove the hidden VMs' names from all sentences about the cluster."""
+def _redacted(scene: PageContext, hidden: HiddenNames) -> PageContext:
+    """Remove the hidden names from all sentences about the cluster."""
     now, redact = scene.snapshot, hidden.redact
     return replace(
         scene,
@@ -73,14 +74,6 @@ def _redacted(scene: PageContext, hidden: HiddenVms) -> PageContext:
         tasks=functools.cache(lambda: redact(scene.tasks())),
         log_of=lambda task_id: redact(scene.log_of(task_id)),
     )
-
-
-def _sees_all_images_and_networks(whole: PageContext, actor: Actor) -> bool:
-    """Return whether no policy hides an image or a network resource from the actor."""
-    topology, pools = whole.snapshot.networks.topology, whole.snapshot.inventory.pools.values()
-    if topology.only(lambda name: actor.may("network.read", name)) != topology:
-        return False
-    return all(sees_image(actor, whole.view, pool.name, name) for pool in pools for name in pool.images)
 
 
 def _is_own_vm(source: str, actor: Actor) -> bool:

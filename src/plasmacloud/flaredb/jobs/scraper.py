@@ -14,7 +14,7 @@ from plasmacloud.flaredb.formats.exposition import read_exposition
 from plasmacloud.flaredb.formats.rejections import Rejections
 from plasmacloud.flaredb.labels import NAME, make_key
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
-from plasmacloud.flaredb.own_metrics import JOB
+from plasmacloud.flaredb.own_metrics import JOB, names_other_project
 from plasmacloud.flaredb.records import DEFAULT_TENANT
 from plasmacloud.flaredb.storage.samples import STALE, make_batch
 
@@ -61,6 +61,9 @@ async def scrape(
         except PlasmaError:
             values = {}
         values[up] = float(bool(values))
-        await asyncio.gather(*(feed.write(tenant, instance, values, at_ms) for tenant in tenants))
+        common = {key: value for key, value in values.items() if not names_other_project(key)}
+        await asyncio.gather(
+            *(feed.write(tenant, instance, common if tenant == DEFAULT_TENANT else values, at_ms) for tenant in tenants)
+        )
 
     await asyncio.gather(*(one(*each) for each in targets.items()))

@@ -11,7 +11,7 @@ from plasmacloud.operations.health.diagnosis import diagnose, needs_survey
 from plasmacloud.operations.health.doctor_checks import run_checks
 from plasmacloud.operations.health.doctor_inputs import gather_inputs
 from plasmacloud.operations.health.encryption import report_encryption
-from plasmacloud.operations.health.hidden_vms import HiddenVms
+from plasmacloud.operations.health.hidden_names import HiddenNames, Subjects
 from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.published import assess
 from plasmacloud.operations.health.snapshot_watcher import follow
@@ -34,4 +34,4 @@ async def examine(client: "Client", tls: "TlsFiles | None", actor: Actor = UNRES
     overview = await ask_machines(client, tls, await assess(snapshot))
     absent = tuple(set(inputs.silent) - {cause.machine for cause in overview.causes})
     findings = [*overview.advice, *run_checks(replace(inputs, silent=absent)), *report_encryption(inputs.machines)]
-    return list(HiddenVms.of(snapshot.inventory, actor).redact_advice(findings))
+    return list(HiddenNames.of(Subjects.of(snapshot), actor).redact_advice(findings))

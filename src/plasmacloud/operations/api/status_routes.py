@@ -13,6 +13,7 @@ from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.operations.api.examination import ask_machines, examine
 from plasmacloud.operations.api.status import StatusReport, cluster_report, project_report
 from plasmacloud.operations.health.advice import Advice
+from plasmacloud.operations.health.hidden_names import HiddenNames, Subjects
 from plasmacloud.operations.health.published import assess, read_published
 from plasmacloud.operations.health.snapshot import read_last
 from plasmacloud.operations.health.snapshot_watcher import read_snapshot
@@ -20,7 +21,7 @@ from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.model.lease_terms import wait_for_renewals
 from plasmacloud.vmc.service.protection import read_protections
 from plasmacloud.vmc.service.store_health import read_store_health
-from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm, visible_inventory
+from plasmacloud.vmc.service.visibility import sees_cluster, visible_inventory
 
 
 @get("/v1/status", summary="Get the status", responses=refusals(STORE), opt=lists("vm.read"), tags=["status"])
@@ -39,7 +40,7 @@ async def get_status(client: Client, pools: PoolAccess, scope: Scope) -> StatusR
         own = visible_inventory(now.inventory, actor)
         return project_report(own, await now.of_all(own.vms), time.time_ns())
     overview = await assess(snapshot)
-    if sees_cluster(actor) and all(sees_vm(actor, name) for name in snapshot.inventory.vms):  # Any text may name a VM.
+    if sees_cluster(actor) and not HiddenNames.of(Subjects.of(snapshot), actor):  # Any text may name an object.
         return cluster_report(await ask_machines(client, pools.tls, overview))
     own = visible_inventory(snapshot.inventory, actor)
     return project_report(own, overview.protections, snapshot.now_ns, snapshot.has_quorum)

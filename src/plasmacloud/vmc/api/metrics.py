@@ -83,7 +83,7 @@ async def get_metrics(
 ) -> Response[bytes]:
     """Return the metrics of the hosts and of the caller's VMs. Scraping any one API server is enough.
 
-    With `usage`, they include the CPU, memory, disk and network usage that the caller may see. While the store is
+    With `usage`, they include the usage and the load balancers that the caller may see. While the store is
     unavailable, ``plasma_vmc_store_up`` is 0 and only this server's own metrics follow.
     """
     try:
@@ -116,7 +116,10 @@ async def _visible_page(client: Client, actor: Actor, summary: Summary | None) -
 
 
 def cluster_page(losses: MachineLosses, networks: NetworkState, site: SiteState, *, simulate: bool = True) -> bytes:
-    """Render the metrics of the whole cluster. Without ``simulate``, no host counts as safe to lose."""
+    """Render the metrics of the whole cluster. Without ``simulate``, no host counts as safe to lose.
+
+    The members of any project may read this page, so it names nothing that belongs to one. `usage` has such series.
+    """
     inventory, may_die = losses.inventory, False
     if simulate and any(host.lease for host in inventory.hosts.values()):
         may_die = not any(map(losses.with_state(once_placed(inventory), losses.store).risks, inventory.hosts))
@@ -134,18 +137,16 @@ def _network_metrics(networks: NetworkState) -> list[Metric]:
     safe = GaugeMetricFamily("plasma_network_safe", what, judge_networks(networks).safe)
     what = "0 if an uplink that routers use has no carrier on a host, or none of its next hops answers that host"
     uplinks = GaugeMetricFamily("plasma_network_uplink_up", what, labels=["host", "uplink"])
-    what = "0 if a load balancer's member is absent, is stopped or fails its health check"
-    members = GaugeMetricFamily("plasma_network_balancer_member_up", what, labels=["balancer", "member"])
+    down = GaugeMetricFamily("plasma_network_balancers_down", "Load balancers whose members are all unavailable")
     with contextlib.suppress(NetworkError):  # An unreadable topology is not safe.
         needed = needed_uplinks(networks)
         for name, host in networks.hosts.items():
             silent = networks.paths[name].silent if name in networks.paths else ()
             for uplink in needed.keys() & {*host.uplinks, *host.failed_uplinks}:
                 uplinks.add_metric([name, uplink], uplink in host.uplinks and uplink not in silent)
-        for balancer, states in balancer_health(networks).items():
-            for member, state in states.items():
-                members.add_metric([balancer, member], state.may_serve)
-    return [safe, uplinks, members]
+        members = [states.values() for states in balancer_health(networks).values() if states]
+        down.add_metric([], sum(not any(state.may_serve for state in states) for states in members))
+    return [safe, uplinks, down]
 
 
 def _site_metrics(inventory: Inventory, site: SiteState) -> list[Metric]:

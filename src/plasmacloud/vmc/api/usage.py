@@ -1,6 +1,7 @@
-"""Usage of VMs, hosts and pools: collected from the hosts on request, and rendered for Prometheus."""
+"""The metrics that name a project's objects, and the usage of hosts and pools, rendered for one caller."""
 
 import asyncio
+import contextlib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
@@ -12,6 +13,10 @@ from websockets.exceptions import WebSocketException
 
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
+from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.common.network_model.health import balancer_health
+from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.common.network_model.visibility import visible_state
 from plasmacloud.identity.actor import UNRESTRICTED, Actor
 from plasmacloud.identity.projects import project_of
 from plasmacloud.vmc.host.usage.samples import HOST, Sample, UsageReport
@@ -21,6 +26,7 @@ from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
 from plasmacloud.vmc.service.host_connection import connect_to_host
 from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm
 from plasmacloud.vmc.service.vms.live_inventory import read_cluster
+from plasmacloud.vmc.service.vms.reads import read_networks
 
 PREFIX: Final = "plasma_vmc_"
 SERIES: Final = {
@@ -62,7 +68,18 @@ async def usage_metrics(client: Client, tls: TlsFiles | None, actor: Actor = UNR
     """Return the current usage that ``actor`` may see, in Prometheus' text format. Raises `ClientError`."""
     inventory, replicas, _ = await read_cluster(client)
     reports = await ask_hosts(inventory, inventory.hosts, tls)
-    return render_usage(inventory, replicas, reports, actor)
+    return render_usage(inventory, replicas, reports, actor) + render_balancers(await read_networks(client), actor)
+
+
+def render_balancers(networks: NetworkState, actor: Actor) -> bytes:
+    """Render the members of the load balancers that ``actor`` may see."""
+    what = "0 if a load balancer's member is absent, is stopped or fails its health check"
+    family = GaugeMetricFamily("plasma_network_balancer_member_up", what, labels=["balancer", "member"])
+    with contextlib.suppress(NetworkError):  # `plasma_network_safe` reports an unreadable topology.
+        for balancer, states in balancer_health(visible_state(networks, actor, "")).items():
+            for member, state in states.items():
+                family.add_metric([balancer, member], state.may_serve)
+    return _render([family])
 
 
 def pool_usage(disks: ReplicaStatus) -> dict[str, tuple[int, int]]:
@@ -100,6 +117,10 @@ def render_usage(inventory: Inventory, disks: ReplicaStatus, reports: Mapping[st
             for subject, value in values.items():
                 family.add_metric([subject], value)
             families.append(family)
+    return _render(families)
+
+
+def _render(families: list[Metric]) -> bytes:
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Families([family for family in families if family.samples]))
     return generate_latest(registry)

@@ -12,7 +12,7 @@ _NOBODY: Final = "anonymous console user"
 
 
 def _drain_outlook(scene: PageContext, values: Values) -> list[str]:
-    if not scene.sees_cluster or scene.hidden.names:
+    if not scene.sees_cluster or scene.hidden:
         return ["A preview needs a role that can see all VMs."]
     forecast = forecast_drain(scene.snapshot.inventory, values["name"])
     staying = [f"{vm} cannot leave now: {choice.why}" for vm, choice in forecast.choices.items() if not choice.host]

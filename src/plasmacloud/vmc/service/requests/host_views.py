@@ -50,7 +50,8 @@ def visible_outlook(outlook: Outlook, actor: Actor) -> Outlook:
 
 def _visible_risk(risk: Risk, actor: Actor) -> Risk:
     own = tuple(vm for vm in risk.vms if sees_vm(actor, vm))
-    if own == risk.vms and (own or sees_cluster(actor)):
+    sees_images = all(actor.may("image.read", name) for name in risk.images)
+    if own == risk.vms and (own or sees_cluster(actor)) and sees_images:
         return risk
     why = _RISKS[risk.kind] + (f", including {join_names(own)}" if own else "") if risk.kind in _RISKS else risk.why
-    return replace(risk, vms=own, why=why)
+    return replace(risk, vms=own, images=(), why=why)
