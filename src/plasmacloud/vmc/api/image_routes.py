@@ -116,7 +116,8 @@ class ImageRoutes(Controller):
     )
     async def set_image(self, name: str, data: ImageSettings, client: Client, pool: _Pool = "default") -> ImageSettings:
         """Change who may use an image. Disks that were created from it are unaffected."""
-        await set_shared(client, pool, name, shared=data.shared)
+        if isinstance(data.shared, bool):
+            await set_shared(client, pool, name, shared=data.shared)
         return data
 
     @delete(

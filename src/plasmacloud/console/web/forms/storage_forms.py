@@ -304,7 +304,6 @@ _IMAGES: Final = (
         current=lambda scene, values: {
             "shared": YES if is_shared(scene.view, values.get("pool") or "default", values.get("name", "")) else ""
         },
-        body=lambda _body, entry: {"shared": bool(entry.values["shared"])},
         done="Saved the image {name}",
     ),
     Form(

@@ -69,9 +69,9 @@ class ListedImage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ImageSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The settings of an image. With ``shared``, all projects can list and launch an image of ``default``."""
+    """A change of an image's settings. With ``shared``, all projects can use an image of ``default``."""
 
-    shared: bool
+    shared: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 async def upload_image(
