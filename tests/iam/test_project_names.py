@@ -5,6 +5,7 @@ new one is searched without any change here. A new kind of object belongs in `fi
 """
 
 import asyncio
+import base64
 import itertools
 import re
 from unittest import mock
@@ -57,12 +58,12 @@ def fill(site, project, prefix):
         vm create ticker {prefix}web@{project} --tag {prefix}tag --spread {prefix}spread --notes {prefix}notes
         vm create ticker {prefix}huge@{project} --memory 1TiB --network {prefix}lan --stopped --no-wait
         vm create ticker {prefix}gone@{project}
-        vm migrate {prefix}gone@{project}
+        vm restart {prefix}gone@{project}
         vm delete {prefix}gone@{project} --force
-        vm snapshot job create {prefix}hourly --at 01:00 --vm {prefix}web@{project}
+        vm snapshot job create hourly{len(prefix)} --at 01:00 --vm {prefix}web@{project}
         s3 bucket create {prefix}photos
         s3 bucket set {prefix}photos --project {project}
-        flaredb tenant create {project} --no-wait
+        flaredb tenant create {project}
     """.strip().splitlines():
         site.plasma(*line.split())
 
@@ -98,11 +99,13 @@ async def add_image(plane):
 
 
 def read(site, token, url):
-    """Return the body of any answer, or the first message of a stream."""
+    """Return the body of any answer, or the first message of a stream, with the store's records decoded."""
     with site.http.stream("GET", url, headers={"Authorization": f"Bearer {token}"}) as answer:
         if "event-stream" not in answer.headers.get("content-type", ""):
-            return answer.read().decode(errors="replace")
-        return next((line for line in answer.iter_lines() if line.startswith("data:")), "")
+            text = answer.read().decode(errors="replace")
+        else:
+            text = next((line for line in answer.iter_lines() if line.startswith(("data:", ":"))), "")
+    return re.sub(r'"value":"([\w+/]+=*)"', lambda it: str(base64.b64decode(it[1] + "==")), text)
 
 
 def requests_of(site):
@@ -138,6 +141,16 @@ def test_the_search_finds_the_marker_for_an_administrator(site):
 def test_no_route_page_or_stream_names_another_project(site, user):
     found = leaks(site, site.tokens[user])
     assert {path: text for path, text in found.items() if user != "auditor" or not OF_THE_CLUSTER.fullmatch(path)} == {}
+
+
+@pytest.mark.parametrize("user", ["owner", "auditor"])
+def test_the_event_stream_leaves_out_another_project(site, user):
+    headers = {"Authorization": f"Bearer {site.tokens[user]}"}
+    with site.http.stream("GET", site.console + "/v1/events", headers=headers) as answer:
+        next(lines := answer.iter_lines())
+        for vm in (f"{MARKER}-web@{MARKER}", "web@shop"):
+            site.plasma("vm", "restart", vm)
+        assert MARKER not in "".join(itertools.takewhile(lambda line: "web@shop" not in line, lines))
 
 
 def test_a_project_gets_the_metrics_of_its_own_load_balancers(site):

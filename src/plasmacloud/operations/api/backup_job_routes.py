@@ -4,9 +4,10 @@ import contextlib
 import functools
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from litestar import Controller, delete, get, patch, post, put
+from litestar.types import Scope
 from msgspec.structs import asdict
 
 from plasmacloud.backup.jobs.model import BackupJob, Job, JobRules, JobSettings
@@ -19,9 +20,11 @@ from plasmacloud.base.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STOR
 from plasmacloud.client import Client
 from plasmacloud.client.errors import after_commit
 from plasmacloud.common.http_api.confirmation import CONFIRMATION_REQUIRED, Yes, confirmation_required
-from plasmacloud.common.http_api.guard import needs
+from plasmacloud.common.http_api.guard import actor_of, needs
 from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.operations.api.backup_routes import Backups
+from plasmacloud.operations.health.hidden_names import HiddenNames, Subjects
+from plasmacloud.vmc.service.vms import read_inventory
 
 _READ: Final[dict[str, Any]] = {"responses": refusals(STORE), "opt": needs("cluster.read")}
 _CHANGE: Final[dict[str, Any]] = {
@@ -30,6 +33,7 @@ _CHANGE: Final[dict[str, Any]] = {
 }
 BackupJobPatch: Any = patch_type(JobSettings, without=("vm_uuids",))
 SnapshotJobPatch: Any = patch_type(JobRules, without=("vm_uuids",))
+_Job = TypeVar("_Job", bound=Job)
 
 
 class SavedJob(BackupJob, frozen=True, kw_only=True):
@@ -53,9 +57,9 @@ class BackupJobRoutes(Controller):
     tags = ["backups"]  # noqa: RUF012 - Litestar's convention
 
     @get("/", summary="List backup jobs", **_READ)
-    async def list_jobs(self, client: Client) -> list[BackupJob]:
+    async def list_jobs(self, client: Client, scope: Scope) -> list[BackupJob]:
         """Return the jobs with the results of their last runs, sorted by name, and then the job `server.toml`."""
-        return await BACKUP_JOBS.read_all(client)
+        return await _visible(client, scope, await BACKUP_JOBS.read_all(client))
 
     @post("/{job:str}", summary="Create a backup job", **_CHANGE)
     async def create_job(self, job: str, data: JobSettings, client: Client) -> SavedJob:
@@ -98,9 +102,9 @@ class SnapshotJobRoutes(Controller):
     tags = ["snapshots"]  # noqa: RUF012 - Litestar's convention
 
     @get("/", summary="List snapshot jobs", **_READ)
-    async def list_snapshot_jobs(self, client: Client) -> list[Job]:
+    async def list_snapshot_jobs(self, client: Client, scope: Scope) -> list[Job]:
         """Return the jobs with the results of their last runs, sorted by name."""
-        return await SNAPSHOT_JOBS.read_all(client)
+        return await _visible(client, scope, await SNAPSHOT_JOBS.read_all(client))
 
     @post("/{job:str}", summary="Create a snapshot job", **_CHANGE)
     async def create_snapshot_job(self, job: str, data: JobRules, client: Client) -> SavedSnapshotJob:
@@ -150,3 +154,12 @@ def _as_problem() -> Iterator[None]:
         yield
     except NoSuchJob as error:
         raise Problem(NOT_FOUND, str(error), hint=error.hint) from None
+
+
+async def _visible(client: Client, scope: Scope, jobs: list[_Job]) -> list[_Job]:
+    """Leave out the jobs that select what a policy hides from the caller, and redact the results of the others."""
+    if (actor := actor_of(scope)).unrestricted:
+        return jobs
+    hidden = HiddenNames.of(Subjects(dict.fromkeys((await read_inventory(client)).vms, "")), actor)
+    selections = ((job, (*(job.settings.vms or ()), *job.settings.projects)) for job in jobs)
+    return [hidden.redact(job) for job, names in selections if not any(map(hidden.hides, names))]

@@ -22,6 +22,7 @@ from plasmacloud.vmc.storage.shared.images.provisioning import BUILT_IN_NAMES
 
 _PLACEHOLDER: Final = "[hidden]"
 _NAME: Final = re.compile(r"[\w@-]+(?:\.[\w@-]+)*")
+_BUCKET: Final = re.compile(r"(?:(?<=buckets/)|(?<=the bucket ))[a-z0-9][a-z0-9.-]*[a-z0-9]")
 _AFTER_PROJECT: Final = re.compile(r"(?:-[0-9a-f]{4,})?(?:[.@].*)?")
 Finding = TypeVar("Finding")
 
@@ -78,7 +79,8 @@ class HiddenNames(msgspec.Struct, frozen=True):
         _, at, rest = word.partition("@")
         return bool(at) and word not in self.visible and any(_begins_with(rest, it) for it in self.projects)
 
-    def _redact_text(self, text: str) -> str:
+    def redact_text(self, text: str) -> str:
+        text = _BUCKET.sub(_PLACEHOLDER, text) if self.projects else text  # Findings do not know a bucket's project.
         return _NAME.sub(lambda word: _PLACEHOLDER if self.hides(word[0]) else word[0], text)
 
     def redact(self, finding: Finding) -> Finding:
@@ -87,11 +89,11 @@ class HiddenNames(msgspec.Struct, frozen=True):
 
     def redact_advice(self, advice: Iterable[Advice]) -> tuple[Advice, ...]:
         """Redact advice, whose subject is the beginning of its sentence."""
-        return tuple(msgspec.structs.replace(self.redact(it), subject=self._redact_text(it.subject)) for it in advice)
+        return tuple(msgspec.structs.replace(self.redact(it), subject=self.redact_text(it.subject)) for it in advice)
 
     def _redact(self, value: Any) -> Any:
         if type(value) is str:
-            return self._redact_text(value) if " " in value else value
+            return self.redact_text(value) if " " in value else value
         if isinstance(value, msgspec.Struct):
             return msgspec.structs.replace(value, **self._redact(msgspec.structs.asdict(value)))
         if isinstance(value, dict):

@@ -5,7 +5,8 @@ storage servers are shared infrastructure and stay visible, but without the name
 Capacity figures that are computed from a reduced inventory cover only the visible VMs.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, Final
 
 import msgspec
@@ -16,7 +17,7 @@ from plasmacloud.common.network_model.visibility import visible_network_record
 from plasmacloud.control.conditions import CONDITIONS
 from plasmacloud.identity.actor import Actor
 from plasmacloud.identity.projects import project_of
-from plasmacloud.identity.records import EVERYWHERE
+from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE, HISTORIES, HostHistory
 from plasmacloud.vmc.model.host_selectors import HOST_TAGS
@@ -116,13 +117,15 @@ def visible_events(events: Iterable[InventoryEvent], actor: Actor) -> Iterator[I
 
 
 def visible_view(view: View, actor: Actor, project: str | None = None) -> View:
-    """Return the records that the actor may see. Kinds of records that are not known here need `sees_cluster`.
+    """Return the records that the actor may see. Kinds of records that are not known here need `sees_cluster`, and
+    must not name a project that a policy hides.
 
     Some records are rewritten, but keep their revision. Do not share an `InventoryReader` between actors.
     """
     if actor.unrestricted and not project:
         return view
-    reduced = ((key, kv, _visible_value(view, key, kv.value, actor, project)) for key, kv in view.items())
+    denied = _mention_of(actor.denied_projects("vm.read") - {DEFAULT_PROJECT})
+    reduced = ((key, kv, _visible_value(view, key, kv.value, actor, project, denied)) for key, kv in view.items())
     return {key: _with_value(kv, value) for key, kv, value in reduced if value is not None}
 
 
@@ -133,7 +136,15 @@ def vm_of_disk(view: View, disk: str) -> str:
     return disk.rpartition("-")[0]
 
 
-def _visible_value(view: View, key: str, value: bytes, actor: Actor, project: str | None) -> bytes | None:
+def _mention_of(projects: Collection[str]) -> re.Pattern[bytes] | None:
+    """Return the pattern of a record that names one of these projects, an object in it, or a bucket that may be."""
+    names = "|".join(map(re.escape, projects)).encode()
+    return re.compile(rb"[@/](?:%b)\b|buckets/" % names) if projects else None
+
+
+def _visible_value(
+    view: View, key: str, value: bytes, actor: Actor, project: str | None, denied: re.Pattern[bytes] | None
+) -> bytes | None:
     def if_vm(name: str) -> bytes | None:
         return value if in_project(name, project) and sees_vm(actor, name) else None
 
@@ -169,7 +180,10 @@ def _visible_value(view: View, key: str, value: bytes, actor: Actor, project: st
             return rewritten(Rebalance, lambda rebalance: _visible_rebalance(rebalance, sees_disk))
     except msgspec.MsgspecError:
         pass
-    return _of_cluster(key, value, actor) if sees_cluster(actor) else None
+    if not sees_cluster(actor):
+        return None
+    value = _of_cluster(key, value, actor)
+    return None if denied and denied.search(key.encode(errors="replace") + b" " + value) else value
 
 
 def _of_cluster(key: str, value: bytes, actor: Actor) -> bytes:

@@ -17,7 +17,7 @@ _ON_CLUSTER: Final[dict[str, Any]] = {"action": "cluster.change", "target": Targ
 def selected_vms(scene: PageContext, job: Job) -> list[str]:
     """Return the VMs that a job names, under their current names, including those that are missing now."""
     specs = (vm.spec for vm in scene.snapshot.inventory.vms.values() if vm.spec is not None)
-    return [scene.hidden.redact(name) for name in job.settings.with_current_vms(specs, job.settings).vms or ()]
+    return list(map(scene.hidden.redact_text, job.settings.with_current_vms(specs, job.settings).vms or ()))
 
 
 def _list(name: str, label: str, flag: str, **more: Any) -> Field:
