@@ -6,6 +6,7 @@ new one is searched without any change here. A new kind of object belongs in `fi
 
 import asyncio
 import base64
+import concurrent.futures
 import itertools
 import re
 from unittest import mock
@@ -122,19 +123,18 @@ def requests_of(site):
 
 
 def leaks(site, token):
-    found = {}
-    for path, url in requests_of(site):
-        if match := re.search(rf".{{0,80}}{MARKER}.{{0,40}}", read(site, token, url)):
-            found.setdefault(path, match[0])
-    return found
+    """Return the text around the marker, for each path whose answer has it."""
+    paths, urls = zip(*requests_of(site), strict=True)
+    with concurrent.futures.ThreadPoolExecutor(4) as pool:
+        texts = pool.map(lambda url: read(site, token, url), urls)
+        found = (re.search(rf".{{0,80}}{MARKER}.{{0,40}}", text) for text in texts)
+        return {path: match[0] for path, match in zip(paths, found, strict=True) if match}
 
 
 def test_the_search_finds_the_marker_for_an_administrator(site):
     expected = {"/v1/vms", "/v1/doctor", "/v1/what-if", "/metrics", "/v1/state/stream", "/v1/s3/buckets", "/activity"}
     urls = dict(requests_of(site))
-    assert {
-        path for path in expected if MARKER in read(site, site.admin, urls[path].replace(site.iam, site.console))
-    } == expected
+    assert {path for path in expected if MARKER in read(site, site.admin, urls[path])} == expected
 
 
 @pytest.mark.parametrize("user", OBSERVERS)
