@@ -26,6 +26,7 @@ nav:
       - vms/hardware.md
       - vms/import.md
       - vms/snapshots.md
+      - vms/undo.md
       - vms/live-migration.md
       - vms/console-cli-terraform.md
   - Cluster:

@@ -107,7 +107,7 @@ class FilledDisk:
     def restore_in_place(self) -> Cost:
         """Stop the VM permanently, and restore it."""
         self.with_client(lambda client: self._stop(client, VM))
-        cost = self._backup_command("restore-vm", VM, "--in-place", "--yes")
+        cost = self._backup_command("restore-vm", VM, "--in-place", "--no-undo", "--yes")
         self._check(VM)
         return cost
 

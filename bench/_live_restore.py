@@ -56,7 +56,7 @@ async def _back_up(cloud: LocalCloud, client: Client, vm: str, data_mib: int, di
         link.ask(wire.WRITE, index * (disk_mib // data_mib) * _MIB, _MIB, os.urandom(_MIB)).get()
     link.release()
     await cloud.plasma("vm", "backup", "create", vm)
-    await cloud.plasma("vm", "delete", vm, "--force")
+    await cloud.plasma("vm", "delete", vm, "--force", "--purge")
 
 
 async def _restore(cloud: LocalCloud, client: Client, vm: str, root: Path) -> str:
@@ -73,6 +73,6 @@ async def _restore(cloud: LocalCloud, client: Client, vm: str, root: Path) -> st
     for condition in (guest_prints, all_has_arrived):
         await _until(condition)
         times_ns.append(time.time_ns())
-    await cloud.plasma("vm", "delete", name, "--force")
+    await cloud.plasma("vm", "delete", name, "--force", "--purge")
     seconds = ((each - began_ns) / 1e9 for each in times_ns)
     return "first instruction after {:.1f} s, first write after {:.1f} s, complete after {:.1f} s".format(*seconds)

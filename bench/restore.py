@@ -41,7 +41,7 @@ _SERVERS: Final = 3
 _REPLICAS: Final = 2
 _WITHIN_S: Final = 900.0
 _SPEC: Final = VmSpec(name="big", uuid="0123456789abcdef", image="", replicas=_REPLICAS)
-_MODES: Final = {"started": ["--start"], "stopped": [], "in-place": ["--in-place", "--yes"]}
+_MODES: Final = {"started": ["--start"], "stopped": [], "in-place": ["--in-place", "--no-undo", "--yes"]}
 
 
 class SparseVm:

@@ -35,7 +35,7 @@ _TESTED = (
     *("vm-control-plane-restart", "vm-second-copy", "vm-replica-failover", "vm-store-lost"),
     *("vm-storageless-migration", "service-restart", "cluster-shutdown", "disaster-recovery", "prismnet-ovn-leader"),
     *("quorum-loss", "rolling-restart", "cluster-join", "watch-recovery", "lease-expiry"),
-    *("s3-sigv4", "iam-asking-service", "kubernetes"),
+    *("s3-sigv4", "iam-asking-service", "kubernetes", "vm-undo"),
 )
 """Scenarios that CI or the step ``scenarios/tests`` runs with fewer trials, and thus fewer variants of the fault."""
 _REPEATED = (

@@ -19,7 +19,6 @@ from plasmacloud.backup.jobs.model import TABLE_JOB, JobSettings, TableSettings
 from plasmacloud.backup.jobs.runner import JobRunner
 from plasmacloud.backup.jobs.shorter_retention import describe_lost_backups
 from plasmacloud.backup.jobs.store import BACKUP_JOBS, list_jobs
-from plasmacloud.backup.services.ec2_records import read_ec2_records, restoring_ec2_records
 from plasmacloud.backup.services.restore_operation import Restore
 from plasmacloud.backup.services.restore_plan import LATEST, RestoreRequest
 from plasmacloud.base.errors import ConfigError, StorageError
@@ -28,6 +27,7 @@ from plasmacloud.operations.health.doctor_checks import run_checks
 from plasmacloud.operations.health.doctor_inputs import gather_inputs
 from plasmacloud.operations.maintenance.departure import forget_directories_of
 from plasmacloud.vmc.model.ec2_keys import prefix_of
+from plasmacloud.vmc.model.ec2_records import read_ec2_records, restoring_ec2_records
 from plasmacloud.vmc.model.records import VMS, VmSpec, Volume, encode_record
 from support.store import ChainFire
 

@@ -134,7 +134,7 @@ def test_a_vm_that_first_ran_after_the_stores_backup_stays_lost_until_its_blank_
     disaster.add_backup("vms/db", 110, "1")
     disaster.call(declare_disks_lost)
     for _ in range(2):
-        assert "`plasma vm delete db`" in disaster.restore_all().failed["vms/db"]
+        assert "`plasma vm delete db --purge`" in disaster.restore_all().failed["vms/db"]
         assert list(disaster.call(read_lost)) == ["vms/db"]  # This keeps it out of backups.
     disaster.call(lambda client: client.delete(VMS + "db"))
     assert disaster.restore_all().restored == {"vms/db": 110}

@@ -22,7 +22,7 @@ def wanted(kv, store):
     settings = {"web": {"after": ("db",)}, "db": {"ip": ("192.0.2.7/24",)}, "erp@shop": {}, "test": {"tags": ()}}
     with SyncClient([store.address]) as client:
         for number, (name, own) in enumerate(settings.items()):
-            uuid = f"0000000{number}-0000-4000-8000-000000000000"
+            uuid = f"{number}0000000-0000-4000-8000-000000000000"
             spec = VmSpec(
                 name=name, uuid=uuid, image="ticker", running=False, disk_bytes=1 << 30, **{"tags": ("prod",), **own}
             )
@@ -35,8 +35,14 @@ def wanted(kv, store):
 def test_a_deletion_asks_only_a_person(kv, wanted, monkeypatch, typed, flags, asks):
     monkeypatch.setattr("plasmacloud.cli.common.confirmation.seems_typed", lambda: typed)
     result = kv("vm", "delete", "test", "--no-wait", *flags, input="n\n")
-    assert ("permanently deletes the VM test with the disks root (1" in result.stderr) == asks
-    assert wanted()["test"] == ("stopped" if asks else "deleted")
+    assert ("deletes the VM test with the disks root (1.0 GiB). You can undo" in result.stderr) == asks
+    assert wanted().get("test") == ("stopped" if asks else None)
+    if not asks:
+        assert "test " in kv.ok("trash", "list")
+        assert kv.json("trash", "restore", "test", "--as", "back")["vm"] == "back"
+        kv.ok("vm", "delete", "back", "--yes")
+        kv.ok("trash", "purge", "back", "--yes")
+        assert "no entry 'back'" in kv.fails("trash", "restore", "back")
 
 
 @pytest.mark.usefixtures("wanted")

@@ -230,6 +230,7 @@ def test_vm_scenarios_run_first_and_name_a_missing_prerequisite(
         "vm-disk-unmounted": 2,
         "vm-disk-trim": 2,
         "vm-live-restore": 1,
+        "vm-undo": 3,
         "vm-disk-placement": 1,
         "vm-disk-storm": 10,
         "vm-zone-power-cut": 4,

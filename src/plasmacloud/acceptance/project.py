@@ -97,7 +97,7 @@ class ProjectManager:
             return None
         for vm in (project.restored, project.guest):
             if (await client.get(VMS + vm)).first is not None:
-                await self._plasma("vm", "delete", vm, "--force", "--within", "2m")
+                await self._plasma("vm", "delete", vm, "--force", "--purge", "--within", "2m")
             await client.delete(f"{EXCLUDED}vms/{vm}")
         if project.network in (await read_state(client)).topology.of("network"):
             await self._plasma("network", "delete", project.network)

@@ -215,7 +215,7 @@ class Recovery:
             if vm is not None and vm.spec is not None and vm.spec.created_ns == lost.blank_ns:
                 raise PlasmaError(
                     "it first ran after the store's backup, so the cluster has its definition without its data; "
-                    f"remove that with `plasma vm delete {name}` first"
+                    f"remove that with `plasma vm delete {name} --purge` first"
                 )
             if vm is not None and vm.spec is not None and vm.spec.uuid in (lost.identity, backup.identity):
                 self._created.append(vm.spec)  # An interrupted run has already restored it.

@@ -24,6 +24,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "pool-settings": 8,
     "deferred-audit-entries": 8,
     "private-images": 8,
+    "trash": 8,
     "webhook-projects": 8,
     "ciphertext-backups": 8,
 }

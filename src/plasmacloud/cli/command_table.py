@@ -7,6 +7,7 @@ from plasmacloud.cli.common.lazy import Lazy
 COMMANDS_BY_TOPIC: Final = {
     "VMs": {
         "vm": Lazy("plasmacloud.cli.vm.commands:vm", "Create and manage virtual machines."),
+        "trash": Lazy("plasmacloud.cli.vm.trash:trash", "Restore deleted VMs and disks."),
         "image": Lazy("plasmacloud.cli.storage.image:image", "Import and manage VM images."),
         "network": Lazy(
             "plasmacloud.cli.network.commands:network",

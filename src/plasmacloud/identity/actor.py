@@ -57,6 +57,13 @@ class Actor:
         """Return the existing projects in which the action is not allowed."""
         return frozenset(project for project in self._known_projects() if not self.may_in(action, project))
 
+    def gained_actions(self, old_name: str, new_name: str) -> list[str]:
+        """Return what the actor may do to a VM only after it has been renamed."""
+        from plasmacloud.identity.decisions import NEEDED
+
+        actions = (action for action in NEEDED if action.startswith(("vm.", "backup.")))
+        return [action for action in actions if self.may(action, new_name) and not self.may(action, old_name)]
+
     def require(self, action: str, full_name: str) -> None:
         """Raise a `Problem` with status 403 unless the action is allowed on an object."""
         self._require(action, project_of(full_name), short_name(full_name))

@@ -4,8 +4,10 @@ import asyncio
 
 import pytest
 
+from plasmacloud.base.release_levels import LEVEL
 from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster import records
+from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.lightningstor.records import HEAL_WANTED, head_key
 from plasmacloud.operations.api.examination import examine
 from plasmacloud.operations.health.overview import build_overview
@@ -32,6 +34,7 @@ def test_a_full_store_fails_the_verdict_blames_no_machine_and_still_deletes_vms(
         machine = records.MachineRecord(name="m", address="127.0.0.1", key="", roles=())
         client.put(records.MACHINES + "m", records.encode(machine))
         client.put(VMS + "web", encode_record(VmSpec(name="web", uuid="0" * 32, image="blank")))
+        client.put(LEVEL_KEY, str(LEVEL))
         client.put("large", bytes(1_300_000))
         wait_until(client.alarms, "the alarm")
         verdict, advice = asyncio.run(judge(store.endpoints))

@@ -37,13 +37,14 @@ from plasmacloud.vmc.model.ec2_keys import prefix_of
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.model.settings import Configuration, WantedDisk
 from plasmacloud.vmc.model.snapshots import Snapshot
-from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service import trash, vms
 from plasmacloud.vmc.service.projects.limits import LimitsChange, change_limits, read_quota
 from plasmacloud.vmc.service.snapshots.quota import check_snapshot_quota
 from plasmacloud.vmc.service.vms.memberships import read_groups
 from plasmacloud.vmc.storage.shared.images import allowance
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 from support.cli import Cli
+from support.wait import wait_until
 
 LAN = {"lan": Network("10.0.0.0/24")}
 
@@ -82,13 +83,14 @@ def test_a_deleted_vm_keeps_its_declared_references_even_in_an_unconfirmed_chang
     follower = launch(cloud, f"app@{project}", after=["web"])
     assert add(cloud, project, trial_s=600, group={"ssh": SecurityGroup(("web", "future"))}).trial_s
     cloud.do(lambda client: vms.delete(client, web, force=True))
+    wait_until(lambda: web not in cloud.do(vms.read_inventory).vms, "the VM is in the trash")
     assert web not in cloud.do(read_state).members
     cloud.do(lambda client: end_trial(client, keep=confirm, project=project))
     topology = cloud.do(read_state).topology
     assert topology.group[f"ssh@{project}"].members == (web, f"future@{project}")
     assert topology.balancer[f"front@{project}"].members == (web,)
     assert topology.floating[web].to == web
-    assert cloud.do(vms.read_inventory).vms[follower.name].spec.after == ()
+    assert cloud.do(vms.read_inventory).vms[follower.name].spec.after == (web,)
 
 
 @pytest.mark.parametrize(("number", "origin"), list(enumerate(["command", "ec2", "ec2 of release 0.4.0"])))
@@ -125,11 +127,17 @@ def test_associations_made_through_the_ec2_api_end_with_their_instance(cloud, nu
     closed = {"declared": SecurityGroup(("web",)), "joined": SecurityGroup(("web",))}
     assert add(cloud, project, trial_s=600, group=closed).trial_s
     cloud.do(lambda client: vms.delete(client, web, force=True))
+    wait_until(lambda: web not in cloud.do(vms.read_inventory).vms, "the VM is in the trash")
     state = cloud.do(read_state)
     assert references_to(state.topology, web) == references_to(state.confirmed, web) == kept
     assert state.topology.floating[f"www@{project}"].to == unassigned(f"www@{project}")
     assert not cloud.do(lambda client: client.get(keys, prefix=True)).kvs
     cloud.do(lambda client: end_trial(client, keep=False, project=project))
+
+    (found,) = (it for it in cloud.do(trash.read_trash) if it.entry.vm == web)
+    cloud.do(lambda client: trash.restore(client, found))
+    returned = {("group", f"{name}@{project}") for name in ("declared", "joined")} | {("floating", f"www@{project}")}
+    assert references_to(cloud.do(read_state).confirmed, web) == kept | returned
 
 
 def test_the_delete_command_says_where_the_name_stays(cloud, vm_store):
@@ -353,14 +361,12 @@ def test_a_project_at_its_image_limit_can_only_replace_images(cloud, monkeypatch
         cloud.do(lambda client: allowance.read_allowance(client, f"{IMAGES}default/new@{project}")).check(512)
 
 
-def test_a_deletion_removes_more_start_dependencies_than_fit_its_transaction(cloud, monkeypatch):
-    for module in ("actions", "memberships"):
-        monkeypatch.setattr(f"plasmacloud.vmc.service.vms.{module}.MAX_FOLLOWERS", 1)
+def test_a_deletion_leaves_the_start_dependencies_of_other_vms(cloud):
     database = launch(cloud, f"db@{cloud.add_project()}", running=False)
     followers = [launch(cloud, f"{name}@{database.project}", running=False, after=["db"]) for name in "abc"]
     cloud.do(lambda client: vms.delete(client, database.name, force=True))
     inventory = cloud.do(vms.read_inventory)
-    assert [inventory.vms[it.name].spec.after for it in followers] == [()] * 3
+    assert [inventory.vms[it.name].spec.after for it in followers] == [(database.name,)] * 3
 
 
 def test_no_action_that_describes_names_an_object_of_another_project(cloud, project, ec2):

@@ -40,7 +40,7 @@ def test_a_restored_vm_keeps_its_identity_volumes_and_groups(store: Store, tmp_p
         plasma("backup", "fetch", place, "--of", "vms/erp", "--item", "data", "--to", tmp_path / "data.qcow2")
         assert (tmp_path / "data.qcow2").read_bytes().startswith(b"QFI")
 
-        plasma("vm", "delete", "erp", "--force")
+        plasma("vm", "delete", "erp", "--force", "--purge")
         plasma("network", "group", "delete", "db", "--no-wait")
         plasma("backup", "restore-vm", place, "erp", "--start")
         plasma("backup", "restore-vm", place, "erp", "--as", "copy", "--start")

@@ -62,7 +62,7 @@ def test_cloud_init_data_is_stored_and_deleted_with_its_vm(plane: RunningPlane, 
     assert decode_record(stored.value, CloudInit).user_data == USER_DATA
     shown = json.loads(plasma("vm", "show", "web1", "-o", "json").stdout)
     assert (shown["cloud_init"], shown["network"]) == (True, "user")
-    plasma("vm", "delete", "web1", "--force")
+    plasma("vm", "delete", "web1", "--force", "--purge")
     assert plane.do(lambda plane: plane.client.get(SEEDS + "web1")).first is None
 
 

@@ -331,7 +331,7 @@ def test_work_that_fails_halfway_is_finished_or_undone(run, monkeypatch):
             await vm.write(volume, 0, b"x" * 512)
         await vm.stop()
         fail_after(librbd.Image, "flush")
-        await request_rollback(vm.client, vm.name, "before", None)
+        await request_rollback(vm.client, vm.name, "before", None, undo=False)
         await vm.export(lambda export: export.rollback_fails)
         await delete_snapshot(vm.client, vm.name, "before")
         monkeypatch.undo()

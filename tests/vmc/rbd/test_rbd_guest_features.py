@@ -78,13 +78,13 @@ def test_an_imported_vm_is_cloned_backed_up_and_restored(cluster, ceph, tmp_path
     cluster.plasma("backup", "attach-disk", backups, "db", "--disk", "disk1", "--to", "twin", "--name", "rescued")
     cluster.wait_for_disk("twin", "rescued")
     assert cluster.exported("twin", "--disk", "rescued") == data.read_bytes()
-    cluster.plasma("vm", "delete", "clock", "--force")
+    cluster.plasma("vm", "delete", "clock", "--force", "--purge")
     cluster.plasma("backup", "restore-vm", backups, "clock")
     cluster.wait_for_disk("clock", "large")
     assert cluster.exported("clock") == stopped
     cluster.plasma("backup", "restore-vm", backups, "db", "--as", "started", "--start")
     for vm in ("db", "clock", "twin", "started"):
-        cluster.plasma("vm", "delete", vm, "--force")
+        cluster.plasma("vm", "delete", vm, "--force", "--purge")
     cluster.plasma("image", "delete", "golden")
     wait_until(lambda: not ceph.run("rbd", "ls", f"{ceph.pool}/plasma-default"), "all RBD images are deleted")
 
@@ -135,7 +135,7 @@ def test_disks_uefi_variables_and_the_tpm_follow_a_migration_and_a_rollback(clus
     cluster.plasma("vm", "snapshot", "rollback", "safe", "before", "--force")
     boot(2)
     assert read() == {"2222"}
-    cluster.plasma("vm", "delete", "safe", "--force")
+    cluster.plasma("vm", "delete", "safe", "--force", "--purge")
 
 
 def test_a_disk_is_closed_only_once_the_server_lends_its_lock(cluster):
@@ -164,4 +164,4 @@ def test_a_disk_is_closed_only_once_the_server_lends_its_lock(cluster):
     wait_until(lambda: not is_open(), "the disk is closed")
     cluster.plasma("vm", "disk", "attach", "web", "data")
     assert cluster.shell("web", f"head -n 1 {cluster.disk('web', 'data')}") == "kept"
-    cluster.plasma("vm", "delete", "web", "--force")
+    cluster.plasma("vm", "delete", "web", "--force", "--purge")

@@ -54,6 +54,7 @@ from plasmacloud.vmc.model.records import (
 )
 from plasmacloud.vmc.model.site_roles import Role, SiteLink
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, snapshot_image
+from plasmacloud.vmc.model.trash import is_trashed
 from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
 from plasmacloud.vmc.service import hosts, vm_devices, vms
 from plasmacloud.vmc.service.adoption import adopt_disk
@@ -106,7 +107,13 @@ def has(key, **fields):
     return lambda cloud: (record := cloud.read(key)) is not None and fields.items() <= record.items()
 
 
+def is_in_trash(cloud):
+    return any(is_trashed(key) for key in cloud.keys(VMS))
+
+
 def has_lost_volume(cloud):
+    if is_in_trash(cloud):
+        return True
     spec = cloud.spec or next(cloud.read(key, VmSpec) for key in cloud.keys(VMS + "web-volumes-"))
     return spec.deleted or spec.volumes[0].deleted
 
@@ -152,18 +159,20 @@ REQUESTS = {
     ),
     "delete": Guarded(
         lambda cloud: vms.delete(cloud, "web"),
+        is_in_trash,
+        before=GUESTS | roles(Role.FENCED, Role.DRAINING),
+        until_commit={"protection": protect, **roles(Role.FENCED, Role.DRAINING)},
+    ),
+    "purge": Guarded(
+        lambda cloud: vms.delete(cloud, "web", purge=True),
         has(SPEC_KEY, deleted=True),
         before=GUESTS,
         until_commit={"protection": protect, **roles(Role.FENCED, Role.DRAINING)},
     ),
     "delete by force": Guarded(
-        lambda cloud: vms.delete(cloud, "web", force=True), has(SPEC_KEY, deleted=True), before={"protection": protect}
-    ),
-    "remove a start dependency": Guarded(
-        lambda cloud: vms.delete(cloud, "web"),
-        has(VMS + "db", after=[], cpus=1),
-        setup=(write(VMS + "db", replace(OTHER, after=("web",))),),
-        until_commit={"a change of the dependent VM": edit(VMS + "db", cpus=2)},
+        lambda cloud: vms.delete(cloud, "web", force=True),
+        is_in_trash,
+        until_commit={"protection": protect, "a guest that has not ended": GUESTS["stopping"]},
     ),
     "delete a disk": Guarded(
         lambda cloud: vm_devices.delete_disk(cloud, "web", "data"),
@@ -386,7 +395,7 @@ REQUESTS |= {
     ),
     "EC2: delete an empty holder": Guarded(
         ec2(retained_volumes.delete_empty_holders),
-        has(SPEC_KEY, deleted=True),
+        is_in_trash,
         setup=(edit(SPEC_KEY, volumes=[]), write(prefix_of("default") + INSTANCE, Record(vm=UUID, final_starts=0))),
         before={"a snapshot": take_snapshot},
         until_commit={

@@ -13,8 +13,10 @@ import msgspec
 import pytest
 from team_cloud import IMAGES, LAN, VM, populate, with_cloud
 
+from plasmacloud.base.release_levels import LEVEL
 from plasmacloud.common.network_model import records as network
 from plasmacloud.common.tasks.records import TaskRecord
+from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.identity import records as iam
 from plasmacloud.operations.api import state_routes
 from plasmacloud.operations.api.state import Part
@@ -86,10 +88,22 @@ REQUESTS = [
 async def test_a_request_is_refused_to_a_user_who_lacks_only_one_of_its_permissions(cloud):
     await cloud.ok("root", "PUT", f"{WEB}?wait=50s", VM)
     await cloud.ok("root", "POST", f"{WEB}/pause")
+    await cloud.client.put(LEVEL_KEY, str(LEVEL))  # The OVN host has no process that could accept the release.
     await cloud.client.put(network.HOSTS + "h1", msgspec.json.encode(network.Host("127.0.0.1", "127.0.0.1")))
     await cloud.ok("root", "PUT", "/v1/networks/lan?trial=0", LAN)
+    await cloud.ok("root", "PUT", "/v1/vms/old@shop", STOPPED)
+    await cloud.ok("root", "DELETE", "/v1/vms/old@shop?wait=50s")
+    entry = f"/v1/trash/{(await cloud.ok('root', 'GET', '/v1/trash'))[0]['id']}"
+    of_trash = [
+        (f"DELETE {entry}", None, ["vm.delete old@shop"]),
+        (f"POST {entry}/restore", None, ["vm.put old@shop"]),
+        (f"POST {entry}/restore?as=new", None, ["vm.delete *@shop", "vm.put new@shop", "vm.console old@shop"]),
+    ]
+    with denied("vm.read old@shop"):
+        assert await cloud.ok("root", "GET", "/v1/trash") == []
+        assert (await cloud.send("root", "DELETE", entry)).status_code == 404
     before = [*await cloud.client.get(records.VMS, prefix=True)]
-    for request, body, permissions in REQUESTS:
+    for request, body, permissions in (*REQUESTS, *of_trash):
         for permission in permissions:
             with denied(permission):
                 response = await cloud.send("root", *request.split(), body)

@@ -59,7 +59,7 @@ async def test_a_restored_store_completes_no_termination_since_it_may_have_been_
         cloud.store_id += 1
     end_guest(cloud)
     await complete(cloud, "web")
-    assert (cloud.spec.deleted, cloud.keys(TERMINATIONS)) == (not is_restored, [])
+    assert (cloud.spec is None, cloud.keys(TERMINATIONS)) == (not is_restored, [])
 
 
 @pytest.mark.parametrize("is_tagged", [False, True])

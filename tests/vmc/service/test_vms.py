@@ -37,7 +37,7 @@ def test_each_request_succeeds_although_a_response_is_lost(vm_store: Store, lost
         started = await vms.start(unlucky(), "web")
         assert (started.running, started.force, started.starts) == (True, False, 1)
         assert (await vms.delete(unlucky(), "web")).deleted
-        assert (await spec_of(client, "web")).deleted
+        assert not (await vms.read_inventory(client)).vms
 
     with_client(vm_store, work)
 
@@ -113,7 +113,7 @@ def test_a_name_is_free_again_when_all_records_of_the_old_vm_are_gone(vm_store: 
         await client.put(
             records.OWNERS + "web", encode_record(Owner(uuid=spec.uuid, generation=1, phase=Phase.STOPPED))
         )
-        await vms.delete(client, "web")
+        await vms.delete(client, "web", purge=True)
         with pytest.raises(vms.NameTaken, match="still being deleted"):
             await vms.launch(client, "ticker", "web")
         with pytest.raises(vms.NoSuchVm, match="is being deleted"):

@@ -343,7 +343,7 @@ def test_a_site_that_is_rebuilt_from_backups_keeps_replicated_vms_off_until_an_o
             a.wait(
                 f"{name} runs", lambda name=name: a.record(f"/plasmacloud/vmc/v1/owners/{name}")["phase"] == "running"
             )
-            a.ok("vm", "delete", name, "--force")
+            a.ok("vm", "delete", name, "--force", "--purge")
 
         a.ok("iam", "review", "--accept")
         a.ok("backup", "resume", "--yes")

@@ -156,7 +156,7 @@ class Web:
     async def delete(self):
         for vm in (await vms.read_inventory(self.client)).vms:
             with contextlib.suppress(vms.NoSuchVm):
-                await vms.delete(self.client, vm)
+                await vms.delete(self.client, vm, purge=True)
         await self.until(lambda now: not now.inventory.vms and not self._volumes())
 
     def _volumes(self):
@@ -258,7 +258,7 @@ def test_a_store_that_forgot_the_end_of_a_move_keeps_the_newer_copy(with_web):
         await web.until(lambda now: now.inventory.vms["web"].export.data_missing)
         with pytest.raises(vms.VmError, match="may have the only current data"):
             await web.move("default")
-        await vms.delete(web.client, "web")
+        await vms.delete(web.client, "web", purge=True)
         (staging,) = await web.until(lambda now: "web" not in now.inventory.vms and now.inventory.vms)
         assert not (await rename(web.client, staging, "web")).staging
         await web.assert_only_in("other", NEW)
@@ -301,7 +301,7 @@ def test_only_a_stopped_vm_moves_and_one_without_a_disk_needs_no_copy(with_web):
 
 def test_a_vm_whose_first_start_the_store_forgot_moves_only_with_its_disk(with_web):
     async def test(web):
-        await vms.delete(web.client, "web")
+        await vms.delete(web.client, "web", purge=True)
         await web.until(lambda now: not now.inventory.vms)
         spec = await vms.launch(web.client, "ticker", "web", running=False)
         report = f"{ORPHANS}server/{spec.disk}"

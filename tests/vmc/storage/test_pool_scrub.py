@@ -76,7 +76,7 @@ async def check_bad_block_handling(first, second, tmp_path):
     assert await run(*keep, "--accept-data-loss") == (0, False)
     assert copies_on(first)[0].read_bytes() == chosen
     assert await run("backup", "run", place, "--vms", "web") == (0, False)
-    rolled_back = await asyncio.to_thread(first.cli, "vm", "snapshot", "rollback", "web", "one")
+    rolled_back = await asyncio.to_thread(first.cli, "vm", "snapshot", "rollback", "web", "one", "--no-undo")
     assert (rolled_back.exit_code, "the snapshot has bad blocks" in rolled_back.stderr) == (0, True)
     assert await run("pool", "bad-blocks", "web", "--zero", "--accept-data-loss") == (0, False)
     assert not any(any(copies_on(pool)[0].read_bytes()[BAD_AT:][:4096]) for pool in (first, second))
@@ -139,7 +139,7 @@ def test_volumes_snapshots_and_images_are_repaired_by_scrubs_and_when_they_are_u
             await first.copies("web", lambda copies: "new" in copies.volumes)
             assert next(first.disk("web").parent.glob("*@new.raw")).read_bytes() == DATA
             await first.owner("web", 2, host="", phase=Phase.STOPPED)
-            await rollback.request_rollback(first.client, "web", "one", None)
+            await rollback.request_rollback(first.client, "web", "one", None, undo=False)
             await first.copies("web", lambda copies: copies.restored)
             assert await all_intact()
 

@@ -19,7 +19,7 @@ from plasmacloud.vmc.model.records import OWNERS, VMS, Owner, Phase, encode_reco
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.convergence import NotConverging
 from plasmacloud.vmc.service.images import image_servers
-from plasmacloud.vmc.service.snapshots.operations import read_spec
+from plasmacloud.vmc.service.snapshots.operations import delete_snapshot, list_snapshots, read_spec
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.shared.images.connection import ask
 from plasmacloud.vmc.storage.shared.images.protocol import FindUpload
@@ -83,6 +83,11 @@ def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
             await until_replicated("web-*data", b"Monday")
             assert sectors("web-????????") == [b"update"] * 2
             pool.cli.ok(*in_place)
+            (undo,) = await list_snapshots(pool.client, "web")
+            pool.cli.ok("vm", "snapshot", "rollback", "web", undo.name, "--no-undo")
+            assert sectors("web-????????") == [b"update"] * 2
+            pool.cli.ok("vm", "snapshot", "delete", "web", undo.name)
+            pool.cli.ok(*in_place, "--no-undo")
             await until_replicated("web-????????", b"system")
 
             sorted(place.glob("vms/web/chunks/*/*"))[-2].unlink()  # The last one is the page of this data.
@@ -189,6 +194,10 @@ def test_a_restore_in_place_sends_only_the_differences_and_continues_an_interrup
                 await restore(pool, backup, fails_at=68 * mib)
             await wait_until_async(lambda: is_resumable(pool))
             assert len(await restore(pool, backup)) == 2
+            kept = await list_snapshots(pool.client, "web")
+            assert [bool(it.expires_ns) for it in kept] == [True] * 5, "only a restore that has happened keeps a state"
+            for undo in kept:
+                await delete_snapshot(pool.client, "web", undo.name)
             await wait_until_async(lambda: not [*tmp_path.glob("pool/snapshots/*")])
 
     asyncio.run(main())

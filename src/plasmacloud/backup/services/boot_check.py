@@ -76,6 +76,6 @@ async def _remove(client: Client, name: str) -> None:
         return (await client.get(records.VMS + name)).first is None
 
     with contextlib.suppress(vm_service.NoSuchVm):
-        await vm_service.delete(client, name, force=True, ignore_protection=True)
+        await vm_service.delete(client, name, force=True, is_own=True)
     if not await wait_for(is_gone, _DELETE_S):
         raise PlasmaError(f"the temporary VM {name} was not deleted in time", hint=f"see `plasma vm show {name}`")

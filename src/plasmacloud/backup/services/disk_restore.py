@@ -17,8 +17,9 @@ from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.disk_reader import find_copies
 from plasmacloud.vmc.service.snapshots.operations import read_spec, volume_named
 from plasmacloud.vmc.service.snapshots.rollback import await_rollback, check_volumes, request_rollback
+from plasmacloud.vmc.service.snapshots.undo import check_undo
 from plasmacloud.vmc.service.vm_devices import add_disk
-from plasmacloud.vmc.service.vms.errors import check_writable, refuse_if_protected
+from plasmacloud.vmc.service.vms.errors import NO_UNDO, check_writable, refuse_if_protected
 from plasmacloud.vmc.storage.shared.images.protocol import UPLOAD, ImageRefused
 
 _STALLED_S: Final = 600.0
@@ -32,9 +33,13 @@ async def restore_in_place(
     start: bool,
     disk: str = "",
     verify: bool = True,
+    undo: bool = True,
     live: LiveSource | None = None,
 ) -> None:
-    """Overwrite a stopped VM's disks, or one. Unless that is ``live``, all their data is read and checked first."""
+    """Overwrite a stopped VM's disks, or one. Unless that is ``live``, all their data is read and checked first.
+
+    With ``undo``, their last state is kept in a snapshot that expires.
+    """
     client, saved = upload.client, SavedVm.of(upload.reader.manifest).spec
     spec, _ = await read_spec(client, vm)
     if spec.uuid != saved.uuid and spec.instance_id != (saved.instance_id or saved.uuid):
@@ -47,20 +52,24 @@ async def restore_in_place(
     sizes = {volume: upload.sizes[volume] for volume in volumes}
     planned = Snapshot(id="", name="in the backup", uuid="", disk="", pool="", taker="", sizes=sizes)
     check_volumes(spec, planned, (await find_copies(client, spec))[1])
+    if undo:
+        await check_undo(client, spec, NO_UNDO)
     async with recording(client, "restore", vm, uuid=spec.uuid) as task:
         upload.report_to(task)
         task.result, say = f"restored {f'the disk {disk}' if disk else 'its disks'} in place", task.tee(say)
         if live is not None:
             task.result = "began a live restore in place"
-            requested = await live.overwrite(spec, upload.reader.manifest, volumes)
+            requested = await live.overwrite(spec, upload.reader.manifest, volumes, upload.tls, undo=undo)
         else:
             differences = await find_differences(client, upload.tls, spec, upload.reader, volumes, verify, say)
             try:
                 async with upload.as_snapshot_of(spec, {volume: volume for volume in volumes}, differences) as snapshot:
-                    requested = await request_rollback(client, vm, snapshot.name, upload.tls, start=start)
+                    requested = await request_rollback(
+                        client, vm, snapshot.name, upload.tls, start=start, undo=undo, say=say
+                    )
             except ImageRefused as error:
                 if str(error).startswith(f"{UPLOAD} needs"):
-                    error.hint = f"nothing was overwritten; free some space, or delete {vm} and restore it as a new VM"
+                    error.hint = f"nothing was overwritten; free some space, or purge {vm} and restore it as a new VM"
                 raise
         for kept in sorted(disks_of(spec).keys() - upload.sizes.keys()):
             say(f"the disk {kept} is not in the backup, and keeps its data")

@@ -12,6 +12,7 @@ from plasmacloud.backup.jobs.store import DESTINATIONS
 from plasmacloud.backup.records import Backup
 from plasmacloud.backup.services.vms import checkpoint_of
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client, Txn
 from plasmacloud.vmc.model.devices import ROOT_DISK
@@ -36,7 +37,9 @@ def hold_for_disk(backup: Backup, disk: str, vm: str = "") -> Txn:
 class LiveSource:
     """A backup at the cluster's ``destination`` from which a VM is restored live. Methods raise `PlasmaError`."""
 
-    def __init__(self, client: Client, backup: Backup, destination: str, say: Callable[[str], object] = id) -> None:
+    def __init__(
+        self, client: Client, backup: Backup, destination: str, say: Callable[[str], None] = lambda _: None
+    ) -> None:
         self._client, self._backup, self._destination, self._say = client, backup, destination, say
 
     async def _prepare(
@@ -70,7 +73,15 @@ class LiveSource:
         await self._check_space(spec, sum(files[name].data_bytes for name in names))
         return spec, hold
 
-    async def overwrite(self, spec: VmSpec, manifest: Manifest, volumes: Iterable[str]) -> VmSpec:
+    async def overwrite(
+        self,
+        spec: VmSpec,
+        manifest: Manifest,
+        volumes: Iterable[str],
+        tls: TlsFiles | None = None,
+        *,
+        undo: bool = True,
+    ) -> VmSpec:
         """Request the restore of these volumes of a stopped VM and its start, and return the new spec."""
         _, copies = await find_copies(self._client, spec)
         sizes, deleted = copies.sizes, {it.name for it in spec.volumes if it.deleted}
@@ -82,7 +93,7 @@ class LiveSource:
                 problem = f"the disk {name or ROOT_DISK} of {spec.name} {STILL_RESTORING}"
                 raise ConfigError(problem, hint="wait for that to finish, or restore that disk too")
         source, hold = await self._prepare(spec, manifest, names, checkpoint_of(manifest, spec))
-        return await request_live_restore(self._client, spec, source, hold)
+        return await request_live_restore(self._client, spec, source, hold, tls, undo=undo, say=self._say)
 
     async def _check_space(self, spec: VmSpec, data_bytes: int) -> None:
         now = (await read_allocator(self._client, spec.project)).placement

@@ -1,6 +1,8 @@
 """The restore of a VM's backup, as the API, the console and all commands perform it."""
 
+import copy
 from collections.abc import Callable
+from typing import Self
 
 import msgspec
 
@@ -40,6 +42,12 @@ class Restore:
         self._source = chosen.home.below(chosen.folder), chosen.backup, chosen.destination.read_key()
         self._skipped = list(skipped_backups(history, chosen)) if name == LATEST else []
 
+    def without_undo(self) -> Self:
+        """Return this restore for a user who has agreed to lose the overwritten data permanently."""
+        job = copy.copy(self)
+        job._request = msgspec.structs.replace(self._request, no_undo=True)
+        return job
+
     async def plan(self) -> RestorePlan:
         """Return what `run` does. The disks are those of the manifest, which the key authenticates."""
         volumes: tuple[str, ...] = (ROOT,)
@@ -74,7 +82,14 @@ class Restore:
             upload = VolumeUpload(client, reader, tls, progress, self._lost)
             if request.in_place:
                 await restore_in_place(
-                    upload, target, say, start=start, disk=request.disk, verify=not request.trust_disk, live=live
+                    upload,
+                    target,
+                    say,
+                    start=start,
+                    disk=request.disk,
+                    verify=not request.trust_disk,
+                    undo=not request.no_undo,
+                    live=live,
                 )
             else:
                 await attach_disk(upload, request.disk, target, request.disk_name, say)

@@ -32,6 +32,7 @@ class RestoreRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     is added to the existing VM ``name`` as ``disk_name``. ``destination`` admits only the backups there. With
     ``trust_disk``, a restore in place does not read the unchanged blocks to find damage.
     With ``live``, the VM starts at once, and its data follows in the background.
+    A restore in place keeps the overwritten data in a snapshot for a day, unless ``no_undo`` is set.
     """
 
     name: str = ""
@@ -43,6 +44,7 @@ class RestoreRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     destination: str = ""
     trust_disk: bool = False
     live: bool = False
+    no_undo: bool = False
 
     @property
     def mode(self) -> Mode:

@@ -14,25 +14,23 @@ from plasmacloud.backup.destinations import BackupDestination
 from plasmacloud.backup.holds import holding
 from plasmacloud.backup.reading import fetched, open_chunks
 from plasmacloud.backup.records import Backup
-from plasmacloud.backup.services.ec2_records import restoring_ec2_records
 from plasmacloud.backup.services.live_restore import LiveSource
 from plasmacloud.backup.services.old_formats import converted
 from plasmacloud.backup.services.vms import SavedVm
 from plasmacloud.backup.services.volume_upload import Lost, VolumeUpload, warning_of_loss
 from plasmacloud.backup.waiting import wait_for
-from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, Txn
 from plasmacloud.common.network_model.changes import change
-from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.nics import mac_address
-from plasmacloud.common.network_model.references import Reference, unassigned
 from plasmacloud.common.network_model.topology import SecurityGroup, Topology
 from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.identity.projects import project_of, qualify, short_name
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.associations import begin_associations
 from plasmacloud.vmc.model.devices import for_clone
+from plasmacloud.vmc.model.ec2_records import restoring_ec2_records
 from plasmacloud.vmc.model.guest_copies import is_bound_to_one_vm, with_own_addresses
 from plasmacloud.vmc.model.guest_network import address_conflicts
 from plasmacloud.vmc.model.network_names import new_uuid
@@ -42,8 +40,10 @@ from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.references import moved_to
 from plasmacloud.vmc.model.site_roles import SiteLink, from_backup
 from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.trash import TRASH
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.adoption import list_orphans
+from plasmacloud.vmc.service.vms.memberships import reassociate
 
 _OLD_DISK_S: Final = 15.0
 
@@ -135,31 +135,13 @@ class VmRestore:
             )
         for reference in saved.associations or ():
             if is_original and reference.kind == "floating" and reference.name in saved.floating:
-                await self._reassociate(spec, reference, saved.floating[reference.name])
+                await reassociate(self._client, spec, reference, saved.floating[reference.name], self._say)
         return spec
 
     def _site_link(self, old: VmSpec, spec: VmSpec) -> SiteLink | None:
         if (link := old.site or self._site) is None or not is_same_vm(spec.uuid, old.uuid):
             return None
         return from_backup(link, resume=spec.running or (self._recovering and link.resume))
-
-    async def _reassociate(self, spec: VmSpec, reference: Reference, address: str) -> None:
-        """Give the VM its Elastic IP back. It must exist already, or the address could expose another of its name."""
-
-        def associate(topology: Topology) -> Topology:
-            floating = topology.floating.get(reference.name)
-            if floating is None or floating.address != address:
-                raise NetworkError("it has been released")
-            if floating.to not in (unassigned(reference.name), spec.name):
-                raise NetworkError("it is in use")
-            return topology.with_one("floating", reference.name, replace(floating, to=spec.name))
-
-        try:
-            await change(self._client, associate, trial_s=0, also=begin_associations(spec, [reference]))
-        except PlasmaError as error:  # The VM is restored all the same.
-            self._say(f"cannot associate the Elastic IP {address} with {spec.name} again: {error}")
-        else:
-            self._say(f"{spec.name} has its Elastic IP {address} again")
 
     async def _check_limits(self, spec: VmSpec, sizes: Mapping[str, int]) -> None:
         """Refuse before the upload what the creation of the VM would refuse after it."""
@@ -195,7 +177,8 @@ class VmRestore:
             return not any([(await self._client.get(records.COPIES + disk)).kvs for disk in (old.disk, spec.disk)])
 
         is_orphaned = any(orphan.disk == spec.disk for orphan in await list_orphans(self._client))
-        if not is_orphaned and await wait_for(is_disk_gone, _OLD_DISK_S):
+        in_trash = any([(await self._client.get(TRASH + disk)).kvs for disk in (old.disk, spec.disk)])
+        if not (is_orphaned or in_trash) and await wait_for(is_disk_gone, _OLD_DISK_S):
             return spec
         # A server still has the old disk, whose name contains eight digits of the UUID. The first six
         # make the MAC address.

@@ -15,7 +15,6 @@ from plasmacloud.backup.chunks.volume_writer import VolumeWriter
 from plasmacloud.backup.chunks.writer import ChunkWriter
 from plasmacloud.backup.coverage import vms_with_disks
 from plasmacloud.backup.records import Backup
-from plasmacloud.backup.services.ec2_records import read_ec2_records
 from plasmacloud.backup.services.old_formats import converted
 from plasmacloud.base.errors import StorageError, reported_as
 from plasmacloud.base.tls import TlsFiles
@@ -26,6 +25,7 @@ from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.associations import read_associations
 from plasmacloud.vmc.model.devices import ROOT_DISK
+from plasmacloud.vmc.model.ec2_records import read_ec2_records
 from plasmacloud.vmc.model.records import CloudInit, VmSpec, decode_record
 from plasmacloud.vmc.model.site_roles import JOURNAL
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image

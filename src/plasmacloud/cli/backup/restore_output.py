@@ -31,8 +31,9 @@ def describe_holds(holds: "Sequence[Hold]") -> str:
     return safe("; ".join(map(describe, holds)))
 
 
-def confirm_overwrite(plan: "RestorePlan") -> None:
-    confirm(safe(f"Everything written to the replaced disks since {plan.backup} will be lost. Continue?"))
+def confirm_overwrite(plan: "RestorePlan", *, no_undo: bool) -> None:
+    undo = "" if no_undo else " You can undo that for a day."
+    confirm(safe(f"Everything written to the replaced disks since {plan.backup} will be lost.{undo} Continue?"))
 
 
 def show_result(plan: "RestorePlan", *, started: bool, live: bool = False) -> None:

@@ -14,6 +14,7 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.vm.undo import asking_if_permanent, no_undo_option
 
 if TYPE_CHECKING:
     from plasmacloud.backup.records import Backup
@@ -47,6 +48,7 @@ class _LostRanges:
 @option("--in-place", is_flag=True, help="Overwrite the disks of the existing, stopped VM, and keep its settings.")
 @option("--disk", default="", help="With --in-place: overwrite only this disk.")
 @TRUST_DISK
+@no_undo_option
 @option("--dry-run", is_flag=True, help="Only show the plan.")
 @option("--yes", is_flag=True, help="With --in-place: do not ask for confirmation.")
 @_ALLOW_DAMAGED
@@ -75,6 +77,7 @@ def restore_vm(
         in_place=in_place,
         disk=disk,
         trust_disk=given.pop("trust_disk"),
+        no_undo=given.pop("no_undo"),
     )
     return _restore(settings, request=request, **given)
 
@@ -132,9 +135,14 @@ def _restore(
     if dry_run:
         return ExitCode.OK
     if request.in_place and not yes:
-        confirm_overwrite(plan)
+        confirm_overwrite(plan, no_undo=request.no_undo)
     progress = functools.partial(throttled(print_progress), plan.target)
-    settings.run(lambda client: restore.run(client, settings.tls, errors.say, progress))
+
+    def run(permanent: bool) -> None:
+        job = restore.without_undo() if permanent else restore
+        settings.run(lambda client: job.run(client, settings.tls, errors.say, progress))
+
+    asking_if_permanent(run, permanent=request.no_undo)
     show_result(plan, started=request.start)
     return lost.exit_code
 

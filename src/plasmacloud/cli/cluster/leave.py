@@ -100,7 +100,7 @@ async def _leave(client: "Client", machine: "MachineConfig") -> None:
     vms = [vm.name for vm in inventory.vms.values() if vm.owner is not None and vm.owner.host == machine.name]
     if vms:
         raise PlasmaError(f"{machine.name} still has VMs: {', '.join(vms)}", hint=f"plasma host drain {machine.name}")
-    places = await read_replica_status(client)
+    places = await read_replica_status(client, with_trash=True)
     here = {
         server.name
         for server in places.servers.values()

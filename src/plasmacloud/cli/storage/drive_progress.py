@@ -70,10 +70,10 @@ async def wait_for_drain(cloud: Cloud, server_name: str, path: str, within_s: fl
 
 
 async def _follow(cloud: Cloud, remaining: Callable[[Placement], list[str]], within_s: float) -> None:
-    loop, reader, printed = asyncio.get_running_loop(), InventoryReader(), list[str]()
+    loop, reader, printed = asyncio.get_running_loop(), InventoryReader(with_trash=True), list[str]()
     deadline_s = loop.time() + within_s
     async with cloud.mirror("inventory", "replicas") as mirror:
-        while lines := remaining(Placement(reader.read(mirror.view), replica_status_in(mirror.view))):
+        while lines := remaining(Placement(reader.read(mirror.view), replica_status_in(mirror.view, with_trash=True))):
             for line in lines:
                 if line not in printed:
                     say(safe(line))

@@ -14,6 +14,7 @@ from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import Columns, emit, format_time, print_listing, print_result, safe
 from plasmacloud.cli.vm.options import vm_argument
+from plasmacloud.cli.vm.undo import asking_if_permanent, no_undo_option
 
 if TYPE_CHECKING:
     from plasmacloud.operations.api.backup_routes import VmBackup
@@ -85,6 +86,7 @@ def create(settings: CloudSettings, vm: str) -> int:
 @click.option("--in-place", is_flag=True, help="Overwrite the disks of the stopped VM, and keep its settings.")
 @click.option("--disk", default="", help="Restore only this disk: in place, or else as the further disk `restored`.")
 @TRUST_DISK
+@no_undo_option
 @click.option("--destination", default="", metavar="NAME", help="Use only the backups at this destination.")
 @click.option("--dry-run", is_flag=True, help="Only show the plan.")
 @click.option("--yes", is_flag=True, help="With --in-place: do not ask for confirmation.")
@@ -105,16 +107,20 @@ def restore(settings: CloudSettings, vm: str, name: str, new_name: str, dry_run:
         if dry_run:
             return
         if not yes:
-            confirm_overwrite(plan)
+            confirm_overwrite(plan, no_undo=given["no_undo"])
         name, body["destination"] = plan.backup, plan.destination  # A newer one may appear meanwhile.
-    made = _call(settings, "POST", RestoredVm, vm, name, "restore", body=body)
+
+    def request(permanent: bool) -> RestoredVm:
+        return _call(
+            settings, "POST", RestoredVm, vm, name, "restore", body=body | {"no_undo": True} if permanent else body
+        )
+
+    made = asking_if_permanent(request, permanent=given["no_undo"])
     if settings.output != "table":
         emit(made, settings.output)
     else:
         assert made.plan is not None
-        for remark in (
-            (made.remarks if given["live"] else []) if given["in_place"] else [*made.plan.summary, *made.remarks]
-        ):
+        for remark in made.remarks if given["in_place"] else [*made.plan.summary, *made.remarks]:
             errors.say(remark)
         show_result(made.plan, started=given["start"], live=given["live"])
     if made.start_problem:

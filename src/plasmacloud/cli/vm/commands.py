@@ -13,7 +13,7 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
-from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
+from plasmacloud.cli.common.confirmation import yes_option
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.options import is_default
 from plasmacloud.cli.common.output import emit, print_result, safe
@@ -25,6 +25,7 @@ from plasmacloud.cli.vm.options import (
 )
 from plasmacloud.cli.vm.progress import Arrived, Order, follow, warn_of_risk
 from plasmacloud.cli.vm.selection import Batch, RepeatedCommand, Selection, selection_options
+from plasmacloud.cli.vm.undo import asking_if_permanent, confirm_undoable, purge_option
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
@@ -190,33 +191,36 @@ def resume(settings: CloudSettings, name: str, **waiting: Any) -> None:
 @vm.command(cls=RepeatedCommand, epilog=examples("plasma vm delete web1", "plasma vm delete web1 web2 --force"))
 @click.argument("name", shell_complete=completion.vms)
 @click.option("--force", is_flag=True, help="Power the VM off first if it is running.")
+@purge_option
 @yes_option
 @wait_options
 @project_command("name")
-def delete(settings: CloudSettings, name: str, force: bool, yes: bool, **waiting: Any) -> None:
-    """Permanently delete a stopped VM with its disks and snapshots.
+def delete(settings: CloudSettings, name: str, force: bool, purge: bool, yes: bool, **waiting: Any) -> None:
+    """Move a stopped VM to the trash, from which `plasma trash restore` brings it back for a day.
 
     Its name stays in the security groups, load balancers and floating addresses in which you have declared it.
+    Volumes that the EC2 API has promised to keep are not deleted.
     """
     from plasmacloud.common.network_model.references import describe_references
     from plasmacloud.vmc.service.convergence import has_converged
 
-    confirm_loss(settings, lambda cloud: losses.of_vm(cloud, name), yes=yes)
-
-    async def order(cloud: "Cloud") -> "VmSpec":
-        before = await _references(cloud, name)
-        spec = await cloud.delete(name, force=force)
-        if before and (kept := await _references(cloud, name)) is not None:
-            if kept:
-                errors.say(safe(f"the name {name} stays in {describe_references(kept)}, for the next VM of that name"))
-            if ended := before - kept:
-                errors.say(safe(f"{name} was removed from {describe_references(ended)}"))
-        return spec
+    confirm_undoable(settings, lambda cloud: losses.of_vm(cloud, name), permanent=purge, yes=yes)
 
     def is_gone(vm: "Vm | None", ordered: "VmSpec") -> bool:
         return has_converged(vm, ordered) if ordered.uuid else vm is None  # The mirror may lag behind the response.
 
-    carry_out(settings, name, order, arrived=is_gone, **waiting)
+    def request(permanent: bool) -> None:
+        carry_out(
+            settings, name, lambda cloud: cloud.delete(name, force=force, purge=permanent), arrived=is_gone, **waiting
+        )
+
+    before = settings.run(lambda cloud: _references(cloud, name)) if waiting["wait"] else None
+    asking_if_permanent(request, permanent=purge)
+    if before and (kept := settings.run(lambda cloud: _references(cloud, name))) is not None:
+        if kept:
+            errors.say(safe(f"the name {name} stays in {describe_references(kept)}, for the next VM of that name"))
+        if ended := before - kept:
+            errors.say(safe(f"{name} was removed from {describe_references(ended)}"))
 
 
 async def _references(cloud: "Cloud", name: str) -> "set[Reference] | None":

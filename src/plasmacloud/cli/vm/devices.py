@@ -8,7 +8,7 @@ import click
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
-from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
+from plasmacloud.cli.common.confirmation import yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import Columns, emit, print_listing, print_result, safe, table
@@ -17,6 +17,7 @@ from plasmacloud.cli.vm import losses
 from plasmacloud.cli.vm.device_options import BUS, BUS_HELP, NIC, NIC_MODEL, VLAN, GivenNic
 from plasmacloud.cli.vm.options import vm_argument, wait_options
 from plasmacloud.cli.vm.progress import Order, change_devices
+from plasmacloud.cli.vm.undo import asking_if_permanent, confirm_undoable, purge_option
 from plasmacloud.identity.api_paths import at
 
 if TYPE_CHECKING:
@@ -155,13 +156,21 @@ def detach_disk(settings: CloudSettings, vm: str, name: str, **waiting: Any) -> 
 @disk.command("delete", epilog=examples("plasma vm disk delete db1 data"))
 @vm_argument
 @click.argument("name")
+@purge_option
 @yes_option
 @project_command("vm")
-def delete_disk(settings: CloudSettings, vm: str, name: str, yes: bool) -> None:
-    """Permanently delete a detached disk. A stopped VM frees the space at its next start."""
+def delete_disk(settings: CloudSettings, vm: str, name: str, purge: bool, yes: bool) -> None:
+    """Move a detached disk to the trash, from which `plasma trash restore VM/NAME` brings it back for a day.
 
-    confirm_loss(settings, lambda cloud: losses.of_disk(cloud, vm, name), yes=yes)
-    settings.call("DELETE", at("vms", vm, "disks", name), object)
+    This takes a snapshot of the VM, which on pools without reflinks takes as long as a copy.
+    """
+    from plasmacloud.cli.common.cloud.transport import COPY_S
+
+    def request(permanent: bool) -> None:
+        settings.call("DELETE", at("vms", vm, "disks", name), object, query={"purge": permanent}, within_s=COPY_S)
+
+    confirm_undoable(settings, lambda cloud: losses.of_disk(cloud, vm, name), permanent=purge, yes=yes)
+    asking_if_permanent(request, permanent=purge)
     _print(settings, vm, f"deleted the disk {name}", [])
 
 

@@ -25,11 +25,11 @@ async def wait_for_disks(
 
     With ``by_progress``, the time counts from the last progress of a resync.
     """
-    reader, said, resyncs = InventoryReader(), dict[str, str](), ResyncWatch()
+    reader, said, resyncs = InventoryReader(with_trash=True), dict[str, str](), ResyncWatch()
     deadline_s = asyncio.get_running_loop().time() + within_s
     async with cloud.mirror("inventory", "replicas") as mirror:
         while True:
-            moves, left = Placement(reader.read(mirror.view), replica_status_in(mirror.view)), []
+            moves, left = Placement(reader.read(mirror.view), replica_status_in(mirror.view, with_trash=True)), []
             for disk in sorted({*which(moves), *said} & moves.places.copies.keys()):
                 copies = moves.places.copies[disk]
                 if said.setdefault(disk, now := moves.places.say(copies)) != now:

@@ -21,6 +21,7 @@ from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm import losses
 from plasmacloud.cli.vm.options import vm_argument
 from plasmacloud.cli.vm.progress import follow
+from plasmacloud.cli.vm.undo import asking_if_permanent, confirm_undoable, no_undo_option
 from plasmacloud.identity.api_paths import at
 
 if TYPE_CHECKING:
@@ -37,7 +38,7 @@ def snapshot() -> None:
     """Take snapshots of a VM's disks, and roll back to them.
 
     A snapshot has all disks of a VM at one moment, with its UEFI variables and TPM state, but not its memory or
-    settings. Every replica keeps it. It is deleted with the VM, so it is no backup.
+    settings. Every replica keeps it. It goes to the trash with the VM, so it is no backup.
     """
 
 
@@ -84,7 +85,7 @@ def list_snapshots(settings: CloudSettings, vm: str) -> None:
         "DISK SIZE": lambda it: format_size(sum(it.disks.values())),
         "CONSISTENCY": lambda it: _consistency(it.quiesced),
         "COPIES": lambda it: len(it.servers),
-        "DESCRIPTION": lambda it: safe(it.description),
+        "DESCRIPTION": lambda it: safe(it.description) + _expiry(it),
     }
     print_listing(settings.run(lambda cloud: cloud.snapshots(vm)), settings.output, columns)
 
@@ -99,19 +100,30 @@ def list_snapshots(settings: CloudSettings, vm: str) -> None:
 @option("--force", is_flag=True, help="Power a running VM off first, and start it again afterwards.")
 @option("--start", is_flag=True, help="Start the VM afterwards.")
 @duration_option("--within", default="5m", help="How long to wait for progress.")
+@no_undo_option
 @yes_option
 @project_command("vm")
-def rollback(settings: CloudSettings, vm: str, name: str, force: bool, start: bool, within: float, yes: bool) -> None:
-    """Return a stopped VM's disks to a snapshot. Everything written since then is permanently lost.
+def rollback(
+    settings: CloudSettings, vm: str, name: str, within: float, no_undo: bool, yes: bool, **flags: bool
+) -> None:
+    """Return a stopped VM's disks to a snapshot. Their current state is kept in another snapshot for a day.
 
     All snapshots are kept, including later ones. Disks keep their current size, and a disk that was added later keeps
     its data. Once requested, a rollback is finished even if this command or a storage server dies.
     """
 
-    async def work(cloud: "Cloud") -> bool:
+    async def undo_snapshots(cloud: "Cloud") -> list[str]:
+        with contextlib.suppress(PlasmaError):  # The request reports what is wrong.
+            return [it.name for it in await cloud.snapshots(vm) if it.expires_ns]
+        return []
+
+    async def work(cloud: "Cloud", permanent: bool) -> bool:
+        before = await undo_snapshots(cloud)
         ordered = await cloud.roll_back(
-            vm, name, within, lambda message: errors.say(safe(message)), force=force, start=start
+            vm, name, within, lambda message: errors.say(safe(message)), no_undo=permanent, **flags
         )
+        for kept in (it for it in await undo_snapshots(cloud) if it not in before):
+            errors.say(safe(f"to undo this within a day, run: plasma vm snapshot rollback {vm} {kept}"))
         if ordered.running:
             await follow(cloud, vm, ordered, within)
         return ordered.running
@@ -119,9 +131,15 @@ def rollback(settings: CloudSettings, vm: str, name: str, force: bool, start: bo
     with contextlib.suppress(PlasmaError):  # The caller may have no permission to see the pool.
         if settings.run(lambda cloud: losses.is_snapshot_damaged(cloud, vm, name)):
             errors.say(f"warning: the snapshot has bad blocks; afterwards, run `plasma pool bad-blocks {safe(vm)}`")
-    confirm_loss(settings, lambda cloud: losses.of_snapshot(cloud, vm, name, "everything written since "), yes=yes)
+    confirm_undoable(
+        settings,
+        lambda cloud: losses.of_snapshot(cloud, vm, name, "everything written since "),
+        permanent=no_undo,
+        yes=yes,
+    )
     began_s = time.monotonic()
-    state = "running" if settings.run(work) else "stopped"
+    runs = asking_if_permanent(lambda permanent: settings.run(lambda cloud: work(cloud, permanent)), permanent=no_undo)
+    state = "running" if runs else "stopped"
     took_s = time.monotonic() - began_s
     text = f"{vm} is rolled back to {name} and {state} after {format_duration(took_s)}"
     print_result({"vm": vm, "snapshot": name, "state": state, "seconds": round(took_s, 3)}, settings.output, text)
@@ -151,6 +169,10 @@ def delete(settings: CloudSettings, vm: str, name: str, yes: bool) -> None:
         print_result({**result, "pending": True}, settings.output, text)
     else:
         print_result(result, settings.output, f"{vm}: deleted the snapshot {name}")
+
+
+def _expiry(status: "SnapshotStatus") -> str:
+    return f" (expires at {format_time(status.expires_ns / 1e9)})" if status.expires_ns else ""
 
 
 def _consistency(quiesced: bool) -> str:

@@ -19,7 +19,7 @@ from plasmacloud.common.http_api.openapi import ACTION_OPT, NO_ACTION
 from plasmacloud.identity.access_tokens import TokenRefused
 from plasmacloud.identity.actor import UNRESTRICTED, Actor
 from plasmacloud.identity.certificate_callers import identify_certificate
-from plasmacloud.identity.decisions import CREATE_CREDENTIAL, IN_PROJECTS, NEEDED, Decision
+from plasmacloud.identity.decisions import CREATE_CREDENTIAL, IN_PROJECTS, Decision
 from plasmacloud.identity.projects import project_of, short_name
 from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.identity.request_notes import current_notes, format_check, note_check
@@ -225,14 +225,8 @@ def require(scope: Scope, action: str, name: str) -> None:
 
 def require_no_gain(scope: Scope, old_name: str, new_name: str) -> None:
     """Raise `Problem` if renaming a VM would free it from a policy that restricts the caller."""
-    for action in gained_actions(actor_of(scope), old_name, new_name):
+    for action in actor_of(scope).gained_actions(old_name, new_name):
         require(scope, action, old_name)
-
-
-def gained_actions(actor: Actor, old_name: str, new_name: str) -> list[str]:
-    """Return what the actor may do to a VM only after it has been renamed."""
-    actions = (action for action in NEEDED if action.startswith(("vm.", "backup.")))
-    return [action for action in actions if actor.may(action, new_name) and not actor.may(action, old_name)]
 
 
 def require_lasting(scope: Scope) -> None:

@@ -45,8 +45,11 @@ from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import Inventory, View
 from plasmacloud.vmc.model.scrubs import SCRUB_REQUESTS
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS
+from plasmacloud.vmc.model.store_identity import ROLLBACK_MARK, StoreIdentity, mark_of
+from plasmacloud.vmc.model.trash import TRASH
 from plasmacloud.vmc.service.events import events_between
 from plasmacloud.vmc.service.task_history import history_in, log_in
+from plasmacloud.vmc.service.trash import entries_in
 from plasmacloud.vmc.service.vms.live_inventory import LiveInventory
 from plasmacloud.vmc.sites.records import Replicated
 
@@ -64,6 +67,8 @@ PREFIXES: Final = (
     DONE,
     DRIVE_DRAINS,
     SCRUB_REQUESTS,
+    TRASH,
+    ROLLBACK_MARK,
 )
 """The records that pages show in addition to those of the health assessment."""
 _KEPT: Final = 500
@@ -244,6 +249,7 @@ class LivePages:
         self._assessed = overview
         if self._survey.machines and self.age_s > _STALE_S:
             overview = without_store(time.time_ns(), overview.verdict.wanted)
+        store = StoreIdentity(self._follower.mirror.cluster_id, mark_of(view.get(ROLLBACK_MARK)))
         return PageContext(
             snapshot=snapshot,
             overview=diagnose(overview, self._survey),
@@ -255,6 +261,7 @@ class LivePages:
             replicated_services=self._services,
             tasks=functools.cache(lambda: history_in(view)),
             log_of=lambda task_id: log_in({**view, **self._logs}, task_id, snapshot.now_ns),
+            trash=functools.cache(lambda: [found.entry for found in entries_in(view, view, store.store_id)]),
         )
 
 

@@ -13,6 +13,7 @@ from plasmacloud.operations.health.hidden_names import HiddenNames
 from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.vmc.model.inventory import View
+from plasmacloud.vmc.service.trash import TrashEntry
 from plasmacloud.vmc.service.visibility import in_project, sees_cluster
 from plasmacloud.vmc.sites.records import Replicated
 
@@ -50,6 +51,8 @@ class PageContext(msgspec.Struct, frozen=True, kw_only=True):
     """Returns the task history. It is a function, because few pages need the records decoded."""
     log_of: Callable[[str], Sequence[LogLine]] = lambda _task_id: ()
     """Returns the log of a task. It checks no permission."""
+    trash: Callable[[], Sequence[TrashEntry]] = tuple
+    """Returns the deleted VMs and disks. It checks no permission."""
     actor: Actor = UNRESTRICTED
     hidden: HiddenNames = HiddenNames()
     """The VMs whose names must not appear in sentences about the whole cluster."""

@@ -58,6 +58,7 @@ def visible_context(whole: PageContext, actor: Actor, directory: Directory | Non
         backup_destinations=whole.backup_destinations,
         tasks=whole.tasks,
         log_of=whole.log_of,
+        trash=whole.trash,
     )
 
 

@@ -13,6 +13,7 @@ from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.settings import SETTINGS
 from plasmacloud.vmc.model.spec import WantedVm, default_text
+from plasmacloud.vmc.model.trash import KEEP_NS, expires
 from plasmacloud.vmc.service.vm_devices import list_disks, list_nics
 
 _MACHINE_SETTINGS = ("cpus", "cpu_model", "memory_mib", "firmware", "tpm", "guest_type", "boot", "screen", "pool")
@@ -73,7 +74,9 @@ def snapshots_panel(scene: PageContext, vm: str) -> Markup:
         [
             each.name,
             components.moment(each.created_ns) if each.sizes else "being taken",
-            each.description,
+            [each.description, " (expires ", components.moment(each.created_ns + KEEP_NS), ")"]
+            if expires(each.name)
+            else each.description,
             actions(*(button(scene, f"vm snapshot {verb}", vm=vm, name=each.name) for verb in ("rollback", "delete"))),
         ]
         for each in reversed(snapshots_of(scene, vm))

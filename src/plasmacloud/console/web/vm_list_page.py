@@ -77,7 +77,27 @@ def vms_page(scene: PageContext) -> Page:
                 select=(lambda vm: vm.name) if bulk else None,
             ),
         },
+        bottom={"trash": _trash_panel(scene)},
     )
+
+
+def _trash_panel(scene: PageContext) -> Markup:
+    rows: list[list[Child]] = [
+        [
+            entry.label,
+            el("code", entry.id),
+            components.size(sum(entry.disks.values()) >> 20),
+            components.moment(entry.deleted_ns),
+            components.moment(entry.expires_ns) if entry.expires_ns else "when it is purged",
+            actions(
+                button(scene, "trash restore", entry=entry.id) if scene.may("vm.put", entry.vm) else None,
+                button(scene, "trash purge", entry=entry.id) if scene.may("vm.delete", entry.vm) else None,
+            ),
+        ]
+        for entry in reversed(scene.trash())
+        if scene.selects(entry.vm) and scene.may("vm.read", entry.vm)
+    ]
+    return components.listing("Trash", ["VM or disk", "ID", "size", "deleted", "expires", components.ACTIONS], rows)
 
 
 def _bulk_actions(scene: PageContext) -> Markup:

@@ -324,6 +324,7 @@ COMPLETE = Preset(
         # These inject a different fault in each trial.
         **dict.fromkeys(("vm-disk-error", "vm-disk-hang", "vm-power-cut-all"), 4),
         **dict.fromkeys(("service-restart", "prismnet-ovn-leader", "prismnet-partition"), 6),
+        "vm-undo": 3,
         "vm-migration-faults": 14,
         "vm-lifecycle": 12,
         "iam-failover": 11,

@@ -25,7 +25,7 @@ from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, View
 from plasmacloud.vmc.model.lease_terms import LEASE_TERMS
 from plasmacloud.vmc.model.records import Move
 from plasmacloud.vmc.model.replica_status import REBALANCES, SERVER_REPORTS, Rebalance, ReplicaStatus, latest_version
-from plasmacloud.vmc.model.storage_records import Copies, DiskServer
+from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.protection import Protections
 from plasmacloud.vmc.service.store_health import StoreHealth
@@ -61,7 +61,6 @@ PREFIXES: Final = (
 """The key prefixes from which a `Snapshot` is built."""
 _KINDS: Final[Mapping[str, type[Any]]] = {
     records.MOVES: Move,
-    records.COPIES: Copies,
     records.SERVERS: DiskServer,
     REBALANCES: Rebalance,
     REPORTS: Report,
@@ -129,7 +128,6 @@ class SnapshotReader:
         before, self._known = self._known, {}
         moves: dict[str, list[Move]] = {}
         servers: dict[str, DiskServer] = {}
-        copies: dict[str, Copies] = {}
         rebalances: dict[str, Rebalance] = {}
         backups: list[Report] = []
         drills: list[DrillRecord] = []
@@ -148,8 +146,6 @@ class SnapshotReader:
                     moves.setdefault(key.removeprefix(records.MOVES).partition("/")[0], []).append(move)
                 case DiskServer() as server:
                     servers[server.name] = server
-                case Copies(deleted=False) as disk:
-                    copies[disk.disk] = disk
                 case Rebalance() as rebalance:
                     rebalances[rebalance.pool] = rebalance
                 case Report() as report:
@@ -162,9 +158,10 @@ class SnapshotReader:
                     interruptions[key.removeprefix(INTERRUPTIONS)] = log
         of_data = {key: kv for key, kv in view.items() if key.startswith((OBJECTS, METRICS))}
         joined = [key.removeprefix(MACHINES) for key in view if key.startswith(MACHINES)]
+        inventory = self._inventory.read(view)
         return Snapshot(
-            inventory=self._inventory.read(view),
-            disks=ReplicaStatus(servers, copies, rebalances),
+            inventory=inventory,
+            disks=ReplicaStatus(servers, inventory.replicas.copies, rebalances),
             moves={vm: tuple(found) for vm, found in moves.items()},
             store=store,
             now_ns=now_ns,

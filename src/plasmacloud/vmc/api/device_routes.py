@@ -7,7 +7,9 @@ from plasmacloud.client import Client
 from plasmacloud.common.http_api.guard import needs
 from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.vmc.api.bodies import CdRequest, NicPatch, VmAnswer
+from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.api.vm_actions import UNDER_WAY, VmActions, Wait
+from plasmacloud.vmc.api.vm_routes import Purge
 from plasmacloud.vmc.model.settings import Configuration, WantedDisk, WantedNic
 from plasmacloud.vmc.service import vm_devices, vms
 from plasmacloud.vmc.service.convergence import has_devices
@@ -36,9 +38,13 @@ class DeviceRoutes(Controller):
         return await orders.carry_out(name, lambda: vm_devices.put_disk(client, name, disk, data), wait, has_devices)
 
     @delete("/disks/{disk:str}", status_code=200, summary="Delete a disk", responses=_CHANGE, opt=needs("vm.delete"))
-    async def delete_disk(self, name: str, disk: str, client: Client, orders: VmActions) -> Response[VmAnswer]:
-        """Permanently delete a detached disk."""
-        return await orders.carry_out(name, lambda: vm_devices.delete_disk(client, name, disk), "", has_devices)
+    async def delete_disk(
+        self, name: str, disk: str, client: Client, orders: VmActions, pools: PoolAccess, purge: Purge = False
+    ) -> Response[VmAnswer]:
+        """Move a detached disk to the trash. This takes a snapshot, which without reflinks takes as long as a copy."""
+        return await orders.carry_out(
+            name, lambda: vm_devices.delete_disk(client, name, disk, pools.tls, purge=purge), "", has_devices
+        )
 
     @get("/nics", summary="List a VM's NICs", responses=_READ, opt=needs("vm.read"))
     async def list_nics(self, name: str, client: Client) -> list[NicAnswer]:

@@ -1,6 +1,7 @@
 """The ``/v1/vms`` routes: read, create, change and control VMs."""
 
 import asyncio
+import functools
 from typing import Annotated, Any
 
 from litestar import Controller, Response, delete, get, post, put
@@ -43,6 +44,7 @@ OnlyNew = Annotated[
     str, HeaderParameter(name="If-None-Match", required=False, description="With *, an existing VM is not changed.")
 ]
 Force = Annotated[bool, QueryParameter(name="force", description="Power off without a guest shutdown.")]
+Purge = Annotated[bool, QueryParameter(name="purge", description="Delete permanently, without the trash.")]
 ShutdownTimeout = Annotated[
     str, QueryParameter(name="shutdown_timeout", description="Give the guest at least this long, such as 20m.")
 ]
@@ -144,17 +146,28 @@ class VmRoutes(Controller):
     @delete(
         "/{name:str}",
         status_code=202,
-        summary="Permanently delete a VM and its disk",
+        summary="Delete a VM",
         responses=GONE | _REFUSALS,
         opt=needs("vm.delete"),
     )
     async def delete_vm(
-        self, name: str, client: Client, orders: VmActions, scope: Scope, force: Force = False, wait: Wait = ""
+        self,
+        name: str,
+        client: Client,
+        orders: VmActions,
+        scope: Scope,
+        force: Force = False,
+        purge: Purge = False,
+        wait: Wait = "",
     ) -> Response[VmAnswer | None]:
-        """Delete a VM that is not running. With ``force``, a running VM is powered off first."""
+        """Move a VM that is not running to the trash. With ``force``, a running VM is powered off first.
+
+        If the trash cannot keep the VM, the request is refused with the problem `cannot-undo`, and needs ``purge``.
+        """
         if force:
             require(scope, "vm.stop", name)
-        return await orders.delete(name, lambda: vm_service.delete(client, name, force=force), wait)
+        order = functools.partial(vm_service.delete, client, name, force=force, purge=purge, actor=actor_of(scope))
+        return await orders.delete(name, order, wait)
 
     @post("/{name:str}/start", summary="Start a VM", opt=needs("vm.start"), **_ACTION)
     async def start_vm(

@@ -11,6 +11,7 @@ from plasmacloud.vmc.controller.reconciler import Controller
 from plasmacloud.vmc.controller.restart.absences import Absences, Observer
 from plasmacloud.vmc.controller.restart.probes import KeeperProbes
 from plasmacloud.vmc.controller.termination import complete_terminations
+from plasmacloud.vmc.controller.trash_expiry import expire_trash
 from plasmacloud.vmc.model.invariant_alerts import RETRY_REFUSED_S, raise_alert
 from plasmacloud.vmc.model.invariants import Violation
 from plasmacloud.vmc.model.records import ALIVE, CONTROLLER_ELECTION, PREFIX
@@ -34,7 +35,8 @@ async def run_controller(
     )
 
     async def accompany(client: Client, leadership: Leadership) -> None:
-        async with in_background(complete_terminations(client, leadership)) as (terminations,):
+        jobs = complete_terminations(client, leadership), expire_trash(client, leadership)
+        async with in_background(*jobs) as (terminations, _):
             await (terminations if companion is None else companion(client, leadership))
 
     loop = ElectedLoop(

@@ -7,7 +7,7 @@ from plasmacloud.base.problems import Problem
 from plasmacloud.client import ClientError, OutcomeUnknown
 from plasmacloud.common.network_model.errors import InvalidNetwork
 from plasmacloud.vmc.service import vms
-from plasmacloud.vmc.service.vms.errors import TooLarge
+from plasmacloud.vmc.service.vms.errors import CannotUndo, TooLarge
 from plasmacloud.vmc.storage.shared.images.protocol import ImageOutcomeUnknown
 
 _STATUS: Final = {
@@ -24,6 +24,7 @@ _CODES: Final[tuple[tuple[type[PlasmaError], str], ...]] = (
     (vms.Busy, "Unavailable"),
     (vms.QuotaExceeded, "ResourceLimitExceeded"),
     (TooLarge, "Unsupported"),  # Terraform would retry InsufficientInstanceCapacity for minutes, and say nothing.
+    (CannotUndo, "OperationNotPermitted"),
     (vms.NoSuchVm, "InvalidInstanceID.NotFound"),
     (vms.NoSuchImage, "InvalidAMIID.NotFound"),
     (vms.VmRuns, "IncorrectInstanceState"),

@@ -391,7 +391,7 @@ async def run_instances(call: Call, asked: RunInstances) -> Document:
                     call.client,
                     spec.name,
                     force=True,
-                    ignore_protection=True,
+                    is_own=True,
                     also=lambda _, undo=undo: undo,  # type: ignore[misc]
                 )
         if not enough:

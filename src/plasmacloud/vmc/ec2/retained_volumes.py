@@ -14,15 +14,19 @@ import time
 from collections.abc import AsyncIterator
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.client import Txn, mod_revision, put
+from plasmacloud.control.cluster_level import allows
 from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.vmc.controller.termination import TERMINATIONS, Termination, complete
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error
 from plasmacloud.vmc.ec2.view import Instance
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.snapshots import snapshot_image
+from plasmacloud.vmc.model.store_identity import read_store_id
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.snapshots import operations
 from plasmacloud.vmc.service.vms.actions import may_run
@@ -67,12 +71,32 @@ async def taking_disk(call: Call, source: Instance, disk: str) -> AsyncIterator[
 
 
 async def delete_empty_holders(call: Call) -> None:
-    """Delete the holders that have nothing left to hold. A conflict leaves one for the next time."""
+    """Move the holders that have nothing left to hold to the trash. A conflict leaves one for the next time."""
     view = await call.refresh()
     needed = {snapshot.instance.id for snapshot in view.snapshots.values()}
     for holder in view.holders.values():
         if not (holder.spec.deleted or holder.spec.deletion_protection or holder.id in needed or view.disks_of(holder)):
-            await call.client.txn(_rewriting(call, replace(holder.spec, deleted=True)))
+            await _end_holder(call, holder.spec)
+
+
+async def _end_holder(call: Call, spec: records.VmSpec) -> None:
+    if not await allows(call.client, "trash"):
+        await call.client.txn(_rewriting(call, replace(spec, deleted=True)))
+        return
+    wish = Termination(
+        uuid=spec.uuid,
+        created_ns=spec.created_ns,
+        starts=spec.starts,
+        store_id=await read_store_id(call.client),
+        discard=(),
+        trash=True,
+        holder=spec.name,
+        ec2_key="",
+        ec2_record={},
+    )
+    stored = _rewriting(call, spec).then(put(TERMINATIONS + spec.name, msgspec.json.encode(wish)))
+    if (await call.client.txn(stored)).succeeded:
+        await complete(call.client, spec.name)
 
 
 def _rewriting(call: Call, spec: records.VmSpec) -> Txn:

@@ -1,6 +1,5 @@
 """TerminateInstances: stops each VM, and stores the wish that `controller.termination` completes."""
 
-import secrets
 from typing import Final
 
 import msgspec
@@ -8,32 +7,28 @@ from msgspec.structs import replace
 
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Txn, put
-from plasmacloud.common.http_api.guard import gained_actions
 from plasmacloud.common.network_model.references import references_to
+from plasmacloud.control.cluster_level import allows
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.identity.projects import short_name
-from plasmacloud.vmc.controller.termination import TERMINATIONS, Termination, complete
+from plasmacloud.vmc.controller.termination import TERMINATIONS, Termination, complete, holder_name
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error, not_found
 from plasmacloud.vmc.ec2.instance_tags import tags_of
 from plasmacloud.vmc.ec2.instance_types import type_of
 from plasmacloud.vmc.ec2.instances import instance_state, transition
 from plasmacloud.vmc.ec2.query import Document, Parameters
-from plasmacloud.vmc.ec2.records import slug
 from plasmacloud.vmc.ec2.termination_protection import is_protected
 from plasmacloud.vmc.ec2.view import Instance, find
 from plasmacloud.vmc.model.records import Owner, VmSpec
 from plasmacloud.vmc.model.store_identity import read_store_id
 from plasmacloud.vmc.service import vms
-from plasmacloud.vmc.service.vms.checks import MAX_FULL_NAME
 from plasmacloud.vmc.service.vms.errors import check_writable, refuse_if_protected
 from plasmacloud.vmc.tasks.goals import record_vm_request
 
 _NAME_S: Final = 30.0
 """How long one request waits for a name. Clients time out after a minute, and repeat a request that was too early."""
 _POLL_S: Final = 0.5
-_HOLDER_PREFIX: Final = 23
-"""How much of a VM's name fits before the ending of a holder's."""
 
 
 class TerminateInstances(Parameters, frozen=True, kw_only=True):
@@ -110,13 +105,13 @@ def _wish(call: Call, instance: Instance) -> Termination:
         created_ns=spec.created_ns,
         starts=spec.starts,
         discard=() if is_holder else tuple(discard),  # A holder is only renamed, by a caller who may not delete.
-        holder=_holder_name(call, spec.name),
+        holder=holder_name(spec.name),
         ec2_key=key,
         ec2_record=msgspec.json.decode(rewrite(view.stored.get(key), record)),
     )
     gained, lost = (
-        gained_actions(call.actor, spec.name, wish.holder),
-        gained_actions(call.actor, wish.holder, spec.name),
+        call.actor.gained_actions(spec.name, wish.holder),
+        call.actor.gained_actions(wish.holder, spec.name),
     )
     for action in gained if is_holder or wish.kept_disks(spec) else ():
         call.actor.require(action, spec.name)
@@ -125,13 +120,8 @@ def _wish(call: Call, instance: Instance) -> Termination:
     return replace(wish, holder=spec.name) if gained or lost else wish
 
 
-def _holder_name(call: Call, name: str) -> str:
-    ending = call.qualify(f"volumes-{secrets.token_hex(4)}")
-    return f"{slug(short_name(name), min(_HOLDER_PREFIX, MAX_FULL_NAME - len(ending) - 1))}-{ending}"
-
-
 async def _terminate(call: Call, instance: Instance, wish: Termination, *, power_off: bool) -> None:
-    wish = replace(wish, store_id=await read_store_id(call.client))
+    wish = replace(wish, store_id=await read_store_id(call.client), trash=await allows(call.client, "trash"))
 
     def stopped(spec: VmSpec, _owner: Owner | None) -> VmSpec:
         if (spec.uuid, spec.created_ns) != (wish.uuid, wish.created_ns):

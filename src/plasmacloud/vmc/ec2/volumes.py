@@ -277,12 +277,16 @@ async def delete_volume(call: Call, asked: DeleteVolume) -> Document:
     else:
         is_exempt = call.view.record(instance.id).termination_only
         try:
-            await vm_devices.delete_disk(call.client, instance.name, disk.name, ignore_protection=is_exempt)
+            await vm_devices.delete_disk(
+                call.client, instance.name, disk.name, call.pool_tls, ignore_protection=is_exempt
+            )
         except vms.NoSuchVm:  # Terraform terminates the instance at the same time, which renames its VM.
             holder = (await call.refresh()).holders.get(instance.id)
             if holder is None or holder.name == instance.name:
                 raise
-            await vm_devices.delete_disk(call.client, holder.name, disk.name, ignore_protection=is_exempt)
+            await vm_devices.delete_disk(
+                call.client, holder.name, disk.name, call.pool_tls, ignore_protection=is_exempt
+            )
         await call.client.txn(call.storing({asked.volume_id: None}))
         await delete_empty_holders(call)
     return {"return": True}

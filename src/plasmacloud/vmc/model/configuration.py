@@ -168,7 +168,7 @@ def _volume(name: str, disk: WantedDisk, before: Volume | None, existing_bytes: 
     if before.deleted:
         raise ConfigError(
             f"the disk {name} is still being deleted",
-            hint="a stopped VM frees it at its next start; or choose another name",
+            hint="try again in a moment, or choose another name",
         )
     if disk.image not in ("", before.image):
         raise ConfigError(f"the image of the disk {name} cannot be changed", hint="add a disk with another name")

@@ -41,6 +41,7 @@ from plasmacloud.vmc.model.records import (
 )
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.model.storage_records import Copies, DiskServer, Export, PoolRecord
+from plasmacloud.vmc.model.trash import is_trashed
 
 View = Mapping[str, KeyValue]
 
@@ -292,9 +293,11 @@ class InventoryReader:
     """Builds inventories from the store's records. It decodes and rebuilds only what has changed since the last one.
 
     Successive inventories share their unchanged parts, so nothing may modify an inventory.
+    The VMs in the `trash` and their disks are omitted. ``with_trash`` is for the code that keeps disks replicated.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, with_trash: bool = False) -> None:
+        self._with_trash = with_trash
         self._seen: dict[str, KeyValue] = {}
         self._small: dict[str, KeyValue] = {}
         self._fields: dict[tuple[type[Any], str], dict[str, Any]] = {}  # by object and key prefix; None if undecodable
@@ -342,8 +345,11 @@ class InventoryReader:
         if not fields:
             del self._fields[owner, name]
             return None
+        first = next(iter(fields.values()))
+        if not self._with_trash and is_trashed(first.vm if isinstance(first, Copies) else name):
+            return None
         if owner not in (Host, Vm):
-            return next(iter(fields.values()))
+            return first
         legible = {_FIELDS[prefix][2]: record for prefix, record in fields.items() if record is not None}
         illegible = [prefix + name for prefix, record in fields.items() if record is None]
         return owner(name=name, illegible=tuple(sorted(illegible)), **legible)

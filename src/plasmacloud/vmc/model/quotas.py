@@ -23,6 +23,7 @@ from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.references import is_named_network
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots, parse_snapshot_image
 from plasmacloud.vmc.model.storage_records import Copies, PoolRecord
+from plasmacloud.vmc.model.trash import expires
 
 PREFIXES: Final = (records.VMS, records.OWNERS, records.POOLS, records.COPIES, IMAGES)
 """The key prefixes from which a `ProjectUsage` is computed."""
@@ -123,7 +124,9 @@ def usage_of(
             disk_bytes += sizes[spec.uuid]
     snapshots = decode_snapshots(kv for key, kv in view.items() if key.startswith(SNAPSHOTS))
     snapshot_bytes = sum(
-        sum(it.sizes.values()) or sizes[it.uuid] for it in snapshots if it.uuid in sizes and not it.deleted
+        sum(it.sizes.values()) or sizes[it.uuid]
+        for it in snapshots
+        if it.uuid in sizes and not (it.deleted or expires(it.name))
     )
     return ProjectUsage(
         vms=count,

@@ -105,6 +105,9 @@ NO_IMAGE = "none:"
 BOOT_CHECK_PREFIX = "boot-check-"
 """The name prefix of the temporary VMs in which backups are booted."""
 
+MAX_FULL_NAME = 60
+"""The sockets of a guest contain its full name, and their paths are limited to 107 bytes."""
+
 DEFAULT_MEMORY_MIB = 64
 DEFAULT_STOP_TIMEOUT_S = 300.0
 """The default time to shut down. A database needs minutes to write its buffers."""
@@ -322,7 +325,7 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     running: bool = True
     """Whether it should run."""
     deleted: bool = False
-    """If set, the controller stops the VM, the pool removes its disk, and then the records are deleted."""
+    """If set, it is purged: the controller stops it, the pool removes its disk, and then the records are deleted."""
     force: bool = False
     """With ``running=False``: power off instead of asking the guest to shut down."""
     shutdown_timeout_s: float = 0.0

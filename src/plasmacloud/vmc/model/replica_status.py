@@ -14,6 +14,7 @@ from plasmacloud.client import KeyValue, RangeResult, Txn, get
 from plasmacloud.vmc.model.live_restores import ARRIVALS, RestoreProgress, parse_live_restore
 from plasmacloud.vmc.model.records import COPIES, PREFIX, SERVERS, VMS, VmSpec
 from plasmacloud.vmc.model.storage_records import Copies, DiskServer, ResyncProgress, disk_name
+from plasmacloud.vmc.model.trash import is_trashed
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -232,11 +233,11 @@ def _joined(names: Iterable[str]) -> str:
     return f"{', '.join(first)} and {last}"
 
 
-async def read_replica_status(client: "Client") -> ReplicaStatus:
+async def read_replica_status(client: "Client", *, with_trash: bool = False) -> ReplicaStatus:
     """Read the servers and replicas at one revision, skipping undecodable records."""
     answer = await client.txn(Txn().then(*(get(prefix, prefix=True) for prefix in PREFIXES)))
     found = [kv for result in answer.responses if isinstance(result, RangeResult) for kv in result]
-    return replica_status_in({kv.key.decode(errors="replace"): kv for kv in found})
+    return replica_status_in({kv.key.decode(errors="replace"): kv for kv in found}, with_trash=with_trash)
 
 
 def latest_version(view: Mapping[str, KeyValue], key: str, stored: KeyValue) -> KeyValue:
@@ -250,8 +251,8 @@ def latest_version(view: Mapping[str, KeyValue], key: str, stored: KeyValue) -> 
 _decode_cached = functools.lru_cache(maxsize=10_000)(decode_or_none)
 
 
-def replica_status_in(view: Mapping[str, KeyValue]) -> ReplicaStatus:
-    """Extract the servers and replicas from a view, skipping undecodable records."""
+def replica_status_in(view: Mapping[str, KeyValue], *, with_trash: bool = False) -> ReplicaStatus:
+    """Extract the servers and replicas from a view, skipping undecodable records. See `InventoryReader`."""
 
     def decoded(prefix: str, kind: Any) -> list[Any]:
         stored = (latest_version(view, key, kv) for key, kv in view.items() if key.startswith(prefix))
@@ -259,7 +260,7 @@ def replica_status_in(view: Mapping[str, KeyValue]) -> ReplicaStatus:
 
     return ReplicaStatus(
         {server.name: server for server in decoded(SERVERS, DiskServer)},
-        {each.disk: each for each in decoded(COPIES, Copies) if not each.deleted},
+        {it.disk: it for it in decoded(COPIES, Copies) if not it.deleted and (with_trash or not is_trashed(it.vm))},
         {each.pool: each for each in decoded(REBALANCES, Rebalance)},
     )
 

@@ -7,15 +7,14 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.client import Txn, missing, put
-from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.nics import parse_nic
-from plasmacloud.common.network_model.topology import Topology
 from plasmacloud.identity.projects import project_of, qualify
 from plasmacloud.vmc.model.records import COPIES, OWNERS, Owner, Phase, VmSpec, encode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
-from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
+from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.requests.pool_requests import OrphanedDisk
+from plasmacloud.vmc.service.vms.memberships import create_missing_groups
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -54,7 +53,7 @@ async def adopt_disk(client: "Client", disk: str, name: str = "") -> OrphanedDis
         volumes=tuple(volume for volume in saved.volumes if not volume.deleted),
         after=tuple(first for first in saved.after if first in known),
     )
-    await _create_missing_groups(client, definition)
+    await create_missing_groups(client, definition.groups)
     created = await vms.create(
         client,
         spec,
@@ -79,7 +78,7 @@ def _network_warnings(saved: VmSpec, created: VmSpec) -> tuple[str, ...]:
 
 async def _read_orphans(client: "Client") -> list[list[Orphan]]:
     """Return the replicas of each orphaned disk, beginning with the one that has the latest record."""
-    status, by_disk = await read_replica_status(client), dict[str, list[Orphan]]()
+    status, by_disk = await read_replica_status(client, with_trash=True), dict[str, list[Orphan]]()
     async for stored in client.scan(ORPHANS, prefix=True, page=20):
         with contextlib.suppress(msgspec.MsgspecError):
             orphan = msgspec.json.decode(stored.value, type=Orphan)
@@ -108,14 +107,3 @@ def _disk_records(spec: VmSpec, replicas: list[Orphan]) -> Txn:
     owner = Owner(uuid=spec.uuid, generation=generation, phase=Phase.STOPPED, starts=-1)
     writes = put(COPIES + spec.disk, encode_record(copies)), put(OWNERS + spec.name, encode_record(owner))
     return Txn().when(missing(COPIES + spec.disk)).then(*writes)
-
-
-async def _create_missing_groups(client: "Client", definition: VmDefinition) -> None:
-    def with_groups(topology: Topology) -> Topology:
-        for name, group in definition.groups.items():
-            if name not in topology.group:
-                topology = topology.with_one("group", name, replace(group, members=()))
-        return topology
-
-    if definition.groups:
-        await change(client, with_groups, trial_s=0)

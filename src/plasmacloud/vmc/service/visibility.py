@@ -28,6 +28,7 @@ from plasmacloud.vmc.model.scrubs import ScrubRun, ScrubStatus
 from plasmacloud.vmc.model.site_roles import OBSERVATIONS
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot
 from plasmacloud.vmc.model.storage_records import Copies, DiskServer, PoolRecord
+from plasmacloud.vmc.model.trash import TRASH, TrashedVm
 from plasmacloud.vmc.service.events import InventoryEvent
 from plasmacloud.vmc.service.image_sharing import is_shared
 
@@ -168,6 +169,8 @@ def _visible_value(
     try:
         if key.startswith(records.COPIES):
             return if_vm(msgspec.json.decode(value, type=Copies).vm)
+        if key.startswith(TRASH):
+            return if_vm(msgspec.json.decode(value, type=TrashedVm).spec.name)
         if key.startswith(SNAPSHOTS):
             return if_vm(vm_of_disk(view, msgspec.json.decode(value, type=Snapshot).disk))
         if key.startswith(records.POOLS):

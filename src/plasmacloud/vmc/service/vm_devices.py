@@ -3,29 +3,38 @@
 All raise `VmError` or `ConfigError` if they refuse, and have then changed nothing.
 """
 
+import contextlib
 import itertools
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 from msgspec.structs import replace
 
+from plasmacloud.client import Txn
 from plasmacloud.common.tasks.records import new_task
 from plasmacloud.vmc.model.configuration import disks_of, further_nics_of
 from plasmacloud.vmc.model.devices import NIC_SLOTS, ROOT_DISK, Bus
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.network_names import derived_address, ip_address, network_of, nics_of, uses_switch
-from plasmacloud.vmc.model.records import HAS_GUEST, Owner, Phase, VmSpec
+from plasmacloud.vmc.model.records import HAS_GUEST, VMS, Owner, Phase, VmSpec
 from plasmacloud.vmc.model.settings import Configuration, WantedDisk, WantedNic
 from plasmacloud.vmc.model.storage_records import ROOT, Copies
+from plasmacloud.vmc.model.trash import deleted_disk, disk_snapshot_name
 from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.snapshots.operations import read_snapshots
+from plasmacloud.vmc.service.snapshots.undo import check_undo, keeping
 from plasmacloud.vmc.service.vms import NoSuchDevice, VmError, Warn
-from plasmacloud.vmc.service.vms.errors import refuse_if_protected
+from plasmacloud.vmc.service.vms.errors import PURGE, refuse_if_protected
 from plasmacloud.vmc.service.vms.live_inventory import read_cluster
+from plasmacloud.vmc.service.vms.writes import write_spec
 from plasmacloud.vmc.tasks.goals import DriveClassGoal, record_request
 
 if TYPE_CHECKING:
+    from plasmacloud.base.tls import TlsFiles
     from plasmacloud.client import Client
+
+_COPY_ATTEMPTS: Final = 5
 
 DeviceState = Literal["attached", "attaching", "detaching", "detached"]
 
@@ -196,8 +205,30 @@ async def _change_disk(
     return await vms.change(client, vm, configuration=changed, warn=warn)
 
 
-async def delete_disk(client: "Client", vm: str, name: str, *, ignore_protection: bool = False) -> VmSpec:
-    """Permanently delete a detached disk, once no guest can have it."""
+async def delete_disk(
+    client: "Client",
+    vm: str,
+    name: str,
+    tls: "TlsFiles | None" = None,
+    *,
+    purge: bool = False,
+    ignore_protection: bool = False,
+) -> VmSpec:
+    """Move a detached disk to the trash, or ``purge`` it, once no guest can have it."""
+    for _ in range(_COPY_ATTEMPTS):
+        with contextlib.suppress(_ChangedWhileCopied):
+            return await _delete_disk(client, vm, name, tls, purge=purge, ignore_protection=ignore_protection)
+    raise vms.Busy(f"{vm} kept changing while its disk {name} was saved for the trash", hint="try again")
+
+
+class _ChangedWhileCopied(VmError):
+    """The disk may have been attached and written since its snapshot."""
+
+
+async def _delete_disk(
+    client: "Client", vm: str, name: str, tls: "TlsFiles | None", *, purge: bool, ignore_protection: bool
+) -> VmSpec:
+    before = (await client.get(VMS + vm)).first
     found = await find_vm(client, vm)
 
     def deleted(spec: VmSpec, owner: Owner | None) -> VmSpec:
@@ -214,7 +245,23 @@ async def delete_disk(client: "Client", vm: str, name: str, *, ignore_protection
                 raise VmError(f"the guest may still be using the disk {name}", hint=hint)
         return replace(spec, volumes=tuple(replace(it, deleted=True) if it.name == name else it for it in spec.volumes))
 
-    return await vms.update_spec(client, vm, deleted)
+    async def deleted_if_unchanged(spec: VmSpec, owner: Owner | None) -> tuple[VmSpec, Txn]:
+        if (await client.get(VMS + vm)).first != before:
+            raise _ChangedWhileCopied(f"{vm} has changed")
+        return deleted(spec, owner), Txn()
+
+    if purge:
+        return await vms.update_spec(client, vm, deleted)
+    spec = await write_spec(client, vm, deleted_if_unchanged, dry_run=True)
+    copies = (await read_cluster(client)).replicas.copies.get(spec.disk)
+    if copies is None or name not in copies.volumes:  # It has no data yet.
+        return await write_spec(client, vm, deleted_if_unchanged)
+    if any(deleted_disk(it.name) == name and not it.sizes for it in await read_snapshots(client, spec)):
+        raise vms.Busy(f"the disk {name} is already being deleted", hint="wait for that request to finish")
+    await check_undo(client, spec, PURGE)
+    volume = next(it for it in spec.volumes if it.name == name)
+    async with keeping(client, spec, disk_snapshot_name(name), msgspec.json.encode(volume).decode(), tls, PURGE):
+        return await write_spec(client, vm, deleted_if_unchanged)
 
 
 async def add_nic(client: "Client", vm: str, nic: WantedNic, named: Callable[[str], None]) -> VmSpec:

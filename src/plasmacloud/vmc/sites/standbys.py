@@ -24,6 +24,7 @@ from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import Topology
 from plasmacloud.control.cluster_level import require_settings
 from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.identity.projects import qualify
 from plasmacloud.vmc.model.admission import BLANK
 from plasmacloud.vmc.model.invariant_alerts import refuse
 from plasmacloud.vmc.model.invariants import Grounds, judge
@@ -35,6 +36,7 @@ from plasmacloud.vmc.model.storage_records import ROOT, Copies
 from plasmacloud.vmc.model.store_identity import (
     read_store_id,
 )
+from plasmacloud.vmc.model.trash import TRASH
 from plasmacloud.vmc.model.vm_definitions import VmDefinition
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.snapshots.copies import attached_to
@@ -157,6 +159,8 @@ async def create(client: Client, source: VmSpec, sizes: Mapping[str, int], setti
         deletion_protection=source.deletion_protection,
         created_ns=time.time_ns(),
     )
+    if (await client.get(TRASH + spec.disk)).first is not None:  # An earlier copy keeps that disk name for a day.
+        spec = replace(spec, original_name=qualify(f"standby-{secrets.token_hex(4)}", spec.project))
     if (await client.get(COPIES + spec.disk)).first is not None:
         raise SiteError(f"the disk of an earlier {spec.name} is still being deleted at the second site")
     store_id, term = f"{await read_store_id(client):x}", secrets.token_hex(8)

@@ -192,7 +192,8 @@ def _role_problem(own: SiteLink, other: SiteLink | None) -> str:
         return ""
     if Role.RETIRED in (roles := {own.role, other.role if other else own.role}):
         is_back = not roles.isdisjoint(SOURCES)
-        return "its standby is retired; to overwrite that, name it in `plasma site demote` at its site" * is_back
+        remedy = "lift any deletion protection of the standby, and name it in `plasma site demote` at its site"
+        return f"its standby is retired; to overwrite that, {remedy}" * is_back
     if own.role is Role.STANDBY and other is not None and other.role is Role.DETACHED:
         return "the other site no longer replicates it; run `plasma site replicate` there, or delete the standby"
     if own.role is Role.STANDBY and (other is None or other.role in FORMER):

@@ -21,6 +21,7 @@ from plasmacloud.cli.common.cloud.operations.hosts import HostOperations
 from plasmacloud.cli.common.cloud.operations.networks import NetworkOperations
 from plasmacloud.cli.common.cloud.operations.snapshots import SnapshotOperations
 from plasmacloud.cli.common.cloud.operations.vms import VmOperations
+from plasmacloud.cli.common.cloud.transport import COPY_S
 from plasmacloud.identity.api_paths import at
 from plasmacloud.operations.api.state import ClusterState, Part, with_changes
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, View, Vm
@@ -141,13 +142,17 @@ class Cloud(VmOperations, SnapshotOperations, HostOperations, ClusterOperations,
     async def open_socket(self, vm: str, place: "VmLocation", what: str) -> "ClientConnection":
         """Open a WebSocket such as ``screen`` or ``ports/22``. Raises `NoConsole` if the host does not serve it now."""
 
-    async def roll_back(self, vm: str, name: str, within_s: float, tell: Say, *, force: bool, start: bool) -> "VmSpec":
+    async def roll_back(
+        self, vm: str, name: str, within_s: float, tell: Say, *, force: bool, start: bool, no_undo: bool = False
+    ) -> "VmSpec":
         """Request a rollback and wait for it. Each message of the pool goes to ``tell`` and restarts the timeout."""
         from plasmacloud.vmc.service.snapshots.rollback import RollbackPending
 
         path = at("vms", vm, "snapshots", name, "rollback")
         ordered = await self._stored(
-            await self._api.call("POST", path, VmResponse, query={"force": force, "start": start})
+            await self._api.call(
+                "POST", path, VmResponse, query={"force": force, "start": start, "no_undo": no_undo}, within_s=COPY_S
+            )
         )
         reader, told, deadline_s = InventoryReader(), {""}, time.monotonic() + within_s
         async with self.mirror("inventory") as mirror:

@@ -15,6 +15,7 @@ from plasmacloud.vmc.model.network_names import requested_network
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.references import is_named_network
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
+from plasmacloud.vmc.model.trash import deleted_disk
 from plasmacloud.vmc.service.image_sharing import with_usable_images
 from plasmacloud.vmc.storage.shared.images.provisioning import BUILT_IN
 
@@ -107,7 +108,9 @@ def snapshots_of(scene: PageContext, name: str) -> list[Snapshot]:
         return []
     prefix = f"{SNAPSHOTS}{vm.spec.uuid}/"
     return [
-        it for it in decode_snapshots(kv for key, kv in scene.view.items() if key.startswith(prefix)) if not it.deleted
+        it
+        for it in decode_snapshots(kv for key, kv in scene.view.items() if key.startswith(prefix))
+        if not (it.deleted or deleted_disk(it.name))
     ]
 
 

@@ -15,6 +15,7 @@ _PAGES: Final[Mapping[str, str]] = {
     "": "/",
     "status": "/",
     **dict.fromkeys(("vm list", "vm show", "vm console", "vm screen"), "/vms"),
+    "trash list": "/vms",
     **dict.fromkeys(("host list", "host show", "host what-if"), "/hosts"),
     **dict.fromkeys(("network list", "network status"), "/networks"),
     "image list": "/images",

@@ -295,6 +295,9 @@ def _clean(each: Field, value: str) -> str:
     return value if each.kind in (Kind.PASSWORD, Kind.DOCUMENT) else value.strip()
 
 
+PURGE: Final = Field("purge", "Purge: delete it permanently instead", Kind.CHECKBOX, "--purge", query="purge")
+
+
 def subject(name: str = "name", *, in_project: bool = True) -> Field:
     """Return the field for the existing object that a form acts on."""
     return Field(name, kind=Kind.FIXED, option=ARGUMENT, in_project=in_project)

@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Final
 
 from plasmacloud.console.web.forms import choices
-from plasmacloud.console.web.forms.model import ARGUMENT, YES, Field, Form, Kind, Target, project_field, subject
+from plasmacloud.console.web.forms.model import ARGUMENT, PURGE, YES, Field, Form, Kind, Target, project_field, subject
 from plasmacloud.console.web.forms.vm_forms import WAIT
 from plasmacloud.vmc.service.image_sharing import is_shared
 
@@ -108,12 +108,12 @@ _DEVICES: Final = (
         command="vm disk delete",
         button="Delete",
         title="Delete the disk {name} of {vm}",
-        warning="This permanently deletes all data on the disk.",
+        warning="This deletes the disk. The trash keeps it for a day.",
         destroys_vm_data=True,
         retype="name",
         action="vm.delete",
         route="DELETE /v1/vms/{vm}/disks/{name}",
-        fields=(_VM, _PART),
+        fields=(_VM, _PART, PURGE),
         done="Deleted {name}",
     ),
     Form(
@@ -166,6 +166,7 @@ _DEVICES: Final = (
     ),
 )
 
+_NO_UNDO: Final = "No undo: do not keep the overwritten data in a snapshot"
 _SNAPSHOTS: Final = (
     Form(
         command="vm snapshot create",
@@ -185,7 +186,7 @@ _SNAPSHOTS: Final = (
         command="vm snapshot rollback",
         button="Roll back",
         title="Roll {vm} back to {name}",
-        warning="Everything written to the disks of {vm} since this snapshot is permanently lost.",
+        warning="Everything written to the disks of {vm} since this snapshot is lost. You can undo that for a day.",
         destroys_vm_data=True,
         retype="vm",
         action="vm.rollback",
@@ -197,6 +198,7 @@ _SNAPSHOTS: Final = (
                 "force", "If it is running, power it off and start it again", Kind.CHECKBOX, "--force", query="force"
             ),
             Field("start", "Start it afterwards", Kind.CHECKBOX, "--start", query="start"),
+            Field("no_undo", _NO_UNDO, Kind.CHECKBOX, "--no-undo", query="no_undo"),
         ),
         done="Rolled back to {name}",
     ),
@@ -406,6 +408,7 @@ _BACKUPS: Final = (
             Field("pool", "Pool", Kind.CHOICE, "--pool", body="pool", choices=choices.pools, empty="the original pool"),
             Field("start", "Start it", Kind.CHECKBOX, "--start", body="start"),
             Field("live", "Live: start it at once, while its data follows", Kind.CHECKBOX, "--live", body="live"),
+            Field("no_undo", _NO_UNDO, Kind.CHECKBOX, "--no-undo", body="no_undo", destructive=True),
         ),
         done="Restored the backup {backup} of {vm}",
     ),

@@ -6,6 +6,7 @@ from typing import Final
 from plasmacloud.console.web.forms import choices
 from plasmacloud.console.web.forms.model import (
     ARGUMENT,
+    PURGE,
     Field,
     Form,
     Kind,
@@ -136,7 +137,7 @@ VM_FORMS: Final = (
         command="vm delete",
         button="Delete",
         title="Delete {name}",
-        warning="This permanently deletes {name}, including all disks and snapshots.",
+        warning="This deletes {name} with its disks and snapshots. The trash keeps it for a day.",
         destroys_vm_data=True,
         retype="name",
         action="vm.delete",
@@ -144,8 +145,34 @@ VM_FORMS: Final = (
         fields=(
             subject(),
             Field("force", "Power off first if running", Kind.CHECKBOX, "--force", query="force"),
+            PURGE,
         ),
         done="Deleted {name}",
         then="/vms",
+    ),
+    Form(
+        command="trash restore",
+        button="Restore",
+        title="Restore the trash entry {entry}",
+        about="A VM returns stopped, with its settings and snapshots. A disk returns detached.",
+        action="vm.put",
+        target=Target.NEW_OBJECT,
+        route="POST /v1/trash/{entry}/restore",
+        fields=(
+            subject("entry", in_project=False),
+            Field("as", "Name", option="--as", query="as", empty="the former name"),
+        ),
+        done="Restored it from the trash",
+    ),
+    Form(
+        command="trash purge",
+        button="Purge",
+        title="Purge the trash entry {entry}",
+        warning="This permanently deletes its data.",
+        action="vm.delete",
+        target=Target.NEW_OBJECT,
+        route="DELETE /v1/trash/{entry}",
+        fields=(subject("entry", in_project=False),),
+        done="Purged it from the trash",
     ),
 )

@@ -70,7 +70,7 @@ async def _create_and_change(rig: VmSitesRig) -> None:
         await first.plasma("vm", "rename", name, new_name)
         vms[new_name] = vms.pop(name)
     for name in ("vm2", "vm3"):
-        await first.plasma("vm", "delete", name, "--force", "--yes")
+        await first.plasma("vm", "delete", name, "--force", "--purge", "--yes")
     vms["successor"] = vms.pop("vm3")
     vms["secure"]["running"] = True
     await apply()

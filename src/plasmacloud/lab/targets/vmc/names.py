@@ -34,6 +34,7 @@ DISK_UNMOUNTED = "disk-unmounted"
 RESYNC_INTERRUPTED = "restart-storage-server"
 TRIM = "trim"
 LIVE_RESTORE = "live-restore"
+MISTAKE = "mistake"
 MANY_DISKS = "many-disks"
 RESTART_CONTROL = "restart-control-plane"
 

@@ -105,7 +105,7 @@ class VmRig(BaseRig):
             self.note(transcript)
 
     async def _delete_earlier_vms(self) -> None:
-        await self._run_together(("vm", "delete", vm, "--force") for vm in self.store.names("vms"))
+        await self._run_together(("vm", "delete", vm, "--force", "--purge") for vm in self.store.names("vms"))
         await self.until(
             lambda: not self.store.names("owners") and not self.store.names("copies"),
             what="the VMs of the previous scenario and their disks are deleted",

@@ -77,7 +77,7 @@ async def _probe(hosts: Hosts, vm: str) -> None:
     bearer = {"authorization": f"Bearer {token}"}
     await _ask(hosts, "api", "PUT", f"/v1/vms/{vm}?wait=10s", bearer, {"image": names.IMAGE})
     await _ask(hosts, "console", "GET", f"/vms/{vm}", {"cookie": f"{_SESSION_COOKIE}={token}", "accept": "text/html"})
-    await _ask(hosts, "api", "DELETE", f"/v1/vms/{vm}?force=true&wait=10s", bearer)
+    await _ask(hosts, "api", "DELETE", f"/v1/vms/{vm}?force=true&purge=true&wait=10s", bearer)
 
 
 async def _ask(hosts: Hosts, role: str, method: str, path: str, headers: dict[str, str], body: object = None) -> Answer:

@@ -333,7 +333,7 @@ class HostCloud(ServerCloud):
         if host is not None:
             specs, server = self.records(records.VMS, records.VmSpec), self.servers[self.hosts.index(host)]
             working = [guest.oracle.name for guest in self.guests() if not guest.is_stalled]
-            wanted = [name for name in working if specs[name].running and not specs[name].paused]
+            wanted = [name for name in working if name in specs and specs[name].running and not specs[name].paused]
             self.note("safe-host-lost-while-degraded" if self._down_until_s else "safe-host-lost")
             self.kernel.trace.note("operator", f"{host.name} is safe to lose, and loses power")
             self._cut_power_of([server], rng)

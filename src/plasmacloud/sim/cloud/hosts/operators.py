@@ -7,7 +7,7 @@ is sent to a dead host, or every host is drained. The product may refuse any com
 import asyncio
 import contextlib
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING
 
 from plasmacloud.base.errors import PlasmaError
@@ -21,7 +21,8 @@ from plasmacloud.vmc.model.configuration import disks_of
 from plasmacloud.vmc.model.records import COPIES, DRAINS, OWNERS, SERVERS, VMS, Drain, Owner, Phase, VmSpec
 from plasmacloud.vmc.model.settings import WantedDisk
 from plasmacloud.vmc.model.storage_records import Copies, DiskServer
-from plasmacloud.vmc.service import failover, hosts, vm_devices, vms
+from plasmacloud.vmc.model.trash import TRASH
+from plasmacloud.vmc.service import failover, hosts, trash, vm_devices, vms
 from plasmacloud.vmc.service.confirm_dead import confirm_dead
 from plasmacloud.vmc.service.promotion import promote_replica
 
@@ -105,10 +106,32 @@ async def _suspend_failover(cloud: "HostCloud", rng: random.Random) -> str:
 
 async def _reuse_name(cloud: "HostCloud", rng: random.Random) -> str:
     if (spec := cloud.records(VMS, VmSpec).get(_SCRATCH)) and not spec.deleted:
-        cloud.command(lambda client: vms.delete(client, _SCRATCH, force=True))
-        return f"deletes {_SCRATCH}"
+        purge = rng.random() < 0.5
+        cloud.command(lambda client: vms.delete(client, _SCRATCH, force=True, purge=purge))
+        return f"{'purges' if purge else 'deletes'} {_SCRATCH}"
     cloud.command(lambda client: launch(client, _SCRATCH))
     return f"launches {_SCRATCH}"
+
+
+async def _delete_by_mistake(cloud: "HostCloud", rng: random.Random) -> str:
+    """Move a VM to the trash, and restore it soon. Its oracle requires every flushed write afterwards."""
+    name, lasts_s = rng.choice(list(cloud.oracles)), 3 + duration_s(rng)
+
+    async def command(client: Client) -> None:
+        await vms.delete(client, name, force=True)
+        await asyncio.sleep(lasts_s)
+        await _undelete(cloud, client, [name])
+
+    cloud.command(command)
+    return f"{name} for {lasts_s:.1f} s"
+
+
+async def _undelete(cloud: "HostCloud", client: Client, names: Collection[str]) -> None:
+    for found in await trash.read_trash(client):
+        if found.entry.vm in names:
+            await trash.restore(client, found)
+            cloud.note("vm-undeleted")
+            await vms.start(client, found.entry.vm)
 
 
 async def keep_undoing(cloud: "HostCloud") -> None:
@@ -117,6 +140,8 @@ async def keep_undoing(cloud: "HostCloud") -> None:
         while True:
             with contextlib.suppress(PlasmaError):
                 await failover.resume(client)
+                if cloud.store.records(TRASH):
+                    await _undelete(cloud, client, cloud.oracles)
                 for host in cloud.records(DRAINS, Drain):
                     await hosts.undrain(client, host)
                 owners = cloud.records(OWNERS, Owner)
@@ -143,6 +168,7 @@ STEPS: dict[str, tuple[float, Action]] = {
     "restart-vm": (1, _on_vm(lambda client, vm, _: vms.restart(client, vm))),
     "hot-plug": (3, _on_vm(_hot_plug)),
     "reuse-name": (1, _reuse_name),
+    "undelete-vm": (1, _delete_by_mistake),
     "drain": (1, _on_host(lambda client, host, rng: hosts.drain(client, host, disks=rng.random() < 0.7))),
     "undrain": (0.5, _on_host(lambda client, host, _: hosts.undrain(client, host))),
     "remove-host": (0.5, _on_host(lambda client, host, _: hosts.remove(client, host))),

@@ -18,6 +18,7 @@ from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import COPIES, VMS, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, new_snapshot_id, parse_snapshot_image
 from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.trash import KEEP_NS, deleted_disk, expires
 from plasmacloud.vmc.service.disk_reader import find_copies, on_primary, refuse_during_rollback, wait_for_volume_changes
 from plasmacloud.vmc.service.freeze import while_frozen
 from plasmacloud.vmc.service.record_changes import watching
@@ -66,6 +67,8 @@ class SnapshotStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The storage servers that have it."""
     bad_ranges: dict[str, list[tuple[int, int]]] = {}
     """The offsets and lengths of up to 100 bad ranges of each disk that are not repaired yet."""
+    expires_ns: int | None = None
+    """Set for the state before a rollback or a restore in place, which is deleted then, or if space runs out."""
 
 
 def no_progress(_done_bytes: int, _total_bytes: int) -> None:
@@ -89,9 +92,9 @@ async def read_spec(client: "Client", name: str) -> tuple[VmSpec, int]:
 
 
 async def list_snapshots(client: "Client", vm: str) -> list[SnapshotStatus]:
-    """Return a VM's snapshots, oldest first. Raises `VmError`."""
+    """Return a VM's snapshots, oldest first, except those that the trash lists as deleted disks. Raises `VmError`."""
     spec, _ = await read_spec(client, vm)
-    return [await status_of(client, spec, snapshot) for snapshot in await _read_snapshots(client, spec)]
+    return [await status_of(client, spec, it) for it in await read_snapshots(client, spec) if not deleted_disk(it.name)]
 
 
 async def status_of(client: "Client", spec: VmSpec, snapshot: Snapshot) -> SnapshotStatus:
@@ -108,12 +111,13 @@ async def status_of(client: "Client", spec: VmSpec, snapshot: Snapshot) -> Snaps
         disks={volume or ROOT_DISK: size_bytes for volume, size_bytes in snapshot.sizes.items()},
         servers=snapshot.holders,
         bad_ranges={volume or ROOT_DISK: ranges for volume, ranges in snapshot.bad_ranges.items()},
+        expires_ns=snapshot.created_ns + KEEP_NS if expires(snapshot.name) else None,
     )
 
 
 async def find_snapshot(client: "Client", spec: VmSpec, name: str, *, usable: bool = True) -> Snapshot:
     """Return a snapshot by name. Raises `VmError`, with ``usable`` also if no server has all of it."""
-    snapshots = await _read_snapshots(client, spec)
+    snapshots = await read_snapshots(client, spec)
     for snapshot in snapshots:
         if snapshot.name == name:
             if usable and not snapshot.holders:
@@ -153,10 +157,10 @@ async def take_snapshot(
     if len(description) > _DESCRIPTION_CHARACTERS:
         raise VmError(f"a description can have at most {_DESCRIPTION_CHARACTERS} characters")
     spec, _ = await read_spec(client, vm)
-    existing = await _read_snapshots(client, spec)
+    existing = await read_snapshots(client, spec)
     if any(snapshot.name == name for snapshot in existing):
         raise VmError(f"{vm} already has a snapshot {name!r}", hint="choose another name, or delete it first")
-    if len(existing) >= MAX_SNAPSHOTS:
+    if sum(not expires(snapshot.name) for snapshot in existing) >= MAX_SNAPSHOTS:
         raise VmError(f"{vm} has {MAX_SNAPSHOTS} snapshots, which is the limit", hint="delete one first")
     await check_snapshot_quota(client, spec)
     began_s = time.monotonic()
@@ -202,13 +206,13 @@ async def snapshot_or_now(
             yield snapshot
         finally:
             with after_commit():
-                await _delete(client, snapshot.key)
+                await discard_snapshot(client, snapshot.key)
 
 
 async def delete_snapshot(client: "Client", vm: str, name: str) -> None:
     """Delete a snapshot. Its files stay until no clone or rollback needs them. Raises `VmError`."""
     spec, _ = await read_spec(client, vm)
-    await _delete(client, (await find_snapshot(client, spec, name, usable=False)).key)
+    await discard_snapshot(client, (await find_snapshot(client, spec, name, usable=False)).key)
 
 
 async def _take(
@@ -228,7 +232,7 @@ async def _take(
     keys: list[str] = []
 
     async def attempt(place: ImageEndpoint, disk: str) -> Snapshot:
-        if keys and (finished := await _delete(client, keys[-1], unless_finished=True)):
+        if keys and (finished := await discard_snapshot(client, keys[-1], unless_finished=True)):
             return finished  # Only the response was lost.
         snapshot_id = new_snapshot_id(spec.uuid)
         keys.append(f"{SNAPSHOTS}{spec.uuid}/{snapshot_id}")
@@ -246,7 +250,7 @@ async def _take(
         return await on_primary(client, spec, tls, attempt)
     except (PlasmaError, asyncio.CancelledError):
         for key in keys[-1:]:
-            await _delete(client, key)
+            await discard_snapshot(client, key)
         raise
 
 
@@ -258,7 +262,7 @@ async def _refuse_while_copying(client: "Client", spec: VmSpec) -> None:
             raise Busy(f"the disk {volume.name} of {spec.name} is still being created", hint="try again later")
 
 
-async def _delete(client: "Client", key: str, *, unless_finished: bool = False) -> Snapshot | None:
+async def discard_snapshot(client: "Client", key: str, *, unless_finished: bool = False) -> Snapshot | None:
     """Mark a record as deleted. With ``unless_finished``, return a usable snapshot instead."""
     after = await amend_snapshot(
         client, key, lambda it: it if unless_finished and it.sizes else msgspec.structs.replace(it, deleted=True)
@@ -266,6 +270,6 @@ async def _delete(client: "Client", key: str, *, unless_finished: bool = False) 
     return None if after is None or after.deleted else after
 
 
-async def _read_snapshots(client: "Client", spec: VmSpec) -> list[Snapshot]:
+async def read_snapshots(client: "Client", spec: VmSpec) -> list[Snapshot]:
     found = decode_snapshots(await client.get(f"{SNAPSHOTS}{spec.uuid}/", prefix=True))
-    return [snapshot for snapshot in found if not snapshot.deleted]
+    return [snapshot for snapshot in found if not snapshot.deleted and snapshot.disk == spec.disk]

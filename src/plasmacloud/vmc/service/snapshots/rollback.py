@@ -1,11 +1,13 @@
 """Rolls a VM's volumes back to a snapshot.
 
 The request is one write of `VmSpec.rollback`. From then on the pool finishes it, also after a failover, and the VM
-cannot start before that. Everything that could make it fail is checked before the VM is touched.
+cannot start before that. Everything that could make it fail is checked before the VM is touched, except for the
+snapshot of its last state, which can be taken only once its guest has ended.
 """
 
+import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -18,16 +20,18 @@ from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.devices import CD_PREFIX, ROOT_DISK, TPM_VOLUME, VARIABLES_VOLUMES
 from plasmacloud.vmc.model.live_restores import LiveRestore
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS, Owner, Phase, VmSpec, decode_record
-from plasmacloud.vmc.model.snapshots import MASK_PREFIX, Snapshot, next_rollback, rollback_number
+from plasmacloud.vmc.model.snapshots import MASK_PREFIX, Snapshot, is_rollback_pending, next_rollback, rollback_number
 from plasmacloud.vmc.model.storage_records import Copies, Export
+from plasmacloud.vmc.model.trash import undo_snapshot_name
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.disk_reader import find_copies, on_primary, refuse_during_rollback
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.record_changes import watching
 from plasmacloud.vmc.service.snapshots.operations import find_snapshot, read_spec
-from plasmacloud.vmc.service.vms.errors import check_writable, refuse_if_protected
+from plasmacloud.vmc.service.snapshots.undo import check_undo, keeping
+from plasmacloud.vmc.service.vms.errors import NO_UNDO, CannotUndo, check_writable, refuse_if_protected
 from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint, ask
-from plasmacloud.vmc.storage.shared.images.protocol import CheckRollback
+from plasmacloud.vmc.storage.shared.images.protocol import CheckRollback, ImageRefused
 from plasmacloud.vmc.tasks.goals import record_vm_request
 
 if TYPE_CHECKING:
@@ -44,11 +48,20 @@ class RollbackPending(PlasmaError):
 
 
 async def request_rollback(
-    client: "Client", vm: str, name: str, tls: "TlsFiles | None", *, force: bool = False, start: bool = False
+    client: "Client",
+    vm: str,
+    name: str,
+    tls: "TlsFiles | None",
+    *,
+    force: bool = False,
+    start: bool = False,
+    undo: bool = True,
+    say: Callable[[str], None] = lambda _: None,
 ) -> VmSpec:
     """Request a rollback, and return the spec that was written. Raises `PlasmaError`.
 
     A running VM needs ``force``, and is powered off first. It starts again afterwards, as any VM does with ``start``.
+    With ``undo``, its last state is kept in a snapshot that expires, whose name ``say`` learns.
     """
     spec, _ = await read_spec(client, vm)
     refuse_if_protected(spec)
@@ -59,21 +72,84 @@ async def request_rollback(
         hint = f"stop {vm} first, or force the rollback, which powers it off and starts it again"
         raise vms.VmRuns(f"{vm} is running", hint=hint)
     await _check(client, spec, snapshot, tls)
+    if undo:
+        await check_undo(client, spec, NO_UNDO)
     start |= runs and spec.running
+
+    async def request() -> VmSpec:
+        purpose = "a restore in place" if snapshot.is_upload else f"the rollback to {name}"
+        async with _keeping_state(client, spec, purpose, tls, say, undo=undo) as is_kept:
+            if is_kept:
+                try:
+                    await _check(client, spec, snapshot, tls)  # The new snapshot may have taken the space.
+                except ImageRefused as error:
+                    raise CannotUndo(vm, str(error), NO_UNDO) from error
+            return await _request_once_stopped(client, spec, snapshot, start=start, is_kept=is_kept)
+
     if not runs and not spec.running:
-        return await _request_once_stopped(client, spec, snapshot, start=start)
+        return await request()
     await vms.stop(client, vm, force=True)
     with after_commit():
-        return await _request_once_stopped(client, spec, snapshot, start=start)
+        try:
+            return await request()
+        except CannotUndo as error:
+            if runs and spec.running:
+                await vms.start(client, vm)
+                error.hint = f"{vm} was powered off, and is starting again; {error.hint}"
+            raise
 
 
-async def request_live_restore(client: "Client", spec: VmSpec, source: LiveRestore, also: Txn) -> VmSpec:
+async def request_live_restore(
+    client: "Client",
+    spec: VmSpec,
+    source: LiveRestore,
+    also: Txn,
+    tls: "TlsFiles | None" = None,
+    *,
+    undo: bool = True,
+    say: Callable[[str], None] = lambda _: None,
+) -> VmSpec:
     """Request a stopped VM's rollback to a backup and its start, together with ``also``. Raises `PlasmaError`."""
-    return await _request_once_stopped(client, spec, source, start=True, also=also)
+    async with _keeping_state(client, spec, "a live restore in place", tls, say, undo=undo) as is_kept:
+        return await _request_once_stopped(client, spec, source, start=True, is_kept=is_kept, also=also)
+
+
+@contextlib.asynccontextmanager
+async def _keeping_state(
+    client: "Client", spec: VmSpec, purpose: str, tls: "TlsFiles | None", say: Callable[[str], None], *, undo: bool
+) -> AsyncIterator[bool]:
+    """Take the snapshot for an undo once the guest has ended, and yield whether there is one.
+
+    There is nothing to keep during an earlier rollback, because no guest has run since that one's snapshot.
+    """
+    copies = (await find_copies(client, spec))[1] if undo else None
+    if copies is None or copies.restoring or is_rollback_pending(spec.rollback, copies.restored):
+        yield False
+        return
+    deadline = time.monotonic() + _STOP_S
+    async with watching(client, OWNERS + spec.name) as changed:
+        while not await _is_stopped(client, spec.name):
+            if time.monotonic() > deadline:
+                raise _still_stopping(spec.name)
+            await changed()
+    async with keeping(client, spec, undo_snapshot_name(), f"the state before {purpose}", tls, NO_UNDO) as kept:
+        yield True
+    say(f"the previous state of {spec.name} is kept for a day in the snapshot {kept.name}")
+
+
+def _still_stopping(vm: str) -> vms.Busy:
+    hint = f"try again once it has stopped; it stays off until `plasma vm start {vm}`"
+    return vms.Busy(f"{vm} is still stopping, and has not been rolled back", hint=hint)
 
 
 async def _request_once_stopped(
-    client: "Client", spec: VmSpec, source: Snapshot | LiveRestore, *, start: bool, also: Txn | None = None
+    client: "Client",
+    spec: VmSpec,
+    source: Snapshot | LiveRestore,
+    *,
+    start: bool,
+    is_kept: bool,
+    also: Txn | None = None,
 ) -> VmSpec:
     vm, snapshot = spec.name, source if isinstance(source, Snapshot) else None
     name, source_id = (source.name, source.id) if isinstance(source, Snapshot) else (source.backup_name, str(source))
@@ -82,7 +158,8 @@ async def _request_once_stopped(
         while time.monotonic() < deadline:
             now, revision = await read_spec(client, vm)
             was_used = (now.starts, now.last_rollback) != (spec.starts, spec.last_rollback)
-            if now.uuid != spec.uuid or now.running or (snapshot and snapshot.is_patch and (was_used or spec.running)):
+            is_outdated = (is_kept and was_used) or (snapshot and snapshot.is_patch and (was_used or spec.running))
+            if now.uuid != spec.uuid or now.running or is_outdated:
                 raise vms.Busy(f"{vm} was started or replaced meanwhile, and has not been rolled back")
             refuse_if_protected(now)
             if await _is_stopped(client, vm):
@@ -106,8 +183,7 @@ async def _request_once_stopped(
                 if (await client.txn(txn)).succeeded:
                     return await record_vm_request(client, "rollback", wanted, f"rollback to {name} requested")
             await changed()
-    hint = f"try again once it has stopped; it stays off until `plasma vm start {vm}`"
-    raise vms.Busy(f"{vm} is still stopping, and has not been rolled back", hint=hint)
+    raise _still_stopping(vm)
 
 
 async def is_rolled_back(client: "Client", ordered: VmSpec) -> bool:

@@ -10,10 +10,11 @@ project, and the project's limits apply to every caller. Errors and hints never 
 
 from plasmacloud.vmc.model.inventory import PREFIXES
 from plasmacloud.vmc.model.records import DEFAULT_MEMORY_MIB
-from plasmacloud.vmc.service.vms.actions import delete, migrate, pause, restart, start, stay, stop
+from plasmacloud.vmc.service.vms.actions import migrate, pause, restart, start, stay, stop
 from plasmacloud.vmc.service.vms.changes import change
 from plasmacloud.vmc.service.vms.checks import Warn, check_name
 from plasmacloud.vmc.service.vms.creation import create, create_like, launch
+from plasmacloud.vmc.service.vms.deletion import delete
 from plasmacloud.vmc.service.vms.errors import (
     BadName,
     Busy,

@@ -1,4 +1,4 @@
-"""Starts, stops, pauses, migrates and deletes VMs."""
+"""Starts, stops, pauses and migrates VMs."""
 
 import time
 from typing import TYPE_CHECKING
@@ -21,10 +21,9 @@ from plasmacloud.vmc.model.records import (
 )
 from plasmacloud.vmc.model.site_roles import Role
 from plasmacloud.vmc.service.vms.checks import check_pool_supports
-from plasmacloud.vmc.service.vms.errors import VmError, VmRuns, VmStopped, no_such_host, refuse_if_protected
-from plasmacloud.vmc.service.vms.memberships import MAX_FOLLOWERS, release_references, release_remaining_followers
+from plasmacloud.vmc.service.vms.errors import VmError, VmStopped, no_such_host
 from plasmacloud.vmc.service.vms.reads import read_inventory
-from plasmacloud.vmc.service.vms.writes import Also, join_transactions, update_spec, write_spec
+from plasmacloud.vmc.service.vms.writes import update_spec, write_spec
 from plasmacloud.vmc.tasks.goals import record_vm_request
 
 if TYPE_CHECKING:
@@ -165,37 +164,3 @@ async def stop(
 def may_run(owner: Owner) -> bool:
     """Return whether a guest may exist. This includes a migrated guest that is waiting for its fence."""
     return owner.phase in records.HAS_GUEST or (owner.phase is Phase.FENCING and owner.generation > 1)
-
-
-async def delete(
-    client: "Client", name: str, *, force: bool = False, also: Also = None, ignore_protection: bool = False
-) -> VmSpec:
-    """Delete a VM, its disk and its `associations`. A running VM requires ``force``. Raises `VmError`.
-
-    ``ignore_protection`` is for an operation that removes a VM which it has just created.
-    """
-    release = Txn()
-
-    async def deleted(spec: VmSpec, owner: Owner | None) -> tuple[VmSpec, Txn]:
-        nonlocal release
-        if not ignore_protection:
-            refuse_if_protected(spec)
-        if owner is not None and may_run(owner) and not force:
-            raise VmRuns(
-                f"{name} is {owner.phase.value}, and its disk would be deleted with it",
-                hint=f"stop {name} first, or force the deletion",
-            )
-        if spec.site is not None and spec.site.role in (Role.FENCED, Role.DRAINING) and not force:
-            raise VmError(
-                f"{name} is {spec.site.role}, and may have writes that the other site lacks",
-                hint="see `plasma site status`, or force the deletion",
-            )
-        release = await release_references(client, spec)
-        spec = msgspec.structs.replace(spec, running=False, force=True, deleted=True)
-        return spec, join_transactions(release, also(spec) if also else Txn())
-
-    written = await write_spec(client, name, deleted)
-    await record_vm_request(client, "delete", written, "deletion requested")
-    if len(release.success) >= MAX_FOLLOWERS:
-        await release_remaining_followers(client, written)
-    return written

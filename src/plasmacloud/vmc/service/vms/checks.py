@@ -28,7 +28,7 @@ from plasmacloud.vmc.model.hardware_changes import renaming_warnings
 from plasmacloud.vmc.model.network_names import StoredNetwork, is_switched, network_of, stored, uses_switch
 from plasmacloud.vmc.model.network_warnings import network_warnings
 from plasmacloud.vmc.model.quotas import allowance_refusals
-from plasmacloud.vmc.model.records import CloudInit, VmSpec
+from plasmacloud.vmc.model.records import MAX_FULL_NAME, CloudInit, VmSpec
 from plasmacloud.vmc.model.references import full_network, is_named_network
 from plasmacloud.vmc.model.settings import Configuration
 from plasmacloud.vmc.model.snapshots import is_copy
@@ -48,8 +48,6 @@ from plasmacloud.vmc.service.vms.reads import read_inventory, read_networks
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-MAX_FULL_NAME: Final = 60
-"""The sockets of a guest contain its full name, and their paths are limited to 107 bytes."""
 UNCHANGED: Final = Configuration()
 _NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
 
@@ -174,15 +172,17 @@ async def allocate_address(client: "Client", vm: str, segment: str, preferred: s
 
 
 async def check_after(client: "Client", name: str, after: Iterable[str]) -> tuple[str, ...]:
-    """Validate and deduplicate start dependencies. They must exist now, but may safely be deleted later."""
+    """Validate and deduplicate start dependencies. A new one must exist now, but may safely be deleted later."""
     names = tuple(dict.fromkeys(qualify(each, project_of(name)) for each in after))
     for each in names:
         if project_of(each) != project_of(name):
             raise NotAllowedInProject(f"{name} cannot be started after {each}, which is not in its project")
     if name in names:
         raise VmError(f"{name} cannot be started after itself")
-    there = [it.name for it in (await read_inventory(client)).vms.values() if it.spec or it.illegible] if names else []
+    vms = (await read_inventory(client)).vms if names else {}
+    there = [it.name for it in vms.values() if it.spec or it.illegible]
+    before = spec.after if name in vms and (spec := vms[name].spec) else ()
     for each in names:
-        if each not in there:
+        if each not in there and each not in before:
             raise no_such_vm(each, there)
     return names

@@ -85,6 +85,19 @@ class Busy(VmError):
     """The write kept conflicting with concurrent changes."""
 
 
+PURGE, NO_UNDO = "--purge", "--no-undo"
+
+
+class CannotUndo(VmError):
+    """The data that a request destroys cannot be kept. The request needs the command-line ``option``."""
+
+    def __init__(self, vm: str, why: str, option: str) -> None:
+        super().__init__(
+            f"the current data of {vm} cannot be kept for an undo: {why}",
+            hint=f"to lose that data permanently, repeat the request with {option}",
+        )
+
+
 def no_such_vm(name: str, names: Iterable[str]) -> NoSuchVm:
     """Build the error for an unknown VM, with a spelling suggestion from the same project."""
     own = {short_name(each): each for each in names if project_of(each) == project_of(name)}

@@ -1,66 +1,31 @@
-"""Puts a clone into the security groups of its original, and removes the references to a VM that is deleted."""
+"""Gives a cloned or restored VM the security groups and the floating addresses of its original."""
 
-import contextlib
-from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.base.errors import reported_as
-from plasmacloud.base.stored_json import decode_or_none
-from plasmacloud.client import ClientError, Txn, mod_revision, put
+from plasmacloud.base.errors import PlasmaError, reported_as
+from plasmacloud.client import Txn, put
 from plasmacloud.common.network_model import records as network_records
 from plasmacloud.common.network_model.addresses import unchanged
-from plasmacloud.common.network_model.changes import check_total_size
-from plasmacloud.common.network_model.errors import InvalidNetwork
+from plasmacloud.common.network_model.changes import change, check_total_size
+from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError
 from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.common.network_model.projects import check_size
+from plasmacloud.common.network_model.references import Reference, unassigned
 from plasmacloud.common.network_model.rules import Direction, parse_rule
 from plasmacloud.common.network_model.state import NetworkState, read_state
-from plasmacloud.common.network_model.topology import SecurityGroup
-from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.common.network_model.topology import SecurityGroup, Topology
 from plasmacloud.identity.projects import project_of, qualify
 from plasmacloud.identity.records import DEFAULT_PROJECT
-from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.associations import end_identity, record_associations
+from plasmacloud.vmc.model.associations import begin_associations, record_associations
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service.vms.errors import Busy, VmError
-from plasmacloud.vmc.service.vms.live_inventory import read_records
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
-
-_MAX_BATCHES: Final = 100
-MAX_FOLLOWERS: Final = 100
-"""The number of start dependencies that one transaction removes. A transaction has at most 128 operations."""
-
-
-async def release_references(client: "Client", spec: VmSpec) -> Txn:
-    """Return the transaction that ends a VM's associations and replication, and the start dependencies on it."""
-    state = NetworkState(await read_records(client, network_records.TOPOLOGY, network_records.TRIAL, records.VMS))
-    return _release_followers(state, spec.name, await end_identity(client, state, spec))
-
-
-async def release_remaining_followers(client: "Client", deleted: VmSpec) -> None:
-    """Remove the start dependencies on a deleted VM that did not fit the transaction of its deletion."""
-    with contextlib.suppress(ClientError):  # The deletion has succeeded, and a dependency on a missing VM is ignored.
-        for _ in range(_MAX_BATCHES):
-            state = NetworkState(await read_records(client, records.VMS))
-            txn = _release_followers(state, deleted.name, Txn())
-            if not txn.success or state.vms.get(deleted.name, deleted).uuid != deleted.uuid:
-                return
-            await client.txn(txn)
-
-
-def _release_followers(state: NetworkState, name: str, txn: Txn) -> Txn:
-    specs = (decode_or_none(kv, VmSpec) for key, kv in state.view.items() if key.startswith(records.VMS))
-    followers = [spec for spec in specs if spec is not None and name in spec.after and spec.name != name]
-    for follower in followers[:MAX_FOLLOWERS]:
-        key = records.VMS + follower.name
-        record = rewrite(state.view[key], replace(follower, after=tuple(it for it in follower.after if it != name)))
-        txn = txn.when(mod_revision(key) == state.written_at(key)).then(put(key, record))
-    return txn
 
 
 async def read_groups(client: "Client", spec: VmSpec) -> dict[str, SecurityGroup]:
@@ -100,6 +65,40 @@ def join_groups(state: NetworkState, spec: VmSpec, groups: Mapping[str, Security
             check_size(spec.project, state.confirmed.of_project(spec.project), topology.of_project(spec.project))
     associations = record_associations(spec, state.confirmed, topology).success
     return unchanged(state).then(*associations, put(network_records.TOPOLOGY, msgspec.json.encode(topology)))
+
+
+async def create_missing_groups(client: "Client", groups: Mapping[str, SecurityGroup]) -> None:
+    """Create those of a restored VM's security groups that have been deleted, without members."""
+
+    def with_groups(topology: Topology) -> Topology:
+        for name, group in groups.items():
+            if name not in topology.group:
+                topology = topology.with_one("group", name, replace(group, members=()))
+        return topology
+
+    if groups:
+        await change(client, with_groups, trial_s=0)
+
+
+async def reassociate(
+    client: "Client", spec: VmSpec, reference: Reference, address: str, say: Callable[[str], None]
+) -> None:
+    """Give a VM its Elastic IP back. The VM must exist already, or the address could expose another of its name."""
+
+    def associate(topology: Topology) -> Topology:
+        floating = topology.floating.get(reference.name)
+        if floating is None or floating.address != address:
+            raise NetworkError("it has been released")
+        if floating.to not in (unassigned(reference.name), spec.name):
+            raise NetworkError("it is in use")
+        return topology.with_one("floating", reference.name, replace(floating, to=spec.name))
+
+    try:
+        await change(client, associate, trial_s=0, also=begin_associations(spec, [reference]))
+    except PlasmaError as error:  # The VM is restored all the same.
+        say(f"cannot associate the Elastic IP {address} with {spec.name} again: {error}")
+    else:
+        say(f"{spec.name} has its Elastic IP {address} again")
 
 
 def _portable(rules: Iterable[str], direction: Direction) -> tuple[str, ...]:

@@ -66,8 +66,8 @@ async def write_spec(
             return sent  # the write was applied; only the response was lost
         if spec is None and key in view:
             raise VmError(f"the record of {name} cannot be read", hint=f"see `plasma kv get {key}`")
-        if spec is None:
-            raise no_such_vm(name, (await read_inventory(client)).vms)
+        if spec is None:  # The write may have been applied, and have moved the VM to the trash.
+            raise unknown or no_such_vm(name, (await read_inventory(client)).vms)
         if spec.deleted:
             raise NoSuchVm(f"{name} is being deleted")
         with still_unknown(unknown):

@@ -10,6 +10,7 @@ import msgspec
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.trash import is_trashed
 from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.rbd.steps import new_copies, with_contents
@@ -52,7 +53,11 @@ class Definitions:
 
     def _has_data(self, spec: VmSpec) -> bool:
         copies = self._records(spec.disk).copies
-        return copies is not None and bool(copies.size_bytes) and not (copies.deleted or spec.deleted)
+        return (
+            copies is not None
+            and bool(copies.size_bytes)
+            and not (copies.deleted or spec.deleted or is_trashed(spec.name))
+        )
 
     async def _save(self, spec: VmSpec) -> None:
         saved = self._saved.get(spec.disk)

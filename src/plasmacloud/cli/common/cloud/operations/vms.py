@@ -42,8 +42,8 @@ class VmOperations(CloudAccess):
         )
         return await self._stored(response, None, **_REQUESTED[action])
 
-    async def delete(self, vm: str, *, force: bool) -> VmSpec:
-        response = await self._api.call("DELETE", at("vms", vm), object, query={"force": force})
+    async def delete(self, vm: str, *, force: bool, purge: bool = False) -> VmSpec:
+        response = await self._api.call("DELETE", at("vms", vm), object, query={"force": force, "purge": purge})
         # There is no body if the VM is already gone.
         uuid = response.get("uuid") if isinstance(response, dict) else None
         return VmSpec(name=vm, uuid=uuid or "", image="", running=False, deleted=True)

@@ -19,7 +19,7 @@ async def _refusal(rig: RehearsalRig) -> None:
     await rig.cloud.plasma("vm", "create", "ticker", "payroll")
     output = await rig.follow(run := rig.accept("--yes"))
     rig.expect(run.returncode == ExitCode.NOT_EXECUTED and "payroll" in output, "it refuses a machine with another VM")
-    await rig.cloud.plasma("vm", "delete", "payroll", "--force")
+    await rig.cloud.plasma("vm", "delete", "payroll", "--force", "--purge")
 
 
 async def _sound_cluster(rig: RehearsalRig) -> None:
@@ -92,7 +92,7 @@ async def _bundle(rig: RehearsalRig) -> None:
     rig.expect(not any(secret in text for text in files.values() for secret in secrets), "the bundle has no secret")
     await rig.deployment.power_on("h3")
     await rig.cloud.wait_ready()
-    await rig.cloud.plasma("vm", "delete", "seeded")
+    await rig.cloud.plasma("vm", "delete", "seeded", "--purge")
 
 
 async def _lying_drive(rig: RehearsalRig) -> None:

@@ -16,6 +16,7 @@ from plasmacloud.lab.targets.cluster.storm.deployment_rig import DeploymentRig
 from plasmacloud.lab.targets.cluster.storm.faults.repetition import repeating
 from plasmacloud.lab.targets.cluster.storm.healing import heal
 from plasmacloud.lab.targets.cluster.storm.inventory import read_replicas
+from plasmacloud.lab.targets.cluster.storm.operations.trash import move_to_trash, restore_from_trash
 from plasmacloud.lab.targets.cluster.storm.operations.vms import create_vm
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.service_load import ServiceLoad
@@ -25,6 +26,7 @@ from plasmacloud.sandbox.cloud.local_cloud import CloudError
 _DRIVE_BYTES: Final = 320 << 20
 _WARNING_FREE_BYTES: Final = _DRIVE_BYTES * 14 // 100
 _FILLER: Final = "filler"
+_DELETED: Final = "deleted"
 _FILLER_CODE: Final = bytes.fromhex(
     "31c0 8ed8"  # xor ax, ax; mov ds, ax
     "be207c b80043 cd13 7208"  # again: write the packet at 0x7c20 with the BIOS; jc end
@@ -84,11 +86,14 @@ class FillingRig(DeploymentRig):
         filler = {"image": _FILLER, "disk_bytes": 32 << 20, "memory_mib": 32, "network": "none", "replicas": 3}
         await _request(storm, "PUT", "", filler)
         await storm.require("healing/replicas", partial(_missing_replicas, storm))
+        await self._use_trash(storm)
         async with in_background(load.write(storm)):
             await self._fill(storm, load)
             await load.audit(storm)
             self._begin("deleting the largest VM")
-            await _request(storm, "DELETE", "?force=true&wait=60s")
+            status = (await storm.api.send("DELETE", f"/v1/vms/{_FILLER}?force=true")).status
+            self._journal.check("truth/trash", "" if status == 409 else "a full drive has accepted a VM for the trash")
+            await _request(storm, "DELETE", "?force=true&purge=true&wait=60s")
             await heal(storm)
             await storm.require("healing/objects", load.upload_large)
             await load.audit(storm)
@@ -98,12 +103,24 @@ class FillingRig(DeploymentRig):
             self._journal.check("restraint/restart", "" if boots == 1 else f"{vm} has booted {boots} times")
         self._journal.check("healing/command", "; ".join(each.text for each in self.workload.interventions))
 
+    async def _use_trash(self, storm: Storm) -> None:
+        """Delete and undelete a VM, and leave it in the trash, which must give it up before the drives are full."""
+        self._begin("deleting and undeleting a VM")
+        await create_vm(storm, Step(1, "launch", _DELETED))
+        await move_to_trash(storm, _DELETED)
+        await restore_from_trash(storm, _DELETED)
+        await audit_contents(storm, [_DELETED])
+        await move_to_trash(storm, _DELETED)
+        storm.facts.apply(storm.facts.removal(f"vm/{_DELETED}"))
+        storm.consoles.forget(storm.disks.pop(_DELETED).uuid)
+
     async def _fill(self, storm: Storm, load: ServiceLoad) -> None:
         self._begin("uploading objects until the warning")
         while max(_free_bytes(storm)) > _WARNING_FREE_BYTES:
             await storm.require("truth/warning", load.upload_large)
         await storm.require("truth/warning", partial(_missing_warning, storm, "nearly full", "objects (", _FILLER))
         self._journal.check("truth/warning", "a guest is paused already" * ("io-error" in await _states(storm)))
+        await storm.require("truth/trash", partial(_still_in_trash, storm))
         self._begin("letting a guest fill the rest")
         await _request(storm, "POST", "/stop?force=true&wait=60s")
         await _request(storm, "PATCH", "/disks/root", {"size_bytes": _DRIVE_BYTES})
@@ -121,6 +138,10 @@ class FillingRig(DeploymentRig):
 
 async def _read_consoles(storm: Storm) -> None:
     storm.consoles.read()
+
+
+async def _still_in_trash(storm: Storm) -> str:
+    return ", ".join(f"{it['vm']} is still in the trash" for it in await storm.api.get("/v1/trash"))
 
 
 def _free_bytes(storm: Storm) -> list[int]:

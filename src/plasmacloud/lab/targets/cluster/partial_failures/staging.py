@@ -89,7 +89,7 @@ async def delete_vms(storm: Storm, *names: str) -> None:
         vms = [vm for vm in await storm.api.get("/v1/vms") if not names or vm["name"] in names]
         for vm in vms:
             if vm["status"]["state"] != "deleting":
-                await send(storm, f"DELETE /v1/vms/{vm['name']}?force=true")
+                await send(storm, f"DELETE /v1/vms/{vm['name']}?force=true&purge=true")
         return "; ".join(f"{vm['name']} is {vm['status']['state']} ({vm['status']['reason']})" for vm in vms)
 
     await storm.require("leftovers/undeletable-vm", remaining)

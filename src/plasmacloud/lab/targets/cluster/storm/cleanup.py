@@ -22,10 +22,12 @@ async def delete_everything(storm: Storm) -> None:
     """Delete what the cluster lists, and record what remains. Raises `RoundFailed` unless the cluster is reusable."""
 
     async def undeleted() -> str:
+        for entry in await storm.api.get("/v1/trash"):
+            await send(storm, f"DELETE /v1/trash/{entry['id']}")
         vms = await storm.api.get("/v1/vms")
         for vm in vms:
             if vm["status"]["state"] != "deleting":
-                await send(storm, f"DELETE /v1/vms/{vm['name']}?force=true")
+                await send(storm, f"DELETE /v1/vms/{vm['name']}?force=true&purge=true")
                 removal = storm.facts.removal(f"vm/{vm['name']}")
                 storm.facts.apply({key: None for key in removal if "/group/" not in key})  # Declared members stay.
         return "; ".join(f"{vm['name']} is {vm['status']['state']} ({vm['status']['reason']})" for vm in vms)

@@ -77,7 +77,8 @@ async def read_facts(api: Api) -> dict[str, Value]:
             facts[f"{key}/disk/{disk['name']}"] = disk["size_bytes"]
             if disk["state"] in ("detached", "detaching"):
                 facts[f"{key}/disk/{disk['name']}/detached"] = True
-        facts |= {f"{key}/snapshot/{it['name']}": True for it in await api.get(f"/v1/vms/{vm['name']}/snapshots")}
+        snapshots = await api.get(f"/v1/vms/{vm['name']}/snapshots")
+        facts |= {f"{key}/snapshot/{it['name']}": True for it in snapshots if not it.get("expires_ns")}
     facts |= {f"image/{it['name']}": True for it in await api.get("/v1/images") if it["name"].startswith(IMAGE_PREFIX)}
     topology = await api.get("/v1/topology")
     facts |= {f"{kind}/{name}": True for kind, resources in topology.items() for name in resources}

@@ -45,12 +45,19 @@ async def prepare_second_site(storm: Storm) -> None:
         await demand(storm, "POST /v1/site/pair", token, to=SECOND_SITE)
     for vm in await storm.get("/v1/vms", to=SECOND_SITE):
         if all(disk.uuid != vm["uuid"] for disk in storm.disks.values()):
-            await insist(storm, f"DELETE /v1/vms/{vm['name']}?force=true&{WAIT}", to=SECOND_SITE)
+            await _lift_protection(storm, vm["name"])
+            await insist(storm, f"DELETE /v1/vms/{vm['name']}?force=true&purge=true&{WAIT}", to=SECOND_SITE)
+
+
+async def _lift_protection(storm: Storm, vm: str) -> None:
+    """A standby keeps its deletion protection if its source is deleted before the next round."""
+    await send(storm, f"PATCH /v1/vms/{vm}", {"deletion_protection": False}, to=SECOND_SITE)
 
 
 async def _standby_problem(storm: Storm, vm: str, since: Capture) -> str:
     item = await site_item(storm, vm)
     if "from an earlier source" in item["problem"] or "is retired" in item["problem"]:
+        await _lift_protection(storm, vm)
         await send(storm, "POST /v1/site/demote", {"vms": [vm]}, to=SECOND_SITE)
     if item["problem"]:
         return f"{vm}: {item['problem']}"
@@ -72,7 +79,8 @@ async def end_replication(storm: Storm) -> None:
     async def undeleted() -> str:
         names = [vm["name"] for vm in await storm.get("/v1/vms", to=SECOND_SITE)]
         for name in names:
-            await send(storm, f"DELETE /v1/vms/{name}?force=true&{WAIT}", to=SECOND_SITE)
+            await _lift_protection(storm, name)
+            await send(storm, f"DELETE /v1/vms/{name}?force=true&purge=true&{WAIT}", to=SECOND_SITE)
         return f"the second site still has {', '.join(names)}" if names else ""
 
     for at in ("", SECOND_SITE):

@@ -119,7 +119,7 @@ class Lifecycle:
         self._expect(clone, self._snapshots[name])
         words = ("vm", "clone", VM, clone, "--snapshot", name, "--start")
         await self._perform(_Step(words=words, key=f"{PREFIX}copies/{clone}", vm=clone, new_disk=True), when)
-        await rig.run("vm", "delete", clone, "--force")
+        await rig.run("vm", "delete", clone, "--force", "--purge")
 
     def _expect(self, vm: str, snapshot: Restore) -> None:
         index = len(self._rig.guests.boots_of(vm))

@@ -45,37 +45,41 @@ class _Throttle:
                 os.close(descriptor)
 
 
-async def _run(rig: VmRig, *arguments: str) -> str:
+async def run_command(rig: VmRig, *arguments: str) -> str:
     rig.note(transcript := await rig.plasma(*arguments))
     if not transcript.endswith("\nexit status 0"):
         raise WaitTimeout(f"a command has failed: {' '.join(transcript.split())}")
     return transcript
 
 
+async def add_destination(rig: VmRig) -> None:
+    (rig.hosts.data / "nas").mkdir()
+    await run_command(rig, "backup", "key", key := str(rig.hosts.data / "nas.key"))
+    await run_command(rig, "backup", "destination", "create", "default", str(rig.hosts.data / "nas"), "--key-file", key)
+
+
 class InterruptedLiveRestore(StorageFault):
     name = names.LIVE_RESTORE
 
     async def prepare(self, rig: VmRig) -> None:
-        (rig.hosts.data / "nas").mkdir()
-        await _run(rig, "backup", "key", key := str(rig.hosts.data / "nas.key"))
-        await _run(rig, "backup", "destination", "create", "default", str(rig.hosts.data / "nas"), "--key-file", key)
+        await add_destination(rig)
 
     async def inject(self, rig: VmRig) -> int:
         (vm,), at_ns = rig.vms, rig.record_fault(self.name, rig.victim)
-        await _run(rig, "vm", "stop", vm, "--force")
-        await _run(rig, "vm", "backup", "create", vm)
-        await _run(rig, "vm", "delete", vm, "--force")
+        await run_command(rig, "vm", "stop", vm, "--force")
+        await run_command(rig, "vm", "backup", "create", vm)
+        await run_command(rig, "vm", "delete", vm, "--force", "--purge")
         await rig.until(lambda: not rig.store.names("copies"), what="the disk is deleted")
         throttle = _Throttle(rig.hosts.data / "nas")
         throttling, began_s = asyncio.create_task(throttle.run()), time.monotonic()
         try:
-            await _run(rig, "vm", "backup", "restore", vm, "--live")
+            await run_command(rig, "vm", "backup", "restore", vm, "--live")
             rig.note(f"{vm} ran after {time.monotonic() - began_s:.1f} s")
             await rig.all_settled(timeout=HEAL_S)
             throttle.interval_s *= 5  # The guest has booted, and the rest must outlast two migrations on a slow host.
-            await _run(rig, "vm", "migrate", vm)
+            await run_command(rig, "vm", "migrate", vm)
             await PrimaryPowerCut().arrange(rig)
-            shown, listed = await _run(rig, "vm", "show", vm), await _run(rig, "vm", "backup", "list", vm)
+            shown, listed = await run_command(rig, "vm", "show", vm), await run_command(rig, "vm", "backup", "list", vm)
             expect(rig, "status", _RESTORING in shown and "live restore" in listed, "it shows the restore and the hold")
             machine, left = rig.host_of(vm), len(throttle.held)
             evidence = f"the guest commits on {machine}, and {left} of {throttle.total} chunks are unread"
@@ -87,7 +91,12 @@ class InterruptedLiveRestore(StorageFault):
         finally:
             throttling.cancel()
         await rig.until(lambda: not rig.is_restoring(vm), timeout=HEAL_S, what="the restore ends without that machine")
-        expect(rig, "released", "live restore" not in await _run(rig, "vm", "backup", "list", vm), "the hold has ended")
+        expect(
+            rig,
+            "released",
+            "live restore" not in await run_command(rig, "vm", "backup", "list", vm),
+            "the hold has ended",
+        )
         await restore_power(rig, machine)
         await all_healthy(rig)
         return at_ns

@@ -156,5 +156,5 @@ class ManyDisks(StorageFault):
     async def undo(self, rig: VmRig) -> None:
         more = self._vms(rig)
         for vm in more:
-            rig.note(await rig.plasma("vm", "delete", vm, "--force"))
+            rig.note(await rig.plasma("vm", "delete", vm, "--force", "--purge"))
         await rig.until(lambda: not any(map(rig.owner, more)), what="the other VMs are deleted")

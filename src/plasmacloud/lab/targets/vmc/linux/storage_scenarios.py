@@ -18,6 +18,7 @@ from plasmacloud.lab.targets.vmc.host_faults import NewFault
 from plasmacloud.lab.targets.vmc.linux import checks, expectations, scenarios
 from plasmacloud.lab.targets.vmc.linux.disk_faults import BrokenDisk, DiskStorm, FullDisk, TwoBrokenDisks
 from plasmacloud.lab.targets.vmc.linux.live_restore import InterruptedLiveRestore
+from plasmacloud.lab.targets.vmc.linux.mistakes import MISTAKES, UndoneMistake
 from plasmacloud.lab.targets.vmc.linux.observations import load_observations
 from plasmacloud.lab.targets.vmc.linux.pool_faults import InterruptedResync, ManyDisks, Trim, UnmountedDisk
 from plasmacloud.lab.targets.vmc.linux.reference.rig import DISCARDS_REPLICAS, ReferenceRig
@@ -160,13 +161,22 @@ class VmLiveRestore(VmDiskError):
     thresholds: ClassVar[dict[str, float]] = dict.fromkeys(("gap_max_ms", "client_p50_ms", "client_max_ms"), 300_000)
     all_roles = True
     may_restart = True
-    fault = InterruptedLiveRestore
+    fault: NewFault = InterruptedLiveRestore
 
     def rig_class(self, plan: ScenarioPlan) -> type[ReferenceRig]:
         return _RestoredRig
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         return [check for check in super().judge(case, directory) if check.name not in ("snapshot", "resync")]
+
+
+class VmUndo(VmLiveRestore):
+    """Deletes the VM, rolls it back and restores it in place, and undoes each after the death of its primary."""
+
+    name = "vm-undo"
+    must_hold = "a database is deleted, rolled back or overwritten, and a machine dies: the undo loses no transaction"
+    default_trials = len(MISTAKES)
+    fault = UndoneMistake
 
 
 class VmDiskPlacement(VmDiskError):
@@ -209,6 +219,7 @@ STORAGE_SUITES: Final = (
     VmDiskUnmounted(),
     VmDiskTrim(),
     VmLiveRestore(),
+    VmUndo(),
     VmDiskPlacement(),
     VmDiskStorm(),
 )

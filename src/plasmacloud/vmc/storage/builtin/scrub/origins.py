@@ -92,7 +92,7 @@ class OriginRepairs:
         return True
 
     async def _repair_clone(self, subject: ScrubSubject) -> bool:
-        copies = (await read_replica_status(self._client)).copies.get(subject.name)
+        copies = (await read_replica_status(self._client, with_trash=True)).copies.get(subject.name)
         stored = copies and (await self._client.get(VMS + copies.vm)).first
         if not (copies and stored and copies.server == self._server.name and (disk := self._disks.get(subject.name))):
             return False
@@ -106,7 +106,11 @@ class OriginRepairs:
         """Return candidates for the bad blocks of a copy of ``image``. The caller must check their CRCs."""
         originals, blocks = Blocks(), iter(lacking.items())
         source = parse_snapshot_image(image)
-        disks = (await read_replica_status(self._client)).of(self._server.pool) if source and lacking else {}
+        disks = (
+            (await read_replica_status(self._client, with_trash=True)).of(self._server.pool)
+            if source and lacking
+            else {}
+        )
         for name, origin in disks.items():
             while (
                 source

@@ -189,7 +189,7 @@ class Scrubber:
         """Look up the names by which users know the damaged snapshots."""
         subjects = {each.subject for each in self.status().damage if each.subject.kind == "snapshot"}
         if subjects - self._labels.keys():
-            disks = (await read_replica_status(self._client)).copies
+            disks = (await read_replica_status(self._client, with_trash=True)).copies
             snapshots = decode_snapshots(await self._client.get(SNAPSHOTS, prefix=True))
             labels = {each.id: f"{each.name} of {disks[each.disk].vm}" for each in snapshots if each.disk in disks}
             self._labels = {subject: labels.get(subject.name, "") for subject in subjects}
@@ -231,7 +231,7 @@ class Scrubber:
 
     async def _plan(self, run: ScrubRun) -> list[ScrubSubject]:
         """Return the files to scrub, and estimate their size."""
-        disks = (await read_replica_status(self._client)).of(self._server.pool)
+        disks = (await read_replica_status(self._client, with_trash=True)).of(self._server.pool)
         volumes = [
             ScrubSubject("disk", name, volume)
             for name, copies in sorted(disks.items())

@@ -13,6 +13,7 @@ from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import Client, ClientError, KeyValue
 from plasmacloud.vmc.model.records import COPIES, VmSpec
 from plasmacloud.vmc.model.storage_records import Copies
+from plasmacloud.vmc.model.trash import is_trashed
 from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan
 from plasmacloud.vmc.storage.builtin.decisions.recovery_steps import is_another_disk
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
@@ -61,7 +62,7 @@ class Definitions:
     async def _save(self, disk: DiskHandle, spec: VmSpec | None, copies: Copies | None = None) -> None:
         if disk.file_status().has_unsaved_record:
             await disk.run(Disk.use_files, DiskFiles.save_record)
-        if spec is None or spec.deleted:
+        if spec is None or spec.deleted or is_trashed(spec.name):  # An adoption needs the name and the settings.
             return
         if copies is not None and is_another_disk(copies, disk.replica_state()):
             return  # The replica needs its own definition to be adopted.

@@ -19,7 +19,7 @@ class PlacementView:
 
     def __init__(self) -> None:
         self.cluster_records: dict[str, KeyValue] = {}
-        self._reader = InventoryReader()
+        self._reader = InventoryReader(with_trash=True)
 
     def update(self, view: Mapping[str, KeyValue], changed: Collection[str]) -> Placement:
         """Return the placement of a view that differs from the previous one at most in the ``changed`` keys."""

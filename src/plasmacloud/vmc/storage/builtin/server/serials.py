@@ -98,7 +98,7 @@ class Serials:
     async def _check_loaded(self) -> None:
         loading = {name for name, disk in self._disks.items() if not disk.incarnation}
         behind = [name for name, serial in self._local().items() if serial < self.unchecked.get(name, 0)]
-        records = (await read_replica_status(self._client)).copies if behind else {}
+        records = (await read_replica_status(self._client, with_trash=True)).copies if behind else {}
         for name in behind:
             log.error("the files of a replica are older than they were before this server stopped", disk=name)
             is_replicated = name in records and len(records[name].holders) > 1  # Otherwise nothing newer exists.

@@ -153,4 +153,4 @@ def _filled(used_bytes: int, promised: int) -> float:
 async def read_placement(client: Client) -> Placement:
     """Read the records that placement depends on, at one revision. Raises `ClientError`."""
     view = await read_prefixes(client, *PREFIXES)
-    return Placement(InventoryReader().read(view), replica_status_in(view))
+    return Placement(InventoryReader(with_trash=True).read(view), replica_status_in(view, with_trash=True))

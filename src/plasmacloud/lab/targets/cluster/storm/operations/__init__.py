@@ -12,6 +12,7 @@ from plasmacloud.lab.targets.cluster.storm.operations import (
     pools,
     recovery,
     sites,
+    trash,
     vms,
 )
 from plasmacloud.lab.targets.cluster.storm.operations.registry import OPERATIONS
@@ -29,5 +30,6 @@ __all__ = [
     "pools",
     "recovery",
     "sites",
+    "trash",
     "vms",
 ]

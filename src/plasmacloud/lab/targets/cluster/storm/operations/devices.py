@@ -48,11 +48,11 @@ async def grow_disk(storm: Storm, step: Step) -> None:
 async def detach_or_attach_disk(storm: Storm, step: Step) -> None:
     if DATA not in storm.disks[step.vm].volumes:
         await _add_disk(storm, step)
-    await _set_attached(storm, step, attached=f"vm/{step.vm}/disk/{DATA}/detached" in storm.facts)
+    await set_attached(storm, step, attached=f"vm/{step.vm}/disk/{DATA}/detached" in storm.facts)
     await ensure_running(storm, step.vm)
 
 
-async def _set_attached(storm: Storm, step: Step, *, attached: bool) -> None:
+async def set_attached(storm: Storm, step: Step, *, attached: bool) -> None:
     if not attached:
         await ensure_stopped(storm, step)
     effects = {f"vm/{step.vm}/disk/{DATA}/detached": None if attached else True}
@@ -76,10 +76,13 @@ async def _pending_deletion(storm: Storm, vm: str) -> str:
 
 
 async def _delete_disk(storm: Storm, step: Step) -> None:
-    await _set_attached(storm, step, attached=False)
+    await set_attached(storm, step, attached=False)
     storm.capture(step.vm)
     await change(
-        storm, f"DELETE /v1/vms/{step.vm}/disks/{DATA}", None, storm.facts.removal(f"vm/{step.vm}/disk/{DATA}")
+        storm,
+        f"DELETE /v1/vms/{step.vm}/disks/{DATA}?purge=true",
+        None,
+        storm.facts.removal(f"vm/{step.vm}/disk/{DATA}"),
     )
     storm.disks[step.vm].delete_volume(DATA)
 

@@ -74,11 +74,11 @@ def copy_effects(facts: Mapping[str, Value], vm: str, state: str) -> dict[str, V
 
 
 async def delete_vm(storm: Storm, vm: str) -> None:
-    """Delete a VM if it exists, after its security groups, which would keep its name."""
+    """Purge a VM if it exists, after its security groups, which would keep its name."""
     if vm in storm.disks:
         await _delete_groups(storm, vm)
         storm.capture(vm)
-        await change(storm, f"DELETE /v1/vms/{vm}?force=true&{WAIT}", None, storm.facts.removal(f"vm/{vm}"))
+        await change(storm, f"DELETE /v1/vms/{vm}?force=true&purge=true&{WAIT}", None, storm.facts.removal(f"vm/{vm}"))
         storm.consoles.forget(storm.disks.pop(vm).uuid)
 
 
