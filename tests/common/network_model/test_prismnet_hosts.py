@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import re
 import shlex
 import shutil
 import signal
@@ -111,6 +112,14 @@ def test_trace_agrees_with_real_packets(cloud, source, address, port, answers):
     traced = cloud.on("h1", *PLASMA, *words, "--endpoints", "10.77.0.1:2379")
     assert traced.returncode == (0 if answers else 1), traced
     assert ("OVN's flows agree" in traced.stdout) == (address in ("10.0.1.2", "10.0.1.3", "10.0.2.2")), traced
+
+
+def test_a_host_admits_only_the_registered_hosts_to_its_tunnel_port(cloud):
+    def admitted():
+        return set(re.findall(r"\d+\.\d+\.\d+\.\d+", cloud.on("h1", "nft", "list table inet plasma_tunnels").stdout))
+
+    hosts = {host.tunnel_address for host in cloud.settle().hosts.values()}
+    wait_until(lambda: admitted() == hosts, "the filter lists the hosts")
 
 
 def test_an_external_route_cannot_bypass_nat(cloud):
