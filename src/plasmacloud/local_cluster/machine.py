@@ -48,18 +48,19 @@ class Machine(SupervisedProcess):
         self._server.start()
 
     async def probe(self) -> bool:
-        """Return whether all roles are ready, and the host or storage server has registered in the store."""
+        """Return whether all roles are ready, and its host and storage server have registered in the store."""
         if self._server.problems():
             return False
         plan = self._server.plan
         try:
             if "host" in plan.roles:
                 record = (await self._client.get(HOSTS + self.name)).first
-                return record is not None and decode_record(record.value, HostRecord).started_ns >= self._booted_ns
+                if record is None or decode_record(record.value, HostRecord).started_ns < self._booted_ns:
+                    return False
             servers = [decode_record(kv.value, DiskServer) for kv in await self._client.get(SERVERS, prefix=True)]
         except ClientError:
             return False
-        return any(server.address.startswith(f"{plan.address}:") for server in servers)
+        return "pool" not in plan.roles or any(server.address.startswith(f"{plan.address}:") for server in servers)
 
     def ready_message(self, took: str) -> str:
         return f"{self.name} ready after {took} (its first process is {self.pid})"

@@ -12,23 +12,27 @@ from pathlib import Path
 from typing import Any
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.client import Client
+from plasmacloud.client import Client, Txn, missing, put
+from plasmacloud.cluster.records import AUTO_MEMBERS, MACHINES
 from plasmacloud.cluster.roles import CLUSTER_PORT, IMAGE_PORT, STORE_PORT
 from plasmacloud.local_cluster.data_services import data_servers, suggest_data, urls_of
 from plasmacloud.local_cluster.iam import LOCAL_USER, identity_server, sign_in_link, suggest_login
 from plasmacloud.local_cluster.machine import Machine
-from plasmacloud.local_cluster.plan import spare_port
 from plasmacloud.local_cluster.reporter import Reporter, Table
 from plasmacloud.local_cluster.server_process import ServerProcess
 from plasmacloud.local_cluster.stages import Stage, StageRunner
 from plasmacloud.local_cluster.vm_plan import (
+    SECOND_LINK,
     MachinesPlan,
     check_machine_ports,
+    choose_ports,
     cloud_plan,
+    forwarded_ports,
     load_machines,
     save_machines,
 )
-from plasmacloud.sandbox.cloud.installation import install
+from plasmacloud.sandbox.cloud.installation import install, store_records
+from plasmacloud.sandbox.cloud.plan import CloudPlan
 from plasmacloud.sandbox.network.machines import Machines, machines_problem
 from plasmacloud.vmc.model.storage_records import REPLICA_HOLD
 from plasmacloud.vmc.qemu_programs import find_qemu
@@ -99,23 +103,31 @@ class VmsSupervisor:
         logs = self._data_dir / "machines"
         shutil.rmtree(logs, ignore_errors=True)  # stale files here would make machines look started
         logs.mkdir()
-        api_ports = {name: spare_port(self._plan.endpoints) for name in self._plan.services}
-        services = {name: {**ports, api_ports[name]: CLUSTER_PORT} for name, ports in self._plan.services.items()}
+        ports = choose_ports(self._plan, self._data_dir)
+        services = forwarded_ports(self._plan, ports)
         network = Machines(list(services), logs, services, mirrored=(STORE_PORT, CLUSTER_PORT, IMAGE_PORT))
-        cloud = cloud_plan(self._plan, {name: network.address(name) for name in services}, api_ports, self._data_dir)
+        cloud = cloud_plan(self._plan, ports, network.address_on, self._data_dir)
+
+        def connect() -> None:
+            network.open()
+            network.add_network(SECOND_LINK)
+
         install(cloud, bootstrap=False)
         try:
             async with Client(self._plan.endpoints, timeout=1.0) as client:
                 self._machines = [Machine(each, network, client, self._reporter) for each in cloud.machines]
                 stages: list[Stage] = [self._machines, self._servers]
                 runner = StageRunner(stages, self._data_dir, self._ready_timeout_s, self._reporter)
-                return await runner.run(self._finish_start, prepare=network.open)
+                return await runner.run(lambda: self._finish_start(cloud), prepare=connect)
         finally:
             network.close()
 
-    async def _finish_start(self) -> None:
-        # The machines would keep the hold of the last shutdown for minutes, because it names their former API ports.
+    async def _finish_start(self, cloud: CloudPlan) -> None:
+        records = {**store_records(cloud), AUTO_MEMBERS: ""}
+        is_new = Txn().when(missing(MACHINES + cloud.founder.name))
         async with Client(self._plan.endpoints, timeout=self._ready_timeout_s) as client:
+            await client.txn(is_new.then(*(put(key, value) for key, value in records.items())))
+            # The machines would keep the hold of the last shutdown for minutes, because it names their former ports.
             await client.delete(REPLICA_HOLD)
         self._announce(await sign_in_link(self._plan.endpoints, self._console.url) if self._sign_in else "")
 

@@ -64,7 +64,7 @@ def test_an_image_from_s3_boots_and_shows_its_screen_in_the_console(tmp_path, mo
             shows("document.querySelector('#verdict .status').textContent.endsWith('any one machine may die')")
             tab.screenshot(path=tmp_path / f"{page}.png")
         wait_until(
-            lambda: len(up.plasma.json("flaredb", "query", "count by (instance) (plasma_role_ready)")["result"]) == 5,
-            "FlareDB scrapes the five machines",
+            lambda: len(up.plasma.json("flaredb", "query", "count by (instance) (plasma_role_ready)")["result"]) == 3,
+            "FlareDB scrapes the three machines",
         )
         up.stop()

@@ -9,14 +9,9 @@ import pytest
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.cli.cluster.roles import read_server
 from plasmacloud.guests.ticker import TickLog, find_flaws, read_disk
-from plasmacloud.local_cluster.vm_plan import (
-    SECOND_STORAGE,
-    STORAGE,
-    cloud_plan,
-    load_machines,
-    save_machines,
-)
+from plasmacloud.local_cluster.vm_plan import choose_ports, cloud_plan, load_machines, save_machines
 from plasmacloud.sandbox.cloud.installation import install
+from plasmacloud.sandbox.cloud.plan import DEFAULT_ROLES
 from plasmacloud.vmc.model.storage_records import REPLICA_HOLD
 from served_cluster import http
 from support.cloud import cloud_timeout, require_namespaces, require_qemu
@@ -24,16 +19,18 @@ from support.up import Up, has_exited
 from support.wait import DEADLINE_S, wait_until
 
 
-def log_of(data: Path, storage: str = "storage") -> TickLog:
-    """The ticks on the disk of the VM."""
-    (disk,) = (data / storage / "pool" / "disks").glob("t1-*.raw")
-    return read_disk(disk)
+def logs_of(data: Path) -> list[TickLog]:
+    """The ticks on each replica of the VM's disk."""
+    return [read_disk(disk) for disk in data.glob("h?/pool/disks/t1-*.raw")]
+
+
+def has_no_flaws(data: Path) -> bool:
+    return [find_flaws(log) for log in logs_of(data)] == [(), ()]
 
 
 def ticks_of_boot(data: Path, boot: int) -> bool:
     """Whether the guest has ticked since it was started for the ``boot``-th time."""
-    ring = log_of(data).ring
-    return bool(ring) and ring[-1].boot == boot
+    return any(log.ring and log.ring[-1].boot == boot for log in logs_of(data))
 
 
 @cloud_timeout
@@ -49,28 +46,26 @@ def test_a_vm_survives_power_cuts_and_a_second_run(plasma, tmp_path: Path) -> No
         facts = up.ready()
         pids = {machine["name"]: machine["pid"] for machine in facts["machines"]}
         wait_until(
-            lambda: [machine["state"] for machine in up.plasma.json("cluster", "members")] == ["ready"] * 5,
+            lambda: [machine["state"] for machine in up.plasma.json("cluster", "members")] == ["ready"] * 3,
             "`plasma server` reports from every machine",
         )
         up.plasma.ok("vm", "create", "ticker", "t1")
         wait_until(lambda: b"t1" in http(facts["page"])[1], "page with the VM")
         first = vm("t1")["host"]
-        wait_until(lambda: any(data.glob("storage/pool/disks/t1-*.raw")) and ticks_of_boot(data, 1), "tick")
+        wait_until(lambda: ticks_of_boot(data, 1) and (vm("t1")["copies"] or {}).get("in_sync"), "tick on two replicas")
+        assert up.plasma.json("cluster", "failover", "show")["restart_delay_s"] == 15
+        assert up.plasma.json("cluster", "store", "show")["automatic"]
+        wait_until(lambda: "second link" not in up.plasma("host", "what-if", first).output, "the host has two links")
+        wait_until(lambda: any(data.glob("h?/backup/*")), "the backup role has run its job")
 
         up.cut_power(first)
         wait_until(lambda: vm("t1")["host"] != first and ticks_of_boot(data, 2), "tick elsewhere")
-        up.wait_for_message(f"{first} ready", times=2)
-        assert find_flaws(log_of(data)) == ()
-
-        wait_until(lambda: (vm("t1")["copies"] or {})["in_sync"], "second copy")
-        up.cut_power("storage")
-        lost = log_of(data).ring[-1].counter
-        wait_until(lambda: log_of(data, "storage2").ring[-1].counter > lost, "tick on the second copy")
+        assert any("redundant links fell silent" in log.read_text() for log in data.glob("h?/server/log/host.log"))
         up.plasma.ok("vm", "snapshot", "create", "t1", "s1")
-        up.wait_for_message("storage ready", times=2)
+        up.wait_for_message(f"{first} ready", times=2)
         wait_until(lambda: (vm("t1")["copies"] or {})["in_sync"], "second copy again")
         wait_until(lambda: " ready " in up.plasma.ok("vm", "snapshot", "list", "t1"), "the server fetches the snapshot")
-        assert find_flaws(log_of(data)) == ()
+        assert has_no_flaws(data)
         assert ticks_of_boot(data, 2)
 
         up.stop()
@@ -94,7 +89,7 @@ def test_a_vm_survives_power_cuts_and_a_second_run(plasma, tmp_path: Path) -> No
         first_user = ("iam", "init", "ann", "--new-password-file", str(tmp_path / "password"))
         assert plasma(*first_user, "--endpoints", facts["endpoints"], "--timeout", "20s").exit_code == 0
         wait_until(lambda: ticks_of_boot(data, 3), "tick after the second start")
-        assert find_flaws(log_of(data)) == ()
+        assert has_no_flaws(data)
         up.stop(signal.SIGTERM)
 
 
@@ -143,24 +138,38 @@ def test_a_data_directory_cannot_switch_to_or_from_vms(plasma, tmp_path: Path) -
     assert "add --vms" in refused.output
 
 
-def test_the_generated_configuration_keeps_the_ports_and_data_paths(tmp_path: Path) -> None:
-    plan, _ = load_machines(tmp_path, None)
-    assert plan.endpoints == ("127.0.0.1:2379", "127.0.0.1:22379", "127.0.0.1:32379")
-    machines = ("h1", "h2", "h3", STORAGE, SECOND_STORAGE)
-    addresses = {name: f"10.0.0.{number}" for number, name in enumerate(machines, 1)}
-    cloud = cloud_plan(plan, addresses, dict.fromkeys(machines, 12345), tmp_path)
+def generated_commands(directory):
+    """Return the command line of each role of each machine."""
+    plan, _ = load_machines(directory, None)
+    ports = choose_ports(plan, directory)
+    cloud = cloud_plan(plan, ports, lambda name, link: f"10.0.{link}.{1 + list(ports).index(name)}", directory)
     install(cloud, bootstrap=False)
-    commands = {each.name: {role.name: role.argv for role in read_server(each.config)[1]} for each in cloud.machines}
+    return {each.name: {role.name: role.argv for role in read_server(each.config)[1]} for each in cloud.machines}
 
-    def flag(machine, role, name):
-        argv = commands[machine][role]
-        return argv[argv.index(name) + 1]
 
-    assert [list(commands[name]) for name in machines] == [["store", "cluster", "host"]] * 3 + [["cluster", "pool"]] * 2
-    assert plan.services[SECOND_STORAGE] == {22381: 10810}
-    assert plan.console == "127.0.0.1:32381"
-    assert flag(SECOND_STORAGE, "pool", "--advertise-images") == "127.0.0.1:22381"
-    for machine, role in (("h2", "host"), (STORAGE, "pool")):
-        assert flag(machine, role, "--endpoints") == "10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379"
-    for machine, role in (("h2", "store"), ("h2", "host"), (SECOND_STORAGE, "pool")):
-        assert flag(machine, role, "--data-dir") == str(tmp_path / machine / role), "where 0.3.0 kept the data"
+def flag(argv, name):
+    return argv[argv.index(name) + 1]
+
+
+def test_the_hosts_have_two_links_and_the_roles_of_an_installed_machine(tmp_path: Path) -> None:
+    plan, _ = load_machines(tmp_path, None)
+    assert (plan.endpoints, plan.console) == (
+        ("127.0.0.1:2379", "127.0.0.1:22379", "127.0.0.1:32379"),
+        "127.0.0.1:32381",
+    )
+    commands = generated_commands(tmp_path)
+    outside = {"identity", "console"}
+    assert [set(roles) | outside for roles in commands.values()] == [{"cluster", *DEFAULT_ROLES}] * 3
+    assert flag(commands["h2"]["cluster"], "--second-address") == "10.0.1.2"
+    for role in ("host", "pool"):
+        assert flag(commands["h2"][role], "--endpoints") == "10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379"
+
+
+def test_a_directory_with_storage_machines_keeps_them_and_their_data_paths(tmp_path: Path) -> None:
+    save_machines(load_machines(tmp_path, None)[0], tmp_path)
+    (tmp_path / "storage" / "pool").mkdir(parents=True)
+    commands = generated_commands(tmp_path)
+    assert [name for name, roles in commands.items() if "pool" in roles] == ["storage", "storage2"]
+    assert flag(commands["storage2"]["pool"], "--listen") == "10.0.0.5:10809"
+    for machine, role in (("h2", "store"), ("h2", "host"), ("storage2", "pool")):
+        assert flag(commands[machine][role], "--data-dir") == str(tmp_path / machine / role)

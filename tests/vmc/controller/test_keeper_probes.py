@@ -62,3 +62,10 @@ def test_silence_counts_only_on_all_links_and_while_the_other_hosts_answer(port,
 
 def test_the_loopback_address_of_another_machine_is_not_probed(port):
     assert probe(host(port("refuses"), boot="another")) is Reply.SILENT
+
+
+@pytest.mark.parametrize(("link", "expected"), [("drops", Reply.SILENT_ALONE), ("refuses", Reply.ANSWERS)])
+def test_a_host_behind_a_forwarded_port_is_probed_on_its_links(port, monkeypatch, link, expected):
+    monkeypatch.setattr(probes, "_is_this_machine", "127.0.0.1".__eq__)
+    number = port(link, "127.0.0.2", port(link, "127.0.0.3"))
+    assert probe(host(number, "127.0.0.2", "127.0.0.3", boot="another"), host(port("accepts"))) is expected

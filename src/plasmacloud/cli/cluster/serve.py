@@ -35,7 +35,7 @@ def serve(
     storage_address: str = "",
 ) -> None:
     """Serve this machine's /readyz and /metrics, accept joins, and keep the machine registered in the cluster."""
-    from plasmacloud.base.address import parse_address
+    from plasmacloud.base.address import is_loopback, parse_address
     from plasmacloud.base.logging import configure_logging
     from plasmacloud.base.tls import TlsFiles
     from plasmacloud.cluster import machine_api
@@ -50,7 +50,10 @@ def serve(
         listen=listen, tls_cert=files.certificate, tls_key=files.key, client_ca=files.authority, insecure=insecure
     )
     address = parse_address(advertise, what="--advertise") if advertise else access.listen
-    links = LinkService(name, run_dir, address.host, second_address, storage_address)
+    is_forwarded = is_loopback(address.host)
+    links = LinkService(
+        name, run_dir, (access.listen if is_forwarded else address).host, second_address, storage_address
+    )
     machine = Machine(
         name=name, url=address.url_with("https" if pki else "http"), run_dir=run_dir, pki=pki, links=links
     )

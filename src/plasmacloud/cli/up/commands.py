@@ -68,7 +68,7 @@ class TerminalReporter:
     type=click.IntRange(1, 65000),
     metavar="PORT",
     help="Listen on PORT, PORT+1, PORT+10, PORT+11, PORT+20 and PORT+21 instead of 2379, 2380, 22379, …; with --vms "
-    "also on PORT+2, PORT+12 and PORT+22, with --iam on PORT+3, with --s3 and --flaredb on ports up to PORT+27.",
+    "also on PORT+22, with --iam on PORT+3, with --s3 and --flaredb on ports up to PORT+27.",
 )
 @option(
     "--tls",

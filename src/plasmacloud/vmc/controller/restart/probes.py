@@ -59,27 +59,29 @@ async def probe_hosts(absent: Mapping[AbsenceId, HostRecord], others: Sequence[H
     finally:
         await cancel_all(*tasks.values())
     is_witnessed = bool(witnesses) and all(replies[each] is not Reply.SILENT for each in witnesses)
-    return {key: _combine([replies[it] for it in addresses], is_witnessed) for key, addresses in targets.items()}
+    return {
+        key: _combine({it: replies[it] for it in addresses}, absent[key], is_witnessed)
+        for key, addresses in targets.items()
+    }
 
 
-def _combine(replies: Sequence[Reply], is_witnessed: bool) -> Reply:
-    """Judge the replies from a host's addresses. The keeper listens on the first one only."""
-    if replies and replies[0] is Reply.REFUSES:
+def _combine(replies: Mapping[Address, Reply], record: HostRecord, is_witnessed: bool) -> Reply:
+    """Judge the replies from a host's addresses. The keeper listens on its console address only."""
+    if any(reply is Reply.REFUSES and address == parse_address(record.console) for address, reply in replies.items()):
         return Reply.REFUSES
-    if any(each is not Reply.SILENT for each in replies):
+    if any(each is not Reply.SILENT for each in replies.values()):
         return Reply.ANSWERS
     return Reply.SILENT_ALONE if replies and is_witnessed else Reply.SILENT
 
 
 def _addresses(record: HostRecord) -> list[Address]:
-    """Return the keeper's address, and its port on the other links. There are none if that would be another machine."""
+    """Return the keeper's address, and its port on the other links, except those that would be another machine."""
     try:
         console = parse_address(record.console)
     except ConfigError:
         return []
-    if _is_this_machine(console.host) and record.boot_id != boot_id():
-        return []
-    return [console, *(Address(each, console.port) for each in record.links.addresses if each != console.host)]
+    hosts = dict.fromkeys((console.host, *record.links.addresses))
+    return [Address(each, console.port) for each in hosts if not _is_this_machine(each) or record.boot_id == boot_id()]
 
 
 def _is_this_machine(host: str) -> bool:
