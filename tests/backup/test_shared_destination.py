@@ -121,16 +121,6 @@ def test_a_source_may_not_use_the_space_that_the_store_needs(store, tmp_path, mo
     assert not any(contents(tmp_path / "vms").values())
 
 
-def test_a_store_only_destination_of_0_2_0_stays_so_until_it_is_widened(store, tmp_path):
-    back_up(store, tmp_path)
-    Folder(tmp_path).describe(replace(Folder(tmp_path).backups()[0], release="0.2.0", series=""))
-    notices = []
-    for widen, expected in ((False, [""]), (False, [""]), (True, ["", "vms/a"]), (False, ["", "vms/a"])):
-        taken, _ = back_up(store, tmp_path, Files("vms/a"), automatic=True, widen=widen, notice=notices.append)
-        assert taken == expected
-    assert len(notices) == 2
-
-
 def test_a_new_project_or_vm_inherits_neither_backups_nor_exclusions(store, tmp_path):
     back_up(store, tmp_path, Files("vms/db@shop"))
 

@@ -73,7 +73,7 @@ class TwoSites(contextlib.AsyncExitStack):
         self.callback((await asyncio.start_server(self._relay, sock=listener)).close)
         self.push_async_callback(self.crash)
         account = S3Account(endpoint="http://127.0.0.1:1", access_key=ROOT.id, secret_key=ROOT.secret)
-        await self.a.configure(remote=records.RemoteBucket(account, "data", "", deletes=True, guarded=True))
+        await self.a.configure(remote=records.RemoteBucket(account, "data", "", deletes=True))
         await self.catch_up()
         return self
 

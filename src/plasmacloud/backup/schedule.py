@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from plasmacloud.backup import scope
 from plasmacloud.backup.catalog.index import note_listing
 from plasmacloud.backup.catalog.registry import read_destinations
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
@@ -100,7 +99,6 @@ class _Run:
         self.read_bytes: dict[str, int] = {}
         self.cluster = self.store_id = ""
         self.indexed_place = ""
-        self.store_only = False
         self.unpruned: list[str] = []
         self.incarnations: dict[str, Incarnation] = {}
         self.taken: set[str] = set()
@@ -147,7 +145,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     ``place`` opens the destination, which happens again for each source because S3 credentials may expire. ``subjects``
     returns what to back up in addition to the store. ``key`` encrypts the backups. ``keep`` holds the fields of
     `Retention` that were given. The destination remembers them for runs that give none. ``automatic`` means that no
-    sources were selected, and ``widen`` that the operator has explicitly asked for all of them; see `scope`.
+    sources were selected.
     """
 
     place: Callable[[], BackupDestination]
@@ -160,7 +158,6 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     trial: bool = True
     full: bool = False
     automatic: bool = False
-    widen: bool = False
     job: JobRun | None = None
     shared: Invitation | None = None
     """Set if machines back up the VMs together, at most ``parallel`` at once. It may be another machine's run."""
@@ -251,18 +248,16 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         await finish_all(*(work() for _ in range(at_once)))
 
     async def _select(self, client: Client, run: _Run) -> list[Source]:
-        home, subjects = await self._open(client, run), list[Source]([StoreSource()])
+        await self._open(client, run)
+        subjects = list[Source]([StoreSource()])
         with run.isolating(""):
-            run.store_only = await scope.stays_store_only(home, widen=self.widen) and self.automatic
-            if run.store_only:
-                self.notice(scope.NOTICE)
             if (place := str(self.place())) in {each.place for each in await read_destinations(client)}:
                 run.indexed_place = place
             run.incarnations = await read_incarnations(client, self.tls)
             run.store_id = f"{(await client.get(REPORTS)).header.cluster_id:x}"
             await drop_inherited_exclusions(client, run.incarnations)
             subjects += await self.subjects(client)
-        return [each for each in subjects if not (run.store_only and each.below.startswith(scope.DATA_SOURCES))]
+        return subjects
 
     async def _open(self, client: Client, run: _Run) -> BackupDestination:
         home, run.cluster = await claim_home(client, self.place(), self.machine)
@@ -399,7 +394,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
                 with_listings(before, run.listings, run.errors),
                 every_s=self.every_s,
                 buckets=await bucket_times(client, self.tls),
-                automatic=self.automatic and bool(self.every_s) and not run.store_only,
+                automatic=self.automatic and bool(self.every_s),
                 problem="; ".join(map(str, run.problems[:3])),
             )
             await client.put(REPORTS + reporter, msgspec.json.encode(report))

@@ -22,7 +22,7 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import KeyValue, Txn, mod_revision, put
 from plasmacloud.control.record_rewrite import rewrite
-from plasmacloud.identity.records import DEFAULT_PROJECT, PROJECTS, Project
+from plasmacloud.identity.records import DEFAULT_PROJECT, PROJECTS
 
 PREFIX: Final = store_keys.PROJECTS
 LIMITS: Final = PREFIX + "limits/"
@@ -74,12 +74,6 @@ class ProjectLimits(msgspec.Struct, frozen=True, kw_only=True):
         return bool(self.host_devices) or any(quota is not None for quota in quotas)
 
 
-def has_strict_defaults(view: Mapping[str, KeyValue], project: str) -> bool:
-    """Return whether a project was created after release 0.3.0. Older ones, and ``default``, keep their behaviour."""
-    record = None if project == DEFAULT_PROJECT else decode_or_none(view[PROJECTS + project], Project)
-    return record is not None and record.created_s > 0
-
-
 def parse_uplink_range(text: str) -> tuple[str, IPv4Network]:
     """Split ``UPLINK:CIDR``, in which the uplink is optional. Raises `ValueError`."""
     uplink, _, addresses = text.rpartition(":")
@@ -102,9 +96,9 @@ def limits_in(view: Mapping[str, KeyValue], project: str) -> ProjectLimits:
     try:
         if stored is not None:
             return msgspec.json.decode(stored.value, type=ProjectLimits)
-        return ProjectLimits(
-            follow_disk=("snapshot_bytes", "bucket_bytes", "backup_bytes") if has_strict_defaults(view, project) else ()
-        )
+        if project == DEFAULT_PROJECT:  # Its buckets cannot have a quota.
+            return ProjectLimits(follow_disk=("snapshot_bytes", "backup_bytes"))
+        return ProjectLimits(follow_disk=("snapshot_bytes", "bucket_bytes", "backup_bytes"))
     except (msgspec.MsgspecError, UnicodeError) as error:
         hint = f"delete the record with `plasma kv delete {LIMITS}{project}`, and set them again"
         raise ProjectError(f"the limits of the project {project} cannot be read: {error}", hint=hint) from None

@@ -186,7 +186,7 @@ class Rebuild(msgspec.Struct, kw_only=True):
     changed: int = 0
     skipped: int = 0
     aborted: int = 0
-    after_0_3: bool = False  # see `key_scopes`
+    after_0_3: bool = False  # see `old_key_scopes`
 
 
 class StoreLink(msgspec.Struct, frozen=True, kw_only=True):
@@ -196,7 +196,7 @@ class StoreLink(msgspec.Struct, frozen=True, kw_only=True):
     safe: bool = False
     serving: bool = False
     sentence: str = "The servers have not yet reported on their metadata store"
-    after_0_3: bool = False  # see `key_scopes`
+    after_0_3: bool = False  # see `old_key_scopes`
 
 
 class Webhook(msgspec.Struct, frozen=True, kw_only=True):
@@ -294,8 +294,7 @@ class Healing(msgspec.Struct, frozen=True, kw_only=True):
 class RemoteBucket(msgspec.Struct, frozen=True):
     """A bucket's replication target. ``seeded`` means that the existing objects have been put into the outbox.
 
-    ``guarded`` is false for targets that earlier releases set up. Those are refilled only when they are empty, and
-    their replicas on other S3 services get no additional metadata.
+    Only the previous release reads ``guarded``. Without it, that release would neither refill nor check the target.
     """
 
     account: S3Account
@@ -303,7 +302,7 @@ class RemoteBucket(msgspec.Struct, frozen=True):
     prefix: str
     deletes: bool
     seeded: bool = False
-    guarded: bool = False
+    guarded: bool = True
 
     @property
     def address(self) -> tuple[str, str, str]:

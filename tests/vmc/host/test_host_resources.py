@@ -13,7 +13,7 @@ from plasmacloud.vmc.host.agent.local_vms import LocalVms
 from plasmacloud.vmc.host.config import HostConfig, StoreConfig
 from plasmacloud.vmc.host.keeper import priority
 from plasmacloud.vmc.host.keeper.priority import rank_as_guest
-from plasmacloud.vmc.host.memory_reserve import default_reserve, guest_memory
+from plasmacloud.vmc.host.memory_reserve import guest_memory
 from plasmacloud.vmc.model.records import OWNERS, VMS, Owner, Phase, encode_record
 from support.wait import wait_until
 
@@ -45,13 +45,6 @@ def test_the_reserve_grows_with_the_host_and_its_vms():
     host = HostCapacity(host="h1", cpus=64, **guest_memory(100_000, "scaled")._asdict())
     choices = place([Demand(vm=f"vm{number}", cpus=1, memory_mib=1024) for number in range(100)], [host])
     assert sum(bool(choice.host) for choice in choices.values()) == (100_000 - 1024 - 3000) // (1024 + 128)
-
-
-def test_only_a_new_host_gets_the_scaled_reserve_and_keeps_it(tmp_path):
-    assert default_reserve(tmp_path / "new") == "scaled"
-    for directory, reserve in ((tmp_path / "new", "scaled"), (tmp_path, "fixed")):
-        (directory / "incarnation").touch()
-        assert default_reserve(directory) == reserve
 
 
 def test_only_the_records_of_local_vms_wake_the_agent():

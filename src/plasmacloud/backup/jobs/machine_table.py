@@ -66,7 +66,6 @@ class Machine(NamedTuple):
             keep=table.keep,
             every_s=table.every_s,
             automatic=table.named is None,
-            widen=table.widen,
             notice=self.notice,
         )
 

@@ -126,7 +126,6 @@ class TableSettings(msgspec.Struct, frozen=True, kw_only=True):
     every_s: float = 0.0
     keep: dict[str, int] = {}
     named: tuple[str, ...] | None = None
-    widen: bool = False
     boot: tuple[str, ...] = ()
     boot_expect: str = "login:"
     boot_timeout_s: float = 300.0

@@ -204,7 +204,6 @@ class JobRunner:
             keep=asdict(job.settings.retention),
             every_s=job.settings.calendar.period_s(due_ns),
             automatic=False,
-            widen=False,
             job=JobRun(job.name, job.series, due_ns),
         )
 

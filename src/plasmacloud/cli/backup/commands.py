@@ -54,7 +54,7 @@ _taking_options = options(
     option("--metrics", multiple=True, metavar="TENANT", help="Select these FlareDB tenants."),
     option("--images", multiple=True, metavar="POOL", help="Select the images of these pools."),
     option("--store-only", is_flag=True, help="Select no VMs, buckets, metrics or images."),
-    option("--all", "widen", is_flag=True, help="Select everything, also where 0.2.0 kept only the store."),
+    option("--all", "everything", is_flag=True, help="Select everything, also for the role's default directory."),
     option("--election", metavar="URL", help="Also back up the election tables in this PostgreSQL."),
     option(
         "--keep",
@@ -90,9 +90,9 @@ def _read_table(
     named = tuple(f"{kind}/{pattern}" for kind in _KINDS for pattern in given[kind])
     if named and given["store_only"]:
         raise click.UsageError("--store-only cannot be combined with --vms, --buckets, --metrics or --images")
-    if given["widen"] and (named or given["store_only"]):
+    if given["everything"] and (named or given["store_only"]):
         raise click.UsageError("--all cannot be combined with another selection")
-    everything = given["widen"] or not (named or given["store_only"] or _is_unconfigured(settings, place))
+    everything = given["everything"] or not (named or given["store_only"] or _is_unconfigured(settings, place))
     keep = {rule: given[f"keep_{rule}"] for rule in _RULES if given[f"keep_{rule}"] is not None}
     if click.get_current_context().get_parameter_source("keep") is not ParameterSource.DEFAULT:
         keep["last"] = given["keep"]
@@ -107,7 +107,7 @@ def _read_table(
         named=None if everything else named,
         metrics_token_file=str(given["metrics_token_file"] or ""),
         has_election=bool(given["election"]),
-        **{name: given[name] for name in ("widen", "boot", "boot_expect", "boot_timeout_s")},
+        **{name: given[name] for name in ("boot", "boot_expect", "boot_timeout_s")},
         **({"parallel": given["parallel"]} if given.get("parallel") else {}),
     )
     files = functools.cache(lambda: _own_machine(settings, given["machine_config"]))

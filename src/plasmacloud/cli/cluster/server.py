@@ -118,7 +118,7 @@ def server(config: Path | None, check: bool, reload: bool, example: bool, log_le
         for warning in address_warnings(machine, (role.argv for role in roles)):
             click.echo(f"warning: {warning}; see `plasma cluster set-address --help`", err=True)
     if check:
-        _check_upgrade_path(machine)
+        _check_upgrade_path(machine, file)
         click.echo(
             f"{file} is valid: {machine.name} at {machine.address} runs {', '.join(role.name for role in roles)}"
         )
@@ -191,7 +191,7 @@ def _become_release_in_force(file: Path, flags: Sequence[str]) -> None:
             raise ConfigError(str(error), hint=hint) from error
 
 
-def _check_upgrade_path(machine: "MachineConfig") -> None:
+def _check_upgrade_path(machine: "MachineConfig", file: Path) -> None:
     """If the machine is running another release, raise `PlasmaError` unless it may switch to this one.
 
     The `upgrade-machine` of every release runs the new release's ``--check`` before it drains the machine.
@@ -215,7 +215,11 @@ def _check_upgrade_path(machine: "MachineConfig") -> None:
     if state is None or state.program == __version__ or not any(role.pid for role in state.roles):
         return
     if Path(state.release.environment) != Path(sys.prefix).resolve():
+        from plasmacloud.cluster.machine_config import read_machine
+        from plasmacloud.operations.maintenance.old_settings import check_old_settings
+
         asyncio.run(check())
+        check_old_settings(*read_machine(file, lambda _roles: ()), state.program)
 
 
 def _reload(machine: "MachineConfig") -> None:

@@ -71,8 +71,9 @@ def host() -> None:
 @option(
     "--memory-reserve",
     type=click.Choice(["scaled", "fixed"]),
+    default="scaled",
     help="Memory kept from guests unless --memory is given: scaled is 1 GiB, 3% of RAM and 128 MiB per VM; "
-    "fixed is 1 GiB.  [default: scaled; fixed for a host created before 0.4.0]",
+    "fixed is 1 GiB.",
 )
 @option(
     "--device",
@@ -105,7 +106,7 @@ def run(
     advertise: str | None,
     cpus: int | None,
     memory: int | None,
-    memory_reserve: str | None,
+    memory_reserve: str,
     lease: float,
     stop_timeout: float,
     insecure: bool,
@@ -123,7 +124,7 @@ def run(
     """
     from plasmacloud.base.address import is_loopback, parse_address, parse_ip
     from plasmacloud.vmc.host.config import HostConfig, StoreConfig
-    from plasmacloud.vmc.host.memory_reserve import GuestMemory, default_reserve, guest_memory, physical_mib
+    from plasmacloud.vmc.host.memory_reserve import GuestMemory, guest_memory, physical_mib
     from plasmacloud.vmc.host.run import run_host
     from plasmacloud.vmc.model.host_devices import parse_devices
     from plasmacloud.vmc.tls_credentials import speaks_tls
@@ -139,8 +140,7 @@ def run(
         raise ConfigError("--lease must be a whole number of seconds between 2s and 1h")
     tls = settings.tls
     files = {} if tls is None else {"cacert": tls.authority, "cert": tls.certificate, "key": tls.key}
-    default = default_reserve(data_dir)
-    share = GuestMemory(memory >> 20, 0) if memory else guest_memory(physical_mib(), memory_reserve or default)
+    share = GuestMemory(memory >> 20, 0) if memory else guest_memory(physical_mib(), memory_reserve)
     run_host(
         HostConfig(
             name=name,
@@ -157,7 +157,7 @@ def run(
             memory_mib=share.memory_mib,
             vm_overhead_mib=share.vm_overhead_mib,
             uses_all_cpus=not cpus,
-            memory_reserve="" if memory else memory_reserve or default,
+            memory_reserve="" if memory else memory_reserve,
             lease_ttl_s=int(lease),
             stop_within_s=stop_timeout,
             log_level=log_level,

@@ -146,7 +146,7 @@ def replicate(
         click.echo(f"s3://{name} is no longer replicated")
         return
     path = parse_path(target)
-    remote = RemoteBucket(find_account(s3_credentials), *path, deletes, guarded=True)
+    remote = RemoteBucket(find_account(s3_credentials), *path, deletes)
     peer = on_metadata(settings, lambda client: start_replication(Catalog(client, OPERATOR), name, remote))
     click.echo(f"s3://{name} is replicated to {target}")
     if peer is not None and peer.site.role is SiteRole.PROMOTED:

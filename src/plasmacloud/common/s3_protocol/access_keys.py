@@ -18,7 +18,7 @@ class AccessKey(msgspec.Struct, frozen=True, kw_only=True):
 
     If ``iam_since_s`` is set, the key belongs to the IAM user created at that time, and has that user's roles.
     ``for_backup`` marks the leased key of a running backup or restore, to which no policy or quota applies.
-    ``services`` names the APIs that accept it. It is empty in keys of releases up to 0.3.0; see `key_scopes`.
+    ``services`` names the APIs that accept it. A key that names none is valid for S3 only.
     """
 
     id: str

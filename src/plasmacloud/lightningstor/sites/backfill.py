@@ -54,13 +54,12 @@ class Backfill:
                 batch.clear()
         await self._queue(batch, again=False)
 
-    async def step(self, *, native: bool, only_if_empty: bool) -> None:
+    async def step(self, *, native: bool) -> None:
         """Check the next range if it is due. ``native`` means that the destination is LightningStor."""
         if not self.scanning and time.monotonic() < self._due_s:
             return
         try:
-            if self.scanning or not only_if_empty or await anext(self._destination.objects("", 1), None) is None:
-                await self._check_range(native=native)
+            await self._check_range(native=native)
             self.problem = ""
         except S3Failed as error:
             if is_outage(error) or error.code == "InternalError":

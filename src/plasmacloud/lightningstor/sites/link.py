@@ -137,7 +137,7 @@ class BucketLink:
             await requeue_outdated(self._client, bucket.name)
         self._workers.recent.clear()
         if mode is not Mode.MERGE or self._backfill.scanning:
-            await self._backfill.step(native=self._peer is not None, only_if_empty=not remote.guarded)
+            await self._backfill.step(native=self._peer is not None)
         self._workers.resume(route := Route(remote, site.id or str(bucket.created_ms), mode, self._peer))
         self._problem = ""
         if site.role is SiteRole.RETURNING and not self._backfill.scanning:

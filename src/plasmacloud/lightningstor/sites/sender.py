@@ -104,7 +104,7 @@ class ObjectSender:
         self, route: Route, key: str, version: Version, write: ReplicatedWrite, pending: Pending
     ) -> bool:
         """Look at the replica first, unless this is an ordinary change and the destination checks it itself."""
-        checks_here = route.peer is None and route.remote.guarded and bool(pending.changed_ms)
+        checks_here = route.peer is None and bool(pending.changed_ms)
         if write.overwrite or not (write.backfill or checks_here):
             return True
         try:
@@ -165,7 +165,7 @@ class ObjectSender:
             return
         # Without a content type, the HTTP client would add one that differs from the default of S3.
         headers = {"content-type": "binary/octet-stream"} | precedence.portable_headers(version)
-        if route.peer is None and route.remote.guarded:
+        if route.peer is None:
             marked = headers | {precedence.FOREIGN_MARK: str(write.mark)}
             if sum(len(f"{name}{value}".encode()) for name, value in marked.items()) <= _AMAZON_METADATA_BYTES:
                 headers = marked

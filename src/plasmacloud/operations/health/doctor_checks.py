@@ -59,7 +59,6 @@ class DoctorInputs(msgspec.Struct, frozen=True, kw_only=True):
     sources: Mapping[str, int] = {}
     coverage: Coverage = Coverage()
     shut_down: bool = False
-    unscoped_keys: tuple[str, ...] = ()
     hosts_without_kvm: tuple[str, ...] = ()
     inventory: Inventory = Inventory(hosts={}, pools={}, vms={})
     lease_s: int = 0
@@ -82,19 +81,7 @@ def run_checks(facts: DoctorInputs) -> list[Advice]:
         *_of_authority(facts),
         *_of_certificates(facts),
         *_of_releases(facts),
-        *_of_access_keys(facts),
     ]
-
-
-def _of_access_keys(facts: DoctorInputs) -> Iterator[Advice]:
-    for key in facts.unscoped_keys:
-        yield Advice(
-            subject=f"the access key {key}",
-            says="does not record what it was issued for: limit it to S3, or add --service ec2 if it manages VMs",
-            command=f"plasma s3 user set {key} --service s3",
-            cures=True,
-            runbook="access-key-without-a-scope",
-        )
 
 
 def _of_access(facts: DoctorInputs) -> Iterator[Advice]:

@@ -7,16 +7,12 @@ import msgspec
 
 from plasmacloud.backup.inventory import read_coverage, read_sources
 from plasmacloud.backup.records import ACCESS, REPORTS, MachineAccess, Report
-from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.stored_json import decode_or_none
-from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster import records as cluster_records
 from plasmacloud.cluster.conditions import read_clocks
 from plasmacloud.cluster.members import list_machines
-from plasmacloud.common.s3_protocol.key_scopes import keys_of_unknown_origin
 from plasmacloud.control.cluster_level import read_status
-from plasmacloud.lightningstor.recovery.store_link import metadata_store
 from plasmacloud.operations.health.doctor_checks import DoctorInputs, Space
 from plasmacloud.vmc.model.failover_settings import LEASE_KEY, failover_settings_in
 from plasmacloud.vmc.model.migration_settings import HostStop, read_host_stop
@@ -54,22 +50,12 @@ async def gather_inputs(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
         sources=await read_sources(client, tls),
         coverage=await read_coverage(client),
         shut_down=bool((await client.get(cluster_records.SHUTDOWN)).kvs),
-        unscoped_keys=await _unscoped_keys(client, tls),
         hosts_without_kvm=tuple(name for name, it in inventory.hosts.items() if it.record and it.record.kvm_unusable),
         inventory=inventory,
         with_second_link=tuple(machine.name for machine in listed if machine.second_address),
         lease_s=failover_settings_in({each.key.decode(): each for each in await client.get(LEASE_KEY)}).lease_s,
         stops_migrate=await read_host_stop(client) is HostStop.MIGRATE,
     )
-
-
-async def _unscoped_keys(client: Client, tls: "TlsFiles | None") -> tuple[str, ...]:
-    try:
-        client_tls = None if tls is None else ClientTls(tls)
-        async with metadata_store(client, lambda endpoints: Client(endpoints, tls=client_tls)) as metadata:
-            return await keys_of_unknown_origin(client, metadata)
-    except (PlasmaError, msgspec.MsgspecError):
-        return ()
 
 
 async def _members(client: Client) -> dict[str, str]:

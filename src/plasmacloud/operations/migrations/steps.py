@@ -28,6 +28,12 @@ MIGRATIONS: Final = (
         store_keys.EC2,
         "plasmacloud.vmc.ec2.termination_protection:adopt_earlier_protection",
     ),
+    Migration(
+        "access-key-scopes",
+        5,
+        store_keys.OBJECT_METADATA + "keys/",
+        "plasmacloud.lightningstor.old_key_scopes:record_key_scopes",
+    ),
     Migration("shared-images", 8, store_keys.IMAGES, "plasmacloud.vmc.service.image_sharing:state_earlier_sharing"),
 )
 """In the order in which they run. Levels never fall along the list."""

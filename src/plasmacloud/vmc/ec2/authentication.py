@@ -10,7 +10,6 @@ import msgspec
 
 from plasmacloud.client import Client
 from plasmacloud.common.s3_protocol.access_keys import ACCESS_KEYS, STORE_LINK, AccessKey
-from plasmacloud.common.s3_protocol.key_scopes import services_of
 from plasmacloud.common.s3_protocol.signing import ALGORITHM, TIME_FORMAT, Signer, canonical_request, same
 from plasmacloud.identity.verifier import Caller, Suspended, Verifier
 from plasmacloud.vmc.ec2.errors import Ec2Error
@@ -74,10 +73,7 @@ async def read_key(client: Client, connect: Connect | None, key_id: str) -> Acce
     else:
         async with connect(msgspec.json.decode(link.value, type=_StoreLink).endpoints) as separate:
             stored = (await separate.get(name)).first
-    if stored is None:
-        return None
-    key = msgspec.json.decode(stored.value, type=AccessKey)
-    return msgspec.structs.replace(key, services=await services_of(client, stored))
+    return None if stored is None else msgspec.json.decode(stored.value, type=AccessKey)
 
 
 def identify(claim: Claim, key: AccessKey | None, verifier: Verifier) -> Caller:

@@ -6,7 +6,6 @@
     keeper.sock             the keeper's control socket
     incarnation             the ID of the most recent keeper
     last-run                until when that keeper ran; see `keeper.last_run`
-    scaled-reserve          marks a host whose memory reserve grows by default; see `memory_reserve`
     next-keeper.log         output of a new keeper version's dry run
     agent.log               the agent's output other than its log, such as a crash traceback
     switch.log              the same for the switch

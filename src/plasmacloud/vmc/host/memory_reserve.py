@@ -1,19 +1,15 @@
 """How much of a machine's memory its guests may use.
 
 The ``fixed`` reserve is 1 GiB. The ``scaled`` reserve covers the roles, page tables and the page cache, which grow with
-the machine, and the QEMU and firmware processes of each VM. It is the default only for new hosts, because an upgrade
-must not take away capacity that running VMs need in order to restart.
+the machine, and the QEMU and firmware processes of each VM.
 """
 
-import contextlib
 import os
-from pathlib import Path
 from typing import Final, NamedTuple
 
 VM_OVERHEAD_MIB: Final = 128
 _FIXED_MIB: Final = 1024
 _SCALED_PERCENT: Final = 3
-_MARKER: Final = "scaled-reserve"
 
 
 class GuestMemory(NamedTuple):
@@ -33,13 +29,3 @@ def guest_memory(total_mib: int, reserve: str) -> GuestMemory:
         return GuestMemory(max(total_mib // 2, total_mib - _FIXED_MIB), 0)
     reserved_mib = _FIXED_MIB + total_mib * _SCALED_PERCENT // 100 + VM_OVERHEAD_MIB
     return GuestMemory(max(total_mib // 2, total_mib - reserved_mib), VM_OVERHEAD_MIB)
-
-
-def default_reserve(data_dir: Path) -> str:
-    """Return the reserve of the host in this data directory, and record it if the host is new."""
-    with contextlib.suppress(OSError):  # The keeper reports an unusable directory.
-        if (data_dir / "incarnation").exists():
-            return "scaled" if (data_dir / _MARKER).exists() else "fixed"
-        data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-        (data_dir / _MARKER).touch(0o600)
-    return "scaled"

@@ -9,7 +9,6 @@ from plasmacloud.client import Txn
 from plasmacloud.common.network_model.addresses import Allocation, allocate
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.control.cluster_level import require_settings
-from plasmacloud.identity.project_limits import has_strict_defaults
 from plasmacloud.identity.projects import is_full_name, project_of, qualify, short_name
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import (
@@ -101,9 +100,8 @@ async def admit(
     for refusal in () if exempt else (*now.quota_refusals([spec]), *now.size_refusals(before, spec)):
         raise QuotaExceeded(refusal.problem, hint=refusal.hint)
     _check_selectors(now, before, spec, warn, is_inherited=exempt or (before is None and is_copy(spec)))
-    is_strict = not exempt and has_strict_defaults(now.view, spec.project)
     for refusal in host_refusals(before, spec, now.inventory):
-        if is_strict and spec.running:
+        if spec.running and not exempt:
             raise TooLarge(refusal.problem, hint=refusal.hint)
         if warn is not None and not spec.running:
             warn(f"{spec.name} cannot start yet: {refusal.problem}; {refusal.hint}")
