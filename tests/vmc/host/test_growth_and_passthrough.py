@@ -52,7 +52,7 @@ def test_a_linux_guest_grows_uses_its_new_size_migrates_and_fails_over(tmp_path:
         cloud.plasma("vm", "migrate", "db", "--to", "h2")
         assert (size(), cloud.shell("db", "tail -c 5 /mnt/file")) == ((3, booted_mib + 512), "kept")
 
-        assert "until h2 has the capacity" in cloud.plasma("vm", "set", "db", "--memory", "2GiB")
+        assert "no host is large enough" in cloud.cli("vm", "set", "db", "--memory", "2GiB").output
         said = cloud.plasma("vm", "set", "db", "--memory", "512MiB")
         assert "at the next start: size" in said
         assert "cannot lose memory" in said

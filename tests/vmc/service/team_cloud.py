@@ -124,6 +124,12 @@ def with_cloud(test: Callable[[Cloud], Awaitable[None]]) -> Callable[[Store], No
     return run
 
 
+async def create_waiting(cloud: Cloud, user: str, name: str, **settings: object) -> None:
+    """Start a VM that fits no host. Only a stopped one can be created."""
+    await cloud.ok(user, "PUT", f"/v1/vms/{name}", VM | {"memory_mib": 5000, "running": False, **settings})
+    await cloud.ok(user, "POST", f"/v1/vms/{name}/start")
+
+
 async def populate(cloud: Cloud) -> None:
     """Give both teams a VM ``web`` on a network ``lan`` with the same subnet, and the second team some more."""
     for user, project in (("ann", "shop"), ("bob", "zebra")):
@@ -131,5 +137,5 @@ async def populate(cloud: Cloud) -> None:
         web = await cloud.ok(user, "PUT", f"/v1/vms/web@{project}?wait=50s", VM | {"network": "lan"})
         assert (web["status"]["state"], web["status"]["address"]) == ("running", "10.0.0.2")
     await cloud.ok("bob", "PUT", "/v1/vms/zebra-db@zebra?wait=50s", {"image": "zebra-gold", "memory_mib": 900})
-    await cloud.ok("bob", "PUT", "/v1/vms/zebra-big@zebra", VM | {"memory_mib": 5000, "mac": "52:54:00:00:00:01"})
+    await create_waiting(cloud, "bob", "zebra-big@zebra", mac="52:54:00:00:00:01")
     await cloud.ok("bob", "PUT", "/v1/security-groups/zebra-ssh@zebra", {"allow": ["tcp/22 from lan"]})

@@ -11,7 +11,7 @@ from unittest import mock
 
 import msgspec
 import pytest
-from team_cloud import IMAGES, LAN, VM, populate, with_cloud
+from team_cloud import IMAGES, LAN, VM, create_waiting, populate, with_cloud
 
 from plasmacloud.base.release_levels import LEVEL
 from plasmacloud.common.network_model import records as network
@@ -150,7 +150,7 @@ async def test_a_user_of_two_projects_sees_both_in_every_list_unless_one_is_sele
     await populate(cloud)
     await cloud.ok("root", "PUT", "/v1/networks/hidden-lan", LAN)
     await cloud.ok("root", "PUT", "/v1/vms/hidden-db?wait=50s", VM)
-    await cloud.ok("root", "PUT", "/v1/vms/hidden-big", VM | {"memory_mib": 5000})
+    await create_waiting(cloud, "root", "hidden-big")
     await cloud.client.put(iam.PROJECTS + "hidden", msgspec.json.encode(iam.Project(name="hidden")))
     with mock.patch.dict(IMAGES, {"hidden@third": 1}):
         await cloud.advertise()

@@ -35,7 +35,8 @@ def test_a_start_without_capacity_is_listed_watched_and_cancelled(plane, vm_stor
     def plasma(*words):
         return invoke("--endpoints", vm_store.address, "--timeout", "60s", *words)
 
-    plasma("vm", "create", "ticker", "huge", "--memory", "100GiB", "--no-wait")
+    plasma("vm", "create", "ticker", "huge", "--memory", "100GiB", "--stopped")
+    plasma("vm", "start", "huge", "--no-wait")
     assert [task["id"] for task in json.loads(plasma("task", "list", "-o", "json").stdout)] == ["start/huge"]
     assert "is still running after" in plasma("task", "watch", "start/huge", "--within", "300ms").stderr
     assert plasma("task", "cancel", "start/huge").stdout == "start/huge is cancelled\n"

@@ -146,8 +146,10 @@ def test_requests_fail_clearly_without_the_store(tmp_path: Path) -> None:
 
 def test_a_pending_request_returns_202_with_the_reason(plane: RunningPlane, api: Api) -> None:
     big = {"image": "ticker", "memory_mib": 5000}
+    assert api.curl("PUT", "/v1/vms/big", big).status >= 400, "no host is large enough"
+    api.curl("PUT", "/v1/vms/big", big | {"running": False})
     for wait in ("", "?wait=300ms"):
-        said = api.curl("PUT", f"/v1/vms/big{wait}", big)
+        said = api.curl("PUT", f"/v1/vms/big{wait}", big | {"running": True})
         assert said.status == 202
         plane.do(lambda plane: plane.until(lambda now: now.vms["big"].owner is not None))
     assert said.body["status"]["state"] == "waiting"
@@ -159,8 +161,9 @@ def test_waiting_requests_are_answered_before_shutdown(plane: RunningPlane, vm_s
     api.start()
     try:
         with ThreadPoolExecutor() as thread:
-            waiting = thread.submit(api.curl, "PUT", "/v1/vms/big?wait=1h", {"image": "ticker", "memory_mib": 5000})
-            plane.do(lambda plane: plane.until(lambda now: "big" in now.vms and now.vms["big"].owner is not None))
+            api.curl("PUT", "/v1/vms/big", {"image": "ticker", "memory_mib": 5000, "running": False})
+            waiting = thread.submit(api.curl, "POST", "/v1/vms/big/start?wait=1h")
+            plane.do(lambda plane: plane.until(lambda now: now.vms["big"].spec.running))
             api.process.signal(signal.SIGTERM)
             assert waiting.result(DEADLINE_S).status == 202
         assert api.process.wait(DEADLINE_S) == 0

@@ -170,7 +170,9 @@ def _on(inventory: Any, name: str) -> str:
 
 
 def test_a_vm_that_fits_nowhere_reports_what_each_host_lacks(plane: RunningPlane, plasma: Plasma) -> None:
-    late = plasma("vm", "create", "ticker", "big", "--memory", "5GiB", "--within", "300ms")
+    assert "no host is large enough" in plasma("vm", "create", "ticker", "big", "--memory", "5GiB").stderr
+    plasma("vm", "create", "ticker", "big", "--memory", "5GiB", "--stopped")
+    late = plasma("vm", "start", "big", "--within", "300ms")
     assert late.exit_code == ExitCode.FAILED
     wait_until(lambda: vm(plasma, "big")["state"] == "waiting", "the controller has tried to place the VM")
     late = plasma("vm", "start", "big", "--within", "300ms")
@@ -182,7 +184,8 @@ def test_a_vm_that_fits_nowhere_reports_what_each_host_lacks(plane: RunningPlane
 
 def test_ctrl_c_reports_that_the_request_continues(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
     output = tmp_path / "output"
-    argv = [*PLASMA, "vm", "create", "ticker", "big", "--memory", "5GiB"]
+    plasma("vm", "create", "ticker", "big", "--memory", "5GiB", "--stopped")
+    argv = [*PLASMA, "vm", "start", "big"]
     with output.open("wb") as file, launch(argv, stderr=file, start_new_session=True) as launching:
         try:
             wait_until(lambda: "is waiting: no host has capacity" in output.read_text(), explain=output.read_text)
