@@ -204,7 +204,7 @@ NOT_SETTINGS = re.compile(
     r"--(yes|confirm|dry-run|trial|wait|no-wait|within)|--(remove|deny)-.*"
 )
 BOOKKEEPING = re.compile(
-    r"/(audit|log|tasks|served|changes|allocation|cursors)\b|\.(rescheduled_ns|changed_ms|version)\b|/claims?/"
+    r"/(audit|log|tasks|served|changes|allocation|cursors|migrations|migrating)\b|\.(rescheduled_ns|changed_ms|version)\b|/claims?/"
 )
 """The records and fields that note when or how often something was changed."""
 

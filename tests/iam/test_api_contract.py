@@ -27,7 +27,7 @@ pytestmark = pytest.mark.extended
 VM, NETWORK = "hushvm@shop", "hushnet@shop"
 SECRETS = re.compile(r"hush\w+")
 """Matches everything that belongs to the project shop."""
-VOLATILE = re.compile(r"/plasmacloud/(iam/v1/(audit/|public/served)|assessment/)")
+VOLATILE = re.compile(r"/plasmacloud/(iam/v1/(audit/|public/served)|assessment/|release/)")
 
 
 class Site(TeamSite):
