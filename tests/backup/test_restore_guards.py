@@ -1,13 +1,17 @@
-"""A restore takes no address that belongs to another VM."""
+"""A restore takes no address that belongs to another VM, and reports one that it cannot give back."""
 
 import asyncio
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
 from plasmacloud.backup.services import vm_restore
+from plasmacloud.client import Txn
+from plasmacloud.common.network_model.nics import Nic
 from plasmacloud.vmc.model.records import VmSpec
+from support.memory_store import MemoryClient, asynchronous
 
 SAVED = VmSpec(name="db", uuid="saved", image="", running=False)
 
@@ -22,3 +26,12 @@ def test_a_restored_vm_takes_no_elastic_ip_that_is_in_use_or_was_released(monkey
     restore = vm_restore.VmRestore(None, None, remarks.append)
     asyncio.run(restore._reassociate(SAVED, SimpleNamespace(name="ip"), "192.0.2.1"))
     assert remarks[0].endswith(reason)
+
+
+@asynchronous
+async def test_a_restore_reports_that_the_network_of_the_vm_is_gone():
+    spec, remarks = replace(SAVED, segment=str(Nic("socket", "lan", "10.0.0.5", 24))), []
+    saved = SimpleNamespace(spec=spec, groups={}, associations=None, seed=None, ec2={})
+    restore = vm_restore.VmRestore(MemoryClient(), None, remarks.append, exempt=True)
+    await restore._create(saved, replace(spec, uuid="0123456789abcdef"), Txn())
+    assert "the network lan does not exist" in remarks[0]

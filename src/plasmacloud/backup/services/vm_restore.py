@@ -42,7 +42,7 @@ from plasmacloud.vmc.model.site_roles import SiteLink, from_backup
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.model.trash import TRASH
 from plasmacloud.vmc.service import vms as vm_service
-from plasmacloud.vmc.service.adoption import list_orphans
+from plasmacloud.vmc.service.adoption import list_orphans, network_warnings
 from plasmacloud.vmc.service.vms.memberships import reassociate
 
 _OLD_DISK_S: Final = 15.0
@@ -125,9 +125,12 @@ class VmRestore:
             also = also.then(*await restoring_ec2_records(self._client, spec, saved.ec2))
         site = self._site_link(saved.spec, spec)
         spec = replace(with_origins(spec, saved.spec), running=spec.running and site is None)
+        wanted = spec
         spec = await vm_service.create(
             self._client, spec, saved.seed, also=lambda _: also, exempt=self._exempt, site=site
         )
+        for warning in network_warnings(wanted, spec):
+            self._say(warning)
         if site is not None:
             self._say(
                 f"{spec.name} stays off, because it was replicated, and the other site may run it or have newer data; "

@@ -63,10 +63,11 @@ async def adopt_disk(client: "Client", disk: str, name: str = "") -> OrphanedDis
         groups=definition.groups,
         site=saved.site_link and replace(saved.site_link, store_id=""),  # It may be outdated, as after a restore.
     )
-    return replace(_describe(replicas), vm=name, warnings=_network_warnings(saved, created))
+    return replace(_describe(replicas), vm=name, warnings=network_warnings(saved, created))
 
 
-def _network_warnings(saved: VmSpec, created: VmSpec) -> tuple[str, ...]:
+def network_warnings(saved: VmSpec, created: VmSpec) -> tuple[str, ...]:
+    """Report that a VM which was created from saved settings has lost its address, because its network is gone."""
     if (nic := parse_nic(saved.segment)) is None or parse_nic(created.segment) is not None:
         return ()
     return (
