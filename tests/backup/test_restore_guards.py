@@ -11,6 +11,7 @@ from plasmacloud.backup.services import vm_restore
 from plasmacloud.client import Txn
 from plasmacloud.common.network_model.nics import Nic
 from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.service.vms import memberships
 from support.memory_store import MemoryClient, asynchronous
 
 SAVED = VmSpec(name="db", uuid="saved", image="", running=False)
@@ -21,10 +22,9 @@ SAVED = VmSpec(name="db", uuid="saved", image="", running=False)
 )
 def test_a_restored_vm_takes_no_elastic_ip_that_is_in_use_or_was_released(monkeypatch, address, holder, reason):
     topology, remarks = Mock(floating={"ip": Mock(address=address, to=holder)}), []
-    monkeypatch.setattr(vm_restore, "change", AsyncMock(side_effect=lambda _client, edit, **_: edit(topology)))
-    monkeypatch.setattr(vm_restore, "begin_associations", Mock())
-    restore = vm_restore.VmRestore(None, None, remarks.append)
-    asyncio.run(restore._reassociate(SAVED, SimpleNamespace(name="ip"), "192.0.2.1"))
+    monkeypatch.setattr(memberships, "change", AsyncMock(side_effect=lambda _client, edit, **_: edit(topology)))
+    monkeypatch.setattr(memberships, "begin_associations", Mock())
+    asyncio.run(memberships.reassociate(None, SAVED, SimpleNamespace(name="ip"), "192.0.2.1", remarks.append))
     assert remarks[0].endswith(reason)
 
 
