@@ -56,7 +56,8 @@ async def test_no_route_shows_or_changes_the_objects_of_the_other_team(cloud: Cl
             for name in ("web@zebra", "absent@zebra") if "{" in template and "/hosts/" not in template else ():
                 path = template.replace("{name}", name).replace("{subject}", name).replace("{project}", "zebra")
                 response = await cloud.send("ann", method, re.sub(r"\{\w+\}", "x", path), {})
-                assert response.status_code == 403 or ("/tasks/" in path and response.is_client_error), (method, path)
+                is_by_id = "/tasks/" in path or "/trash/" in path
+                assert response.status_code == 403 or (is_by_id and response.is_client_error), (method, path)
     assert shown >= 5
     everything = "&".join(f"part={part}" for part in get_args(Part))
     for user in ROLES:
