@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL
 from plasmacloud.guests import linux
@@ -28,6 +29,8 @@ from plasmacloud.lab.targets.cluster.upgrade.workload import VMS, Workload
 
 _SETTINGS: Final = (("cluster", "failover", "show"), ("cluster", "migration", "show"))
 """The commands that show the settings which an upgrade must keep."""
+_MIGRATION: Final = store_keys.RELEASE + "migrations/shared-images"
+"""The key that records a migration which waits for the new release level."""
 
 
 async def drive_plain_upgrade(rig: ClusterRig) -> None:
@@ -123,6 +126,11 @@ async def _resume(rig: ClusterRig, load: Workload, package: Path, remaining: str
 
 async def _finish(rig: ClusterRig, load: Workload) -> None:
     await rig.until_level_rises("h1")
+
+    async def has_migrated() -> bool:
+        return _MIGRATION in await rig.plasma("h1", "kv", "get", "--prefix", _MIGRATION, "--keys-only")
+
+    await rig.until("the store is migrated", has_migrated)
     status, output = await rig.run("h3", "cluster", "upgrade-machine", "--back")
     is_refused = status == ExitCode.NOT_EXECUTED and f"release level {LEVEL}" in output
     rig.observe("upgraded", f"going back at level {LEVEL} exits with {status}", ok=is_refused)
