@@ -25,12 +25,11 @@ from plasmacloud.cluster import records as machines
 from plasmacloud.common.http_api import discovery
 from plasmacloud.common.network_model import records as networks
 from plasmacloud.control import cluster_level
-from plasmacloud.control.cluster_level import LEVEL_KEY, advance, check_release, read_level, require_settings, set_hold
+from plasmacloud.control.cluster_level import LEVEL_KEY, advance, check_release, read_level, set_hold
 from plasmacloud.flaredb import records as metrics
 from plasmacloud.lightningstor import records as objects
 from plasmacloud.rpc.status import RpcError, StatusCode
 from plasmacloud.vmc.model import records as vms
-from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.storage_records import DIRECTORIES
 from support.races import each_race
 from support.wait import DEADLINE_S
@@ -200,18 +199,14 @@ def test_a_store_user_that_may_not_read_the_level_gets_the_previous_one(monkeypa
 
 
 def test_a_new_setting_is_refused_with_the_machines_that_lag(run, monkeypatch):
-    monkeypatch.setitem(FEATURE_LEVELS, "Devices.firmware", LEVEL)
-    plain = vms.VmSpec(name="db", uuid="u", image="i")
-    changed = msgspec.structs.replace(plain, devices=Devices(firmware="uefi"))
+    monkeypatch.setitem(FEATURE_LEVELS, "firmware", LEVEL)
 
     async def scenario(client):
         await start(client, "host", as_previous_release)
-        await require_settings(client, None, plain)
-        await require_settings(client, changed, changed)
         with pytest.raises(LevelError, match=rf"firmware needs release level {LEVEL}, .*n2 \({PREVIOUS}\)"):
-            await require_settings(client, plain, changed)
+            await cluster_level.require(client, "firmware")
         await start(client, "host")
-        await require_settings(client, plain, changed)
+        await cluster_level.require(client, "firmware")
 
     run(scenario)
 

@@ -7,7 +7,7 @@ import pytest
 from client_calls import run_with_client
 from msgspec.structs import replace
 
-from plasmacloud.base.release_levels import FEATURE_LEVELS, LEVEL, LevelError
+from plasmacloud.base.release_levels import LEVEL, LevelError
 from plasmacloud.common.network_model.records import Central, Voter
 from plasmacloud.control.record_rewrite import NEEDED_LEVEL, rewrite
 from plasmacloud.flaredb import records as metrics
@@ -57,13 +57,6 @@ def test_a_part_with_only_unknown_fields_is_not_omitted():
 @pytest.mark.parametrize("stored", [None, b"", b"[1]", b"\xff", msgspec.json.encode(SPEC)])
 def test_without_unknown_fields_the_encoding_is_the_usual_one(stored):
     assert rewrite(stored, SPEC) == msgspec.json.encode(SPEC)
-
-
-def test_a_record_states_its_level_for_as_long_as_it_uses_a_new_setting(monkeypatch):
-    monkeypatch.setitem(FEATURE_LEVELS, "Devices.vlan", LEVEL)
-    stored = rewritten({}, SPEC)
-    assert stored[NEEDED_LEVEL] == LEVEL
-    assert NEEDED_LEVEL not in rewritten(stored, replace(SPEC, devices=Devices()))
 
 
 def test_an_object_is_not_changed_if_it_uses_an_appended_field():

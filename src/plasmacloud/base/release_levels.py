@@ -5,7 +5,7 @@ every machine has accepted a release. Only adjacent releases run together, so wh
 no check. Stored data of every release stays readable.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
@@ -30,8 +30,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 
-A setting is listed as ``Struct.field``, and is in use when it differs from its default. A format has a descriptive
-name, which its writer passes to `cluster_level.require`.
+The writer passes the name to `cluster_level.require` or `cluster_level.allows` before its first write.
 """
 
 
@@ -55,25 +54,6 @@ def level_of(release: str) -> int:
     if major < len(_FIRST_LEVELS):
         return _FIRST_LEVELS[major] + minor
     return LEVEL + 1 + major - len(_FIRST_LEVELS) + minor
-
-
-def settings_in(value: object) -> Iterator[str]:
-    """Yield the settings of `FEATURE_LEVELS` that a record uses, including those of the records within it."""
-    if isinstance(value, msgspec.Struct):
-        for name in value.__struct_fields__:
-            setting, content = f"{type(value).__name__}.{name}", getattr(value, name)
-            if setting in FEATURE_LEVELS and content != _default(value, name):
-                yield setting
-            if content and not isinstance(content, str | int):
-                yield from settings_in(content)
-    elif isinstance(value, tuple | list | dict):
-        for item in value.values() if isinstance(value, dict) else value:
-            yield from settings_in(item)
-
-
-def _default(record: msgspec.Struct, name: str) -> object:
-    field = next(field for field in msgspec.structs.fields(record) if field.name == name)
-    return field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
 
 
 def encode_registration(record: msgspec.Struct, level: int = LEVEL) -> bytes:

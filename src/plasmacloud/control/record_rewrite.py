@@ -3,15 +3,15 @@
 Every writer that replaces a record which others also write encodes it with `rewrite`. A report that one server builds
 from its own state, such as a registration, is encoded afresh: it must not repeat the claims of an earlier process.
 
-Keeping a field is not always enough, because a writer that does not understand a setting may contradict it. A record
-that uses a setting of `FEATURE_LEVELS` therefore states that level, and older releases refuse to change the record.
+Keeping a field is not always enough, because a writer that does not understand a setting may contradict it. A later
+release can therefore state its level in a record, and this release then refuses to change the record.
 """
 
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from plasmacloud.base.release_levels import FEATURE_LEVELS, LEVEL, LevelError, release_of, settings_in
+from plasmacloud.base.release_levels import LEVEL, LevelError, release_of
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client.ops import Txn, delete, mod_revision, put
 from plasmacloud.client.types import KeyValue
@@ -37,8 +37,6 @@ def rewrite(stored: KeyValue | bytes | None, record: msgspec.Struct) -> bytes:
     after = msgspec.to_builtins(record, str_keys=True)
     if before.get("uuid") == after.get("uuid"):  # Otherwise the name has been reused.
         _copy_unknown(record, before, after)
-    if level := max((FEATURE_LEVELS[setting] for setting in settings_in(record)), default=0):
-        after[NEEDED_LEVEL] = level
     return msgspec.json.encode(after)
 
 

@@ -19,7 +19,6 @@ from plasmacloud.client import Client, Txn, delete, exists, put
 from plasmacloud.client.ops import Op
 from plasmacloud.client.types import KeyValue
 from plasmacloud.common.tasks.origin import SCHEDULE, Origin, current_origin
-from plasmacloud.control.cluster_level import require_settings
 from plasmacloud.control.record_rewrite import swap_record
 from plasmacloud.identity.records import DEFAULT_PROJECT, PROJECTS
 from plasmacloud.vmc.model.records import VmSpec
@@ -90,8 +89,7 @@ class JobRecords(Generic[J]):
             earlier = [old.settings, old.settings.with_current_vms(specs, old.settings)] if old else []
             settings = edit(earlier[-1] if earlier else None).with_current_vms(specs, *earlier)
             settings.check()
-            await require_settings(client, None, settings := settings.normalized())
-            settings = await self.validate(client, settings)
+            settings = await self.validate(client, settings.normalized())
             if old is None:
                 job = self.record(name=name, id=secrets.token_hex(8), settings=settings, created_ns=time.time_ns())
             else:

@@ -19,7 +19,6 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, Txn, delete, mod_revision, put
 from plasmacloud.common.http_api.http_client import parse_url
-from plasmacloud.control.cluster_level import require_settings
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.network_names import stored
 from plasmacloud.vmc.sites.names import inverse
@@ -116,8 +115,7 @@ async def change_settings(
 ) -> SiteSettings:
     for _ in range(_ATTEMPTS):
         record = (await client.get(SETTINGS)).first
-        settings = change(old := decode(record, SiteSettings) or SiteSettings())
-        await require_settings(client, old, settings)
+        settings = change(decode(record, SiteSettings) or SiteSettings())
         txn = (also or Txn()).when(mod_revision(SETTINGS) == (record.mod_revision if record else 0))
         if (await client.txn(txn.then(put(SETTINGS, rewrite(record, settings))))).succeeded:
             return settings

@@ -22,7 +22,6 @@ from plasmacloud.common.network_model.changes import change as change_topology
 from plasmacloud.common.network_model.nics import is_on_ovn, parse_nic
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import Topology
-from plasmacloud.control.cluster_level import require_settings
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.identity.projects import qualify
 from plasmacloud.vmc.model.admission import BLANK
@@ -90,7 +89,6 @@ async def update(
                 before = replace(before, hosts=(*before.hosts, *seen.site.hosts))
             if violation := judge(spec.name, before, changed.site_link, grounds):
                 await refuse(client, violation)
-        await require_settings(client, spec, changed)
         txn = (also or Txn()).when(mod_revision(key) == record.mod_revision).then(put(key, rewrite(record, changed)))
         if (await client.txn(txn)).succeeded:
             return changed

@@ -13,7 +13,6 @@ from plasmacloud.client.mirror import read_prefixes
 from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off
 from plasmacloud.common.network_model.errors import InvalidNetwork
 from plasmacloud.common.network_model.validation import check_name
-from plasmacloud.control.cluster_level import require_settings
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.identity.actor import UNRESTRICTED, Actor
 from plasmacloud.identity.project_limits import (
@@ -125,7 +124,6 @@ async def change_limits(client: "Client", project: str, edit: Callable[[ProjectL
         limits = _normalized(edit(limits_in(view, project)))
         if project == DEFAULT_PROJECT and limits.bucket_bytes is not None:
             raise ConfigError("the project default cannot have a bucket quota", hint="set a quota on each bucket")
-        await require_settings(client, limits_in(view, project), limits)
         txn = claim(view, project, exclusive=False).then(
             put(LIMITS + project, rewrite(view.get(LIMITS + project), limits))
         )

@@ -8,7 +8,6 @@ from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Txn
 from plasmacloud.common.network_model.addresses import Allocation, allocate
 from plasmacloud.common.network_model.errors import NetworkError
-from plasmacloud.control.cluster_level import require_settings
 from plasmacloud.identity.projects import is_full_name, project_of, qualify, short_name
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import (
@@ -94,7 +93,6 @@ async def admit(
     configure(spec, UNCHANGED)  # Some checks depend on the kind of network, which is known only now.
     for refusal in () if exempt else allowance_refusals(before, spec, now.limits):
         raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
-    await require_settings(client, before, spec)
     for refusal in refusals(before, spec, now.inventory, needs_images=not exempt):
         raise VmError(refusal.problem, hint=refusal.hint)
     for refusal in () if exempt else (*now.quota_refusals([spec]), *now.size_refusals(before, spec)):
