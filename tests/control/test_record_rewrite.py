@@ -61,7 +61,7 @@ def test_without_unknown_fields_the_encoding_is_the_usual_one(stored):
 
 def test_an_object_is_not_changed_if_it_uses_an_appended_field():
     def change(appended):
-        stored = objects.pack(objects.Version(blob=[bytes(16), 5, False, 0, appended]))
+        stored = objects.pack(objects.Version(blob=[bytes(16), 5, False, 0, b"", appended]))
         return ObjectChange(None, BUCKET, "key", HeadState(1, objects.decode_version(stored), 1, stored))
 
     assert change(0).head.blob.size == 5
