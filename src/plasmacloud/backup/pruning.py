@@ -2,7 +2,7 @@
 
 import socket
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final, TypedDict
 
 import msgspec
@@ -14,7 +14,7 @@ from plasmacloud.backup.destinations import BackupDestination, stored_sources
 from plasmacloud.backup.holds import unheld
 from plasmacloud.backup.jobs.store import list_jobs
 from plasmacloud.backup.ownership import claim_home
-from plasmacloud.backup.records import BY_COMMAND, BY_SCHEDULE, NAME, name_at
+from plasmacloud.backup.records import BY_COMMAND, BY_SCHEDULE, NAME, Backup, name_at
 from plasmacloud.backup.retention import Retention, find_prunable
 from plasmacloud.base.errors import PlasmaError, StorageError, reported_as
 from plasmacloud.base.logging import get_logger
@@ -89,8 +89,17 @@ async def prune(
     backups = await place.backups()
     prunable = find_prunable(backups, series, keep, time.time_ns())
     own = [each for each in prunable if identity is None or each.identity in ("", identity)]
+    return await remove_backups(place, own, client)
+
+
+async def remove_backups(place: BackupDestination, doomed: Sequence[Backup], client: Client | None = None) -> int:
+    """Delete the backups that are not held, and the chunks that only they used. Return the number of these backups.
+
+    The caller has locked the place. Interrupted deletions are completed.
+    """
+    backups = await place.backups()
     async with place.blobs() as blobs:
-        async with unheld(client, own) as expired:
+        async with unheld(client, doomed) as expired:
             chunked = [each.name for each in expired if each.layout] + await references.unreleased(blobs)
             others = [each.name for each in backups if each.layout]
             unused = await references.find_unused(blobs, chunked, others) if chunked else ChunkSet()
