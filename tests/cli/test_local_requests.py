@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import pkgutil
 import re
 import socket
 from pathlib import Path
@@ -12,6 +13,7 @@ import msgspec
 import pytest
 from litestar import Litestar, Request
 
+from plasmacloud import operations, vmc
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.problems import Problem
@@ -24,12 +26,15 @@ from plasmacloud.common.audit.entries import ENTRIES, HEAD, INTENTS, PREFIX, Ent
 from plasmacloud.common.http_api.access import Access, make_access
 from plasmacloud.common.http_api.authentication import PEER_SCOPE_KEY
 from plasmacloud.common.http_api.guard import needs
+from plasmacloud.common.http_api.route_loading import routes_in
 from plasmacloud.identity.actor import Actor
 from plasmacloud.identity.decisions import Decision
 from plasmacloud.operations.api.app import make_app
 from plasmacloud.operations.api.local import find_route
+from plasmacloud.operations.api.route_table import OPERATIONS_ROUTES
 from plasmacloud.rpc.status import StatusCode
 from plasmacloud.vmc.api.auth import Callers
+from plasmacloud.vmc.api.route_table import VM_ROUTES
 from support.cli import Cli
 
 NOT_LOCAL = re.compile(
@@ -251,3 +256,9 @@ def test_forbidding_an_action_of_a_service_restricts_its_administrative_routes(k
 def test_a_source_cannot_lead_out_of_the_clusters_backups(root, words):
     verb, *rest = words.split()
     assert "is not a backup source" in root("backup", verb, "cluster://default", *rest).stderr
+
+
+@pytest.mark.parametrize(("package", "table"), [(vmc.api, VM_ROUTES), (operations.api, OPERATIONS_ROUTES)])
+def test_every_module_with_routes_is_in_its_route_table(package, table):
+    modules = (each.name for each in pkgutil.walk_packages(package.__path__, f"{package.__name__}."))
+    assert set(filter(routes_in, modules)) == table.keys()

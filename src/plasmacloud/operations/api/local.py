@@ -18,16 +18,18 @@ from litestar.params import QueryParameter
 from plasmacloud.base.problems import INVALID, NOT_FOUND, Problem
 from plasmacloud.client import Client
 from plasmacloud.common.http_api.guard import requirement_of, resource_of
-from plasmacloud.common.http_api.route_discovery import discover_routes
+from plasmacloud.common.http_api.route_loading import load_routes
 from plasmacloud.identity.request_notes import format_check, note_check
 from plasmacloud.operations.api.follower import SCOPE_KEY, Follower
 from plasmacloud.operations.api.local_audit import audited
 from plasmacloud.operations.api.long_requests import IN_COMMAND
+from plasmacloud.operations.api.route_table import OPERATIONS_ROUTES
 from plasmacloud.vmc.api.pool_access import PoolAccess
+from plasmacloud.vmc.api.route_table import VM_ROUTES
 from plasmacloud.vmc.api.vm_actions import VmActions
 from plasmacloud.vmc.api.waits import Waits
 
-_PACKAGES: Final = ("plasmacloud.vmc.api", "plasmacloud.operations.api", "plasmacloud.common.network_model")
+_ROUTES: Final = {**VM_ROUTES, **OPERATIONS_ROUTES, "plasmacloud.common.network_model.routes": ("topology",)}
 
 
 class Upload(NamedTuple):
@@ -77,7 +79,7 @@ async def serve_request(
 def find_route(method: str, path: str) -> tuple[HTTPRouteHandler, dict[str, str]]:
     """Return the handler of a request, and its path parameters. Raises `Problem`."""
     segments = [unquote(each, errors="surrogateescape") for each in path.split("/") if each]
-    for route in discover_routes(*_PACKAGES, collection=segments[1]):
+    for route in load_routes(_ROUTES, segments[1]):
         for pattern, handler in _handlers_of(route):
             if method in handler.http_methods and len(pattern) == len(segments):
                 pairs = list(zip(pattern, segments, strict=True))

@@ -16,7 +16,7 @@ from plasmacloud.common.http_api.application import make_application, name_of_ha
 from plasmacloud.common.http_api.guard import OPEN, log_request
 from plasmacloud.common.http_api.problems import answer_store_problem
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
-from plasmacloud.common.http_api.route_discovery import discover_routes
+from plasmacloud.common.http_api.route_loading import load_routes
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.routes import NETWORK_ROUTES, answer_network_refusal
 from plasmacloud.identity.verifier import Verifier
@@ -24,6 +24,7 @@ from plasmacloud.vmc.api.auth import Callers
 from plasmacloud.vmc.api.metrics import Metrics
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.api.problems import answer_refusal
+from plasmacloud.vmc.api.route_table import VM_ROUTES
 from plasmacloud.vmc.api.vm_actions import VmActions
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.model import records
@@ -73,7 +74,7 @@ def make_app(
     """
     metrics = Metrics(verifier)
     # Litestar refuses a controller that shares a path with a handler which was registered before it.
-    own = sorted(discover_routes("plasmacloud.vmc.api"), key=lambda route: not isinstance(route, type))
+    own = sorted(load_routes(VM_ROUTES), key=lambda route: not isinstance(route, type))
     app = make_application(
         title="PlasmaVMC",
         description="Virtual machines, hosts, networks and storage pools.",
