@@ -45,10 +45,25 @@ def parse_duration(text: str) -> float:
     return total
 
 
-def format_duration(seconds: float) -> str:
-    """Format a duration compactly: ``850us``, ``12.3ms``, ``4.20s``, ``3m05s``."""
+def format_elapsed(took_ns: int, *, decimals: int = 1) -> str:
+    """Format a duration roughly, as ``3.4 s``, ``2 min``, ``5 h`` or ``6 days``. ``decimals`` applies to seconds."""
+    seconds = max(0.0, took_ns / 1e9)
+    if seconds < 60:
+        return f"{seconds:.{decimals}f} s"
+    if seconds < 3600:
+        return f"{seconds / 60:.0f} min"
+    return f"{seconds / 3600:.0f} h" if seconds < 2 * 86_400 else f"{seconds / 86_400:.0f} days"
+
+
+def format_duration(seconds: float, *, decimals: int | None = None) -> str:
+    """Format a duration exactly and compactly: ``850us``, ``12.3ms``, ``4.20s``, ``3m05s``.
+
+    With ``decimals``, anything below a minute is given in seconds.
+    """
     if seconds < 0:
-        return "-" + format_duration(-seconds)
+        return "-" + format_duration(-seconds, decimals=decimals)
+    if decimals is not None and seconds < 60:
+        return f"{seconds:.{decimals}f}s"
     if seconds < 1e-3:
         return f"{seconds * 1e6:.0f}us"
     if seconds < 1:

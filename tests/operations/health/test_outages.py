@@ -38,7 +38,7 @@ def test_a_switch_reboot_is_one_incident_and_a_late_port_lengthens_only_the_paus
         [entry(STORE, 31, first=100), entry(None, 30, revision=120, guests=2)],
         [entry(STORE, 32)],
         [entry(STORE, 65, revision=200), entry(None, 64, revision=210, guests=1)],
-    ) == ["The cluster lost its quorum for 31 s, which paused 3 of the guests for up to 1m04s"]
+    ) == ["The cluster lost its quorum for 31s, which paused 3 of the guests for up to 1m04s"]
 
 
 @pytest.mark.parametrize("wrong_s", [None, 1, 3600, 57 * 365 * 86_400])
@@ -50,22 +50,22 @@ def test_one_wrong_clock_changes_neither_the_length_nor_the_time_of_a_power_cut(
 
 
 def test_the_kind_of_an_outage_follows_from_all_hosts():
-    assert described([entry(CRASH, 50, first=100)], [entry(STORE, 48)]) == ["The cluster lost its quorum for 48 s"]
-    assert described([entry(STOP, 50, first=100)], [entry(STOP, 58)]) == ["All hosts were shut down for 50 s"]
+    assert described([entry(CRASH, 50, first=100)], [entry(STORE, 48)]) == ["The cluster lost its quorum for 48s"]
+    assert described([entry(STOP, 50, first=100)], [entry(STOP, 58)]) == ["All hosts were shut down for 50s"]
     assert described([entry(CRASH, None, first=100)]) == ["All hosts lost power or crashed for an unknown time"]
 
 
 def test_the_gap_of_one_host_is_no_outage_of_the_cluster():
     assert described([entry(CRASH, 50)], [entry(STORE, 9), entry(None, 8, guests=1)]) == [
-        "1 guest was paused on h2 for 8 s"
+        "1 guest was paused on h2 for 8s"
     ]
 
 
 def test_a_host_that_missed_two_outages_does_not_merge_them():
     both = [entry(STORE, 10, first=100), entry(STORE, 20, after=100, revision=310, first=300)]
     assert described(both, [entry(CRASH, 900, revision=400)]) == [
-        "The cluster lost its quorum for 20 s",
-        "The cluster lost its quorum for 10 s",
+        "The cluster lost its quorum for 20s",
+        "The cluster lost its quorum for 10s",
     ]
 
 
@@ -80,7 +80,7 @@ def test_the_history_of_fifty_hosts_is_bounded_and_pauses_displace_no_power_cut(
 
 
 def test_an_outage_reaches_the_command_line_the_console_and_one_notification():
-    story, text = Story(), "The cluster lost its quorum for 31 s"
+    story, text = Story(), "The cluster lost its quorum for 31s"
     story.run(db=4)
     story.serve_disks("s1", "s2")
 

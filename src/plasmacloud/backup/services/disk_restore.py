@@ -1,5 +1,6 @@
 """Restores disks into an existing VM: in place of its own disks, or as a further disk. Both raise `PlasmaError`."""
 
+import contextlib
 from collections.abc import Callable
 from typing import Final
 
@@ -20,7 +21,7 @@ from plasmacloud.vmc.service.snapshots.rollback import await_rollback, check_vol
 from plasmacloud.vmc.service.snapshots.undo import check_undo
 from plasmacloud.vmc.service.vm_devices import add_disk
 from plasmacloud.vmc.service.vms.errors import NO_UNDO, check_writable, refuse_if_protected
-from plasmacloud.vmc.storage.shared.images.protocol import UPLOAD, ImageRefused
+from plasmacloud.vmc.storage.shared.images.protocol import NoSpace
 
 _STALLED_S: Final = 600.0
 
@@ -62,15 +63,16 @@ async def restore_in_place(
             requested = await live.overwrite(spec, upload.reader.manifest, volumes, upload.tls, undo=undo)
         else:
             differences = await find_differences(client, upload.tls, spec, upload.reader, volumes, verify, say)
-            try:
-                async with upload.as_snapshot_of(spec, {volume: volume for volume in volumes}, differences) as snapshot:
-                    requested = await request_rollback(
-                        client, vm, snapshot.name, upload.tls, start=start, undo=undo, say=say
-                    )
-            except ImageRefused as error:
-                if str(error).startswith(f"{UPLOAD} needs"):
+            uploaded = upload.as_snapshot_of(spec, {volume: volume for volume in volumes}, differences)
+            async with contextlib.AsyncExitStack() as stack:
+                try:
+                    snapshot = await stack.enter_async_context(uploaded)
+                except NoSpace as error:
                     error.hint = f"nothing was overwritten; free some space, or purge {vm} and restore it as a new VM"
-                raise
+                    raise
+                requested = await request_rollback(
+                    client, vm, snapshot.name, upload.tls, start=start, undo=undo, say=say
+                )
         for kept in sorted(disks_of(spec).keys() - upload.sizes.keys()):
             say(f"the disk {kept} is not in the backup, and keeps its data")
         await await_rollback(client, requested, _STALLED_S, say)

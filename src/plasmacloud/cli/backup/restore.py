@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode
+from plasmacloud.base.units import format_elapsed
 from plasmacloud.cli.backup.options import (
     CREDENTIALS,
     KEY,
@@ -158,7 +159,6 @@ def restore_all(
     from plasmacloud.backup.lost_disks import unmark_lost
     from plasmacloud.backup.recovery import Recovery
     from plasmacloud.control.silence import REMINDER, is_silent
-    from plasmacloud.operations.health.verdict import format_elapsed
 
     where, key = open_place(settings, place, s3_credentials), None if key_file is None else read_key(key_file)
 

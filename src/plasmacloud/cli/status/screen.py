@@ -7,6 +7,7 @@ from typing import Final
 import click
 from msgspec.structs import replace
 
+from plasmacloud.base.units import format_elapsed
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.output import safe
 from plasmacloud.cluster.monitoring import RUNBOOKS
@@ -16,7 +17,7 @@ from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.incidents import steps
 from plasmacloud.operations.health.outages import describe_outage
 from plasmacloud.operations.health.overview import HostLine, Overview
-from plasmacloud.operations.health.verdict import Level, format_elapsed
+from plasmacloud.operations.health.verdict import Level
 from plasmacloud.operations.health.zones import zone_sentence
 from plasmacloud.vmc.service.restart_outlook import describe_restarts
 

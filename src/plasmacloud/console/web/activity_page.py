@@ -1,6 +1,7 @@
 """The activity page: running tasks, the task history, events and drills."""
 
 from plasmacloud.base.markup import Child, Markup, el, join
+from plasmacloud.base.units import format_elapsed
 from plasmacloud.common.tasks.records import TaskState
 from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.forms.catalog import actions, button
@@ -8,7 +9,6 @@ from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.task_pages import history_table
 from plasmacloud.identity.records import EVERYWHERE
-from plasmacloud.operations.health.verdict import format_elapsed
 from plasmacloud.vmc.service.tasks import DERIVED_KINDS, Task, find_tasks
 
 _EVENTS = 100

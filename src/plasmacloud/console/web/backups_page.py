@@ -6,6 +6,7 @@ from plasmacloud.backup.catalog.administration import DestinationStatus, destina
 from plasmacloud.backup.coverage import find_uncovered, last_verified_ns, vms_with_disks
 from plasmacloud.backup.jobs.model import Job, JobSettings, jobs_in, snapshot_jobs_in
 from plasmacloud.base.markup import Child, Markup, el
+from plasmacloud.base.units import counted
 from plasmacloud.console.web import components, paging, vm_tabs
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.forms.job_forms import selected_vms
@@ -81,9 +82,7 @@ def backups_page(scene: PageContext) -> Page:
 def _destinations(scene: PageContext) -> Markup:
     def row(each: DestinationStatus) -> list[Child]:
         problems = "; ".join(f"{machine}: {problem}" for machine, problem in each.machines.items() if problem)
-        state = components.check(
-            problems or f"reached by {components.counted(len(each.machines), 'machine')}", holds=not problems
-        )
+        state = components.check(problems or f"reached by {counted(len(each.machines), 'machine')}", holds=not problems)
         return [
             each.name + " (superseded)" * each.superseded,
             each.place,

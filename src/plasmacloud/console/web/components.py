@@ -7,12 +7,13 @@ from urllib.parse import quote
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.markup import Child, Markup, el, hidden, join
+from plasmacloud.base.units import format_elapsed
 from plasmacloud.console.web.forms.command_line import parse_command
 from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.incidents import Incident, steps
 from plasmacloud.operations.health.overview import Block, HostLine
-from plasmacloud.operations.health.verdict import Figure, Level, Verdict, format_elapsed
+from plasmacloud.operations.health.verdict import Figure, Level, Verdict
 from plasmacloud.vmc.controller.placement import CPUS_SHARED
 
 _DAY_NS: Final = 86_400 * 10**9
@@ -44,11 +45,6 @@ def command(scene: PageContext, text: str) -> Markup:
     except PlasmaError:
         runs_here = False
     return el("button", el("code", text), type="button", class_="do") if runs_here else el("code", text, class_="shell")
-
-
-def counted(number: int, noun: str) -> str:
-    """Format a number with its noun, as in ``1 image`` or ``2,000 VMs``."""
-    return f"{number:,} {noun}{'s' * (number != 1)}"
 
 
 def host_link(scene: PageContext, name: str) -> Child:

@@ -3,6 +3,7 @@
 from shlex import quote
 
 from plasmacloud.base.markup import Child, Markup, el
+from plasmacloud.base.units import counted
 from plasmacloud.console.web import components, viewers
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
@@ -82,7 +83,7 @@ def host_page(scene: PageContext, name: str) -> Page | None:
     conditions = [each for each in scene.overview.conditions if each.machine == name]
     if line.may_die is not None and conditions and conditions[0].effect.includes(Effect.WARN):
         level, headline = Level.FAIL if conditions[0].down else Level.WARN, f"{name} {conditions[0].summary}"
-    summary = [components.status(level, headline), components.counted(len(status.vms), "VM")]
+    summary = [components.status(level, headline), counted(len(status.vms), "VM")]
     happened = [each for each in scene.events if each.kind == "host" and each.name == name]
     lost = tuple(each for each in scene.overview.incidents if each.host == name)
     return Page(
@@ -137,7 +138,7 @@ def _figures(line: HostLine) -> Markup:
         free = max(0, status.memory_mib - status.memory_taken_mib)
         found.append(Figure(components.of_size(free, status.memory_mib), "Memory free for VMs"))
     if status.cpus is not None:
-        found.append(Figure(f"{status.cpus_taken or 0} on {components.counted(status.cpus, 'CPU')}", "Allocated vCPUs"))
+        found.append(Figure(f"{status.cpus_taken or 0} on {counted(status.cpus, 'CPU')}", "Allocated vCPUs"))
     if status.accelerator is not None:
         found.append(Figure(status.accelerator, f"Accelerator of QEMU {status.qemu}"))
     return components.figures(found)

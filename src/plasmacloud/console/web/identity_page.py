@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from plasmacloud.base.markup import Child, Markup, el
+from plasmacloud.base.units import counted
 from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
@@ -22,7 +23,7 @@ def identity_page(scene: PageContext) -> Page:
         top = {"verdict": components.heading("Users", components.status(Level.WARN, said), el("p", how))}
         return Page(title="Users", at="/identity", said=said, top=top)
     users, administrators = list(directory.users.values()), len(directory.administrators())
-    said = f"{components.counted(len(users), 'user')}, {components.counted(administrators, 'administrator')}"
+    said = f"{counted(len(users), 'user')}, {counted(administrators, 'administrator')}"
     groups: list[list[Child]] = [
         [
             each.name,

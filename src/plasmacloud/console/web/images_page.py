@@ -1,7 +1,7 @@
 """The images page: the disk images and ISOs from which VMs are created."""
 
 from plasmacloud.base.markup import Child, Markup, el
-from plasmacloud.base.units import format_size
+from plasmacloud.base.units import counted, format_size
 from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.forms.choices import BLANK, LAB_IMAGE, has_own_images
@@ -52,7 +52,7 @@ def images_page(scene: PageContext) -> Page:
         title="Images",
         at="/images",
         top={
-            "verdict": components.heading("Images", components.counted(len(images), "image")),
+            "verdict": components.heading("Images", counted(len(images), "image")),
             "advice": Markup() if has_own_images(scene) else el("p", advice, class_="empty"),
             "tools": el(
                 "div",

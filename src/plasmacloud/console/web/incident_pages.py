@@ -3,12 +3,13 @@
 from typing import Final
 
 from plasmacloud.base.markup import Child, Markup, el
+from plasmacloud.base.units import format_elapsed
 from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import incident_table, outage_table
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.incidents import Incident, Recovery, RecoveryState
-from plasmacloud.operations.health.verdict import Figure, Level, format_elapsed
+from plasmacloud.operations.health.verdict import Figure, Level
 
 _SAME_NS: Final = 60 * 10**9
 """Tolerance for the time in an incident URL, which may predate the controller's record of when it saw the loss."""

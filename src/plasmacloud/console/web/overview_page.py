@@ -1,6 +1,7 @@
 """The overview page: whether the cluster can survive the loss of a machine, and what to do if not."""
 
 from plasmacloud.base.markup import Child, Markup, el
+from plasmacloud.base.units import format_elapsed
 from plasmacloud.console.web import components
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
@@ -9,7 +10,7 @@ from plasmacloud.operations.health.incidents import Incident
 from plasmacloud.operations.health.outages import Outage, format_length
 from plasmacloud.operations.health.overview import MachineLine
 from plasmacloud.operations.health.snapshot import Snapshot
-from plasmacloud.operations.health.verdict import format_elapsed, judge_vms
+from plasmacloud.operations.health.verdict import judge_vms
 from plasmacloud.vmc.service.space_outlook import space_of
 from plasmacloud.vmc.service.store_health import StoreHealth
 from plasmacloud.vmc.storage.shared.disks.placement import Placement

@@ -3,11 +3,12 @@
 from typing import Final
 
 from plasmacloud.base.markup import Child, Markup, el
+from plasmacloud.base.units import format_elapsed
 from plasmacloud.common.tasks.records import TaskRecord, TaskState
 from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
-from plasmacloud.operations.health.verdict import Level, format_elapsed
+from plasmacloud.operations.health.verdict import Level
 from plasmacloud.vmc.service.task_history import TaskFilter, is_task_of
 
 _SHOWN: Final = 8

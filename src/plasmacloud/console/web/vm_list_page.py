@@ -5,11 +5,12 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from plasmacloud.base.markup import Child, Markup, el
+from plasmacloud.base.units import counted, format_elapsed
 from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.forms.catalog import FORMS, actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
-from plasmacloud.operations.health.verdict import Level, format_elapsed, is_down
+from plasmacloud.operations.health.verdict import Level, is_down
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.network_names import ip_address
 from plasmacloud.vmc.service.protection import Protection
@@ -48,7 +49,7 @@ def vms_page(scene: PageContext) -> Page:
     states = Counter(state_of(vm, inventory) for vm in vms)
     at_risk = sum(vm.name in unprotected for vm in vms)
     summary = [
-        components.counted(len(vms), "VM"),
+        counted(len(vms), "VM"),
         [components.state(state, f"{count:,} {state}") for state, count in states.most_common()],
         components.status(Level.WARN, f"{at_risk:,} not protected") if at_risk else None,
     ]

@@ -1,6 +1,7 @@
 """The page of one VM: its state and actions, and below them the content of one tab."""
 
 from plasmacloud.base.markup import Child, Markup, el
+from plasmacloud.base.units import format_elapsed
 from plasmacloud.console.web import components, viewers
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page, Parts
@@ -11,7 +12,7 @@ from plasmacloud.console.web.vm_cloud_init_panel import cloud_init_panel
 from plasmacloud.console.web.vm_devices import disks_panel, machine_panel, nics_panel, snapshots_panel
 from plasmacloud.console.web.vm_summary import summary_columns
 from plasmacloud.console.web.vm_tabs import SUMMARY, TABS, tab_bar
-from plasmacloud.operations.health.verdict import Level, format_elapsed, is_down
+from plasmacloud.operations.health.verdict import Level, is_down
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import Move
 from plasmacloud.vmc.service.vm_state import reason_of, state_of

@@ -1,12 +1,12 @@
 """The panels of a VM's summary: its key facts, its protection against a host failure, and its notes."""
 
 from plasmacloud.base.markup import Child, Markup, el, join
+from plasmacloud.base.units import counted, format_elapsed
 from plasmacloud.console.web import components
 from plasmacloud.console.web.forms.catalog import button
 from plasmacloud.console.web.layout import Parts
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.vm_list_page import addresses_of, uptime_of
-from plasmacloud.operations.health.verdict import format_elapsed
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.network_names import requested_network
 from plasmacloud.vmc.model.records import VmSpec
@@ -30,7 +30,7 @@ def _facts(scene: PageContext, vm: Vm, spec: VmSpec) -> Markup:
     return components.properties(
         "Details",
         {
-            "size": f"{components.counted(spec.cpus, 'vCPU')}, {components.size(spec.memory_mib)}",
+            "size": f"{counted(spec.cpus, 'vCPU')}, {components.size(spec.memory_mib)}",
             "image": spec.declared_image,
             "network": requested_network(spec),
             "addresses": join([", ".join(addresses[:2]), more]),

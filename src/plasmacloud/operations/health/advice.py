@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base.units import format_elapsed
 from plasmacloud.common.network_model.health import judge_networks
 from plasmacloud.control.conditions import Effect
 from plasmacloud.control.silence import PAUSED, RESUME_COMMAND
@@ -29,7 +30,6 @@ from plasmacloud.vmc.controller.replica_gate import hosts_with_disk
 from plasmacloud.vmc.controller.restart.absences import unexplained_absences
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Phase
-from plasmacloud.vmc.model.replica_status import format_time_left
 from plasmacloud.vmc.service.machine_loss import Kind, MachineLosses, Risk, join_names
 from plasmacloud.vmc.service.protection import once_placed, vms_without_failover
 from plasmacloud.vmc.service.space_outlook import has_ample_room, rebuild_outlook
@@ -267,7 +267,7 @@ def _of_disks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[Advice]:
             reports = filter(None, map(snapshot.disks.describe_resync, disks))
             says += f": {next(reports, 'no resync reports progress yet')}"
             if left_s := repair_time_s(placement, disks):
-                says += f"; redundancy should be back in about {format_time_left(left_s)}"
+                says += f"; redundancy should be back in about {format_elapsed(left_s * 10**9, decimals=0)}"
         elif placement.wanted(stuck.vm) == 1:
             says += ": only one replica is configured"
         elif lack := placement.lack_of_room(stuck):

@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
+from plasmacloud.base.units import format_elapsed
 from plasmacloud.cluster.checks.self_report import NOT_RUNNING
 from plasmacloud.cluster.checks.survey import Contact, Survey, SurveyedMachine
 from plasmacloud.cluster.conditions import CLOCK_TOLERANCE_S
@@ -13,7 +14,7 @@ from plasmacloud.control.conditions import Condition
 from plasmacloud.operations.health.causes import explain, unreachable
 from plasmacloud.operations.health.links import NO_ANSWER, link_conditions, locked_out
 from plasmacloud.operations.health.overview import MachineLine, Overview
-from plasmacloud.operations.health.verdict import Level, Verdict, format_elapsed
+from plasmacloud.operations.health.verdict import Level, Verdict
 from plasmacloud.vmc.service.machine_loss import join_names
 
 

@@ -100,6 +100,4 @@ def describe_outage(outage: Outage) -> str:
 
 
 def format_length(took_ns: int | None) -> str:
-    if took_ns is None:
-        return "an unknown time"
-    return f"{took_ns / 1e9:.0f} s" if took_ns < 60e9 else format_duration(took_ns / 1e9)
+    return "an unknown time" if took_ns is None else format_duration(took_ns / 1e9, decimals=0)

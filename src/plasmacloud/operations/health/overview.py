@@ -6,7 +6,7 @@ from collections.abc import Mapping
 import msgspec
 
 from plasmacloud.backup.coverage import describe_gaps
-from plasmacloud.base.units import counted
+from plasmacloud.base.units import counted, format_elapsed
 from plasmacloud.control.conditions import Condition
 from plasmacloud.operations.health.advice import Advice, advise
 from plasmacloud.operations.health.causes import RootCause, explain, recorded_faults
@@ -15,7 +15,7 @@ from plasmacloud.operations.health.incidents import Incident, RecoveryState, fin
 from plasmacloud.operations.health.outages import Outage, find_outages
 from plasmacloud.operations.health.risks import find_risks
 from plasmacloud.operations.health.snapshot import Snapshot
-from plasmacloud.operations.health.verdict import Verdict, format_elapsed, is_down, judge
+from plasmacloud.operations.health.verdict import Verdict, is_down, judge
 from plasmacloud.operations.health.zones import ZoneOutlook, judge_zones, zone_advice
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.service.host_status import HostStatus, host_statuses

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from plasmacloud.base.units import format_elapsed
 from plasmacloud.common.network_model.health import judge_networks
 from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.flaredb.health import judge_metrics
@@ -319,13 +320,3 @@ def _of_protection(protections: Mapping[str, Protection]) -> Figure:
         f"{len(protections) - len(without)} of {len(protections)}",
         f"VMs protected against host failure{but}",
     )
-
-
-def format_elapsed(took_ns: int) -> str:
-    """Format a duration as ``3.4 s``, ``2 min``, ``5 h`` or ``6 days``."""
-    seconds = max(0.0, took_ns / 1e9)
-    if seconds < 60:
-        return f"{seconds:.1f} s"
-    if seconds < 3600:
-        return f"{seconds / 60:.0f} min"
-    return f"{seconds / 3600:.0f} h" if seconds < 2 * 86_400 else f"{seconds / 86_400:.0f} days"

@@ -9,7 +9,7 @@ import msgspec
 from plasmacloud.base import store_keys
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.stored_json import decode_or_none
-from plasmacloud.base.units import format_size
+from plasmacloud.base.units import format_elapsed, format_size
 from plasmacloud.client import KeyValue, RangeResult, Txn, get
 from plasmacloud.vmc.model.live_restores import ARRIVALS, RestoreProgress, parse_live_restore
 from plasmacloud.vmc.model.records import COPIES, PREFIX, SERVERS, VMS, VmSpec
@@ -218,14 +218,8 @@ def format_progress(resync: ResyncProgress) -> str:
         return " (no progress for over a minute)"
     if not resync.total_bytes:
         return ""
-    left = f", {format_time_left(resync.left_s)} left" if resync.left_s else ""
+    left = f", {format_elapsed(resync.left_s * 10**9, decimals=0)} left" if resync.left_s else ""
     return f" ({min(100, resync.done_bytes * 100 // resync.total_bytes)}% of {format_size(resync.total_bytes)}{left})"
-
-
-def format_time_left(seconds: int) -> str:
-    if seconds < 120:
-        return f"{seconds} s"
-    return f"{round(seconds / 60)} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
 
 
 def _joined(names: Iterable[str]) -> str:

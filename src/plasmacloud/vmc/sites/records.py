@@ -144,7 +144,7 @@ class Replicated(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def lag_text(self) -> str:
-        return "unknown" if self.lag_s is None else format_lag(self.lag_s)
+        return "unknown" if self.lag_s is None else format_duration(self.lag_s, decimals=1)
 
     @property
     def state_text(self) -> str:
@@ -202,10 +202,6 @@ class SiteState(msgspec.Struct, frozen=True):
     def of(cls, view: Mapping[str, KeyValue]) -> Self:
         settings, observed = decode(view.get(SETTINGS), SiteSettings), decode(view.get(OBSERVATIONS), Observations)
         return cls(settings or SiteSettings(), observed or Observations())
-
-
-def format_lag(lag_s: float) -> str:
-    return f"{lag_s:.1f}s" if lag_s < 60 else format_duration(round(lag_s))
 
 
 def decode(stored: KeyValue | None, kind: type[T]) -> T | None:

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.base.units import format_size
+from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.lifecycle import has_powered_off
 from plasmacloud.vmc.model.records import POWER_CUT, VmSpec
@@ -23,7 +23,6 @@ from plasmacloud.vmc.sites.records import (
     SiteSettings,
     SiteState,
     StandbyProgress,
-    format_lag,
     is_up,
     linked_vms,
     live_hosts,
@@ -260,7 +259,7 @@ def _summarize(items: list[Replicated], unreplicated: int) -> str:
 
 def _loss(items: list[Replicated]) -> str:
     lags = [item.lag_s for item in items if item.lag_s is not None]
-    parts = [f"the last {format_lag(max(lags))} of its replicated data would be lost"] if lags else []
+    parts = [f"the last {format_duration(max(lags), decimals=1)} of its replicated data would be lost"] if lags else []
     if len(lags) < len(items):
         parts.append(f"{len(items) - len(lags)} of its {len(items)} replicated items would have no current copy")
     return ", and ".join(parts)

@@ -317,7 +317,6 @@ class Narrow(msgspec.Struct, frozen=True, kw_only=True, tag="narrow"):
     """With `Answer.verifies`, these ranges may be read although they have not changed."""
 
 
-UPLOAD: Final = "the upload"
 DISK_CHANGED: Final = "the disk may have changed since it was compared with the backup"
 SnapshotRequest = ReadSnapshot | ReadDisk | TakeSnapshot | ImportSnapshot | FindUpload | CheckRollback
 SiteRequest = SendRounds | ReceiveRounds
