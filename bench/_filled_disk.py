@@ -16,8 +16,8 @@ from bench._disk_servers import Pool
 from bench.harness import BenchError
 from plasmacloud.backup.encryption import make_key
 from plasmacloud.backup.plasma_command import PLASMA
-from plasmacloud.backup.waiting import wait_for
 from plasmacloud.base.address import parse_address
+from plasmacloud.base.waiting import wait_until
 from plasmacloud.client import Client
 from plasmacloud.vmc.model.records import COPIES, OWNERS, Owner, Phase, decode_record, encode_record
 from plasmacloud.vmc.model.storage_records import Copies
@@ -125,7 +125,7 @@ class FilledDisk:
         await client.put(
             OWNERS + name, encode_record(Owner(uuid=spec.uuid, generation=2, phase=Phase.STOPPED, host=""))
         )
-        if not await wait_for(has_disk, _WITHIN_S):
+        if not await wait_until(has_disk, _WITHIN_S):
             raise BenchError(f"{name} got no disk")
 
     def _check(self, name: str) -> None:

@@ -30,7 +30,7 @@ from plasmacloud.backup.creation import take_backup
 from plasmacloud.backup.destinations import FolderDestination
 from plasmacloud.backup.plasma_command import PLASMA
 from plasmacloud.backup.services.vms import SavedVm
-from plasmacloud.backup.waiting import wait_for
+from plasmacloud.base.waiting import wait_until
 from plasmacloud.client import Client, ClientError
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import Owner, Phase, VmSpec, decode_record, encode_record
@@ -76,7 +76,7 @@ def sent_bytes() -> int:
 
 
 async def until(condition: Callable[[], Awaitable[bool]]) -> None:
-    if not await wait_for(condition, _WITHIN_S):
+    if not await wait_until(condition, _WITHIN_S):
         raise BenchError(f"timed out waiting for {condition.__name__}")
 
 

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 import msgspec
 
-from plasmacloud.backup.waiting import wait_for
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.process import launch
+from plasmacloud.base.waiting import wait_until
 
 PLASMA: Final = (sys.executable, "-m", "plasmacloud")
 _REAP_S: Final = 10.0
@@ -37,12 +37,12 @@ async def run_plasma_json(arguments: Sequence[str], timeout_s: float) -> dict[st
         argv = [*PLASMA, *arguments, "-o", "json"]
         process = launch(argv, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, env=environment())
         try:
-            if not await wait_for(has_exited, timeout_s):
+            if not await wait_until(has_exited, timeout_s):
                 raise CommandFailed(f"{what} did not finish within {timeout_s:.0f} s")
         finally:
             if process.poll() is None:
                 process.kill()
-                await wait_for(has_exited, _REAP_S)
+                await wait_until(has_exited, _REAP_S)
         stdout.seek(0)
         stderr.seek(0)
         output, problem = stdout.read(), stderr.read()

@@ -26,9 +26,9 @@ from plasmacloud.backup.services.election_and_metrics import MetricsSource
 from plasmacloud.backup.services.images import restore_images
 from plasmacloud.backup.services.object_settings import OBJECT_SETTINGS, restore_object_settings
 from plasmacloud.backup.services.vm_restore import VmRestore, runs_within
-from plasmacloud.backup.waiting import wait_for
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tls import TlsFiles
+from plasmacloud.base.waiting import wait_until
 from plasmacloud.client import Client
 from plasmacloud.common.tasks.recorder import TaskRecorder, recording
 from plasmacloud.control.record_rewrite import rewrite
@@ -156,7 +156,7 @@ class Recovery:
             if not backup.proven and not (backup.partial and kind in ("buckets", "images")):
                 self._say(f"{source}: skipping {backup.name}: {backup.problem or 'it was never verified'}")
                 continue
-            if not await wait_for(lambda: self._is_serving(kind), 0 if kind in self._unavailable else _READY_S):
+            if not await wait_until(lambda: self._is_serving(kind), 0 if kind in self._unavailable else _READY_S):
                 self._unavailable.add(kind)
                 raise PlasmaError("its service is not available yet; join all machines first")
             self._say(f"restoring {source} from {backup.name}")

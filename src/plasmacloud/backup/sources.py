@@ -9,8 +9,8 @@ from plasmacloud.backup.chunks.writer import ChunkWriter
 from plasmacloud.backup.plasma_command import run_plasma_json
 from plasmacloud.backup.records import Backup
 from plasmacloud.backup.verification import try_restore
-from plasmacloud.backup.waiting import wait_for
 from plasmacloud.base.errors import StorageError
+from plasmacloud.base.waiting import wait_until
 from plasmacloud.client import Client, ClientError
 from plasmacloud.client.transfer.snapshot_file import receive_snapshot
 from plasmacloud.control.silence import marked_for_backup
@@ -92,7 +92,7 @@ async def _receive_marked(client: Client, endpoint: str, file: BinaryIO) -> bool
         return (await client.status(endpoint)).header.revision >= revision
 
     async with marked_for_backup(client) as revision:
-        if not await wait_for(has_caught_up, _CATCH_UP_S):
+        if not await wait_until(has_caught_up, _CATCH_UP_S):
             raise StorageError(f"the store member at {endpoint} lags too far behind to be backed up")
         await receive_snapshot(client, endpoint, file)
     return bool(revision)

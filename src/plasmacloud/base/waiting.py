@@ -39,7 +39,7 @@ class Polling:
             await asyncio.sleep(self._every_s)
 
 
-async def wait_until(condition: Callable[[], Awaitable[T]], timeout_s: float, every_s: float) -> T:
+async def wait_until(condition: Callable[[], Awaitable[T]], timeout_s: float, every_s: float = 0.2) -> T:
     """Poll ``condition`` until its result is true, and return the last result, which is false after a timeout."""
     async for _ in Polling(timeout_s, every_s):
         if result := await condition():

@@ -14,10 +14,10 @@ from plasmacloud.backup.chunks.reader import ChunkReader
 from plasmacloud.backup.services.vm_restore import isolated
 from plasmacloud.backup.services.vms import SavedVm, VmSource
 from plasmacloud.backup.services.volume_upload import VolumeUpload
-from plasmacloud.backup.waiting import wait_for
 from plasmacloud.base import store_keys
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.tls import TlsFiles
+from plasmacloud.base.waiting import wait_until
 from plasmacloud.client import Client
 from plasmacloud.identity.projects import project_of, qualify
 from plasmacloud.vmc.model import records
@@ -77,5 +77,5 @@ async def _remove(client: Client, name: str) -> None:
 
     with contextlib.suppress(vm_service.NoSuchVm):
         await vm_service.delete(client, name, force=True, is_own=True)
-    if not await wait_for(is_gone, _DELETE_S):
+    if not await wait_until(is_gone, _DELETE_S):
         raise PlasmaError(f"the temporary VM {name} was not deleted in time", hint=f"see `plasma vm show {name}`")

@@ -18,9 +18,9 @@ from plasmacloud.backup.services.live_restore import LiveSource
 from plasmacloud.backup.services.old_formats import converted
 from plasmacloud.backup.services.vms import SavedVm
 from plasmacloud.backup.services.volume_upload import Lost, VolumeUpload, warning_of_loss
-from plasmacloud.backup.waiting import wait_for
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import TlsFiles
+from plasmacloud.base.waiting import wait_until
 from plasmacloud.client import Client, Txn
 from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.nics import mac_address
@@ -181,7 +181,7 @@ class VmRestore:
 
         is_orphaned = any(orphan.disk == spec.disk for orphan in await list_orphans(self._client))
         in_trash = any([(await self._client.get(TRASH + disk)).kvs for disk in (old.disk, spec.disk)])
-        if not (is_orphaned or in_trash) and await wait_for(is_disk_gone, _OLD_DISK_S):
+        if not (is_orphaned or in_trash) and await wait_until(is_disk_gone, _OLD_DISK_S):
             return spec
         # A server still has the old disk, whose name contains eight digits of the UUID. The first six
         # make the MAC address.
@@ -263,4 +263,4 @@ async def runs_within(client: Client, spec: VmSpec, within_s: float) -> bool:
         vm = (await vm_service.read_inventory(client)).vms.get(spec.name)
         return vm is not None and vm.owner is not None and vm.owner.phase is records.Phase.RUNNING
 
-    return await wait_for(runs, within_s)
+    return await wait_until(runs, within_s)
