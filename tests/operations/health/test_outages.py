@@ -107,4 +107,4 @@ def test_an_outage_reaches_the_command_line_the_console_and_one_notification():
     for path in ("/", "/incidents"):
         page = str(draw(path, scene).top) + str(draw(path, scene).columns)
         assert "The cluster lost its quorum" in page
-        assert "31 s" in page
+        assert "31s" in page
