@@ -20,7 +20,7 @@ MACHINES = (*HOSTS, "nas")
 
 
 def serve(story, name, **fields):
-    server = DiskServer(**{"name": name, "pool": "default", "address": "", "protocol": 2} | fields)
+    server = DiskServer(**{"name": name, "pool": "default", "address": ""} | fields)
     story.cluster.put(f"{records.SERVERS}default/{name}", server)
 
 

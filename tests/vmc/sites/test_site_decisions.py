@@ -97,7 +97,7 @@ def test_the_summary_has_the_highest_lag_of_all_services_and_hidden_vms_are_left
 def test_the_raw_records_name_no_hidden_vm():
     actor = SimpleNamespace(may=lambda *_: False, may_in=lambda *_: True)
     value = msgspec.json.encode(state_with(STANDBY, 101, problem="db has no disk").observed)
-    assert b'"db' not in _visible_value({}, records.OBSERVATIONS, value, actor, None)
+    assert b'"db' not in _visible_value({}, records.OBSERVATIONS, value, actor, None, None)
 
 
 def test_a_selected_vm_on_ceph_is_refused_by_name():
