@@ -137,6 +137,12 @@ class BucketDestination:
         self._account = account
         self._path = path
 
+    @contextlib.asynccontextmanager
+    async def connected(self) -> AsyncIterator[tuple[S3Client, S3Path]]:
+        """Yield a client and the prefix, for the requests that only S3 has."""
+        async with S3Client(self._account) as s3:
+            yield s3, self._path
+
     def __str__(self) -> str:
         return str(self._path).rstrip("/")
 

@@ -31,7 +31,7 @@ class _Extended(msgspec.Struct):
 
 async def extend_locks(s3: S3Client, root: S3Path, backup: str) -> None:
     """Extend the locks of a backup's shared chunks, if its manifest is locked. Raises `S3Failed`."""
-    if (lock := await _read_lock(s3, root.below(f"{backup}.backup"))) is None:
+    if (lock := await read_lock(s3, root.below(f"{backup}.backup"))) is None:
         return
     (mode, needed), blobs = lock, BucketBlobs(s3, root)
     state = _Extended((needed + (needed - datetime.now(UTC)) / 4 + timedelta(seconds=1)).replace(microsecond=0))
@@ -46,7 +46,7 @@ async def extend_locks(s3: S3Client, root: S3Path, backup: str) -> None:
     shared = used - used.stored_by({backup})
 
     async def extend(chunk: str) -> None:
-        current = await _read_lock(s3, path := root.below(f"chunks/{chunk}"))
+        current = await read_lock(s3, path := root.below(f"chunks/{chunk}"))
         if current is None or current[1] < state.until:
             retention = fields(Mode=current[0] if current else mode, RetainUntilDate=f"{state.until:%FT%TZ}")
             await s3.ask("PUT", path, document("Retention", retention), retention="")
@@ -56,7 +56,7 @@ async def extend_locks(s3: S3Client, root: S3Path, backup: str) -> None:
         await blobs.write(_STATE, msgspec.json.encode(_Extended(state.until, shared.encode())))
 
 
-async def _read_lock(s3: S3Client, path: S3Path) -> tuple[str, datetime] | None:
+async def read_lock(s3: S3Client, path: S3Path) -> tuple[str, datetime] | None:
     async with s3.open("HEAD", path) as answer:
         mode, until = (answer.headers.get(f"x-amz-object-lock-{name}") for name in ("mode", "retain-until-date"))
     return (mode, datetime.fromisoformat(until).astimezone(UTC)) if mode and until else None
