@@ -26,7 +26,7 @@ from plasmacloud.backup.records import BY_COMMAND, BY_SCHEDULE, BY_USER, Report
 from plasmacloud.backup.reports import with_listings
 from plasmacloud.backup.restore import by_preference
 from plasmacloud.backup.retention import Retention
-from plasmacloud.backup.schedule import due_in_s
+from plasmacloud.backup.schedule import JobRun
 from plasmacloud.backup.services import images
 from plasmacloud.backup.services.vms import check_complete
 from plasmacloud.base.errors import StorageError
@@ -151,7 +151,7 @@ def test_damage_that_a_restore_finds_marks_all_backups_and_the_next_one_repairs_
         vm.damage("chunks/*/*")
         assert not await vm.restores(first)
         assert await vm.good() == []
-        assert due_in_s(await vm.place.backups(), 3600, second.taken_ns / 1e9) == 0
+        assert JobRun("", BY_SCHEDULE, 0).needs_backup(await vm.place.backups(), second.taken_ns)
         assert (await vm.back_up()).read_bytes == BLOCK * BLOCKS
         assert [await vm.restores(each) for each in await vm.good()] == [True] * 3
 

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from plasmacloud.backup.catalog import administration, index, registry
+from plasmacloud.backup.catalog import administration, entries, index, registry
 from plasmacloud.backup.catalog.registry import Destination, Destinations
 from plasmacloud.backup.catalog.vm_backups import find_backups
 from plasmacloud.backup.chunks.manifest import Manifest, StoredFile
@@ -61,7 +61,7 @@ class Cloud:
         to = declared[0] if declared else Destination.of("", str(self.directory / name))
         settings = TableSettings(place=to.place, every_s=3600, named=(), keep={"last": keep})
         runner = JobRunner(self.client, None, {}, MachineTable(Machine(name), settings, to, declared))
-        await runner.step_table()
+        await runner.step()
         return runner
 
     async def define(self, name, uuid):
@@ -168,7 +168,7 @@ async def test_a_rebuilt_catalog_follows_a_vm_through_a_rename_and_its_deletion(
     await cloud.back_up(cloud.offsite, "db1", FIRST)
     await cloud.back_up(cloud.nas, "erp", FIRST)
     await cloud.back_up(cloud.nas, "db1", SECOND)
-    await cloud.client.delete(index.CATALOG, prefix=True)
+    await cloud.client.delete(entries.CATALOG, prefix=True)
     await cloud.first.step_catalog()
     assert await cloud.listed("erp") == (both := [("erp", "default"), ("db1", "offsite")])
     assert await cloud.listed("db1") == [("db1", "default"), ("db1", "offsite")], "an old name shows no later backup"

@@ -6,7 +6,6 @@ import pytest
 from plasmacloud.backup.folder import Busy, Folder
 from plasmacloud.backup.records import Backup, Trial
 from plasmacloud.backup.retention import find_expired
-from plasmacloud.backup.schedule import due_in_s
 from plasmacloud.base.errors import ConfigError
 
 SECOND = 10**9
@@ -66,10 +65,3 @@ def test_retention_keeps_the_newest_backups_and_the_last_verified_one() -> None:
     assert find_expired([backup(1), backup(5), *kept], keep=2) == [backup(1)]
     assert find_expired([backup(1), backup(5), backup(9)], keep=1) == [backup(5), backup(1)]
     assert find_expired(kept, keep=5) == []
-
-
-def test_the_next_backup_is_due_one_interval_after_the_last() -> None:
-    assert due_in_s([], 60.0, 1000.0) == 0
-    assert due_in_s([backup(100), backup(990)], 60.0, 1000.0) == 50
-    assert due_in_s([backup(900)], 60.0, 1000.0) == 0
-    assert due_in_s([backup(900), backup(5000)], 60.0, 1000.0) == 0, "a clock was set back"

@@ -5,8 +5,9 @@ import time
 import msgspec
 import pytest
 
+from plasmacloud.backup.catalog.index import note_listing
 from plasmacloud.backup.inventory import read_coverage
-from plasmacloud.backup.records import REPORTS, Defects, Report
+from plasmacloud.backup.records import Backup, Defects, Trial
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.lightningstor import records
 from plasmacloud.operations.api.backup_coverage_routes import Exclusion, _change_exclusions, _read_coverage, _state_with
@@ -36,14 +37,16 @@ async def add_bucket(client, name, created_ms):
 @in_virtual_time
 async def test_an_operator_accepts_the_missing_objects_of_one_bucket_but_not_of_its_successor():
     async def states():
-        return {each.source: (each.state, each.skipped) for each in await _read_coverage(client, None)}
+        rows = (await _read_coverage(client, None)).sources
+        return {each.source: (each.state, each.skipped) for each in rows if each.source != "store"}
 
     names = ("buckets/photos", "buckets/scans")
-    defects = dict.fromkeys(names, Defects(skipped=2))
-    report = Report(machine="n1", folder="/", others=dict.fromkeys(names, time.time_ns()), defects=defects)
-    client, accept = VirtualClient({REPORTS + "n1": report}), Exclusion(names[:1], excluded=True, only_sse_c=True)
+    facts = {"name": "", "machine": "n1", "release": "", "size_bytes": 1, "sha256": ""}
+    backup = Backup(**facts, taken_ns=time.time_ns(), skipped=2, trial=Trial(at_ns=0, took_s=0))
+    client, accept = VirtualClient({}), Exclusion(names[:1], excluded=True, only_sse_c=True)
     for name in ("photos", "scans"):
         await add_bucket(client, name, 1)
+        await note_listing(client, "/", f"buckets/{name}", [backup])
     incomplete = dict.fromkeys(names, ("incomplete", 2))
     with pytest.raises(ConfigError, match="'buckets/typo' is not a bucket"):
         await _change_exclusions(client, None, Exclusion((*names, "buckets/typo"), excluded=True, only_sse_c=True))

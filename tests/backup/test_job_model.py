@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from plasmacloud.backup.coverage import find_uncovered
 from plasmacloud.backup.jobs.calendar import Calendar
-from plasmacloud.backup.jobs.model import BackupJob, JobSettings
+from plasmacloud.backup.jobs.model import BackupJob, JobSettings, TableSettings
 from plasmacloud.backup.records import Report
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.model.records import VmSpec, Volume
@@ -107,3 +107,13 @@ def test_a_vm_of_a_monthly_job_is_not_overdue_after_a_week():
         for at in ("monthly", "daily")
     ]
     assert find_uncovered({"vms/monthly": 0, "vms/daily": 0}, reports, (), 7 * 24 * HOUR) == ["vms/daily"]
+
+
+def test_a_table_runs_often_but_takes_only_sources_that_are_older_than_its_interval_or_a_request():
+    table = TableSettings(place="/nas", every_s=6 * 3600)
+    job = BackupJob(name="a", id="1", settings=JobSettings(at=""), created_ns=1, table=table, due_ns=20 * HOUR)
+    assert [job.pending_ns(now) for now in (20 * HOUR + 1, 21 * HOUR + 1)] == [0, 21 * HOUR]
+    assert job.since_ns(21 * HOUR) == 15 * HOUR
+    assert job.turn_of(19 * HOUR) == job.turn_of(23 * HOUR) != job.turn_of(25 * HOUR)
+    job = replace(job, requested_ns=20 * HOUR + 5)
+    assert job.pending_ns(20 * HOUR + 9) == job.since_ns(21 * HOUR) == job.turn_of(21 * HOUR) == 20 * HOUR + 5

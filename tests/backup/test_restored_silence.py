@@ -17,7 +17,7 @@ def test_a_restored_store_leaves_the_backups_alone_until_it_is_resumed(tmp_path)
             return await is_silent(client)
 
     folder = Folder(tmp_path / "nas")
-    back_up = ("backup", "run", folder.path, "--no-trial")
+    back_up = ("backup", "run", "--unencrypted", folder.path, "--no-trial")
     with ChainFire(tmp_path) as original:
         Cli("--endpoints", original.address).ok(*back_up)
         assert not asyncio.run(silent(original))
@@ -50,7 +50,7 @@ def test_a_backup_of_an_earlier_release_with_authentication_restores_as_a_silent
         plasma = Cli("--endpoints", original.address)
         plasma.ok("chainfire", "user", "add", "root", "--new-password-file", "-", input="secret\n")
         plasma.ok("chainfire", "auth", "enable")
-        plasma.ok("backup", "run", tmp_path / "nas", "--no-trial", *root)
+        plasma.ok("backup", "run", "--unencrypted", tmp_path / "nas", "--no-trial", *root)
     (backup,) = Folder(tmp_path / "nas").backups()
     assert not backup.restores_silent
 
@@ -61,4 +61,4 @@ def test_a_backup_of_an_earlier_release_with_authentication_restores_as_a_silent
     member = ("--name", node.name, "--data-dir", node.data_dir, "--listen-peer", node.peer)
     plasma.ok("backup", "restore-store", tmp_path / "nas", backup.name, *member)
     with spare:
-        assert "plasma backup resume" in plasma.fails("backup", "run", tmp_path / "nas", *root)
+        assert "plasma backup resume" in plasma.fails("backup", "run", "--unencrypted", tmp_path / "nas", *root)

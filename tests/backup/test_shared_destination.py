@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from plasmacloud.backup.chunks.blobs import FolderBlobs
 from plasmacloud.backup.chunks.manifest import Manifest, StoredFile
+from plasmacloud.backup.coverage import last_verified_ns
 from plasmacloud.backup.destinations import FolderDestination
 from plasmacloud.backup.folder import Folder
 from plasmacloud.backup.inventory import Incarnation, drop_inherited_exclusions, read_names
@@ -17,9 +18,9 @@ from plasmacloud.backup.schedule import Schedule, log_backup
 from plasmacloud.client import Client
 from plasmacloud.identity.records import PROJECTS
 from plasmacloud.operations.api.backup_routes import Backups, BackupTarget
+from plasmacloud.operations.health.snapshot_watcher import read_snapshot
 from support.cli import Cli
 from support.store import ChainFire
-from support.wait import DEADLINE_S
 
 
 @pytest.fixture(scope="module")
@@ -154,67 +155,19 @@ def test_a_run_rereads_old_backups_and_reports_their_damage(store, tmp_path):
     assert list(call(store, lambda client: read_report(client, "n1")).defects["vms/a"].damaged) == [old.name]
 
 
-def test_a_slow_scheduled_run_keeps_what_a_command_on_its_machine_has_reported(store, tmp_path, monkeypatch):
-    monkeypatch.setattr("plasmacloud.backup.schedule.StoreSource", Files)
-
+def test_a_slow_run_does_not_hide_a_backup_that_another_run_took_meanwhile(store, tmp_path):
     async def run(client, every_s, *sources):
         place, subjects = FolderDestination(tmp_path), lambda _client: asyncio.sleep(0, sources)
         schedule = Schedule(place=lambda: place, subjects=subjects, machine="n1", key=None, every_s=every_s)
         assert await schedule.take_due(client, log_backup) == []
-        return await read_report(client, "n1")
+        return [each for each in (await read_snapshot(client)).backups if each.folder == str(tmp_path)]
 
     class Slow(Files):
         async def save_chunks(self, client, writer):
-            await run(client, 0, Files("vms/new"))
+            await run(client, 0, Files("buckets/a"))
             return await super().save_chunks(client, writer)
 
-    report = call(store, lambda client: run(client, 3600, Slow("vms/b")))
-    manual, _scheduled = Folder(tmp_path).backups()
-    assert (report.last_ns, report.proven_ns) == (manual.taken_ns, manual.taken_ns)
-    assert set(report.others) == {"vms/b", "vms/new"}
-
-    next_pass = call(store, lambda client: run(client, 3600, Files("vms/b")))
-    assert set(next_pass.others) == {"vms/b"}, "a source that is gone leaves the report"
-
-
-@pytest.mark.parametrize("slow_machine", ["n2", "n1"])
-@pytest.mark.parametrize("name_reused", [False, True])
-def test_a_slow_run_does_not_hide_a_backup_that_another_run_took_meanwhile(
-    store, tmp_path, monkeypatch, slow_machine, name_reused
-):
-    incarnations = {}
-    monkeypatch.setattr(
-        "plasmacloud.backup.schedule.read_incarnations", lambda *_: asyncio.sleep(0, dict(incarnations))
-    )
-
-    def schedule(machine, *sources):
-        place, subjects = FolderDestination(tmp_path), lambda _client: asyncio.sleep(0, sources)
-        return Schedule(place=lambda: place, subjects=subjects, machine=machine, key=None, every_s=3600)
-
-    async def overlap(client):
-        began, may_finish = asyncio.Event(), asyncio.Event()
-
-        class Held(Files):
-            async def save_chunks(self, client, writer):
-                began.set()
-                await may_finish.wait()
-                return await super().save_chunks(client, writer)
-
-        class Slow(Files):
-            async def save_chunks(self, client, writer):
-                incarnations.clear()
-                may_finish.set()
-                assert await first == []
-                return await super().save_chunks(client, writer)
-
-        async with asyncio.timeout(DEADLINE_S):
-            first = asyncio.create_task(schedule("n1", Held("vms/a")).take_due(client, log_backup))
-            await began.wait()
-            if name_reused:  # The slow run begins with a VM that does not own the backup.
-                incarnations["vms/a"] = Incarnation("other", 2**63)
-            assert await schedule(slow_machine, Files("vms/a"), Slow("vms/b")).take_due(client, log_backup) == []
-        return [(await read_report(client, machine)).others["vms/a"] for machine in ("n1", slow_machine)]
-
-    reported = call(store, overlap)
-    (backup,) = Folder(tmp_path / "vms/a").backups()
-    assert reported == [backup.taken_ns] * 2
+    reports = call(store, lambda client: run(client, 3600, Files("buckets/a"), Slow("buckets/b")))
+    for source in ("", "buckets/a"):
+        manual, _scheduled = Folder(tmp_path / source).backups()
+        assert last_verified_ns(source, 0, reports) == manual.taken_ns

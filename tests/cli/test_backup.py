@@ -45,7 +45,7 @@ def test_a_backup_is_verified_and_restored_into_a_new_store(kv: Cli, tmp_path: P
 
 
 def test_an_incomplete_or_altered_backup_is_detected(kv: Cli, tmp_path: Path) -> None:
-    assert kv("backup", "run", str(tmp_path), "--no-trial").exit_code == 0
+    assert kv("backup", "run", str(tmp_path), "--unencrypted", "--no-trial").exit_code == 0
     folder = Folder(tmp_path)
     (backup,) = folder.backups()
     claimed = msgspec.structs.replace(backup, revision=backup.revision + 1)
@@ -67,14 +67,14 @@ def test_an_incomplete_or_altered_backup_is_detected(kv: Cli, tmp_path: Path) ->
 
 def test_an_unmounted_folder_is_not_recreated_on_the_local_disk(kv: Cli, tmp_path: Path) -> None:
     nas, run = tmp_path / "nas", ("backup", "run", str(tmp_path / "nas" / "plasma"), "--no-trial", "--machine", "n7")
-    assert kv(*run).exit_code == 0
+    assert kv(*run, "--unencrypted").exit_code == 0
     nas.rename(tmp_path / "unmounted")
     nas.mkdir()
     refused = kv(*run)
     assert (refused.exit_code, "not mounted" in refused.stderr, list(nas.iterdir())) == (ExitCode.CONFIG, True, [])
     assert "n7 cannot back up" in kv("doctor").stdout
     assert kv("drive", "replaced", str(nas / "plasma")).exit_code == 0
-    assert kv(*run).exit_code == 0
+    assert kv(*run, "--unencrypted").exit_code == 0
 
 
 def test_a_new_folder_below_an_unmounted_fstab_entry_is_refused(
@@ -89,7 +89,7 @@ def test_a_new_folder_below_an_unmounted_fstab_entry_is_refused(
 
 def test_a_run_without_rules_follows_those_of_the_destination(kv: Cli, tmp_path: Path) -> None:
     for flags in (("--keep", "2"), (), ()):
-        assert kv("backup", "run", str(tmp_path), "--no-trial", *flags).exit_code == 0
+        assert kv("backup", "run", str(tmp_path), "--unencrypted", "--no-trial", *flags).exit_code == 0
     assert len(Folder(tmp_path).backups()) == 2
     assert kv("backup", "key", str(tmp_path / "key")).exit_code == 0
     key, name = ("--key-file", str(tmp_path / "key")), Folder(tmp_path).backups()[0].name
@@ -101,7 +101,6 @@ def test_a_manual_backup_to_the_scheduled_destination_uses_its_key(kv: Cli, tmp_
     config.parent.mkdir()
     config.write_text(f'name = "n1"\n[backup]\nto = "{tmp_path}/nas/"\nkey-file = "{key}"\n')
     assert kv("backup", "key", str(key)).exit_code == 0
-    for folder, encrypted in (("nas", True), ("elsewhere", False)):
-        taken = kv("backup", "run", str(tmp_path / folder), "--no-trial", "--machine-config", str(config), "-o", "json")
-        assert taken.exit_code == 0, taken.output
-        assert json.loads(taken.stdout)["sealed"] is encrypted
+    flags = "--no-trial", "--machine-config", config
+    assert "has no encryption key" in kv.fails("backup", "run", tmp_path / "elsewhere", *flags)
+    assert kv.json("backup", "run", tmp_path / "nas", *flags)["sealed"]

@@ -22,7 +22,7 @@ def test_maintenance_commands_are_recorded_only_in_a_cloud(kv, tmp_path, monkeyp
     monkeypatch.setattr(Client, "rebuild_member", AsyncMock())
     monkeypatch.setattr(Client, "compact", AsyncMock(return_value=Mock(header=Mock(cluster_id=1, member_id=1))))
     kv.ok("kv", "put", "a", "b")
-    kv.ok("backup", "run", tmp_path / "backups", "--no-trial")
+    kv.ok("backup", "run", "--unencrypted", tmp_path / "backups", "--no-trial")
     (backup,) = kv.json("backup", "list", tmp_path / "backups")
     kv.ok("kv", "del", PREFIX, "--prefix")
     commands = {

@@ -16,7 +16,7 @@ def test_cluster_init_restores_the_store_from_a_backup_and_forgets_the_lost_mach
         machine = {"name": "n2", "address": "127.0.0.2", "key": "of its lost disk", "roles": ["host"]}
         client.put("greeting", "hello")
         client.put("/plasmacloud/cluster/v1/machines/n2", json.dumps(machine))
-        Cli("--endpoints", lost.address).ok("backup", "run", backups)
+        Cli("--endpoints", lost.address).ok("backup", "run", "--unencrypted", backups)
 
     with Cloud(tmp_path, {"n1": roles("store")}) as cloud:
         cloud.init("n1", "--from-backup", backups)

@@ -32,7 +32,7 @@ class BrowserCloud(Cloud):
             pool={"replicas": 1},
             objects={"copies": 1},
             metrics={"copies": 1},
-            console={"iam": True, "backup-to": directory / "backups"},
+            console={"iam": True, "backup-to": directory / "backups", "backup-unencrypted": True},
         )
         machines = {_CONTROL: services, "h1": roles("host"), "h2": roles("host")}
         super().__init__(directory, {_CONTROL: only_roles} if only_roles else machines, tls=False)

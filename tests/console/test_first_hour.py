@@ -93,6 +93,8 @@ def test_an_empty_cluster_gets_a_vm_and_a_verified_backup(tmp_path):
         dialog = checked(open_form(page, "Add destination", place=str(tmp_path / "nas")), "destination")
         key = dialog.locator("[name=key]").input_value()
         submit(dialog, "Added the destination default")
+        expect(page.locator("main")).to_contain_text("no copy outside the cluster is confirmed")
+        submit(open_form(page, "Confirm key", key=key), "Confirmed the key of default")
         dialog = checked(open_form(page, "Add a job", job="nightly", at="02:30", vms=True), "job")
         expect(dialog.locator("#equivalent")).to_contain_text("--vm web")
         submit(dialog, "Created the backup job")

@@ -165,8 +165,9 @@ def command_line(cloud):
         ("the disk after a rollback",),
     )
     plasma("task history db --kind migrate", [{"subject": "db", "state": "succeeded"}])
-    plasma("backup run {dir}/backups --vms db")
-    plasma("backup restore-vm {dir}/backups db --as copy --start")
+    cloud.run("backup", "key", cloud.folder / "backup.key")
+    plasma("backup run {dir}/backups --vms db --key-file {dir}/backup.key")
+    plasma("backup restore-vm {dir}/backups db --as copy --start --key-file {dir}/backup.key")
     vms.goes_on(cloud, "copy", disk)
     plasma("vm delete copy --force")
 

@@ -139,7 +139,7 @@ class Client:
 def lose_and_restore(client: Client, name: str) -> None:
     """Restore a VM that was deleted so long ago that the EC2 API has dropped its records."""
     plasma, vm, place = client.cluster.plasma, f"{name}@{PROJECT}", str(client.directory.parent / "backups")
-    plasma("backup", "run", place, "--vms", vm)
+    plasma("backup", "run", "--unencrypted", place, "--vms", vm)
     plasma("vm", "delete", vm, "--force")
     for kind in ("i-", "vol-"):
         plasma("kv", "del", f"/plasmacloud/ec2/v1/{PROJECT}/{kind}", "--prefix")

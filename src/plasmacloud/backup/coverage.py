@@ -3,9 +3,13 @@
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from plasmacloud.backup.records import EXCLUDED, LOST, Defects, Report
+import msgspec
+
+from plasmacloud.backup.records import CONFIRMED_KEYS, EXCLUDED, LOST, Defects, Report
+from plasmacloud.base.store_keys import BACKUP_PLACES
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.flaredb.records import HEALTH_TENANT, USAGE_TENANT
-from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.model.inventory import Inventory, View
 from plasmacloud.vmc.model.origins import RESTORE_PREFIX
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 
@@ -28,6 +32,20 @@ class Coverage(NamedTuple):
             frozenset(key.removeprefix(EXCLUDED) for key in keys if key.startswith(EXCLUDED)),
             tuple(sorted(key.removeprefix(LOST) for key in keys if key.startswith(LOST))),
         )
+
+
+class _Keyed(msgspec.Struct):
+    """The part of a `Destination` that names its key. That class would load the S3 client into every command."""
+
+    name: str
+    key_check: str = ""
+
+
+def unconfirmed_keys(view: View) -> tuple[str, ...]:
+    """Return the current destinations of whose key no operator has shown a copy."""
+    stored = sorted((view[key] for key in view if key.startswith(BACKUP_PLACES)), key=lambda each: each.mod_revision)
+    checks = {it.name or "default": it.key_check for each in stored if (it := decode_or_none(each, _Keyed))}
+    return tuple(name for name, check in sorted(checks.items()) if check and CONFIRMED_KEYS + check not in view)
 
 
 def vms_with_disks(inventory: Inventory) -> dict[str, int]:
@@ -71,7 +89,7 @@ def allowed_age_s(reports: Iterable[Report]) -> float:
 
 def last_verified_ns(source: str, created_ns: int, reports: Iterable[Report]) -> int:
     """Return when the newest verified backup was taken, or 0. One of an earlier source of this name does not count."""
-    newest_ns = max((report.others.get(source, 0) for report in reports), default=0)
+    newest_ns = max((report.others.get(source, 0) if source else report.proven_ns for report in reports), default=0)
     return newest_ns if newest_ns >= created_ns else 0
 
 

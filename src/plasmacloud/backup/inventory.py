@@ -14,6 +14,7 @@ from plasmacloud.flaredb.records import TENANTS
 from plasmacloud.identity.records import DEFAULT_PROJECT, PROJECTS
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.recovery.store_link import metadata_store
+from plasmacloud.vmc.model.records import IMAGE_SERVERS
 from plasmacloud.vmc.service.vms import read_inventory
 
 
@@ -59,6 +60,11 @@ async def drop_inherited_exclusions(client: Client, incarnations: Mapping[str, I
 async def read_sources(client: Client, tls: TlsFiles | None = None) -> dict[str, int]:
     """Return the creation time of each VM, bucket and tenant, by a name such as ``vms/web1``."""
     return sources_of(await read_inventory(client), await bucket_times(client, tls), await read_names(client, TENANTS))
+
+
+async def read_image_sources(client: Client) -> list[str]:
+    """Return a name such as ``images/default`` for each pool."""
+    return sorted({f"images/{key.partition('/')[0]}" for key in await read_names(client, IMAGE_SERVERS)})
 
 
 async def read_names(client: Client, prefix: str) -> list[str]:

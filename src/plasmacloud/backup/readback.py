@@ -1,19 +1,19 @@
 """Reads back the backups at a destination on request, and records the results there and in the store."""
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Annotated, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
+from plasmacloud.backup.catalog.index import note_listing
+from plasmacloud.backup.catalog.registry import read_destinations
 from plasmacloud.backup.destinations import BackupDestination, stored_sources
 from plasmacloud.backup.holds import holding
 from plasmacloud.backup.integrity import OTHER_KEY, check_source, verify_backup
-from plasmacloud.backup.inventory import read_incarnations
 from plasmacloud.backup.ownership import find_home, read_identity
 from plasmacloud.backup.reading import confirm_key
-from plasmacloud.backup.reports import Listings, refresh_reports
 from plasmacloud.backup.restore import choose
 from plasmacloud.backup.selection import Selection
 from plasmacloud.backup.sources import Source
@@ -106,21 +106,13 @@ class Readback(NamedTuple):
         return summary
 
     async def _update_status(self, sources: list[str]) -> None:
-        async def list_sources(names: Sequence[str]) -> Listings:
-            current = await read_incarnations(self.client, self.tls)
-            return {
-                name: [
-                    each
-                    for each in await self.home.below(name).backups()
-                    if name not in current or current[name].owns(each)
-                ]
-                for name in names
-            }
-
         try:
             if await find_home(self.home, cluster := await read_identity(self.client)) is not self.home:
                 return
             folder = str(self.home).removesuffix(f"/clusters/{cluster.id}")
-            await refresh_reports(self.client, folder, await list_sources(sources), {}, list_sources)
+            is_destination = any(each.place == folder for each in await read_destinations(self.client))
+            for source in sources:
+                backups = [each for each in await self.home.below(source).backups() if each.cluster in ("", cluster.id)]
+                await note_listing(self.client, folder, source, backups, is_destination=is_destination)
         except PlasmaError as error:
             self.say(f"`plasma backup status` will show the results only after the next backup: {error}")

@@ -33,6 +33,8 @@ FOLDERS: Final = store_keys.BACKUP + "folders/"
 """The key prefix of the remembered identities of backup folders."""
 ACCESS: Final = store_keys.BACKUP + "access/"
 """The key prefix of the `MachineAccess` records; the machine name follows."""
+CONFIRMED_KEYS: Final = store_keys.BACKUP + "confirmed-keys/"
+"""The key prefix of the encryption keys of which an operator has shown a copy; `Destination.key_check` follows."""
 NAME: Final = re.compile(r"(store|vm|election|metrics|bucket|images|machine)-\d{8}T\d{6}Z")
 CHUNK_NAME: Final = re.compile(NAME.pattern + r"/\d+")
 BY_SCHEDULE: Final = "schedule"
@@ -171,7 +173,10 @@ class Defects(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """One machine's backup status. ``problem`` is the error of its last attempt, if any. A time of 0 means never."""
+    """What the last runs of a machine or job have seen, and the ``problem`` of the last one. A time of 0 means never.
+
+    The stored times and damage may be outdated, so readers pass reports through `reports.with_catalog`.
+    """
 
     machine: str
     folder: str

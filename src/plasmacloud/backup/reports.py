@@ -1,17 +1,21 @@
-"""Keeps the reports in the store, from which status reads, in step with the backups at a destination."""
+"""The reports of backup runs, and the status that results from them and the catalogue. No I/O.
 
-import contextlib
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+A stored report says which sources a run has visited, and what has failed. Whether a source has a good backup is taken
+from the catalogue alone, because backups are also verified, pruned and deleted outside of runs.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from plasmacloud.backup.records import REPORTS, Backup, Defects, Report
-from plasmacloud.client import Client, Txn, mod_revision, put
-from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.backup.catalog.entries import Entry
+from plasmacloud.backup.records import Backup, Defects, Report
+from plasmacloud.vmc.model.inventory import Inventory
 
 Listings = Mapping[str, Sequence[Backup]]
 """The backups of some sources, newest first."""
-ListSources = Callable[[Sequence[str]], Awaitable[Listings]]
+_States = dict[str, tuple[int, Defects]]
+"""The time of each source's newest verified backup, and its defects."""
 
 
 def with_listings(report: Report, listings: Listings, errors: Mapping[str, str]) -> Report:
@@ -44,51 +48,50 @@ def keeping_recent_sources(report: Report, since_ns: int, now_ns: int) -> Report
     return Report(machine=report.machine, folder=report.folder, others=recent, defects=defects)
 
 
-async def recheck_listings(
-    reports: Iterable[Report], listings: Listings, errors: Mapping[str, str], list_again: ListSources
-) -> Listings:
-    """Return the listings, after listing each source again whose listing differs from a report.
-
-    Runs overlap, so a report may be newer than a listing. The errors of ``list_again`` are passed on.
-    """
-    disputed = {source for report in reports for source in _disputed_sources(report, listings, errors)}
-    return {**listings, **await list_again(sorted(disputed))} if disputed else listings
-
-
-async def refresh_reports(
-    client: Client, folder: str, listings: Listings, errors: Mapping[str, str], list_again: ListSources | None = None
-) -> None:
-    """Update the reports of all machines that back up these sources to ``folder``. Raises `ClientError`.
-
-    ``list_again`` is as for `recheck_listings`. Without it, the listings are taken to be current.
-    """
-    reports = []
-    for stored in await client.get(REPORTS, prefix=True):
-        with contextlib.suppress(msgspec.MsgspecError):
-            if (report := msgspec.json.decode(stored.value, type=Report)).folder == folder:
-                reports.append((stored, report))
-    if list_again is not None:
-        listings = await recheck_listings([report for _, report in reports], listings, errors, list_again)
-    for stored, report in reports:
-        if (updated := _refreshed(report, listings, errors)) != report:
-            unchanged = mod_revision(stored.key) == stored.mod_revision
-            await client.txn(Txn().when(unchanged).then(put(stored.key, rewrite(stored, updated))))
+def with_catalog(runs: Iterable[Report], entries: Iterable[Entry], inventory: Inventory) -> tuple[Report, ...]:
+    """Return the runs' reports with the catalogue's state, and one without a ``machine`` for all of each place."""
+    places: dict[str, _States] = {}
+    for entry in sorted(entries, key=lambda each: each.newest.taken_ns):  # A name's latest owner comes last.
+        since_ns = 0
+        if entry.folder.startswith("vms/"):
+            vm = inventory.vms.get(entry.folder.removeprefix("vms/"))
+            if vm is None or vm.spec is None or entry.newest.identity not in ("", vm.spec.uuid):
+                continue
+            since_ns = vm.spec.created_ns  # A restored VM keeps its identity, but needs a backup of its own.
+        if entry.newest.taken_ns >= since_ns:
+            places.setdefault(entry.place, {})[entry.folder] = _state_of(entry, since_ns)
+    return (
+        *(_with_states(run, _states_of_run(run, places.get(run.folder, {}), inventory)) for run in runs),
+        *(_with_states(Report(machine="", folder=place), states) for place, states in places.items()),
+    )
 
 
-def _refreshed(report: Report, listings: Listings, errors: Mapping[str, str]) -> Report:
-    """Return the report with the state of those listed sources that it already covers."""
-    shared = {source: backups for source, backups in listings.items() if source in report.others}
-    # By default, each machine keeps the store's backups on its own disk, at the same path as the others.
-    if any(each.taken_ns == report.last_ns for each in listings.get("", ())):
-        shared[""] = listings[""]
-    return with_listings(report, shared, errors)
+def _state_of(entry: Entry, since_ns: int) -> tuple[int, Defects]:
+    newest = entry.newest
+    failed = [(newest.name, newest.taken_ns, newest.problem[:200])] * newest.failed
+    failed += [each for each in entry.damaged if each[1] >= since_ns]
+    return newest.taken_ns if newest.proven else entry.verified_ns, Defects(
+        damaged={name: problem for name, _, problem in failed},
+        damaged_ns=failed[0][1] if failed else 0,
+        skipped=newest.skipped,
+        excluded=newest.excluded,
+        warning=newest.warning,
+    )
 
 
-def _disputed_sources(report: Report, listings: Listings, errors: Mapping[str, str]) -> list[str]:
-    """Return the sources whose verified backup or defects the listings would change in the report."""
+def _states_of_run(run: Report, place: _States, inventory: Inventory) -> _States:
+    """Return the states of a run's sources. An error counts until its source has a newer verified backup."""
+    states = {}
+    for source, seen_ns in {"": run.proven_ns, **run.others}.items():
+        if source.startswith("vms/") and source.removeprefix("vms/") not in inventory.vms:
+            continue
+        verified_ns = place[source][0] if source in place else 0
+        error = run.defects[source].error if source in run.defects and verified_ns <= seen_ns else ""
+        states[source] = verified_ns, Defects(error=error)
+    return states
 
-    def entry(of: Report, source: str) -> tuple[int | None, Defects | None]:
-        return of.others.get(source) if source else of.proven_ns, of.defects.get(source)
 
-    updated = _refreshed(report, listings, errors)
-    return [source for source in listings if entry(updated, source) != entry(report, source)]
+def _with_states(report: Report, states: _States) -> Report:
+    verified = {source: at_ns for source, (at_ns, _) in states.items()}
+    defects = {source: each for source, (_, each) in states.items() if each != Defects()}
+    return msgspec.structs.replace(report, proven_ns=verified.pop("", 0), others=verified, defects=defects)

@@ -1,4 +1,4 @@
-"""One run of a job or command over its sources, and its report to the store, from which status and doctor read."""
+"""One run of a job or command over its sources, which updates the catalogue and reports its problems to the store."""
 
 import asyncio
 import collections
@@ -12,6 +12,7 @@ import msgspec
 from plasmacloud.backup.catalog.index import note_listing
 from plasmacloud.backup.catalog.registry import read_destinations
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
+from plasmacloud.backup.cleartext import STORE_WITHHELD, Cleartext, without_secrets
 from plasmacloud.backup.creation import take_recorded_backup
 from plasmacloud.backup.destinations import BackupDestination
 from plasmacloud.backup.encryption import SealBroken
@@ -29,17 +30,10 @@ from plasmacloud.backup.ownership import claim_home
 from plasmacloud.backup.pruning import RETENTION, prune_source, read_retention
 from plasmacloud.backup.reading import confirm_key
 from plasmacloud.backup.records import BY_COMMAND, BY_SCHEDULE, REPORTS, Backup, Report, read_report
-from plasmacloud.backup.reports import (
-    Listings,
-    ListSources,
-    keeping_recent_sources,
-    recheck_listings,
-    refresh_reports,
-    with_listings,
-)
+from plasmacloud.backup.reports import keeping_recent_sources, with_listings
 from plasmacloud.backup.retention import Retention, find_prunable, space_to_reserve
 from plasmacloud.backup.sources import Source, StoreSource
-from plasmacloud.base.errors import PlasmaError, StorageError
+from plasmacloud.base.errors import ConfigError, PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import finish_all
 from plasmacloud.base.tls import TlsFiles
@@ -48,7 +42,6 @@ from plasmacloud.client import Client
 from plasmacloud.common.tasks.recorder import TaskRecorder, recording
 from plasmacloud.vmc.service.vms import read_inventory
 
-_CLOCK_S: Final = 60.0
 _VMS_AT_ONCE: Final = 2
 _BUSY_PAUSE_S: Final = 2.0
 _UNLISTED_S: Final = 2.0
@@ -60,19 +53,6 @@ Announce = Callable[[BackupDestination, Source, Backup], None]
 log = get_logger("backup")
 
 
-def due_in_s(backups: Sequence[Backup], every_s: float, now_s: float) -> float:
-    """Return the seconds until the next backup is due, counting the backups of all machines that share the folder.
-
-    Backups dated in the future are ignored: they only show that a clock was set back. If the newest backup has
-    damaged chunks, the next one is due at once, because it repairs them.
-    """
-    if backups and max(backups, key=lambda each: each.taken_ns).damaged_chunks:
-        return 0.0
-    taken = [backup.taken_ns / 1e9 for backup in backups]
-    last_s = max((at_s for at_s in taken if at_s <= now_s + _CLOCK_S), default=None)
-    return 0.0 if last_s is None else max(0.0, last_s + every_s - now_s)
-
-
 def log_backup(_place: BackupDestination, subject: Source, backup: Backup) -> None:
     log.info("backup taken", of=subject.below or "store", backup=backup.name, proven=backup.proven)
     if backup.warning:  # The status shows it only until the next backup.
@@ -80,11 +60,22 @@ def log_backup(_place: BackupDestination, subject: Source, backup: Backup) -> No
 
 
 class JobRun(NamedTuple):
-    """One run of a backup job. It skips the sources that an interrupted attempt has backed up since ``due_ns``."""
+    """One run of a backup job. It skips the sources that have a good backup of its series since ``since_ns``.
+
+    A local run is reported under the name of its machine, instead of that of the job.
+    """
 
     name: str
     series: str
-    due_ns: int
+    since_ns: int
+    is_local: bool = False
+
+    def needs_backup(self, newest_first: Sequence[Backup], now_ns: int) -> bool:
+        """Ignore backups from the future, which show a wrong clock. Another one would not help a VM to boot."""
+        taken = [each for each in newest_first if each.series and self.since_ns <= each.taken_ns <= now_ns]
+        if not taken or (trial := taken[0].trial) is None:
+            return True
+        return bool(taken[0].damaged_chunks or (trial.problem and not taken[0].read_all_ns))
 
 
 class _Run:
@@ -98,7 +89,7 @@ class _Run:
         self.sources = self.finished = 0
         self.read_bytes: dict[str, int] = {}
         self.cluster = self.store_id = ""
-        self.indexed_place = ""
+        self.place, self.is_destination = "", False
         self.unpruned: list[str] = []
         self.incarnations: dict[str, Incarnation] = {}
         self.taken: set[str] = set()
@@ -129,16 +120,6 @@ class _Run:
             self.problems.append(error)
 
 
-async def _recheck_own_report(report: Report, run: _Run, list_again: ListSources) -> None:
-    """Repeat the listings that another run of this machine may have outdated. ``list_again`` updates the run."""
-    try:
-        if with_listings(report, run.listings, run.errors).last_ns < report.last_ns:
-            await list_again([""])
-        await recheck_listings([report], run.listings, run.errors, list_again)
-    except (PlasmaError, OSError) as error:  # The report is still written, because it must show a lost destination.
-        log.warning("cannot list the backups again, so the report may be outdated", reason=str(error))
-
-
 class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     """A backup schedule.
 
@@ -152,6 +133,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     subjects: Callable[[Client], Awaitable[Sequence[Source]]]
     machine: str
     key: bytes | None
+    cleartext: Cleartext = Cleartext.LOCAL
     tls: TlsFiles | None = None
     keep: Mapping[str, int] = {}
     every_s: float = 0.0
@@ -162,8 +144,6 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     shared: Invitation | None = None
     """Set if machines back up the VMs together, at most ``parallel`` at once. It may be another machine's run."""
     parallel: int = DEFAULT_PARALLEL
-    requested_ns: int = 0
-    """A source is also due if its last backup is older than this."""
     notice: Callable[[str], object] = lambda _text: None
     progress: Callable[[Source, int], None] = lambda _source, _read_bytes: None
 
@@ -176,9 +156,14 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     def _is_invited(self) -> bool:
         return self.shared is not None and self.shared.machine != self.machine
 
+    @property
+    def _waits_for_busy(self) -> bool:
+        """A table's job does not wait, because its next run follows within minutes."""
+        return self.job is not None and self.series != BY_SCHEDULE and not self._is_invited
+
     async def take_due(self, client: Client, tell: Announce) -> list[PlasmaError]:
         """Take all due backups, continuing after failures. Return the errors, and report them to the store."""
-        name = self.job.name if self.job and not self._is_invited else self.machine
+        name = self.job.name if self.job and not (self._is_invited or self.job.is_local) else self.machine
         async with recording(client, "backup", name, "backup", delay_s=_UNLISTED_S) as task:
             run = _Run(task, ignores_busy=self.series == BY_SCHEDULE or self._is_invited)
             await self._take_all(client, run, tell)
@@ -188,7 +173,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         return run.problems
 
     async def _take_all(self, client: Client, run: _Run, tell: Announce) -> None:
-        folder = str(self.place())
+        folder = run.place = str(self.place())
         try:
             subjects = await self._select(client, run)
             run.sources, run.unpruned = len(subjects), [] if self._is_invited else [each.below for each in subjects]
@@ -214,7 +199,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         others = [] if self._is_invited else [each for each in subjects if each.kind != "vm"]
         await self._work_through(client, others[:1], run, tell)
         if self._is_invited:  # The store's backups decide how much space to leave.
-            await self._list(await self._open(client, run), "", run)
+            await self._list(client, await self._open(client, run), "", run)
         if vms := [each for each in subjects if each.kind == "vm"]:
             vms = run.shared.order(vms, await read_inventory(client))
         run.sources = len(others) + len(vms)
@@ -227,7 +212,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     ) -> None:
         """Visit sources. A job comes back to a busy one until its next run is due, because that backup may fail."""
         queue = collections.deque((each, 0.0) for each in subjects)
-        deadline_s = time.monotonic() + (self.every_s if self.job and not self._is_invited else 0.0)
+        deadline_s = time.monotonic() + (self.every_s if self._waits_for_busy else 0.0)
 
         async def work() -> None:
             while queue:
@@ -248,31 +233,39 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         await finish_all(*(work() for _ in range(at_once)))
 
     async def _select(self, client: Client, run: _Run) -> list[Source]:
-        await self._open(client, run)
+        home = await self._open(client, run)
         subjects = list[Source]([StoreSource()])
         with run.isolating(""):
-            if (place := str(self.place())) in {each.place for each in await read_destinations(client)}:
-                run.indexed_place = place
+            run.is_destination = any(each.place == run.place for each in await read_destinations(client))
             run.incarnations = await read_incarnations(client, self.tls)
             run.store_id = f"{(await client.get(REPORTS)).header.cluster_id:x}"
             await drop_inherited_exclusions(client, run.incarnations)
             subjects += await self.subjects(client)
+        if self.key is None:
+            subjects = await without_secrets(client, home, self.cleartext, subjects)
+            if not subjects and self.job is None:
+                raise ConfigError(STORE_WITHHELD, hint="pass --key-file")
+            if all(each.below for each in subjects):
+                self.notice(STORE_WITHHELD)
         return subjects
 
     async def _open(self, client: Client, run: _Run) -> BackupDestination:
         home, run.cluster = await claim_home(client, self.place(), self.machine)
         return home
 
-    async def _list(self, top: BackupDestination, source: str, run: _Run) -> list[Backup]:
+    async def _list(self, client: Client, top: BackupDestination, source: str, run: _Run) -> list[Backup]:
         current = run.incarnations.get(source)
         backups = [each for each in await top.below(source).backups() if each.cluster in ("", run.cluster)]
+        await note_listing(client, run.place, source, backups, is_destination=run.is_destination)
         run.listings[source] = [each for each in backups if current is None or current.owns(each)]
         return run.listings[source]
 
     async def _visit(self, client: Client, top: BackupDestination, subject: Source, run: _Run, tell: Announce) -> None:
         async def current_backup() -> Backup | None:
-            own = [each for each in await self._list(top, subject.below, run) if each.series in ("", self.series)]
-            return None if self._is_due(own) else own[0]
+            own = [
+                each for each in await self._list(client, top, subject.below, run) if each.series in ("", self.series)
+            ]
+            return None if self.job is None or self.job.needs_backup(own, time.time_ns()) else own[0]
 
         async with contextlib.AsyncExitStack() as stack:
             if (current := await current_backup()) is None and run.shared is not None and subject.kind == "vm":
@@ -289,31 +282,22 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             tell(top.below(subject.below), subject, newest)
             run.taken.add(subject.below)
             run.task.log(f"{subject.below or 'store'}: took {newest.name}")
-            await self._list(top, subject.below, run)
-            if run.indexed_place and subject.below:
-                await note_listing(client, run.indexed_place, subject.below, await top.below(subject.below).backups())
+            await self._list(client, top, subject.below, run)
         if newest.failure:
             raise StorageError(newest.failure)
         run.errors[subject.below] = ""
 
-    def _is_due(self, own: Sequence[Backup]) -> bool:
-        if self.job is None:
-            is_requested = all(each.taken_ns < self.requested_ns <= time.time_ns() for each in own)
-            return is_requested or not self.every_s or not due_in_s(own, self.every_s, time.time())
-        taken = [each for each in own if each.series and self.job.due_ns <= each.taken_ns <= time.time_ns()]
-        return not taken or taken[0].trial is None or bool(taken[0].trial.problem or taken[0].damaged_chunks)
-
     async def _scrub(self, client: Client, source: str, run: _Run) -> None:
         top, intact = await self._open(client, run), ChunkSet()
         readable = []
-        for backup in await self._list(top, source, run):
+        for backup in await self._list(client, top, source, run):
             with contextlib.suppress(SealBroken):  # The key has been changed since.
                 if backup.sealed == (self.key is not None):
                     await confirm_key(top.below(source), backup, self.key)
                     readable.append(backup)
         for backup in due_for_scrub(readable, time.time_ns()):
             await scrub_backup(top.below(source), source, backup, self.key, intact)
-        await self._list(top, source, run)
+        await self._list(client, top, source, run)
 
     async def _take(self, client: Client, top: BackupDestination, subject: Source, run: _Run) -> Backup:
         def progress(read_bytes: int) -> None:
@@ -345,7 +329,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         deleted = 0
         while run.unpruned:
             with contextlib.suppress(PlasmaError):  # The source's own backup reports the problem.
-                backups = await self._list(top, source := run.unpruned.pop(), run)
+                backups = await self._list(client, top, source := run.unpruned.pop(), run)
                 if find_prunable(backups, self.series, rules := await self._rules(top, backups), time.time_ns()):
                     deleted += await prune_source(
                         client, top.below(source), {self.series: rules}, run.identity_of(source)
@@ -353,7 +337,8 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         return deleted
 
     async def _rules(self, top: BackupDestination, backups: Sequence[Backup]) -> Retention:
-        rules = Retention(**self.keep) if self.job else await self._retention(top)
+        is_table = self.job is None or self.series == BY_SCHEDULE
+        rules = await self._retention(top) if is_table else Retention(**self.keep)
         if self.series == BY_COMMAND and not all(each.series for each in backups):
             rules = rules.at_least(await read_retention(top))  # An earlier release's backups may be scheduled ones.
         return rules
@@ -372,22 +357,13 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
 
     async def _report(self, client: Client, folder: str, run: _Run) -> None:
         """Write this machine's report to the store. A failure is only logged, so that it does not fail the backup."""
-
-        async def list_again(sources: Sequence[str]) -> Listings:
-            home = await self._open(client, run)
-            run.incarnations = await read_incarnations(client, self.tls)  # A name may have been reused meanwhile.
-            return {source: await self._list(home, source, run) for source in sources}
-
-        reporter = REPORTER + self.job.name if self.job else self.machine
+        if self._is_invited:  # The machine that began the run reports it.
+            return
+        reporter = REPORTER + self.job.name if self.job and not self.job.is_local else self.machine
         try:
-            if self._is_invited:  # The machine that began the run reports it.
-                await refresh_reports(client, folder, run.listings, run.errors, list_again)
-                return
             before = await read_report(client, reporter)
             if before is None or before.folder != folder:
                 before = Report(machine=reporter, folder=folder)
-            else:
-                await _recheck_own_report(before, run, list_again)
             if self.every_s and not run.problems:  # This run has looked at all sources, except those of later runs.
                 before = keeping_recent_sources(before, run.began_ns, time.time_ns())
             report = msgspec.structs.replace(
@@ -398,6 +374,5 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
                 problem="; ".join(map(str, run.problems[:3])),
             )
             await client.put(REPORTS + reporter, msgspec.json.encode(report))
-            await refresh_reports(client, folder, run.listings, run.errors, list_again)
         except (PlasmaError, OSError) as error:
             log.warning("cannot update the backup reports in the store", reason=str(error))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from plasmacloud.backup.inventory import read_names, read_sources
+from plasmacloud.backup.inventory import read_image_sources, read_names, read_sources
 from plasmacloud.backup.records import EXCLUDED, LOST
 from plasmacloud.backup.services.boot_check import BootedVmSource
 from plasmacloud.backup.services.buckets import BucketSource
@@ -20,7 +20,6 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.cluster.machine_config import DEFAULT_FILE
 from plasmacloud.common.s3_protocol.access_keys import STORE_LINK
-from plasmacloud.vmc.model.records import IMAGE_SERVERS
 
 
 class Selection(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,7 +43,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
         if self.named != ():
             # A source that is waiting to be restored is empty, and its backup would displace the good ones.
             lost, excluded = await read_names(client, LOST), await read_names(client, EXCLUDED)
-            pools = sorted({f"images/{key.partition('/')[0]}" for key in await read_names(client, IMAGE_SERVERS)})
+            pools = await read_image_sources(client)
             there = [name for name in (*await read_sources(client, self.tls), *pools) if name not in excluded]
             for each in ("*",) if self.named is None else self.named:
                 names += fnmatch.filter(there, each) if "*" in each else [each]

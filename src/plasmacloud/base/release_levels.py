@@ -27,6 +27,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "trash": 8,
     "webhook-projects": 8,
     "ciphertext-backups": 8,
+    "unencrypted-destinations": 8,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

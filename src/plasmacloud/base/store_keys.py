@@ -74,4 +74,5 @@ DRAINED_METRICS: Final = METRICS_STATE + "drained/"
 
 # Backups
 BACKUP: Final = CONTROL_PLANE + "backup/v1/"
+BACKUP_PLACES: Final = BACKUP + "places/"
 BACKUP_SECRETS: Final = CONTROL_PLANE + "backup-secrets/v1/"

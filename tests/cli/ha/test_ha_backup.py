@@ -181,7 +181,7 @@ def test_a_scheduled_backup_is_restored_into_a_database_of_its_own(other: Rig, k
         await connection.close()
 
     asyncio.run(prepare())
-    taken = kv("backup", "run", str(tmp_path), "--election", backend(other)[1], "-o", "json")
+    taken = kv("backup", "run", "--unencrypted", str(tmp_path), "--election", backend(other)[1], "-o", "json")
     assert taken.exit_code == 0, taken.output
     assert json.loads(taken.stdout)["others"]["election"]["proven"]
     assert kv("backup", "fetch", str(tmp_path), "--of", "election", "--to", str(tmp_path / "file")).exit_code == 0

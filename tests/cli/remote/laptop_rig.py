@@ -80,7 +80,9 @@ class Rig:
             )
         for port in ports[3:]:
             flags = ["--listen", f"127.0.0.1:{port}", "--iam", *self._tls, "--backup-to", self.directory / "backups"]
-            self.apis[f"https://127.0.0.1:{port}"] = self._serve(f"api{port}", "vm", "serve", *flags)
+            self.apis[f"https://127.0.0.1:{port}"] = self._serve(
+                f"api{port}", "vm", "serve", *flags, "--backup-unencrypted"
+            )
         self.iam = IamServer(self.store, self.directory, *self._tls, scheme="https")
         self.processes.append(self.iam.process)
         self.iam.start()

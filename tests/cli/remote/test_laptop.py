@@ -187,8 +187,9 @@ def test_only_an_administrator_manages_buckets_and_tenants_from_a_laptop(rig: Ri
         "flaredb drain n9": "not registered",
         "pool remove absent": "no Ceph pool",
     }
-    declared = Destination.of("nas", str(tmp_path / "nas"))
-    rig.root.ok("backup", "run", declared.place, "--store-only", "--no-trial")
+    declared = Destination.of("nas", str(tmp_path / "nas"), key := tmp_path / "nas.key")
+    rig.root.ok("backup", "key", key)
+    rig.root.ok("backup", "run", declared.place, "--key-file", key, "--store-only", "--no-trial")
     rig.root.ok("kv", "put", PLACES + declared.id, msgspec.json.encode(declared).decode())
     for shell in (rig.root, rig.admin):
         rig.root.ok("s3", "user", "create", "ann", "--access-key", "annkey")

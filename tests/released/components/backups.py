@@ -6,7 +6,7 @@ from core.keys import b64, listing
 from user_machine import ask
 
 from . import metrics, vms
-from .common import address, call, http, pick, same
+from .common import UNENCRYPTED, address, call, http, pick, same
 
 SUBJECTS = {"store": (), "vm": ("--of", "vms/erp"), "metrics": ("--of", "metrics/default")}
 VALUES = {"mine/a": "one", "mine/größe": "zwei ✓", "mine/empty": ""}
@@ -51,7 +51,9 @@ def make(cloud):
     metrics.write(url, "default", 0, 100)
     cloud.run("backup", "key", cloud.data / "backup.key")
     for place, key in places(cloud).items():
-        cloud.run("backup", "run", place, "--vms", "*", "--metrics", "default", "--machine", "n1", *key)
+        cloud.run(
+            "backup", "run", place, "--vms", "*", "--metrics", "default", "--machine", "n1", *key, env=UNENCRYPTED
+        )
     return {
         "listed": listed(cloud),
         "keys": own_keys(cloud),

@@ -17,6 +17,9 @@ from plasmacloud.vmc.qemu_programs import find_qemu
 CENTURY_DAYS = 36500
 WITHIN = f"{OPEN_S:.0f}s"
 
+UNENCRYPTED = {"PLASMA_BACKUP_RUN_UNENCRYPTED": "true"}
+"""The option ``--unencrypted``, in the form that the releases without it ignore."""
+
 
 def forget_settings(home):
     """Hide the user's logins and the machine's own cloud from the commands that follow."""

@@ -8,7 +8,7 @@ import struct
 from user_machine import Wrong, wait_for
 
 from . import pools, vms, volumes
-from .common import WITHIN, lines, pick, same, sha
+from .common import UNENCRYPTED, WITHIN, lines, pick, same, sha
 from .destinations import LINK, linked
 
 PLACE = LINK / "nas"
@@ -36,7 +36,7 @@ def make(cloud):
         vms.create(cloud, "ticker", "db", "--disk", 0, "--disk", "1MiB,name=data,image=filled")
         vms.boot(cloud, "db", 1)
         vms.wait_for_copies(cloud, 1)
-        cloud.run("backup", "run", PLACE, "--vms", "db", "--no-trial")
+        cloud.run("backup", "run", PLACE, "--vms", "db", "--no-trial", env=UNENCRYPTED)
         volumes.overwrite(cloud, "db", "data", NEW)
         cloud.run("vm", "stop", "db")
         wait_for(

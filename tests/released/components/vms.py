@@ -6,7 +6,7 @@ import tomllib
 
 from user_machine import wait_for
 
-from .common import WITHIN, address, call, lines, pick, same, sha
+from .common import UNENCRYPTED, WITHIN, address, call, lines, pick, same, sha
 
 SEED = {
     "user-data": "#cloud-config\nusers:\n  - name: zoë\n",
@@ -178,7 +178,7 @@ def check(cloud, expected):
     create(cloud, "own", "later")
     boot(cloud, "later", 1)
     place = cloud.folder / "backups"  # the way to all bytes of a disk
-    cloud.run("backup", "run", place, "--vms", "db1", "--vms", "later")
+    cloud.run("backup", "run", place, "--vms", "db1", "--vms", "later", env=UNENCRYPTED)
     same(expected["disks"]["db1"], disk_of_backup(cloud, place, "db1"), ("the disk of db1",))
     disk_of_backup(cloud, place, "later")
     same(expected["image"], sha((cloud.folder / "fetched.raw").read_bytes()[1 << 20 :]), ("a new disk of the image",))

@@ -198,10 +198,10 @@ def start(cloud):
 
 
 def json_output(cloud, blanks):
-    found = {}
+    found, key = {}, cloud.file("backup.key", "5a" * 32)
     for line in items(COMMANDS):
         words = [*(word.format(**blanks) for word in line.split()), "-o", "json"]
-        code, output, errors = cloud.attempt(*words)
+        code, output, errors = cloud.attempt(*words, env={"PLASMA_BACKUP_RUN_KEY_FILE": str(key)})
         if output or not code or "nothing" in line:
             with contextlib.suppress(ValueError):
                 found[line] = {*json_fields(json.loads(output or errors))}

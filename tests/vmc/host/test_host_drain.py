@@ -34,7 +34,7 @@ def test_a_drain_migrates_a_running_guest_and_keeps_its_hardware_version(store: 
         shown = json.loads(plasma("vm", "show", "clock", "-o", "json"))
         assert (shown["hardware"], shown["running_hardware"]) == (1, 5), "it keeps its devices until its next start"
 
-        plasma("backup", "run", str(tmp_path / "backups"), "--vms", "clock")
+        plasma("backup", "run", "--unencrypted", str(tmp_path / "backups"), "--vms", "clock")
         plasma("backup", "restore-vm", str(tmp_path / "backups"), "clock", "--as", "restored")
         assert json.loads(plasma("vm", "show", "restored", "-o", "json"))["hardware"] == 1, "a backup keeps the version"
 

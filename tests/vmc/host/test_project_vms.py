@@ -54,7 +54,7 @@ def test_projects_have_separate_networks_images_quotas_and_backups(store: Store,
         assert "3 MiB of 3 MiB" in plasma("quota", "show").replace(".0", "")
         assert "quota for disk" in cluster.cli.fails("vm", "clone", "web@shop", "third")
         assert "quota for disk" in cluster.cli.fails("image", "import", image, "--as", "more@shop")
-        plasma("backup", "run", place, "--boot", "web@shop", "--boot-expect", "no card")
+        plasma("backup", "run", "--unencrypted", place, "--boot", "web@shop", "--boot-expect", "no card")
         assert "quota for disk" in cluster.cli.fails("backup", "restore-vm", place, "web@shop", "--as", "old")
         plasma("vm", "delete", "copy@shop", "--force")
         assert "restored old@shop" in plasma("backup", "restore-vm", place, "web@shop", "--as", "old", "--start")

@@ -104,7 +104,7 @@ def test_ssh_works_after_each_change_and_only_a_clone_gets_new_host_keys(cloud, 
     assert "next start" in plasma.ok("vm", "key", "add", "db1", tmp_path / "cem.pub")
     plasma.ok("vm", "key", "remove", "db1", tmp_path / "bob.pub")
     plasma.ok("vm", "clone", "db1", "clone", "--stopped")
-    plasma.ok("backup", "run", tmp_path / "backups", "--vms", "db1")
+    plasma.ok("backup", "run", "--unencrypted", tmp_path / "backups", "--vms", "db1")
     plasma.ok("backup", "restore-vm", tmp_path / "backups", "db1", "--as", "restored")
     for copy in ("restored", "clone"):
         plasma.ok("vm", "start", copy, *patiently)

@@ -120,7 +120,7 @@ def test_cloud_init_configures_a_guest_its_clone_and_its_restored_copy(up, debia
     plasma.ok("vm", "stop", "101", "--force")
 
     plasma.ok("vm", "clone", "101", "clone", "--stopped")
-    plasma.ok("backup", "run", tmp_path / "backups", "--vms", "101")
+    plasma.ok("backup", "run", "--unencrypted", tmp_path / "backups", "--vms", "101")
     plasma.ok("backup", "restore-vm", tmp_path / "backups", "101", "--as", "restored")
     for copy in ("clone", "restored"):
         plasma.ok("vm", "start", copy, "--within", "10m")

@@ -324,20 +324,22 @@ def test_a_site_that_is_rebuilt_from_backups_keeps_replicated_vms_off_until_an_o
     a, b, _ = new_pair
     a.replicate(scribe.disk_content())
     a.ok("vm", "create", "guest", "late")
-    a.ok("backup", "run", place := tmp_path / "nas")
+    place = tmp_path / "nas", "--key-file", tmp_path / "backup.key"
+    a.ok("backup", "key", place[-1])
+    a.ok("backup", "run", *place)
     a.ok("site", "replicate", "late")  # Only the store's backup knows that this VM is replicated.
-    a.ok("backup", "run", place, "--store-only")
+    a.ok("backup", "run", *place, "--store-only")
     a.cloud.__exit__()
     b.ok("site", "promote", "db", "--yes", "--within", "60s")
 
     with Cloud(tmp_path / "new", {"a1": roles("store", "pool", "host", "api")}) as cloud:
-        cloud.init("a1", "--from-backup", place, "--disks-lost")
+        cloud.init("a1", "--from-backup", *place, "--disks-lost")
         a = Site(cloud)
-        result = a.run("backup", "restore-all", place)
+        result = a.run("backup", "restore-all", *place)
         assert (result.exit_code, "db stays off" in result.output) == (0, True), result.output
         for name in ("db", "late"):
             assert "role at this site is fenced" in a.run("vm", "start", name).output
-        a.ok("backup", "restore-vm", place, "db", "--as", "copy", "--start")
+        a.ok("backup", "restore-vm", *place, "db", "--as", "copy", "--start")
         a.ok("site", "promote", "late", "--yes", "--within", "60s")
         for name in ("copy", "late"):
             a.wait(

@@ -47,6 +47,7 @@ def test_a_job_runs_once_without_its_excluded_disk(store, tmp_path, monkeypatch)
             (backup,) = await place.below("vms/web").backups()
             assert (backup.proven, backup.keys) == (True, 1)
             assert "leaves out: data" in pool.cli.ok("backup", "status")
+            assert await place.below("images/default").backups()
             assert "no data of the disk data" in pool.cli("backup", "restore-vm", place, "web", "--as", "copy").stderr
             task = Cli("task", env={"PLASMA_API": f"http://{address}"})
             history = json.loads(task.ok("history", "--kind", "backup", "--state", "succeeded", "-o", "json"))

@@ -63,7 +63,7 @@ async def check_bad_block_handling(first, second, tmp_path):
     assert (tmp_path / "out.raw").read_bytes().startswith(DATA[:BAD_AT] + bytes(4096) + DATA[BAD_AT + 4096 :])
     (place := tmp_path / "backups").mkdir()
     for _ in range(2):  # The incremental backup lacks the block too.
-        assert await run("backup", "run", place, "--vms", "web") == (ExitCode.STORAGE, True)
+        assert await run("backup", "run", "--unencrypted", place, "--vms", "web") == (ExitCode.STORAGE, True)
     assert await run("vm", "snapshot", "create", "web", "two") == (ExitCode.STORAGE, True)
     assert "damaged" in (await asyncio.to_thread(first.cli, "vm", "snapshot", "list", "web")).stdout
     assert await run("vm", "clone", "web", "copy", "--stopped", "--snapshot=two") == (ExitCode.STORAGE, True)
@@ -75,7 +75,7 @@ async def check_bad_block_handling(first, second, tmp_path):
     assert copies_on(first)[0].read_bytes() != chosen
     assert await run(*keep, "--accept-data-loss") == (0, False)
     assert copies_on(first)[0].read_bytes() == chosen
-    assert await run("backup", "run", place, "--vms", "web") == (0, False)
+    assert await run("backup", "run", "--unencrypted", place, "--vms", "web") == (0, False)
     rolled_back = await asyncio.to_thread(first.cli, "vm", "snapshot", "rollback", "web", "one", "--no-undo")
     assert (rolled_back.exit_code, "the snapshot has bad blocks" in rolled_back.stderr) == (0, True)
     assert await run("pool", "bad-blocks", "web", "--zero", "--accept-data-loss") == (0, False)

@@ -115,6 +115,7 @@ def restore_vm(cluster: Cluster) -> None:
     first.run("cp /etc/plasma/backup.key /mnt/nas/")
     for machine in cluster.machines:
         _schedule_backups(machine)
+    first.retry("plasma backup destination confirm-key default --key-file /mnt/nas/backup.key")
     first.retry("plasma backup status && plasma backup status | grep '^vms/db1 .* ok'")
     first.run("plasma vm delete db1 --force")
     first.run(f"plasma backup restore-vm {_BACKUPS} db1 {_KEY} --start")

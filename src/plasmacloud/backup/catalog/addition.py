@@ -1,6 +1,7 @@
 """Adds and changes a backup destination whose key and credentials the store keeps."""
 
 import asyncio
+import hmac
 import re
 import socket
 from pathlib import Path
@@ -18,12 +19,14 @@ from plasmacloud.backup.catalog.registry import (
     key_check,
 )
 from plasmacloud.backup.ownership import claim_home
+from plasmacloud.backup.records import CONFIRMED_KEYS
 from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.identity import MARKER
 from plasmacloud.base.patches import AlreadyExists, patched
 from plasmacloud.client import Client, Txn, create_revision, put
 from plasmacloud.common.http_api.http_client import parse_url
 from plasmacloud.common.s3_protocol.accounts import S3Account, is_s3
+from plasmacloud.control.cluster_level import require
 from plasmacloud.control.record_rewrite import swap_record
 
 _Text = Annotated[str, msgspec.Meta(max_length=1024, pattern=r"^[^\x00-\x1f]*$")]
@@ -32,14 +35,25 @@ _LOGIN: Final = ("endpoint", "region", "access_key", "secret_key")
 
 
 class NewDestination(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A directory or ``s3://BUCKET/PREFIX``, with an encryption ``key`` of 64 hexadecimal digits."""
+    """A directory or ``s3://BUCKET/PREFIX``, with an encryption ``key`` of 64 hexadecimal digits.
+
+    An ``unencrypted`` one has no key. It gets neither the store nor the CA, so it cannot restore a lost cluster.
+    """
 
     place: _Text
-    key: str
+    key: str = ""
+    unencrypted: bool = False
     s3_endpoint: _Text = ""
     s3_region: _Text = ""
     s3_access_key: _Text = ""
     s3_secret_key: _Text = ""
+
+
+class KeyCopy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """An operator's copy of an encryption ``key``, and the path of the ``file`` that it was read from, if any."""
+
+    key: str
+    file: _Text = ""
 
 
 async def add_destination(client: Client, known: Destinations, name: str, new: NewDestination) -> None:
@@ -50,7 +64,10 @@ async def add_destination(client: Client, known: Destinations, name: str, new: N
     if not _NAME.fullmatch(name):
         raise ConfigError(f"{name!r} is not a valid name", hint="use up to 63 lower-case letters, digits and '-'")
     secrets = _secrets_of(new)
-    record = replace(Destination.of("" if name == "default" else name, new.place), key_check=key_check(secrets.key))
+    if new.unencrypted:
+        await require(client, "unencrypted-destinations")
+    record = Destination.of("" if name == "default" else name, new.place).with_consent(new.unencrypted)
+    record = replace(record, key_check=key_check(secrets.key))
     revision = (await client.get(PLACES)).header.revision
     for other in (*(await known.by_name(client)).values(), *(await known.by_place(client)).values()):
         if (other.label == name or other.place == record.place) and replace(other, secrets=msgspec.UNSET) != record:
@@ -77,11 +94,25 @@ async def change_destination(
         hint = "only a bucket that `plasma backup destination create` has added has them"
         raise ConfigError(f"the cluster stores no S3 settings of {destination.label}", hint=hint)
     login = {f"s3_{field}": getattr(old.account, field) for field in _LOGIN}
-    new = _secrets_of(patched(NewDestination(place=destination.place, key=old.key.hex(), **login), patch))
+    before = NewDestination(place=destination.place, key=old.key.hex(), unencrypted=not old.key, **login)
+    new = _secrets_of(patched(before, patch))
     secrets = replace(old, account=replace(old.account, **{field: getattr(new.account, field) for field in _LOGIN}))
     await _check_access(client, known, destination, secrets)
     if not await swap_record(client, key, stored, secrets):
         raise ConfigError(f"{destination.label} was not changed, because of a concurrent change", hint="try again")
+
+
+async def confirm_key_copy(client: Client, destination: Destination, copy: KeyCopy) -> None:
+    """Record that an operator has shown a copy of a destination's key. Raises `PlasmaError`."""
+    if not destination.key_check:
+        raise ConfigError(f"the destination {destination.label} has no encryption key")
+    if copy.file and copy.file == destination.key_file:
+        hint = "copy the key to a safe place outside the cluster, and paste it from there"
+        raise ConfigError(f"{copy.file} is the cluster's own key file, which is lost together with it", hint=hint)
+    if not hmac.compare_digest(key_check(_parse_key(copy.key)), destination.key_check):
+        hint = "if you have no copy of its key, its backups are lost with the cluster; add another destination"
+        raise ConfigError(f"this is not the key of the destination {destination.label}", hint=hint)
+    await client.put(CONFIRMED_KEYS + destination.key_check)
 
 
 async def _check_access(client: Client, known: Destinations, record: Destination, secrets: Secrets) -> None:
@@ -94,10 +125,19 @@ async def _check_access(client: Client, known: Destinations, record: Destination
     await known.with_deadline(record, claim)
 
 
-def _secrets_of(new: NewDestination) -> Secrets:
-    if not re.fullmatch(r"[0-9a-fA-F]{64}", new.key.strip()):
+def _parse_key(text: str) -> bytes:
+    if not re.fullmatch(r"[0-9a-fA-F]{64}", text.strip()):
         raise ConfigError("the key must have 64 hexadecimal digits", hint="create one with `plasma backup key FILE`")
-    key, login = bytes.fromhex(new.key.strip()), (new.s3_endpoint, new.s3_access_key, new.s3_secret_key)
+    return bytes.fromhex(text.strip())
+
+
+def _secrets_of(new: NewDestination) -> Secrets:
+    if new.unencrypted and new.key:
+        raise ConfigError("an unencrypted destination takes no key")
+    key, login = (
+        b"" if new.unencrypted else _parse_key(new.key),
+        (new.s3_endpoint, new.s3_access_key, new.s3_secret_key),
+    )
     if not is_s3(new.place):
         if not new.place.startswith("/") or ".." in Path(new.place).parts:
             raise ConfigError(f"{new.place!r} is neither an absolute path nor s3://BUCKET/PREFIX")

@@ -2,7 +2,8 @@
 
 import msgspec
 
-from plasmacloud.backup.catalog.index import Entry, all_entries, forget_place
+from plasmacloud.backup.catalog.entries import Entry
+from plasmacloud.backup.catalog.index import all_entries, forget_place
 from plasmacloud.backup.catalog.registry import (
     PLACES,
     SECRETS,
@@ -11,9 +12,9 @@ from plasmacloud.backup.catalog.registry import (
     destinations_in,
     read_destinations,
 )
-from plasmacloud.backup.jobs.model import JOBS
+from plasmacloud.backup.jobs.model import JOBS, REPORTER
 from plasmacloud.backup.jobs.store import list_jobs
-from plasmacloud.backup.records import ACCESS, MachineAccess
+from plasmacloud.backup.records import ACCESS, CONFIRMED_KEYS, REPORTS, MachineAccess
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, Txn, delete
 from plasmacloud.vmc.model.inventory import View
@@ -27,6 +28,7 @@ class DestinationStatus(msgspec.Struct, frozen=True, kw_only=True):
     """A destination. It is ``superseded`` if its name was later declared for another place.
 
     ``machines`` has an empty string for each machine that can use it, and the problem of each that cannot.
+    ``key_confirmed`` says that an operator has shown a copy of its key.
     """
 
     id: str
@@ -35,6 +37,7 @@ class DestinationStatus(msgspec.Struct, frozen=True, kw_only=True):
     encrypted: bool
     superseded: bool
     machines: dict[str, str]
+    key_confirmed: bool = False
 
 
 class CatalogSource(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,7 +52,7 @@ class CatalogSource(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def list_destinations(client: Client) -> list[DestinationStatus]:
-    return destination_statuses(await read_keys(client, PLACES, ACCESS))
+    return destination_statuses(await read_keys(client, PLACES, ACCESS, CONFIRMED_KEYS))
 
 
 def destination_statuses(view: View) -> list[DestinationStatus]:
@@ -61,7 +64,8 @@ def destination_statuses(view: View) -> list[DestinationStatus]:
             id=each.id,
             name=each.label,
             place=each.place,
-            encrypted=bool(each.key_file or each.key_check),
+            encrypted=each.is_encrypted,
+            key_confirmed=CONFIRMED_KEYS + each.key_check in view,
             superseded=each != current[each.name],
             machines={it.machine: it.problems[each.place] for it in reports if each.place in it.problems},
         )
@@ -93,7 +97,8 @@ async def delete_destination(client: Client, destination: Destination) -> None:
         raise ConfigError(problem, hint="wait for that to finish, restore them from elsewhere, or delete them")
     if all(each.place != destination.place for each in others):
         await forget_place(client, destination.place)
-    tables = [JOBS + job.name for job in jobs if job.table and job.table.place == destination.place]
+    declared = [job.name for job in jobs if job.table and job.table.place == destination.place]
+    tables = [prefix + name for name in declared for prefix in (JOBS, REPORTS + REPORTER)]
     await client.txn(Txn().then(*map(delete, [PLACES + destination.id, SECRETS + destination.id, *tables])))
 
 

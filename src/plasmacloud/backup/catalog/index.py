@@ -1,66 +1,52 @@
 """The catalogue's index, which says in which folders of which destinations a source has backups.
 
-The backups' own metadata is the truth, and `rescan` derives the index from it. An entry covers a whole folder, so the
-store does not grow with the number of backups. Each entry has two keys::
-
-    by-folder/FOLDER/PLACE/IDENTITY
-    by-identity/IDENTITY/PLACE/FOLDER
+The backups' own metadata is the truth, and `rescan` derives the index from it.
 """
 
-import hashlib
 import time
 from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 
+from plasmacloud.backup.catalog.entries import BY_FOLDER, BY_IDENTITY, CATALOG, UNLISTED, Entry, entry_of, place_digest
 from plasmacloud.backup.catalog.registry import Destination, existing_home
 from plasmacloud.backup.destinations import stored_sources
-from plasmacloud.backup.records import BY_USER, Backup
-from plasmacloud.base import store_keys
+from plasmacloud.backup.records import Backup
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError, Txn, delete, put
 
-CATALOG: Final = store_keys.BACKUP + "catalog/"
-_BY_FOLDER: Final = CATALOG + "by-folder/"
-_BY_IDENTITY: Final = CATALOG + "by-identity/"
 _SCANS: Final = CATALOG + "scans/"
+_UNLISTED_PLACES: Final = 8
+"""The number of unlisted places that are remembered for a folder, because a script may use a new one every day."""
 
 log = get_logger("backup")
 
 
-class Entry(msgspec.Struct, frozen=True, kw_only=True):
-    """The backups of one source in one folder, such as ``vms/web1``. ``requested_bytes`` counts for a quota."""
-
-    place: str
-    folder: str
-    count: int
-    newest: Backup
-    requested_bytes: int = 0
-
-    @property
-    def keys(self) -> tuple[str, str]:
-        place, identity = _digest(self.place), self.newest.identity
-        return f"{_BY_FOLDER}{self.folder}/{place}/{identity}", f"{_BY_IDENTITY}{identity}/{place}/{self.folder}"
-
-
 async def all_entries(client: Client) -> list[Entry]:
-    return await _read(client, _BY_FOLDER)
+    return await _read(client, BY_FOLDER)
+
+
+async def status_entries(client: Client) -> list[Entry]:
+    """Return all entries, including the unlisted ones."""
+    return [*await all_entries(client), *await _read(client, UNLISTED)]
 
 
 async def entries_in(client: Client, folder: str) -> list[Entry]:
-    return await _read(client, f"{_BY_FOLDER}{folder}/")
+    return await _read(client, f"{BY_FOLDER}{folder}/")
 
 
 async def entries_of(client: Client, identity: str) -> list[Entry]:
-    return await _read(client, f"{_BY_IDENTITY}{identity}/")
+    return await _read(client, f"{BY_IDENTITY}{identity}/")
 
 
-async def note_listing(client: Client, place: str, folder: str, newest_first: Sequence[Backup]) -> None:
+async def note_listing(
+    client: Client, place: str, folder: str, newest_first: Sequence[Backup], *, is_destination: bool = True
+) -> None:
     """Update a folder's entries. A full or unreachable store must not fail a backup, so an error is only logged."""
     try:
-        await _record(client, place, folder, newest_first)
+        await _record(client, place, folder, newest_first, is_destination=is_destination)
     except ClientError as error:
         log.warning("cannot update the backup catalogue; the next scan will", folder=folder, reason=str(error))
 
@@ -68,7 +54,7 @@ async def note_listing(client: Client, place: str, folder: str, newest_first: Se
 async def rescan(client: Client, destination: Destination) -> int:
     """Rebuild a destination's entries, and return the number of its backups. Raises `PlasmaError`."""
     home, count, errors = await existing_home(client, destination), 0, []
-    for folder in sorted({*await stored_sources(home), *await _folders_at(client, destination.place)} - {""}):
+    for folder in sorted({*await stored_sources(home), *await _folders_at(client, destination.place)}):
         try:
             backups = await home.below(folder).backups()
         except PlasmaError as error:  # One unreadable folder must not hide the others.
@@ -77,7 +63,7 @@ async def rescan(client: Client, destination: Destination) -> int:
         if not backups:
             await existing_home(client, destination)  # The mount may have vanished.
         await _record(client, destination.place, folder, backups)
-        count += len(backups)
+        count += len(backups) if folder else 0
     if errors:
         raise errors[0]
     await client.put(*await _scan_marker(client, destination.place))
@@ -91,39 +77,37 @@ async def needs_rescan(client: Client, place: str) -> bool:
 
 
 async def forget_place(client: Client, place: str) -> None:
-    await client.delete(_SCANS + _digest(place))
+    await client.delete(_SCANS + place_digest(place))
     for folder in await _folders_at(client, place):
         await _record(client, place, folder, ())
 
 
 async def _scan_marker(client: Client, place: str) -> tuple[str, bytes]:
     store_id = (await client.get(_SCANS)).header.cluster_id
-    return _SCANS + _digest(place), f"{time.strftime('%F', time.gmtime())} {store_id:x}".encode()
+    return _SCANS + place_digest(place), f"{time.strftime('%F', time.gmtime())} {store_id:x}".encode()
 
 
 async def _folders_at(client: Client, place: str) -> set[str]:
-    return {each.folder for each in await all_entries(client) if each.place == place}
+    return {each.folder for each in await status_entries(client) if each.place == place}
 
 
-async def _record(client: Client, place: str, folder: str, newest_first: Sequence[Backup]) -> None:
+async def _record(
+    client: Client, place: str, folder: str, newest_first: Sequence[Backup], *, is_destination: bool = True
+) -> None:
     sources: dict[str, list[Backup]] = {}
     for backup in newest_first:
         sources.setdefault(backup.identity, []).append(backup)
-    stored = {each.newest.identity: each for each in await entries_in(client, folder) if each.place == place}
-    for identity, backups in sources.items():
-        requested_bytes = sum(each.size_bytes for each in backups if each.series == BY_USER)
-        entry = Entry(
-            place=place, folder=folder, count=len(backups), newest=backups[0], requested_bytes=requested_bytes
-        )
-        if stored.pop(identity, None) != entry:
+    known = [*await entries_in(client, folder), *await _read(client, f"{UNLISTED}{folder}/")]
+    stored = {each.keys: each for each in known if each.place == place}
+    is_listed = bool(folder) and (is_destination or any(not each.unlisted for each in stored.values()))
+    for backups in sources.values():
+        entry = entry_of(place, folder, backups, unlisted=not is_listed)
+        if stored.pop(entry.keys, None) != entry:
             await client.txn(Txn().then(*(put(key, msgspec.json.encode(entry)) for key in entry.keys)))
-    for gone in stored.values():
+    elsewhere = sorted((it for it in known if it.unlisted and it.place != place), key=lambda it: -it.newest.taken_ns)
+    for gone in (*stored.values(), *elsewhere[_UNLISTED_PLACES:]):
         await client.txn(Txn().then(*map(delete, gone.keys)))
 
 
 async def _read(client: Client, prefix: str) -> list[Entry]:
     return [msgspec.json.decode(each.value, type=Entry) async for each in client.scan(prefix, prefix=True)]
-
-
-def _digest(place: str) -> str:
-    return hashlib.sha256(place.encode()).hexdigest()[:12]

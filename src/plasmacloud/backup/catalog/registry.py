@@ -23,7 +23,7 @@ from plasmacloud.base.files.text_file import expand_path
 from plasmacloud.client import Client, KeyValue
 from plasmacloud.common.s3_protocol.accounts import S3Account, parse_path
 
-PLACES: Final = store_keys.BACKUP + "places/"
+PLACES: Final = store_keys.BACKUP_PLACES
 """The key prefix of the `Destination` records; the ID follows."""
 SECRETS: Final = store_keys.BACKUP_SECRETS
 """The key prefix of the `Secrets` records; the destination's ID follows."""
@@ -42,6 +42,7 @@ class NoSuchDestination(ConfigError):
 
 class Secrets(msgspec.Struct, frozen=True):
     key: bytes
+    """Empty if the destination is unencrypted."""
     account: S3Account | None = None
 
     def __repr__(self) -> str:
@@ -56,6 +57,8 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
     key_file: str = ""
     s3_credentials: str = ""
     key_check: str = ""
+    unencrypted: bool | msgspec.UnsetType = msgspec.UNSET
+    """Set if the operator has chosen to do without a key."""
     secrets: Secrets | msgspec.UnsetType = msgspec.UNSET
     """Filled in by `read_destinations`, and never stored in this record."""
 
@@ -65,6 +68,14 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
         key, credentials = (str(file.absolute()) if file else "" for file in (key_file, s3_credentials))
         place = place.rstrip("/") if "://" in place else str(Path(expand_path(place)).absolute())
         return cls(name=name, place=place, key_file=key, s3_credentials=credentials)
+
+    def with_consent(self, unencrypted: bool) -> Self:
+        """Apply the setting ``unencrypted``. A key takes precedence."""
+        return msgspec.structs.replace(self, unencrypted=True) if unencrypted and not self.is_encrypted else self
+
+    @property
+    def is_encrypted(self) -> bool:
+        return bool(self.key_file or self.key_check)
 
     @property
     def id(self) -> str:
@@ -81,7 +92,7 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
 
     def read_key(self) -> bytes | None:
         """Read the key from this machine's file. Raises `ConfigError` if that is missing or holds another key."""
-        key = read_key(Path(self.key_file)) if self.key_file else self.secrets.key if self.secrets else None
+        key = read_key(Path(self.key_file)) if self.key_file else (self.secrets.key or None) if self.secrets else None
         if self.key_check not in ("", key_check(key)):
             raise ConfigError(f"{self.key_file} is not the cluster's backup key", hint="copy it from another machine")
         return key
@@ -89,7 +100,7 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
 
 def key_check(key: bytes | None) -> str:
     """Return a value that tells keys apart, and from which a key cannot be derived."""
-    return "" if key is None else hmac.digest(key, b"plasma backup key check", "sha256").hex()[:16]
+    return "" if not key else hmac.digest(key, b"plasma backup key check", "sha256").hex()[:16]
 
 
 def destinations_in(view: Mapping[str, KeyValue]) -> list[Destination]:
@@ -114,7 +125,7 @@ def _with_secrets_of_place(destination: Destination, stored: Sequence[Destinatio
 
 
 async def _with_secrets(client: Client, destination: Destination) -> Destination:
-    is_added = destination.key_check and not destination.key_file
+    is_added = (destination.key_check or destination.unencrypted) and not destination.key_file
     if not is_added or (stored := (await client.get(SECRETS + destination.id)).first) is None:
         return destination
     return msgspec.structs.replace(destination, secrets=msgspec.json.decode(stored.value, type=Secrets))

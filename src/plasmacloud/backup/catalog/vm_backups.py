@@ -4,7 +4,8 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from plasmacloud.backup.catalog.index import Entry, entries_in, entries_of
+from plasmacloud.backup.catalog.entries import Entry
+from plasmacloud.backup.catalog.index import entries_in, entries_of
 from plasmacloud.backup.catalog.registry import (
     Destination,
     Destinations,

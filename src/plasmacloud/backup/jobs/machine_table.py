@@ -1,7 +1,8 @@
-"""Makes a machine's ``[backup]`` table the cluster's, and lets a machine without one follow the cluster's.
+"""Declares the job and the destinations of a machine's ``[backup]`` table, and finds those that the machine can use.
 
 A table is stored when it has changed on its machine, so the latest edit wins and a restart changes nothing. A machine
-that declares a destination itself always uses its own settings for it.
+that cannot run the cluster's table runs its own as a *local job*, which is not stored. That is how a machine without
+any destination backs up the store to its own disk.
 """
 
 import asyncio
@@ -15,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.backup.catalog.registry import PLACES, Destination, Destinations, key_check
+from plasmacloud.backup.cleartext import Cleartext
 from plasmacloud.backup.jobs.model import TABLE_JOB, BackupJob, JobSettings, TableSettings
 from plasmacloud.backup.jobs.store import BACKUP_JOBS, list_jobs
 from plasmacloud.backup.ownership import claim_home
@@ -43,11 +45,16 @@ class Machine(NamedTuple):
     election: str | None = None
     files: Callable[[], MachineSource | None] = lambda: None
     notice: Callable[[str], object] = lambda _text: None
+    local_place: str = ""
+    """The default directory for backups, beside the store's data."""
 
-    def schedule(self, table: TableSettings, destination: Destination) -> Schedule:
-        """Return one run. It reads the key, which may have been replaced. Raises `ConfigError`."""
-        key = destination.read_key()
-        selection = Selection(
+    def cleartext(self, destination: Destination) -> Cleartext:
+        if destination.place == self.local_place:
+            return Cleartext.LOCAL
+        return Cleartext.ACCEPTED if destination.unencrypted else Cleartext.UNDECIDED
+
+    def selection(self, table: TableSettings, key: bytes | None) -> Selection:
+        return Selection(
             named=table.named,
             tls=self.tls,
             machine=self.files() if key else None,  # These files include the keys.
@@ -57,11 +64,16 @@ class Machine(NamedTuple):
             boot_expect=table.boot_expect,
             boot_timeout_s=table.boot_timeout_s,
         )
+
+    def schedule(self, table: TableSettings, destination: Destination) -> Schedule:
+        """Return one run. It reads the key, which may have been replaced. Raises `ConfigError`."""
+        key = destination.read_key()
         return Schedule(
             place=destination.open,
-            subjects=selection.sources,
+            subjects=self.selection(table, key).sources,
             machine=self.name,
             key=key,
+            cleartext=self.cleartext(destination),
             tls=self.tls,
             keep=table.keep,
             every_s=table.every_s,
@@ -76,7 +88,8 @@ class MachineTable:
     def __init__(
         self, machine: Machine, settings: TableSettings, to: Destination, declared: Sequence[Destination]
     ) -> None:
-        self.machine, self._settings, self._to = machine, settings, to
+        self.machine = machine if to in declared else machine._replace(local_place=to.place)
+        self._settings, self._to = settings, to
         self.destinations = Destinations(declared)
         self.usable = {each.name: each for each in declared}
         """The destinations to which this machine runs jobs."""
@@ -90,7 +103,16 @@ class MachineTable:
         job, default = self._job, self.usable.get("")
         if job is None or job.table is None or default is None or default.place != job.table.place:
             return self._settings, next((it for it in self.destinations.own if it.id == self._to.id), self._to), None
-        return self._settings if default in self.destinations.own else job.table, default, job
+        return job.table, default, job
+
+    def local_jobs(self) -> list[tuple[BackupJob, Destination]]:
+        """Return the jobs that only this machine runs. The store always has one if its table's is unencrypted."""
+        table, destination, job = self.current()
+        tables = [] if job else [(table, destination)]
+        if not destination.is_encrypted and self.machine.local_place not in ("", destination.place):
+            local = Destination.of("", self.machine.local_place)
+            tables.append((TableSettings(place=local.place, every_s=table.every_s, named=()), local))
+        return [(_job_of(each, f"{self.machine.name}-{to.id}"), to) for each, to in tables]
 
     async def refresh(self, client: Client) -> None:
         """Check the destinations if that is due, and store this machine's table and problems. Raises `ClientError`."""
@@ -153,12 +175,13 @@ class MachineTable:
         return digest
 
     async def _store_job(self, client: Client) -> None:
-        table, rules = self._settings, Retention(**self._settings.keep)
-        at = f"every {Unit.SECONDS.to_text(table.every_s)}"
-        settings = JobSettings(
-            at=at, keep=rules.last, keep_weekly=rules.weekly, keep_monthly=rules.monthly
-        ).normalized()
-        new = BackupJob(name=TABLE_JOB, id="table", settings=settings, table=table, created_ns=time.time_ns())
+        new = replace(_job_of(self._settings, "table"), created_ns=time.time_ns())
         self._job = await BACKUP_JOBS.update(
-            client, TABLE_JOB, lambda job: replace(job, settings=settings, table=table), new
+            client, TABLE_JOB, lambda job: replace(job, settings=new.settings, table=new.table), new
         )
+
+
+def _job_of(table: TableSettings, job_id: str) -> BackupJob:
+    rules, at = Retention(**table.keep), f"every {Unit.SECONDS.to_text(table.every_s)}"
+    settings = JobSettings(at=at, keep=rules.last, keep_weekly=rules.weekly, keep_monthly=rules.monthly)
+    return BackupJob(name=TABLE_JOB, id=job_id, settings=settings.normalized(), table=table, created_ns=0)

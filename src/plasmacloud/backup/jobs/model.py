@@ -1,6 +1,7 @@
 """The records of backup and snapshot jobs, and the decisions of when they run and what they include. No I/O."""
 
 import contextlib
+import fnmatch
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Annotated, Final, Self, TypeVar
 
@@ -50,6 +51,10 @@ class JobRules(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def calendar(self) -> Calendar:
         return Calendar(self.at, self.zone)
 
+    @property
+    def has_filter(self) -> bool:
+        return bool(self.vms or self.projects or self.tags)
+
     def normalized(self) -> Self:
         """Return the settings to store, which state their time zone."""
         return msgspec.structs.replace(self, time_zone=self.zone)
@@ -97,7 +102,8 @@ class JobSettings(JobRules, frozen=True, kw_only=True):
     """A scheduled backup of the VMs that are in any of ``projects``, have any of ``tags``, and are among ``vms``.
 
     ``at`` is a schedule such as ``02:30`` or ``mon..fri 21:00``. An empty list does not restrict. ``exclude_disks``
-    holds DISK or VM/DISK. ``destination`` is one of the cluster's, or is empty for its default.
+    holds DISK or VM/DISK. ``destination`` is one of the cluster's, or is empty for its default. Every job includes the
+    store. One without any restriction also includes images, buckets, metrics, the CA and the machines' configuration.
     """
 
     exclude_disks: tuple[str, ...] = ()
@@ -133,6 +139,10 @@ class TableSettings(msgspec.Struct, frozen=True, kw_only=True):
     has_election: bool = False
     parallel: int | msgspec.UnsetType = msgspec.UNSET
 
+    @property
+    def every_ns(self) -> int:
+        return max(int(self.every_s * 1e9), 10**9)
+
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):
     """A job and its state. Its last run was due at ``due_ns`` and ended at ``finished_ns`` with ``problem``, if any."""
@@ -163,11 +173,14 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
             self, settings=settings, rescheduled_ns=self.rescheduled_ns if is_same else now_ns
         )
 
+    def scheduled_ns(self, now_ns: int) -> int:
+        """Return the time of the latest scheduled run, or 0 if there has been none."""
+        last_ns = self.settings.calendar.last_ns(now_ns)
+        return last_ns if last_ns > max(self.created_ns, self.rescheduled_ns) else 0
+
     def pending_ns(self, now_ns: int) -> int:
         """Return when the run that should happen now became due, or 0. Missed runs make one run."""
-        last_ns = self.settings.calendar.last_ns(now_ns) if self.has_calendar else 0
-        scheduled_ns = last_ns if last_ns > max(self.created_ns, self.rescheduled_ns) else 0
-        due_ns = max(each for each in (scheduled_ns, self.requested_ns, self.due_ns) if each <= now_ns)
+        due_ns = max(each for each in (self.scheduled_ns(now_ns), self.requested_ns, self.due_ns) if each <= now_ns)
         is_new = not due_ns <= self.due_ns <= now_ns + _RETRY_NS  # A run in the future shows a clock that was wrong.
         return due_ns if is_new or (self.problem and now_ns - self.finished_ns >= _RETRY_NS) else 0
 
@@ -195,6 +208,37 @@ class BackupJob(Job, frozen=True, kw_only=True):
     def series(self) -> str:
         """The `Backup.series` of its backups. A later job of the same name does not prune them."""
         return f"job/{self.id}"
+
+    @property
+    def includes_machines(self) -> bool:
+        """Whether each machine adds its own configuration to every run."""
+        return not self.settings.has_filter
+
+    def covers(self, source: str, spec: VmSpec | None = None) -> bool:
+        """Return whether it selects a source such as ``vms/web1``, whose ``spec`` is given. The store is ``""``."""
+        if self.table is None:
+            return self.settings.selects(spec) if spec else not source or not self.settings.has_filter
+        patterns = ("*",) if self.table.named is None else ("", "machines/*", *self.table.named)
+        return any(fnmatch.fnmatch(source, pattern) for pattern in patterns)
+
+    def scheduled_ns(self, now_ns: int) -> int:
+        """A table's job runs ten times in each interval, or more often, and so soon takes new and damaged sources."""
+        if self.table is None:
+            return super().scheduled_ns(now_ns)
+        return now_ns - now_ns % min(_RETRY_NS, self.table.every_ns // 10)
+
+    def since_ns(self, due_ns: int) -> int:
+        """Return the time since which a source needs a backup for the run at ``due_ns`` to skip it."""
+        if self.table is None:
+            return due_ns
+        return max(due_ns - self.table.every_ns, self.requested_ns if self.requested_ns <= due_ns else 0)
+
+    def turn_of(self, due_ns: int) -> int:
+        """Return a number that the runs share which must not overlap. A long run must not delay the next backups."""
+        return due_ns if self.table is None else max(due_ns - due_ns % self.table.every_ns, self.requested_ns)
+
+    def period_s(self, due_ns: int) -> float:
+        return self.table.every_s if self.table else self.settings.calendar.period_s(due_ns)
 
 
 J = TypeVar("J", bound=Job)

@@ -36,13 +36,12 @@ async def describe_lost_backups(client: Client, known: Destinations, old: Backup
     async def search(destination: Destination) -> None:
         home = await known.with_deadline(destination, lambda: existing_home(client, destination))
         for source in await known.with_deadline(destination, lambda: stored_sources(home)):
-            if not source or source.startswith("vms/"):
-                backups = await known.with_deadline(destination, home.below(source).backups)
-                before, after = (
-                    {it.name: it for it in find_prunable(backups, job.series, job.settings.retention, time.time_ns())}
-                    for job in (old, new)
-                )
-                expired.extend((source or "the store", after[name].taken_ns) for name in after.keys() - before.keys())
+            backups = await known.with_deadline(destination, home.below(source).backups)
+            before, after = (
+                {it.name: it for it in find_prunable(backups, job.series, job.settings.retention, time.time_ns())}
+                for job in (old, new)
+            )
+            expired.extend((source or "the store", after[name].taken_ns) for name in after.keys() - before.keys())
 
     if not old.finished_ns and not old.pending_ns(time.time_ns()):
         return ""

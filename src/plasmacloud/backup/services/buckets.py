@@ -26,7 +26,7 @@ from plasmacloud.common.s3_protocol.accounts import S3Path
 from plasmacloud.common.s3_protocol.client import S3Client, S3Failed, cut
 from plasmacloud.control.cluster_level import allows
 from plasmacloud.lightningstor import records
-from plasmacloud.lightningstor.encryption import BY_CUSTOMER
+from plasmacloud.lightningstor.encryption import BY_CUSTOMER, BY_SERVER
 from plasmacloud.lightningstor.metadata.limits import check_hold
 from plasmacloud.lightningstor.metadata.restoring import SUBRESOURCE
 from plasmacloud.lightningstor.records import Part, Version
@@ -42,9 +42,13 @@ class BucketSource:
 
     kind = "bucket"
 
-    def __init__(self, name: str, tls: TlsFiles | None) -> None:
+    def __init__(self, name: str, tls: TlsFiles | None, *, decrypts: bool = True) -> None:
         self.below = f"buckets/{name}"
-        self._name, self._tls = name, tls
+        self._name, self._tls, self._decrypts = name, tls, decrypts
+
+    def without_sse_s3(self) -> "BucketSource":
+        """Return a source that treats SSE-S3 objects as unreadable, because its backup would hold them decrypted."""
+        return BucketSource(self._name, self._tls, decrypts=False)
 
     async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest:
         async with object_metadata(client, self._tls) as metadata:
@@ -58,7 +62,7 @@ class BucketSource:
             has_sse_c = any(map(_is_sse_c, itertools.chain(*listing.values())))
             skips_sse_c = has_sse_c and not await allows(client, "ciphertext-backups")
             async with own_s3(metadata, self._tls) as s3:
-                copy = _BucketCopy(metadata, s3, writer, skips_sse_c=skips_sse_c)
+                copy = _BucketCopy(metadata, s3, writer, skips_sse_c=skips_sse_c, decrypts=self._decrypts)
                 for key, versions in listing.items():
                     await copy.save_key(S3Path(self._name, key), versions)
         head = Manifest(
@@ -86,7 +90,10 @@ class _Replaced(Exception):
 class _BucketCopy:
     """Collects the fields of one backup's manifest."""
 
-    def __init__(self, metadata: Client, s3: S3Client, writer: ChunkWriter, *, skips_sse_c: bool) -> None:
+    def __init__(
+        self, metadata: Client, s3: S3Client, writer: ChunkWriter, *, skips_sse_c: bool, decrypts: bool
+    ) -> None:
+        self._decrypts = decrypts
         self.files: dict[str, StoredFile] = {}
         self.unreadable: dict[str, str] = {}
         self.skipped, self._skips_sse_c = 0, skips_sse_c
@@ -109,6 +116,9 @@ class _BucketCopy:
         readable = [each for each in versions if not (self._skips_sse_c and _is_sse_c(each))]
         for version in readable:
             name = path.key if version is versions[0] and not version.marker else f"{path.key}\0{version.id}"
+            if not self._decrypts and version.sealed_key.startswith(BY_SERVER):
+                unreadable[name] = "it is encrypted with SSE-S3, and this destination has no key"
+                continue
             content = f'"{version.etag}" {iso_time(version.modified_ms // 1000 * 1000)}'  # as in a listing
             known = self._stored.get((path.key, content))
             file = known if known and known.record else await self._describe(version)

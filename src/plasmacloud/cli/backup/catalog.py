@@ -46,23 +46,44 @@ def destination() -> None:
 @click.argument("name")
 @click.argument("place")
 @option("--key-file", type=FILE, help="The encryption key from `plasma backup key`.  [default: prompt]")
+@option("--unencrypted", is_flag=True, help="Do without a key. Such backups cannot restore a lost cluster.")
 @option("--s3-endpoint", default="", metavar="URL", help="The endpoint of a bucket.")
 @option("--s3-region", default="", metavar="NAME", help="Its region.  [default: us-east-1]")
 @option("--s3-access-key", default="", metavar="ID", help="Its access key.")
 @option("--s3-secret-key-file", type=FILE, help="A file with its secret key.")
 @cloud_command
 def create(
-    settings: CloudSettings, name: str, key_file: Path | None, s3_secret_key_file: Path | None, **body: str
+    settings: CloudSettings, name: str, key_file: Path | None, s3_secret_key_file: Path | None, **body: object
 ) -> None:
     """Add a destination for backup jobs: a directory that all machines have mounted, or s3://BUCKET/PREFIX.
 
     The one with the NAME default also gets the backups that users take. The cluster stores the key but never shows it,
     so keep a copy elsewhere.
     """
-    body["key"] = ask_password(key_file, "encryption key", "no encryption key was given", hint="pass --key-file")
+    hint = "create one with `plasma backup key FILE` and pass it as --key-file, or pass --unencrypted"
+    if key_file or not body["unencrypted"]:
+        body["key"] = ask_password(key_file, "encryption key", "no encryption key was given", hint=hint)
+    if not body["unencrypted"]:
+        del body["unencrypted"]  # The previous release refuses the field even if it is false.
     body["s3_secret_key"] = read_password(s3_secret_key_file) if s3_secret_key_file else ""
     settings.call("PUT", at("backup-destinations", name), object, body, within_s=60, repeatable=True)
-    print_result({"name": name}, settings.output, f"added the destination {name}; next, see `plasma backup job create`")
+    following = f"plasma backup destination confirm-key {name}" if "key" in body else "plasma backup job create"
+    print_result({"name": name}, settings.output, f"added the destination {name}; next, see `{following}`")
+
+
+@destination.command("confirm-key", epilog=examples("plasma backup destination confirm-key default"))
+@click.argument("name")
+@option("--key-file", type=FILE, help="Your copy of the key.  [default: prompt]")
+@cloud_command
+def confirm_key(settings: CloudSettings, name: str, key_file: Path | None) -> None:
+    """Prove that you have a copy of a destination's key, by reading it back from where you keep it.
+
+    Without a copy outside the cluster, the backups are lost together with the cluster.
+    """
+    key = ask_password(key_file, "your copy of the key", "no key was given", hint="pass --key-file")
+    body = {"key": key, "file": str(key_file.absolute()) if key_file else ""}
+    settings.call("POST", at("backup-destinations", name, "confirm-key"), object, body, repeatable=True)
+    print_result({"name": name}, settings.output, f"your copy is the key of {name}; keep it outside the cluster")
 
 
 @destination.command(
@@ -98,7 +119,7 @@ def list_destinations(settings: CloudSettings) -> None:
             safe(each.name) + (" (superseded)" if each.superseded else ""),
             safe(each.id),
             safe(each.place),
-            "yes" if each.encrypted else "no",
+            "no" if not each.encrypted else "yes" if each.key_confirmed else "yes (key not confirmed)",
             safe(", ".join(name for name, problem in each.machines.items() if not problem)) or "none",
         ]
         for each in destinations

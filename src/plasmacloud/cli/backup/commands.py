@@ -49,6 +49,7 @@ _KINDS = ("vms", "buckets", "metrics", "images")
 
 _taking_options = options(
     option("--key-file", type=FILE, help="Encrypt with this key, created by `plasma backup key`."),
+    option("--unencrypted", is_flag=True, help="Do without a key, and leave out keys, credentials and SSE-S3 objects."),
     option("--vms", multiple=True, metavar="PATTERN", help="Select these VMs; '*' for all."),
     option("--buckets", multiple=True, metavar="PATTERN", help="Select these buckets."),
     option("--metrics", multiple=True, metavar="TENANT", help="Select these FlareDB tenants."),
@@ -97,6 +98,7 @@ def _read_table(
     if click.get_current_context().get_parameter_source("keep") is not ParameterSource.DEFAULT:
         keep["last"] = given["keep"]
     destination = Destination.of("", place, given["key_file"], given["s3_credentials"])
+    destination = destination.with_consent(given["unencrypted"])
     if "added" in given and not (given["key_file"] or given["s3_credentials"]):
         destination = given["added"]
     destination.open()  # Fail now if the settings are invalid.
@@ -111,7 +113,8 @@ def _read_table(
         **({"parallel": given["parallel"]} if given.get("parallel") else {}),
     )
     files = functools.cache(lambda: _own_machine(settings, given["machine_config"]))
-    return Machine(given["machine"], settings.tls, given["election"], files, notice), selected, destination
+    machine = Machine(given["machine"], settings.tls, given["election"], files, notice, _local_place(settings))
+    return machine, selected, destination
 
 
 async def _inherited_secrets(client: "Client", place: str) -> dict[str, Any]:
@@ -128,8 +131,13 @@ async def _inherited_secrets(client: "Client", place: str) -> dict[str, Any]:
 
 def _is_unconfigured(settings: Settings, place: str) -> bool:
     """Return whether this is the backup role's default directory, which shares its disk with the data."""
-    endpoints_file = Path(settings.endpoints.removeprefix("@"))
-    return settings.endpoints.startswith("@") and Path(place) == endpoints_file.parent.parent / "backup"
+    return bool(local := _local_place(settings)) and Path(place).absolute() == Path(local)
+
+
+def _local_place(settings: Settings) -> str:
+    """Return the backup role's default directory, or an empty string if this is no machine of the cluster."""
+    endpoints_file = Path(settings.endpoints.removeprefix("@")).absolute()
+    return str(endpoints_file.parent.parent / "backup") if settings.endpoints.startswith("@") else ""
 
 
 def _machine_config(settings: Settings, given: Path | None) -> Path | None:
@@ -176,7 +184,7 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
         "status": Lazy("plasmacloud.cli.backup.coverage:status", "Show what has a recent backup."),
         "exclude": Lazy("plasmacloud.cli.backup.coverage:exclude", "Leave a VM, bucket or tenant out of backups."),
         "include": Lazy("plasmacloud.cli.backup.coverage:include", "Undo an exclusion."),
-        "job": Lazy("plasmacloud.cli.backup.job:job", "Manage scheduled backups of selected VMs."),
+        "job": Lazy("plasmacloud.cli.backup.job:job", "Manage scheduled backups."),
         "catalog": Lazy("plasmacloud.cli.backup.catalog:catalog", "List the sources that have backups."),
         "destination": Lazy("plasmacloud.cli.backup.catalog:destination", "Manage the cluster's destinations."),
         "verify": Lazy("plasmacloud.cli.backup.verify:verify", "Read back stored backups, and record any damage."),
@@ -193,8 +201,8 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
         "fetch": Lazy("plasmacloud.cli.backup.restore:fetch", "Write a backup's contents to a file."),
     },
     epilog=examples(
-        "plasma backup run /mnt/nas/plasma               # back up now, with a test restore",
-        "plasma backup serve --to s3://offsite/plasma    # every six hours",
+        "plasma backup job create nightly --at 02:30",
+        "plasma backup run /mnt/nas/plasma --key-file backup.key    # back up now, with a test restore",
         "plasma backup list /mnt/nas/plasma",
         "plasma backup restore-store /mnt/nas/plasma --name n1 --data-dir /var/lib/chainfire",
     ),
@@ -204,8 +212,7 @@ def backup() -> None:
 
     `list`, `verify`, `prune` and `restore-bucket` also take cluster://NAME, one of the cluster's destinations.
 
-    A backup counts only after a test restore has verified it. Anyone who can read a backup can read all its data, so
-    use --key-file if the destination is shared.
+    A backup counts only after a test restore has verified it. A new PLACE needs --key-file or --unencrypted.
     """
     from plasmacloud.base.memory.allocator import keep_large_buffers
 
@@ -226,7 +233,7 @@ def backup() -> None:
 def run(settings: Settings, place: str, *, no_trial: bool, full: bool = False, **given: Any) -> None:
     """Back up to PLACE now, and verify each backup with a test restore. The cluster keeps serving.
 
-    Everything that is not excluded is backed up, unless you select sources. The store is always included. Without any
+    Everything that is not excluded is backed up, unless you select sources. The store is included too. Without any
     --keep option, the rules that PLACE remembers apply. If PLACE is one of the cluster's destinations, this
     machine's copies of its key and credentials are the defaults.
 
@@ -262,7 +269,7 @@ def run(settings: Settings, place: str, *, no_trial: bool, full: bool = False, *
         raise problems[0]
 
 
-@backup.command(epilog=examples("plasma backup serve --to /var/backups/plasma --every 6h --keep 28"))
+@backup.command(epilog=examples("plasma backup serve --to /mnt/nas/plasma --key-file backup.key --every 6h"))
 @option("--to", "place", required=True, metavar="PLACE", help="A directory or s3://BUCKET/PREFIX.")
 @_taking_options
 @duration_option("--every", "every_s", default="6h", help="Interval.")
@@ -277,10 +284,10 @@ def run(settings: Settings, place: str, *, no_trial: bool, full: bool = False, *
 @log_options
 @cluster_command
 def serve(settings: Settings, place: str, *, every_s: float, log_level: str, log_format: str, **given: Any) -> None:
-    """Take backups on a schedule and run backup jobs, in the foreground. Logs go to stderr.
+    """Run backup jobs, in the foreground. Logs go to stderr.
 
-    The destinations and the schedule become the cluster's, and machines without their own follow them. The first
-    machine to find a backup due takes it. `plasma doctor` warns when the latest backup is too old.
+    The options declare destinations of the cluster, and the job `server.toml`. The first machine to find a job due
+    runs it. `plasma doctor` warns when the latest backup is too old.
     """
     from plasmacloud.backup.catalog.registry import Destination
     from plasmacloud.backup.jobs.machine_table import MachineTable
@@ -294,7 +301,8 @@ def serve(settings: Settings, place: str, *, every_s: float, log_level: str, log
     for name, _, where in (each.partition("=") for each in given["destinations"]):
         if not name or not where:
             raise click.UsageError("--destination must have the form NAME=PLACE")
-        declared.append(Destination.of(name, where, given["key_file"], given["s3_credentials"]))
+        further = Destination.of(name, where, given["key_file"], given["s3_credentials"])
+        declared.append(further.with_consent(given["unencrypted"]))
 
     async def work(client: "Client") -> None:
         task = asyncio.create_task(JobRunner(client, schedule, {}, MachineTable(machine, selected, to, declared)).run())

@@ -12,9 +12,10 @@ from plasmacloud.cli.common.output import emit, format_time, table
 @click.command(epilog=examples("plasma backup status"))
 @cloud_command
 def status(settings: CloudSettings) -> int:
-    """List each VM, bucket and metrics tenant with its newest verified backup.
+    """List each source with its newest verified backup, and the jobs that cover it.
 
-    Exit code 1 means that one of them is not excluded, and that its newest backup is missing, too old or damaged.
+    Exit code 1 means that the cluster is not protected: a source that is not excluded has no recent intact backup, no
+    machine runs the jobs, or no copy of a key has been confirmed.
     """
     from plasmacloud.operations.api.backup_coverage_routes import BackupCoverage
 
@@ -26,8 +27,8 @@ def status(settings: CloudSettings) -> int:
         emit(found, settings.output)
     else:
         moments = [format_time(ns / 1e9) if (ns := row.verified_ns) else "never" for row in found]
-        rows = [[row.source, moment, row.state] for row, moment in zip(found, moments, strict=True)]
-        table(["SOURCE", "VERIFIED BACKUP", "STATE"], rows)
+        rows = [[it.source, at, ", ".join(it.jobs) or "none", it.state] for it, at in zip(found, moments, strict=True)]
+        table(["SOURCE", "VERIFIED BACKUP", "JOBS", "STATE"], rows)
         for row in found:
             for name, problem in row.damaged.items():
                 click.echo(f"{row.source}: {name} cannot be restored completely: {problem}")
@@ -41,7 +42,10 @@ def status(settings: CloudSettings) -> int:
                 click.echo(f"{row.source}: object versions left out because they need a client's key: {row.skipped}")
             if row.state == "incomplete":
                 click.echo(f"{row.source}: to accept that, run: plasma backup exclude --only-sse-c {row.source}")
-    return ExitCode.OK if all(row.state in ("ok", "excluded") for row in found) else ExitCode.FAILED
+    for gap in coverage.gaps:
+        errors.say(f"not protected: {gap}")
+    is_protected = not coverage.gaps and all(row.state in ("ok", "excluded") for row in found)
+    return ExitCode.OK if is_protected else ExitCode.FAILED
 
 
 @click.command(

@@ -74,8 +74,9 @@ def _report(settings: CloudSettings, saved: dict[str, Any], verb: str) -> None:
     zone = rules.get("time_zone") or "UTC"
     filters = (("vms", "named"), ("projects", "in"), ("tags", "tagged"))
     selection = "".join(f" {word} {' or '.join(rules[field])}" for field, word in filters if rules.get(field))
+    selection = f"all VMs{selection}" if selection or "destination" not in rules else "everything"
     sentence = (
-        f"{verb} the job {saved['name']}, which selects all VMs{selection} and has the schedule {rules['at']} {zone}; "
+        f"{verb} the job {saved['name']}, which selects {selection} and has the schedule {rules['at']} {zone}; "
         f"its next run is on {datetime.fromtimestamp(saved['next_ns'] / 1e9, ZoneInfo(zone)):%a %F %R %Z}"
     )
     print_result(saved, settings.output, sentence)
@@ -125,7 +126,8 @@ def _group_of(kind: _Kind) -> click.Group:
     def example(text: str) -> str:
         return examples(f"plasma {kind.words} {text}")
 
-    about = f"Manage scheduled {kind.noun}s of selected VMs."
+    everything = "everything that a restore from nothing needs" if kind.has_destination else "all VMs"
+    about = f"Manage scheduled {kind.noun}s. A job without filters covers {everything}."
     group = LazyGroup("job", lazy={}, help=about, epilog=example("create nightly --at 02:30"))
     job_argument = click.argument("name", metavar="JOB")
 

@@ -47,7 +47,9 @@ def read_server(file: Path) -> tuple[MachineConfig, list[Role]]:
         given = {**given, "backup": {"machine-config": str(file.absolute()), **given["backup"]}}
     if "to" in given.get("backup", {}):  # Users back up and restore their VMs in the destination of the schedule.
         shared = {
-            f"backup-{key}": it for key, it in given["backup"].items() if key in ("to", "key-file", "s3-credentials")
+            f"backup-{key}": it
+            for key, it in given["backup"].items()
+            if key in ("to", "key-file", "s3-credentials", "unencrypted")
         }
         given = {name: {**shared, **it} if name in ("api", "console") else it for name, it in given.items()}
     roles = make_roles(machine, {ON_EVERY_MACHINE: {}, **given})

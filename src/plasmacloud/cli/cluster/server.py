@@ -72,7 +72,7 @@ bootstrap = true                # create a cluster; or: join = ["10.0.0.2:2379"]
 
 [backup]                        # plasma backup serve
 #to = "/mnt/nas/plasma"         # all data; by default, only the store is backed up, into data-dir
-#key-file = "/etc/plasma/backup.key"
+#key-file = "/etc/plasma/backup.key"    # from `plasma backup key`; `to` needs it, or unencrypted = true
 #every = "6h"
 
 [notify]                        # plasma notify

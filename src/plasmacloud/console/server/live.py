@@ -15,7 +15,7 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
-from plasmacloud.backup.catalog.registry import PLACES, destinations_in
+from plasmacloud.backup.catalog.registry import destinations_in
 from plasmacloud.backup.jobs.model import JOBS, SNAPSHOT_JOBS_PREFIX
 from plasmacloud.backup.records import ACCESS
 from plasmacloud.base.problems import FORBIDDEN, Problem
@@ -60,7 +60,6 @@ PREFIXES: Final = (
     PROJECTS,
     JOBS,
     SNAPSHOT_JOBS_PREFIX,
-    PLACES,
     ACCESS,
     OPEN,
     ALIVE,

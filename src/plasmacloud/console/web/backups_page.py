@@ -1,9 +1,10 @@
-"""The backups page: the last scheduled backup of each VM, and the forms that take and restore backups."""
+"""The backups page: the last verified backup of each VM, the jobs and destinations, and their gaps."""
 
 from collections.abc import Sequence
 
 from plasmacloud.backup.catalog.administration import DestinationStatus, destination_statuses
-from plasmacloud.backup.coverage import find_uncovered, last_verified_ns, vms_with_disks
+from plasmacloud.backup.coverage import find_uncovered, last_verified_ns, sources_of, vms_with_disks
+from plasmacloud.backup.gaps import STORE, Setup, backup_machines
 from plasmacloud.backup.jobs.model import Job, JobSettings, jobs_in, snapshot_jobs_in
 from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.base.units import counted
@@ -44,15 +45,16 @@ def backups_page(scene: PageContext) -> Page:
         ]
 
     covered = sum(status(name) == "recent" for name in created)
-    said = f"{covered:,} of {len(created):,} VMs have a recent scheduled backup"
-    summary = components.status(Level.WARN if uncovered else Level.PASS, said) if created else None
+    said = f"{covered:,} of {len(created):,} VMs have a recent backup"
+    gaps = _gaps(scene) if scene.may_in("cluster.admin", EVERYWHERE) else []
+    summary = components.status(Level.WARN if uncovered or gaps else Level.PASS, said) if created else None
     restore = actions(
         button(scene, "backup destination create", name="" if "default" in scene.backup_destinations else "default"),
         button(scene, "backup job create", "Add a job") if scene.backup_destinations else None,
         button(scene, "vm snapshot job create", "Schedule snapshots"),
         button(scene, "vm backup restore", "Restore a deleted VM") if scene.backup_destinations else None,
     )
-    advice = "Add a job to back up VMs on a schedule." if scene.sees_cluster and not jobs else ""
+    advice = "Add a job to back up the cluster on a schedule." if scene.sees_cluster and not jobs else ""
     advice = advice if scene.backup_destinations else NO_DESTINATION
     return Page(
         title="Backups",
@@ -61,6 +63,7 @@ def backups_page(scene: PageContext) -> Page:
         top={
             "verdict": components.heading("Backups", summary),
             "advice": el("p", advice, class_="empty") if advice else Markup(),
+            "gaps": Markup("".join(el("p", components.status(Level.WARN, each)) for each in gaps)),
             "actions": restore,
             "destinations": _destinations(scene) if scene.may_in("cluster.admin", EVERYWHERE) else Markup(),
             "jobs": _jobs(scene, "Jobs", "backup job", jobs if scene.sees_cluster else ()),
@@ -69,7 +72,7 @@ def backups_page(scene: PageContext) -> Page:
             "backups": paging.paged_table(
                 scene,
                 "Backups",
-                ["VM", "last scheduled backup", "schedule", components.ACTIONS],
+                ["VM", "last verified backup", "schedule", components.ACTIONS],
                 sorted(created, key=lambda name: (f"vms/{name}" not in uncovered, name)),
                 words=lambda name: (name, status(name)),
                 row=row,
@@ -79,16 +82,38 @@ def backups_page(scene: PageContext) -> Page:
     )
 
 
+def _gaps(scene: PageContext) -> list[str]:
+    """Say what keeps the jobs and destinations from protecting the cluster."""
+    now = scene.snapshot
+    setup = Setup.of(scene.view, now.statuses)
+    if not setup.destinations:
+        return []
+    buckets = {name: at_ns for report in now.backups for name, at_ns in report.buckets.items()}
+    sources = (
+        STORE,
+        *(f"machines/{name}" for name in backup_machines(now.statuses)),
+        *(f"images/{pool}" for pool in now.inventory.pools),
+        *sources_of(now.inventory, buckets, now.metrics.tenants),
+    )
+    shown = [it for it in sources if not it.startswith("vms/") or scene.selects(it.removeprefix("vms/"))]
+    gaps = (*setup.gaps(), setup.without_job(shown, now.inventory, now.coverage.excluded))
+    return [scene.hidden.redact_text(f"Not protected: {gap}.") for gap in gaps if gap]
+
+
 def _destinations(scene: PageContext) -> Markup:
     def row(each: DestinationStatus) -> list[Child]:
         problems = "; ".join(f"{machine}: {problem}" for machine, problem in each.machines.items() if problem)
         state = components.check(problems or f"reached by {counted(len(each.machines), 'machine')}", holds=not problems)
+        name = each.id if each.superseded else each.name
         return [
             each.name + " (superseded)" * each.superseded,
             each.place,
-            "yes" if each.encrypted else "no",
+            "no" if not each.encrypted else "yes" if each.key_confirmed else "yes, but the key is not confirmed",
             state if each.machines else "not checked yet",
-            actions(button(scene, "backup destination delete", name=each.id if each.superseded else each.name)),
+            actions(
+                button(scene, "backup destination confirm-key", name=name) if each.encrypted else None,
+                button(scene, "backup destination delete", name=name),
+            ),
         ]
 
     head = ["destination", "place", "encrypted", "state", components.ACTIONS]

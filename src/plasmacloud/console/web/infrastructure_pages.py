@@ -95,6 +95,7 @@ def store_page(scene: PageContext) -> Page:
             each.problem,
         ]
         for each in scene.snapshot.backups
+        if each.machine
     ]
     nothing = ["None yet: ", el("code", "plasma backup run FOLDER")]
     return Page(

@@ -8,7 +8,13 @@ import msgspec
 from litestar import Controller, delete, get, patch, post, put
 
 from plasmacloud.backup.catalog import administration
-from plasmacloud.backup.catalog.addition import NewDestination, add_destination, change_destination
+from plasmacloud.backup.catalog.addition import (
+    KeyCopy,
+    NewDestination,
+    add_destination,
+    change_destination,
+    confirm_key_copy,
+)
 from plasmacloud.backup.catalog.administration import CatalogSource, DestinationStatus
 from plasmacloud.backup.catalog.index import rescan
 from plasmacloud.backup.catalog.registry import Destination, NoSuchDestination
@@ -24,7 +30,7 @@ from plasmacloud.operations.api.backup_routes import Backups
 _REFUSALS: Final = refusals(NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
 _ADMIN: Final = needs("cluster.admin")
 _ONE: Final = "/backup-destinations/{destination:str}"
-DestinationPatch: Any = patch_type(NewDestination, without=("place", "key"))
+DestinationPatch: Any = patch_type(NewDestination, without=("place", "key", "unencrypted"))
 
 
 class ScanResult(msgspec.Struct, frozen=True):
@@ -69,6 +75,11 @@ class BackupCatalogRoutes(Controller):
         stored = await _find(client, destination)
         with _as_refusal():
             await change_destination(client, backups, stored, data)
+
+    @post(f"{_ONE}/confirm-key", status_code=204, summary="Confirm a copy of a key", responses=_REFUSALS, opt=_ADMIN)
+    async def confirm_key(self, destination: str, data: KeyCopy, client: Client) -> None:
+        """Compare the caller's copy with the destination's key. Until then, its backups do not count as protection."""
+        await confirm_key_copy(client, await _find(client, destination), data)
 
     @post(f"{_ONE}/rescan", status_code=200, summary="Rescan a backup destination", responses=_REFUSALS, opt=_ADMIN)
     async def rescan_destination(self, destination: str, client: Client, backups: Backups) -> ScanResult:

@@ -6,8 +6,9 @@ from collections.abc import Mapping
 import msgspec
 from litestar import Controller, get, patch
 
+from plasmacloud.backup import gaps
 from plasmacloud.backup.coverage import defects_of, find_uncovered, last_verified_ns, unstarted_copies
-from plasmacloud.backup.inventory import read_incarnations, read_names, read_sources
+from plasmacloud.backup.inventory import read_image_sources, read_incarnations, read_names, read_sources
 from plasmacloud.backup.lost_disks import unmark_lost
 from plasmacloud.backup.records import EXCLUDED, EXCLUDED_SSE_C, LOST, Defects
 from plasmacloud.base.errors import ConfigError
@@ -21,10 +22,11 @@ from plasmacloud.identity.request_notes import current_notes
 from plasmacloud.operations.health.snapshot_watcher import read_snapshot
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.service.tasks import read_tasks
+from plasmacloud.vmc.service.vms.reads import read_keys
 
 
 class SourceCoverage(msgspec.Struct, frozen=True, kw_only=True):
-    """A VM, bucket or metrics tenant, with the time of its newest verified backup or else 0."""
+    """A source, with the time of its newest verified backup or else 0, and the ``jobs`` that back it up."""
 
     source: str
     state: str
@@ -34,14 +36,19 @@ class SourceCoverage(msgspec.Struct, frozen=True, kw_only=True):
     excluded_disks: list[str]
     warning: str
     error: str
+    jobs: list[str] = []
 
 
 class BackupCoverage(msgspec.Struct, frozen=True):
-    """The state of all sources. ``running`` describes the backups in progress."""
+    """The state of all sources. ``running`` describes the backups in progress.
+
+    With any of the ``gaps``, such as a key without a confirmed copy, even good backups do not protect the cluster.
+    """
 
     sources: list[SourceCoverage]
     warnings: list[str]
     running: list[str]
+    gaps: list[str] = []
 
 
 class Exclusion(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -64,10 +71,11 @@ class BackupCoverageRoutes(Controller):
 
     @get("/", summary="List what has a recent backup", responses=refusals(STORE), opt=needs("cluster.admin"))
     async def get_coverage(self, client: Client, pools: PoolAccess) -> BackupCoverage:
-        """Return each VM, bucket and metrics tenant with its newest verified backup."""
+        """Return each source with its newest verified backup, and the flaws of the setup."""
         warnings = [REMINDER] if await is_silent(client) else []
         running = [f"{task.id} is running: {task.says}" for task in await read_tasks(client) if task.kind == "backup"]
-        return BackupCoverage(await _read_coverage(client, pools.tls), warnings, running)
+        coverage = await _read_coverage(client, pools.tls)
+        return msgspec.structs.replace(coverage, warnings=warnings + coverage.warnings, running=running)
 
     @patch(
         "/",
@@ -105,15 +113,17 @@ async def _read_sse_c_exclusions(client: Client, sources: Mapping[str, int]) -> 
     return {name for name, created_ns in sources.items() if stored.get(EXCLUDED_SSE_C + name) == str(created_ns)}
 
 
-async def _read_coverage(client: Client, tls: TlsFiles | None) -> list[SourceCoverage]:
-    sources, snapshot = await read_sources(client, tls), await read_snapshot(client)
+async def _read_coverage(client: Client, tls: TlsFiles | None) -> BackupCoverage:
+    snapshot = await read_snapshot(client)
+    setup = gaps.Setup.of(await read_keys(client, *gaps.PREFIXES), snapshot.statuses)
+    machines = [f"machines/{name}" for name in gaps.backup_machines(snapshot.statuses)]
+    sources = dict.fromkeys(["", *machines, *await read_image_sources(client)], 0) | await read_sources(client, tls)
     reports, without_sse_c = snapshot.backups, await _read_sse_c_exclusions(client, sources)
     states = dict.fromkeys(sources, "ok")
     states |= dict.fromkeys(find_uncovered(sources, reports, (), time.time_ns()), "no recent backup")
     verified = {name: last_verified_ns(name, created_ns, reports) for name, created_ns in sources.items()}
-    verified[""] = max((report.proven_ns for report in reports), default=0)
     for name in sorted({name for report in reports for name in report.defects}):
-        if name in sources or not name.startswith(("vms/", "buckets/", "metrics/")):
+        if name in sources or not name.startswith(("vms/", "buckets/", "metrics/", "images/")):
             defects = defects_of(name, reports)
             is_damaged = defects.damaged_ns > verified.setdefault(name, last_verified_ns(name, 0, reports))
             state = "damaged" if is_damaged else states.get(name, "ok")
@@ -121,9 +131,10 @@ async def _read_coverage(client: Client, tls: TlsFiles | None) -> list[SourceCov
     states |= dict.fromkeys(unstarted_copies(snapshot.inventory), "not backed up until started")
     states |= dict.fromkeys(await read_names(client, EXCLUDED), "excluded")
     states |= dict.fromkeys(await read_names(client, LOST), "not restored yet")
-    return [
+    rows = [
         SourceCoverage(
-            source=name or "store",
+            source=name or gaps.STORE,
+            jobs=[] if state == "excluded" else setup.jobs_of(name or gaps.STORE, snapshot.inventory),
             state=state,
             verified_ns=verified.get(name, last_verified_ns(name, 0, reports)),
             damaged=(defects := defects_of(name, reports)).damaged,
@@ -134,6 +145,10 @@ async def _read_coverage(client: Client, tls: TlsFiles | None) -> list[SourceCov
         )
         for name, state in states.items()
     ]
+    uncovered = setup.without_job([each.source for each in rows], snapshot.inventory, snapshot.coverage.excluded)
+    warnings = ["no machine runs backups"] if not setup.destinations and not setup.machines else []
+    warnings += [f"{uncovered}; run: {uncovered.command}"] if uncovered else []
+    return BackupCoverage(rows, warnings, [], [f"{gap}; run: {gap.command}" for gap in setup.gaps()])
 
 
 def _state_with(defects: Defects, state: str, *, excludes_sse_c: bool = False) -> str:

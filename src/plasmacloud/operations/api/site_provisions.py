@@ -3,7 +3,6 @@
 import zlib
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from fnmatch import fnmatch
 
 from plasmacloud.backup.jobs.model import BackupJob
 from plasmacloud.backup.jobs.store import list_jobs
@@ -31,7 +30,7 @@ async def read_provisions(client: Client, specs: Sequence[VmSpec]) -> Provisions
 
 
 def _of_vm(spec: VmSpec, jobs: Sequence[BackupJob], topology: Topology) -> Iterator[str]:
-    if any(_backs_up(job, spec) for job in jobs):
+    if any(job.covers(f"vms/{spec.name}", spec) for job in jobs):
         yield "a backup job"
     if any(network_of(spec.segment) in router.networks for router in topology.router.values()):
         yield "a router"
@@ -41,9 +40,3 @@ def _of_vm(spec: VmSpec, jobs: Sequence[BackupJob], topology: Topology) -> Itera
         yield f"the rules of the security group {name} (version {zlib.crc32(repr(rules_of(group)).encode()):08x})"
     yield from (f"the load balancer {name}" for name, it in topology.balancer.items() if spec.name in it.members)
     yield from (f"the shared address {name}" for name, it in topology.port.items() if spec.name in it.members)
-
-
-def _backs_up(job: BackupJob, spec: VmSpec) -> bool:
-    if job.table is None:
-        return job.settings.selects(spec)
-    return job.table.named is None or any(fnmatch(f"vms/{spec.name}", pattern) for pattern in job.table.named)

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.backup.coverage import Coverage, find_uncovered, name_sources
+from plasmacloud.backup.gaps import STORE, Setup, backup_machines
 from plasmacloud.backup.jobs.model import REPORTER
 from plasmacloud.backup.records import MachineAccess, Report
 from plasmacloud.base.units import format_duration, format_size
@@ -56,6 +57,8 @@ class DoctorInputs(msgspec.Struct, frozen=True, kw_only=True):
     pools: tuple[DiskServer, ...] = ()
     backups: tuple[Report, ...] = ()
     backup_access: tuple[MachineAccess, ...] = ()
+    backup_setup: Setup = Setup()
+    image_sources: tuple[str, ...] = ()
     sources: Mapping[str, int] = {}
     coverage: Coverage = Coverage()
     shut_down: bool = False
@@ -73,6 +76,7 @@ def run_checks(facts: DoctorInputs) -> list[Advice]:
         *_of_backups(facts),
         *_of_backup_access(facts),
         *_of_coverage(facts),
+        *_of_backup_setup(facts),
         *_of_space(facts),
         *_of_machines(facts),
         *_of_emulation(facts),
@@ -94,7 +98,7 @@ def _of_access(facts: DoctorInputs) -> Iterator[Advice]:
 
 
 def _of_backups(facts: DoctorInputs) -> Iterator[Advice]:
-    run = "plasma backup run FOLDER"
+    run = "plasma backup run FOLDER --key-file FILE"
     proven_s = max((report.proven_ns for report in facts.backups), default=0) / 1e9
     every_s = min((report.every_s for report in facts.backups if report.every_s), default=0.0)
     allowed_s = 2 * every_s + DAY_S if every_s else BACKUP_DAYS * DAY_S
@@ -139,6 +143,14 @@ def _of_backup_access(facts: DoctorInputs) -> Iterator[Advice]:
             runbook="backup-destination-unusable",
             optional=True,
         )
+
+
+def _of_backup_setup(facts: DoctorInputs) -> Iterator[Advice]:
+    setup, machines = facts.backup_setup, (f"machines/{name}" for name in backup_machines(facts.machines))
+    sources = (STORE, *machines, *facts.image_sources, *facts.sources)
+    uncovered = setup.without_job(sources, facts.inventory, facts.coverage.excluded) if setup.destinations else None
+    for gap in filter(None, (*setup.gaps(), uncovered)):
+        yield Advice(subject=gap.subject, says=gap.says, command=gap.command, runbook=gap.runbook)
 
 
 def _of_coverage(facts: DoctorInputs) -> Iterator[Advice]:

@@ -5,8 +5,11 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
-from plasmacloud.backup.inventory import read_coverage, read_sources
+from plasmacloud.backup import gaps
+from plasmacloud.backup.catalog.index import status_entries
+from plasmacloud.backup.inventory import read_coverage, read_image_sources, read_sources
 from plasmacloud.backup.records import ACCESS, REPORTS, MachineAccess, Report
+from plasmacloud.backup.reports import with_catalog
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster import records as cluster_records
@@ -20,6 +23,7 @@ from plasmacloud.vmc.model.records import SERVERS
 from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.service.store_health import store_health_if_known
 from plasmacloud.vmc.service.vms import read_inventory
+from plasmacloud.vmc.service.vms.reads import read_keys
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles
@@ -45,7 +49,9 @@ async def gather_inputs(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
         level_obstacle=level.obstacle if can_report and (level.held or level.lagging) else "",
         space=await _space(client),
         pools=await _read(client, SERVERS, DiskServer),
-        backups=await _read(client, REPORTS, Report),
+        backups=with_catalog(await _read(client, REPORTS, Report), await status_entries(client), inventory),
+        backup_setup=gaps.Setup.of(await read_keys(client, *gaps.PREFIXES), machines),
+        image_sources=tuple(await read_image_sources(client)),
         backup_access=await _read(client, ACCESS, MachineAccess),
         sources=await read_sources(client, tls),
         coverage=await read_coverage(client),

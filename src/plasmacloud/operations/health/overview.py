@@ -109,13 +109,16 @@ def _last_tried(snapshot: Snapshot) -> dict[str, str]:
         )
     if proven_ns := max((report.proven_ns for report in snapshot.backups), default=0):
         found["backup"] = f"{format_elapsed(snapshot.now_ns - proven_ns)} ago, verified by a test restore"
-        if others := dict(sorted(each for report in snapshot.backups for each in report.others.items())):
+        runs = [report for report in snapshot.backups if report.machine]
+        if others := dict(sorted(each for report in runs for each in report.others.items())):
             name, at_ns = min(others.items(), key=lambda each: each[1])
             age = f"{format_elapsed(snapshot.now_ns - at_ns)} ago" if at_ns else "never"
             found["backup"] += f"; the oldest of {len(others)} more is {name}: {age}"
     gaps = describe_gaps(
         snapshot.inventory, snapshot.metrics.tenants, snapshot.backups, snapshot.coverage, snapshot.now_ns
     )
+    if snapshot.unconfirmed_keys:
+        gaps += "; " * bool(gaps) + f"no confirmed copy of the key of {', '.join(snapshot.unconfirmed_keys)}"
     if gaps and snapshot.backups:
         found["backup"] = f"{found.get('backup', 'never')}; {gaps}"
     return found

@@ -7,8 +7,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from plasmacloud.backup.coverage import Coverage
-from plasmacloud.backup.records import EXCLUDED, LOST, REPORTS, Report
+from plasmacloud.backup.catalog.entries import CATALOG, ENTRIES, Entry
+from plasmacloud.backup.coverage import Coverage, unconfirmed_keys
+from plasmacloud.backup.records import CONFIRMED_KEYS, EXCLUDED, LOST, REPORTS, Report
+from plasmacloud.backup.reports import with_catalog
+from plasmacloud.base.store_keys import BACKUP_PLACES
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.cluster.records import ALIVE, DRILLS, MACHINES, DrillRecord, MachineStatus
 from plasmacloud.common.network_model.records import PREFIX as NETWORKS
@@ -45,6 +48,9 @@ PREFIXES: Final = (
     REBALANCES,
     FAILOVER,
     REPORTS,
+    *ENTRIES,
+    BACKUP_PLACES,
+    CONFIRMED_KEYS,
     EXCLUDED,
     LOST,
     SILENT,
@@ -64,6 +70,7 @@ _KINDS: Final[Mapping[str, type[Any]]] = {
     records.SERVERS: DiskServer,
     REBALANCES: Rebalance,
     REPORTS: Report,
+    CATALOG: Entry,
     DRILLS: DrillRecord,
     ALIVE: MachineStatus,
     INTERRUPTIONS: InterruptionLog,
@@ -88,6 +95,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     silent: bool = False
     backups: tuple[Report, ...] = ()
     coverage: Coverage = Coverage()
+    unconfirmed_keys: tuple[str, ...] = ()
     drills: tuple[DrillRecord, ...] = ()
     objects: DiskLayout = DiskLayout({})
     metrics: RegionMap = RegionMap({})
@@ -130,6 +138,7 @@ class SnapshotReader:
         servers: dict[str, DiskServer] = {}
         rebalances: dict[str, Rebalance] = {}
         backups: list[Report] = []
+        entries: list[Entry] = []
         drills: list[DrillRecord] = []
         statuses: list[MachineStatus] = []
         interruptions: dict[str, InterruptionLog] = {}
@@ -150,6 +159,8 @@ class SnapshotReader:
                     rebalances[rebalance.pool] = rebalance
                 case Report() as report:
                     backups.append(report)
+                case Entry() as entry:
+                    entries.append(entry)
                 case DrillRecord() as drill:
                     drills.append(drill)
                 case MachineStatus() as status:
@@ -176,7 +187,8 @@ class SnapshotReader:
             absent=tuple(name for name in joined if ALIVE + name not in view),
             statuses=tuple(statuses),
             interruptions=interruptions,
-            backups=tuple(backups),
+            backups=with_catalog(backups, entries, inventory),
+            unconfirmed_keys=unconfirmed_keys(view),
             coverage=Coverage.of(view),
             drills=tuple(sorted(drills, key=lambda drill: drill.at_ns, reverse=True)),
         )

@@ -91,7 +91,7 @@ def _forms(noun: str, words: str, read: Callable[[Any], Sequence[Job]], about: s
 
 JOB_FORMS: Final = (
     *_forms(
-        *("backup", "backup job", jobs_in, ""),
+        *("backup", "backup job", jobs_in, "Without filters, it covers all that the restore of a lost cluster needs."),
         _list("exclude_disks", "Excluded disks", "exclude-disk", advanced=True),
         Field(
             "destination",

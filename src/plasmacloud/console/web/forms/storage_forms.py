@@ -361,6 +361,22 @@ _BACKUPS: Final = (
         done="Added the destination {name}",
     ),
     Form(
+        command="backup destination confirm-key",
+        button="Confirm key",
+        title="Confirm your copy of the key of {name}",
+        about="Without a copy outside the cluster, the backups are lost together with the cluster.",
+        action="cluster.admin",
+        target=Target.CLUSTER,
+        route="POST /v1/backup-destinations/{name}/confirm-key",
+        fields=(
+            _PART,
+            Field(
+                "key", "Your copy", Kind.PASSWORD, body="key", required=True, help="Paste it from where you saved it."
+            ),
+        ),
+        done="Confirmed the key of {name}",
+    ),
+    Form(
         command="backup destination delete",
         button="Delete",
         title="Delete the backup destination {name}",

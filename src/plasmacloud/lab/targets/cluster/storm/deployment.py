@@ -129,7 +129,9 @@ class Deployment:
             "PLASMA_HOST_RUN_CPUS": "8",
             "PLASMA_HOST_RUN_MEMORY": "2GiB",
             "PLASMA_VM_SERVE_BACKUP_TO": str(self.backups),
+            "PLASMA_VM_SERVE_BACKUP_UNENCRYPTED": "true",
             "PLASMA_BACKUP_SERVE_STORE_ONLY": "true",
+            "PLASMA_BACKUP_SERVE_UNENCRYPTED": "true",
             **timers,
             "PLASMA_HOST_RUN_STOP_TIMEOUT": "10s",
         }

@@ -119,7 +119,7 @@ async def repair_backup(storm: Storm, step: Step) -> None:
 )
 async def run_backup_job(storm: Storm, step: Step) -> None:
     await leave_ovn(storm, step.vm)
-    await define_job(storm, keep=100)
+    await define_job(storm, keep=100, vms=[step.vm])
     await insist(storm, f"POST {_JOB}", {"at": "hourly"})
     await insist(storm, f"PATCH {_JOB}", {"keep_weekly": 1})
     keep = (await storm.get("/v1/backup-jobs"))[0]["settings"]["keep"]
@@ -163,12 +163,13 @@ async def run_snapshot_job(storm: Storm, step: Step) -> None:
         await insist(storm, f"DELETE {snapshots}/{name}")
 
 
-@operation("PUT /v1/backup-destinations/{destination}")
+@operation("PUT /v1/backup-destinations/{destination}", "POST /v1/backup-destinations/{destination}/confirm-key")
 async def add_backup_destination(storm: Storm, step: Step) -> None:
     path, body = "/v1/backup-destinations/added", {"place": f"{storm.deployment.backups}-added", "key": "5a" * 32}
     if (response := await insist(storm, f"PUT {path}", body)).is_refusal:
         raise NotApplicable(f"refused with {response}")
     await heal(storm)
+    await insist(storm, f"POST {path}/confirm-key", {"key": body["key"]})
     count = sum(it["name"] == "added" and it["encrypted"] for it in await storm.get("/v1/backup-destinations"))
     storm.journal.check("truth/backup-destination", "" if count == 1 else f"a new destination is listed {count} times")
     await insist(storm, f"DELETE {path}")
@@ -215,14 +216,14 @@ async def prune_backups(storm: Storm, step: Step) -> None:
         raise NotApplicable("an earlier release lacks these routes")
     await ensure_running(storm, step.vm)
     await heal(storm)
-    await define_job(storm, keep=100)
+    await define_job(storm, keep=100, vms=[step.vm])
     for excluded in (False, True, False):
         await demand(storm, "PATCH /v1/backup-coverage", {"sources": [source], "excluded": excluded})
         count, problem = len(storm.backups), await run_job(storm, [step.vm])
         wrong = f"the job {'backed up the excluded' if excluded else 'left out'} {step.vm}: {problem or 'no error'}"
         storm.journal.check("truth/backup-exclusion", wrong if (len(storm.backups) > count) == excluded else "")
     made = [backup.name for backup in storm.backups[known:]]
-    await define_job(storm, keep=1)
+    await define_job(storm, keep=1, vms=[step.vm])
     await storm.release_faults()
     await eventually(storm, "healing/prune", unpruned)
     await demand(storm, f"POST {_DESTINATION}/verify", {"of": source, "name": max(made, default=None)})

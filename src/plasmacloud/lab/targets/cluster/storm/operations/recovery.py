@@ -3,6 +3,7 @@
 import os
 import shutil
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from plasmacloud.guests.scribe import LOG_BYTES
@@ -119,10 +120,16 @@ async def _join(storm: Storm, machine: str, inviter: str | None = None) -> None:
     await storm.deployment.power_on(machine, "cluster", "join", token)
 
 
+def _store_backups(storm: Storm) -> tuple[Path, str, Path]:
+    """Return the arguments that name the store's backups and their key."""
+    return storm.deployment.directory / "store-backups", "--key-file", storm.deployment.directory / "store-backups.key"
+
+
 @operation(slow=True)
 async def back_up_store(storm: Storm, step: Step) -> None:
     await heal(storm)
-    await follow_manual(storm, "backup", "run", storm.deployment.directory / "store-backups", "--store-only")
+    _store_backups(storm)[-1].write_text("5b" * 32)
+    await follow_manual(storm, "backup", "run", *_store_backups(storm), "--store-only")
     storm.store_backup = storm.facts_by_uuid(storm.facts)
 
 
@@ -150,7 +157,7 @@ async def restore_store(storm: Storm, step: Step) -> None:
         output = log.read_bytes()[offset:].decode(errors="replace")
         return "" if "nothing is protected" in output else f"`plasma cluster init` does not finish: {output[-300:]}"
 
-    await deployment.power_on(first, "cluster", "init", "--from-backup", deployment.directory / "store-backups")
+    await deployment.power_on(first, "cluster", "init", "--from-backup", *_store_backups(storm))
     await storm.require("healing/procedure", starting, BOOT_S)
     for machine in deployment.names:
         if machine != first:

@@ -1,0 +1,101 @@
+"""Finds what keeps the cluster's jobs and destinations from protecting it, whatever backups exist now. No I/O."""
+
+import contextlib
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+
+from plasmacloud.backup.catalog.registry import PLACES, Destination, destinations_in
+from plasmacloud.backup.coverage import name_sources, unconfirmed_keys
+from plasmacloud.backup.jobs.model import JOBS, BackupJob, jobs_in
+from plasmacloud.backup.records import ACCESS, CONFIRMED_KEYS, MachineAccess
+from plasmacloud.cluster.records import MachineStatus
+from plasmacloud.vmc.model.inventory import Inventory, View
+
+PREFIXES: Final = (JOBS, PLACES, ACCESS, CONFIRMED_KEYS)
+"""The key prefixes from which a `Setup` is built."""
+STORE: Final = "store"
+
+
+class Gap(msgspec.Struct, frozen=True):
+    """A flaw of the backup setup. ``subject`` and ``says`` form a sentence, and ``command`` helps."""
+
+    subject: str
+    says: str
+    command: str
+    runbook: str = "backups-are-not-scheduled"
+
+    def __str__(self) -> str:
+        return f"{self.subject} {self.says}"
+
+
+class Setup(NamedTuple):
+    """The jobs, the current destinations by name, and the ``machines`` that run backups now."""
+
+    jobs: Sequence[BackupJob] = ()
+    destinations: Sequence[Destination] = ()
+    machines: Sequence[MachineAccess] = ()
+    unconfirmed: Sequence[str] = ()
+
+    @classmethod
+    def of(cls, view: View, statuses: Collection[MachineStatus]) -> "Setup":
+        """Without ``statuses``, the servers have no supervisor, and all that have ever reported count as running."""
+        access = {}
+        for key in (key for key in view if key.startswith(ACCESS)):
+            with contextlib.suppress(msgspec.MsgspecError):
+                access[key.removeprefix(ACCESS)] = msgspec.json.decode(view[key].value, type=MachineAccess)
+        names = backup_machines(statuses) if statuses else access
+        current = list({each.name: each for each in reversed(destinations_in(view))}.values())
+        return cls(
+            jobs_in(view),
+            current,
+            [access.get(name, MachineAccess(machine=name)) for name in names],
+            unconfirmed_keys(view),
+        )
+
+    def jobs_of(self, source: str, inventory: Inventory) -> list[str]:
+        """Return the jobs that back up a source such as ``vms/web1`` or ``store``."""
+        vm = inventory.vms.get(source.removeprefix("vms/")) if source.startswith("vms/") else None
+        names = []
+        for job in self.jobs:
+            to = self._destination_of(job)
+            has_secrets = source.startswith("machines/") or (source == STORE and to is not None and to.unencrypted)
+            if has_secrets and to is not None and not to.is_encrypted:
+                continue
+            if job.covers("" if source == STORE else source, vm.spec if vm else None):
+                names.append(job.name)
+        return names
+
+    def without_job(self, sources: Iterable[str], inventory: Inventory, excluded: Collection[str]) -> Gap | None:
+        """Name the sources that no job covers, and that have not opted out."""
+        names = [each for each in sources if each not in excluded and not self.jobs_of(each, inventory)]
+        command = "plasma backup job create nightly --at 02:30"
+        return Gap("no backup job", f"covers {name_sources(names)}", command) if names else None
+
+    def gaps(self) -> Iterator[Gap]:
+        """Yield the flaws with which even complete and recent backups do not protect the cluster."""
+        listing = "plasma backup destination list"
+        if self.destinations and not self.machines:
+            yield Gap("no machine", "runs backups: add a [backup] table to a server.toml", "plasma server --reload")
+        for job in self.jobs if self.machines else ():
+            if (to := self._destination_of(job)) and all(each.problems.get(to.place) for each in self.machines):
+                yield Gap("no machine", f"can run the backup job {job.name}, because none can use {to.place}", listing)
+        for name in self.unconfirmed:
+            says = "has a key of which no copy outside the cluster is confirmed"
+            command = f"plasma backup destination confirm-key {name}"
+            yield Gap(f"the backup destination {name}", says, command, "backup-key-is-missing")
+        for each in self.destinations:
+            if not each.is_encrypted and not each.unencrypted:
+                says = "is not encrypted, so it exposes keys and credentials: set key-file under [backup]"
+                yield Gap(
+                    f"the backup destination {each.label}", says, "plasma backup key FILE", "backup-key-is-missing"
+                )
+
+    def _destination_of(self, job: BackupJob) -> Destination | None:
+        return next((each for each in self.destinations if each.name == job.settings.destination), None)
+
+
+def backup_machines(statuses: Iterable[MachineStatus]) -> list[str]:
+    """Return the running machines that have the backup role."""
+    return sorted(each.name for each in statuses if any(role.name == "backup" for role in each.roles))
