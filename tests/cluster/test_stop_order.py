@@ -88,12 +88,12 @@ def test_every_role_can_be_chosen() -> None:
 
 def test_the_unit_waits_for_all_drives_but_survives_their_loss(tmp_path: Path) -> None:
     (file := tmp_path / "server.toml").write_text(
-        'name = "n1"\n[pool]\ndata-dir = "/mnt/pool"\n[objects]\ndata-dir = ["/mnt/a", "/mnt/b"]\n'
+        'name = "n1"\n[pool]\ndata-dir = "/mnt/pool"\n[objects]\ndata-dir = ["/mnt/a", "/mnt/my-b"]\n'
         '[backup]\nto = "/mnt/my-nas/plasma"\n'
     )
     lines = unit_drop_in(read_server(file)[1]).splitlines()
     assert [line for line in lines if line.startswith("Requires")] == ["RequiresMountsFor=/var/lib/plasma/server"]
-    mounts = r"mnt-a.mount mnt-b.mount mnt-my\x2dnas-plasma.mount mnt-my\x2dnas.mount mnt-pool.mount mnt.mount"
+    mounts = r"mnt-a.mount mnt-my\x2db.mount mnt-pool.mount mnt.mount"  # A dead backup share must not delay the boot.
     assert {f"Wants={mounts}", f"After={mounts}"} <= set(lines)
 
 

@@ -24,7 +24,7 @@ from plasmacloud.cluster import encryption
 from plasmacloud.cluster.checks.drive_speed import DriveSpeedCheck
 from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.registration import Machine
-from plasmacloud.cluster.space_check import SpaceCheck, role_directories
+from plasmacloud.cluster.space_check import USERS, SpaceCheck, role_directories
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state, running_supervisor
 from plasmacloud.cluster.supervisor.policy import RoleProblem, RoleState
 from plasmacloud.cluster.supervisor.readiness import ANSWER_S
@@ -149,7 +149,7 @@ class MachineChecks:
         self._machine = machine
         self._local: list[Condition] = []
         self._clock: list[Condition] = []
-        self._space = SpaceCheck()
+        self._space, self._backup_space = SpaceCheck(), SpaceCheck()
         self._speed = DriveSpeedCheck(machine.run_dir)
 
     async def run(self) -> None:
@@ -158,13 +158,14 @@ class MachineChecks:
             tasks.create_task(self._check_locally())
             tasks.create_task(self._compare_clocks())
             tasks.create_task(self._check_space())
+            tasks.create_task(self._check_backup_space())
             tasks.create_task(self._speed.run())
             await publish_conditions(self._client, self._machine.name, "machine", lambda: self._local + self._clock)
 
     async def _check_space(self) -> None:
         def poll() -> None:
             if (state := read_state(self._machine.run_dir)) is not None:
-                self._space.poll(role_directories(state))
+                self._space.poll(role_directories(state, [role for role in USERS if role != "backup"]))
                 with contextlib.suppress(OSError):  # A device has just been removed.
                     surveys.append(encryption.survey(command_line(role.pid) for role in state.roles))
 
@@ -177,10 +178,23 @@ class MachineChecks:
                 self._machine.encrypted.clear()
                 self._machine.encrypted.update(surveys.pop())
 
+    async def _check_backup_space(self) -> None:
+        """Measure the backup folder on a thread of its own, so that a hung share does not freeze the other checks."""
+
+        def poll() -> None:
+            if (state := read_state(self._machine.run_dir)) is not None:
+                self._backup_space.poll(role_directories(state, ["backup"]))
+
+        worker = FileWorker()
+        while True:
+            await asyncio.sleep(_SPACE_POLL_S)
+            await asyncio.wrap_future(worker.submit(poll))
+
     async def _check_locally(self) -> None:
         roles, machine = RoleCheck(), self._machine
         while True:
-            machine.drive_conditions[:] = self._space.conditions + self._speed.conditions
+            space = {each.subject: each for each in self._backup_space.conditions + self._space.conditions}
+            machine.drive_conditions[:] = [*space.values(), *self._speed.conditions]
             is_supervised = bool(running_supervisor(machine.run_dir))
             self._local = (
                 roles.poll(read_state(machine.run_dir), is_supervised=is_supervised) + machine.drive_conditions

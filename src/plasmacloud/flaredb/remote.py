@@ -12,7 +12,7 @@ import msgspec
 
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client
-from plasmacloud.common.http_api.http_client import parse_url, proxy_for
+from plasmacloud.common.http_api.http_client import parse_url, proxy_for, trusting
 from plasmacloud.common.http_api.token_file import read_token
 from plasmacloud.flaredb.errors import BadData, MetricsError, RegionUnavailable
 from plasmacloud.flaredb.formats.protobuf import snap, write_series
@@ -50,7 +50,7 @@ class MetricsRemote:
         headers = {"X-Scope-OrgID": account.tenant} | (
             {"Authorization": account.authorization} if account.authorization else {}
         )
-        trust = tls or (ssl.create_default_context(cadata=account.ca) if account.ca else True)
+        trust = tls or (trusting(account.ca) if parse_url(account.url).secure else True)
         timeout = aiohttp.ClientTimeout(sock_connect=10, sock_read=300)
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=trust), headers=headers, timeout=timeout

@@ -18,7 +18,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.waiting import backoff_s
 from plasmacloud.client import Client, Txn, delete, exists, mod_revision, put
 from plasmacloud.client.ops import Compare
-from plasmacloud.common.http_api.http_client import fetch, parse_url
+from plasmacloud.common.http_api.http_client import fetch, parse_url, trusting
 from plasmacloud.control.cluster_level import require
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.identity.records import DEFAULT_PROJECT, PROJECTS
@@ -153,6 +153,6 @@ class WebhookSender:
 
 def _tls(webhook: Webhook) -> ssl.SSLContext | None:
     try:
-        return ssl.create_default_context(cadata=webhook.authority) if webhook.authority else None
+        return trusting(webhook.authority) if webhook.authority else None
     except (ssl.SSLError, TypeError, ValueError):
         raise ConfigError("the webhook's CA file holds no certificate in PEM format") from None

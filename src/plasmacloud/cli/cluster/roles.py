@@ -121,7 +121,7 @@ def unit_drop_in(roles: Sequence[Role]) -> str:
     """Return the systemd settings for these roles: the mounts to wait for, and the time to stop.
 
     systemd stops a unit whose required mount disappears, so a role's drive is required only if that role would take
-    an empty mount point for a new installation.
+    an empty mount point for a new installation. The backup folder is left out, so a dead share delays no boot.
     """
 
     def directories(*flags: str, of: Sequence[Role] = roles) -> list[str]:
@@ -130,7 +130,7 @@ def unit_drop_in(roles: Sequence[Role]) -> str:
 
     stops_within_s = sum(role.stops_within_s for role in roles) + peer_wait_s(roles) + SLOW_GUESTS_S
     drives = [value.partition(":")[2] for role in roles for flag, value in pairwise(role.argv) if flag == "--drive"]
-    optional = [*directories("--data-dir", "--to"), *drives]
+    optional = [*directories("--data-dir"), *drives]
     unguarded = [it for it in roles if it.name == "network" or (it.name == "store" and "--join" not in it.argv)]
     required = [*directories("--run-dir"), *directories("--data-dir", of=unguarded)]
     return drop_in_text(required, optional, stops_within_s=stops_within_s)

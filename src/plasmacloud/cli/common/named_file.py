@@ -10,6 +10,7 @@ from typing import BinaryIO
 
 from plasmacloud.base.errors import ConfigError, StorageError, reported_as
 from plasmacloud.base.files.durable_file import sync_directory
+from plasmacloud.base.files.scratch import scratch_root
 
 
 @contextmanager
@@ -22,7 +23,7 @@ def private_file(target: Path) -> Iterator[BinaryIO]:
     """
     try:
         if target.exists() and not target.is_file():
-            with tempfile.NamedTemporaryFile("w+b") as draft:
+            with tempfile.NamedTemporaryFile("w+b", dir=scratch_root()) as draft:
                 yield draft  # type: ignore[misc]  # typeshed has a class of its own for it
                 draft.seek(0)
                 with open(os.open(target, os.O_WRONLY | os.O_CLOEXEC), "wb") as output:

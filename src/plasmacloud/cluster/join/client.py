@@ -34,7 +34,7 @@ from plasmacloud.cluster.join.admission import (
 )
 from plasmacloud.cluster.join.token import JoinToken
 from plasmacloud.cluster.links.interfaces import check_networks
-from plasmacloud.common.http_api.http_client import Answer, fetch, parse_url
+from plasmacloud.common.http_api.http_client import Answer, fetch, parse_url, trusting
 from plasmacloud.common.http_api.http_session import HttpFailed
 
 _ASK_S: Final = 5.0
@@ -149,9 +149,7 @@ async def _trust_in_token_ca(place: str, token: JoinToken) -> ssl.SSLContext:
             f"{place} is not in the cluster that issued the token, or the connection is being intercepted",
             hint="create a new token on a machine of the cluster: plasma cluster token",
         )
-    trusted = ssl.create_default_context(cadata=pki.first_certificate(answer.body))
-    trusted.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # The cluster's CA may be an intermediate one.
-    return trusted
+    return trusting(pki.first_certificate(answer.body))
 
 
 def _own_address(place: Address) -> str:

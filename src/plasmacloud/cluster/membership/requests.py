@@ -26,7 +26,7 @@ from plasmacloud.cluster.members import ListedMachine, list_machines
 from plasmacloud.cluster.membership.assignments import assign, read_membership
 from plasmacloud.cluster.membership.policy import Change, Membership
 from plasmacloud.cluster.records import Seat
-from plasmacloud.common.http_api.http_client import fetch, parse_url
+from plasmacloud.common.http_api.http_client import fetch, parse_url, trusting
 
 _WAIT_S: Final = 180.0
 _SEND_S: Final = 30.0
@@ -62,8 +62,7 @@ async def send_authority_key(file: Path, address: Address, recipient: str, tls: 
         )
     if pki.key_digest(ssl.PEM_cert_to_DER_cert(certificate)) != recipient:
         raise PlasmaError(f"the CA key was not sent, because another machine answers at {address}")
-    pinned = ssl.create_default_context(cadata=certificate)
-    pinned.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    pinned = trusting(certificate)
     pinned.load_cert_chain(str(tls.certificate), tls.key)
     url, body = (
         parse_url(f"https://{address}/v1/authority/key"),

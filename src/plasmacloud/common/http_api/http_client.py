@@ -80,10 +80,21 @@ def proxy_for(url: Url) -> str | None:
     return proxy if "://" in proxy else f"http://{proxy}"
 
 
+def trusting(ca: str = "", *, ca_file: Path | None = None) -> ssl.SSLContext:
+    """Return a client context that trusts a CA in PEM format, or else the system's. Raises what `ssl` raises.
+
+    Python 3.13 checks certificates strictly by default, and so refuses a CA from a plain ``openssl req -x509``, which
+    curl and browsers accept. The flags are set here so that every version of Python accepts the same servers.
+    """
+    context = ssl.create_default_context(cafile=ca_file, cadata=ca or None)
+    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context
+
+
 def client_tls(*, ca: Path | None = None, cert: Path | None = None, key: Path | None = None) -> ssl.SSLContext:
     """Return a client context with this CA and certificate. Raises `ConfigError` if a file is unusable."""
     with reported_as(ConfigError, "cannot use the TLS files", OSError, ssl.SSLError):
-        context = ssl.create_default_context(cafile=str(ca) if ca else None)
+        context = trusting(ca_file=ca)
         if cert is not None:
             context.load_cert_chain(cert, key)
     return context

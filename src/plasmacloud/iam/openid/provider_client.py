@@ -15,7 +15,7 @@ import msgspec
 
 from plasmacloud.base.errors import reported_as
 from plasmacloud.base.stored_json import decode_or_none
-from plasmacloud.common.http_api.http_client import Answer, Url, fetch, parse_url
+from plasmacloud.common.http_api.http_client import Answer, Url, fetch, parse_url, trusting
 from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.iam.openid.cached import Cached
 from plasmacloud.iam.openid.id_tokens import Expected, UnknownKey, read_id_token, read_keys
@@ -206,4 +206,4 @@ def _explain(refusal: _Refusal, name: str) -> LoginRefused | ProviderFailed:
 
 def _make_tls(provider: Provider) -> ssl.SSLContext:
     with reported_as(ProviderFailed, f"the CA of provider {provider.name} is not valid PEM", ssl.SSLError, ValueError):
-        return ssl.create_default_context(cadata=provider.ca or None)
+        return trusting(provider.ca)

@@ -122,7 +122,12 @@ class Destination:
             return False
         if not version.tags and replica.headers.get("x-amz-tagging-count", "0") == "0":
             return True
-        tags = parse(await self.s3.ask("GET", self.path(key), tagging="")).iterfind("TagSet/Tag")
+        try:
+            tags = parse(await self.s3.ask("GET", self.path(key), tagging="")).iterfind("TagSet/Tag")
+        except S3Failed as error:
+            if error.code not in ("501", "NotImplemented"):
+                raise
+            return False
         return {tag.findtext("Key", ""): tag.findtext("Value", "") for tag in tags} == version.tags
 
     async def update_metadata(

@@ -26,6 +26,7 @@ from plasmacloud.rpc.bulk import Bytes
 
 _AMAZON_METADATA_BYTES: Final = 2048
 _MOST_KEY_BYTES: Final = 1024
+_NO_TAGS: Final = "TagsNotSupported"
 _UNSUPPORTED: Final = (
     "400",
     "501",
@@ -93,7 +94,7 @@ class ObjectSender:
         )
         try:
             if await self._is_needed(route, key, version, write, pending):
-                await self._write(route, key, version, write, same_data=pending.same_data)
+                return await self._write(route, key, version, write, same_data=pending.same_data)
         except S3Failed as error:
             if error.code != NEWER:
                 raise
@@ -158,11 +159,11 @@ class ObjectSender:
 
     async def _write(
         self, route: Route, key: str, version: Version, write: ReplicatedWrite, *, same_data: bool = False
-    ) -> None:
+    ) -> Withheld | None:
         origin = {precedence.REQUEST_HEADER: msgspec.json.encode(write).decode()}
         if version.marker:
             await self.destination.s3.ask("DELETE", self.destination.path(key), b"", origin)
-            return
+            return None
         # Without a content type, the HTTP client would add one that differs from the default of S3.
         headers = {"content-type": "binary/octet-stream"} | precedence.portable_headers(version)
         if route.peer is None:
@@ -175,13 +176,21 @@ class ObjectSender:
             headers["x-amz-server-side-encryption"] = "AES256"
         try:
             if same_data and await self.destination.update_metadata(key, version, headers, origin):
-                return
+                return None
         except S3Failed as error:
             if error.code not in (*DENIED, *_UNSUPPORTED):
                 raise
         manifest = await self._catalog.manifest_of(version)
         read = functools.partial(self._read, version, manifest)
-        await self._upload(route, Outgoing(key, version, manifest, read, headers, origin))
+        try:
+            await self._upload(route, Outgoing(key, version, manifest, read, headers, origin))
+        except S3Failed as error:
+            if route.peer is not None or not version.tags or error.code not in _UNSUPPORTED:
+                raise
+            del headers["x-amz-tagging"]  # Cloudflare R2 and Backblaze B2 have no tags.
+            await self._upload(route, Outgoing(key, version, manifest, read, headers, origin))
+            return Withheld(key, _NO_TAGS, "the object was replicated without its tags, which the destination refuses")
+        return None
 
     async def _upload(self, route: Route, item: Outgoing) -> None:
         """Upload an object with its checksum, or without it to another S3 service that refuses the algorithm."""

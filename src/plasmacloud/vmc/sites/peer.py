@@ -12,7 +12,7 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidStatus, WebSocketException
 
 from plasmacloud.base.errors import ConfigError, reported_as
-from plasmacloud.common.http_api.http_client import fetch, parse_url
+from plasmacloud.common.http_api.http_client import fetch, parse_url, trusting
 from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.vmc.sites.records import SiteError
 from plasmacloud.vmc.storage.shared.images.rounds import MAX_FRAME_BYTES
@@ -65,7 +65,7 @@ class Peer:
     @functools.cached_property
     def _tls(self) -> ssl.SSLContext:
         with reported_as(SiteError, "the CA certificate of the other site is invalid", ssl.SSLError, TypeError):
-            return ssl.create_default_context(cadata=self.address.ca or None)
+            return trusting(self.address.ca)
 
     async def request(self, method: str, kind: type[T], body: object = None, query: str = "") -> T:
         data, problem = None if body is None else msgspec.json.encode(body), ""

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path, PureWindowsPath
 from typing import Final
 
+from plasmacloud.base.files.scratch import scratch_root
 from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.vmc.model.adopted_images import ADOPTED
 from plasmacloud.vmc.service.importing.archives import identify_non_disk
@@ -139,7 +140,9 @@ class _OvfSource(Source):
 
     def _decompress(self, file: FileRange) -> FileRange:
         """Unpack a disk into a temporary file, because QEMU needs random access."""
-        target = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="plasma-import-")), "disk")
+        target = Path(
+            self._stack.enter_context(tempfile.TemporaryDirectory(prefix="plasma-import-", dir=scratch_root())), "disk"
+        )
         self._say(f"unpacking {file.name} into {target.parent}")
         try:
             with gzip.GzipFile(fileobj=_RangeReader(file), mode="rb") as packed, target.open("wb") as unpacked:

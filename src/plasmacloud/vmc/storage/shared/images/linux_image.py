@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.base.files.scratch import scratch_root
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.guests import linux
 from plasmacloud.vmc.storage.shared.images.formats import ImageError
@@ -37,7 +38,7 @@ async def obtain_linux_image(progress: Callable[[str], None]) -> Path:
 
 async def _build(progress: Callable[[str], None]) -> str:
     """Return the builder's last line. Unlike a thread, a process can be stopped when the VM is deleted."""
-    with tempfile.NamedTemporaryFile(prefix="plasma-build-") as file:
+    with tempfile.NamedTemporaryFile(prefix="plasma-build-", dir=scratch_root()) as file:
         log = Path(file.name)
         process = ManagedProcess("image builder", [sys.executable, "-m", linux.__name__], log_path=log)
         process.start()
