@@ -251,7 +251,7 @@ def test_status_names_the_copies_that_have_never_started():
 
 
 def test_an_image_with_a_read_error_is_taken_from_another_server(tmp_path, monkeypatch):
-    async def download(places, name):
+    async def download(places, name, version):
         yield b"data"
         if places[0].address == "bad":
             raise ImageRefused("Input/output error")

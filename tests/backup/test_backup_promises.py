@@ -92,12 +92,14 @@ def vm(tmp_path, monkeypatch):
 
 @asynchronous
 async def test_an_error_at_any_step_of_a_backup_and_its_pruning_leaves_every_listed_backup_whole(tmp_path, monkeypatch):
-    async def run_step(work, *arguments, **options):
-        if next(steps) == failing_step:
+    async def run_step(work, *arguments):
+        is_unlock = getattr(arguments and arguments[0], "__name__", "") == "unlock"  # Closing a file cannot fail.
+        if not is_unlock and next(steps) == failing_step:
             raise OSError(errno.ESTALE, "injected")
-        return work(*arguments, **options)
+        return work(*arguments)
 
-    monkeypatch.setattr(asyncio, "to_thread", run_step)
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(loop, "run_in_executor", lambda _, *call: loop.create_task(run_step(*call)))
     for failing_step in itertools.count():
         vm, steps = Vm(tmp_path / str(failing_step), monkeypatch), itertools.repeat(None)
         first = await vm.back_up()
@@ -113,7 +115,7 @@ async def test_an_error_at_any_step_of_a_backup_and_its_pruning_leaves_every_lis
             )
         if is_last:
             break
-    assert failing_step > 20
+    assert failing_step > 40
 
 
 @pytest.mark.parametrize(

@@ -36,6 +36,7 @@ def test_only_finished_backups_are_listed(tmp_path) -> None:
     assert {each.name for each in folder.backups()} == {first.name, second.name}
     assert folder.data(first).read_bytes() == b"data"
     with folder.taking():
+        folder.remove_drafts()
         assert not left.exists()
     folder.remove(first)
     assert folder.backups() == [second]

@@ -37,7 +37,9 @@ def scaled(monkeypatch):
     monkeypatch.setattr(volume_writer, "_LISTED_BYTES", 4 * REGION)
     for module in (region_copy, volume_writer, writer):
         monkeypatch.setattr(module, "BLOCK_BYTES", BLOCK)
-    monkeypatch.setattr(asyncio, "to_thread", at_once)
+    monkeypatch.setattr(
+        asyncio.BaseEventLoop, "run_in_executor", lambda loop, _, *call: loop.create_task(at_once(*call))
+    )
     monkeypatch.setattr("plasmacloud.backup.integrity.has_turn", lambda *_: False)
     monkeypatch.setattr(volume_writer, "has_turn", lambda *_: False)
     for name in ("os.fsync", "os.fdatasync"):
@@ -289,7 +291,10 @@ def test_a_few_blocks_are_read_without_the_rest_of_their_chunk_and_are_verified(
 
 
 def test_daily_backups_read_each_region_back_once_a_week_in_even_shares():
-    days = [[it for it in range(700) if has_turn(day * DAY_NS, (day + 1) * DAY_NS, it)] for day in range(100, 107)]
+    days = [
+        [it for it in range(700) if has_turn(day * DAY_NS, (day + 1) * DAY_NS, 7 * DAY_NS, it)]
+        for day in range(100, 107)
+    ]
     assert sorted(region for each in days for region in each) == [*range(700)]
     assert max(map(len, days)) < 105
 

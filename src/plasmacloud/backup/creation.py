@@ -8,7 +8,7 @@ import io
 import shutil
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any, BinaryIO, Final, cast
 
@@ -19,9 +19,12 @@ from plasmacloud.backup.chunks import references
 from plasmacloud.backup.chunks.blobs import DeleteRefused
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
 from plasmacloud.backup.chunks.damage import read_damage, record_damage
-from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, PAGED_LAYOUT, Manifest, encode_manifest
+from plasmacloud.backup.chunks.loans import LoansUnknown
+from plasmacloud.backup.chunks.manifest import BORROWING_LAYOUT, CHUNK_BYTES, PAGED_LAYOUTS, Manifest, encode_manifest
+from plasmacloud.backup.chunks.names import by_lender
 from plasmacloud.backup.chunks.progress import UNFINISHED_LAYOUT, read_progress
 from plasmacloud.backup.chunks.reader import CHUNKS_AT_ONCE
+from plasmacloud.backup.chunks.template import Template
 from plasmacloud.backup.chunks.writer import ON_REQUEST, ChunkWriter
 from plasmacloud.backup.destinations import BackupDestination
 from plasmacloud.backup.encryption import seal
@@ -32,8 +35,11 @@ from plasmacloud.backup.pruning import prune
 from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.records import BY_COMMAND, Backup
 from plasmacloud.backup.retention import Retention
+from plasmacloud.backup.share_calls import on_share
 from plasmacloud.backup.sources import BackupSource, ChunkedSource, Source
+from plasmacloud.backup.templates import RelatedSource, find_templates
 from plasmacloud.base.errors import PlasmaError, StorageError, reported_as
+from plasmacloud.base.files.scratch import scratch_root
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client
@@ -74,15 +80,21 @@ async def take_backup(
     free is discarded. With ``full``, all data of the source is read, and all data of the backup is read back.
     ``notice`` is told at the start why a disk must be read in full. ``identity`` is as for `prune`.
     """
+
+    async def borrow() -> Mapping[str, Template]:
+        if not isinstance(subject, RelatedSource):
+            return {}
+        return await find_templates(client, place, await subject.family(client), key, stack)
+
     taken_ns = time.time_ns()
     project_ns = await project_created_ns(client, project_of(subject.below)) if subject.kind == "vm" else None
-    async with place.taking(client, subject.kind, taken_ns) as (name, draft):
+    async with place.taking(client, subject.kind, taken_ns) as (name, draft), contextlib.AsyncExitStack() as stack:
         with contextlib.suppress(PlasmaError):  # This frees a full destination. The second prune reports any problem.
             await prune(place, series, keep, client, identity)
         if isinstance(subject, ChunkedSource):
             writing = functools.partial(ChunkWriter, progress=progress, notice=notice)
             facts, spare = await _save_chunks(
-                client, place, subject, name, draft, key, writing, reserve_bytes, series, full=full
+                client, place, subject, name, draft, key, writing, borrow, reserve_bytes, series, full=full
             )
         else:
             facts = await _save_file(client, subject, draft, key)
@@ -104,10 +116,10 @@ async def take_backup(
             async with place.blobs() as blobs:
                 committed = {each.name for each in (backup, *await place.backups()) if each.layout}
                 await references.remove_unfinished(blobs, committed)
-                with contextlib.suppress(DeleteRefused):
+                with contextlib.suppress(DeleteRefused, LoansUnknown):
                     await references.delete_chunks(blobs, spare)
         if trial:
-            backup = await verify_backup(place, subject, backup, key, client)
+            backup = await verify_backup(place, subject, backup, key, client, is_routine=True)
         if backup.layout:
             backup = await _protect(place, backup)
         with contextlib.suppress(DeleteRefused):  # An append-only destination is pruned with other credentials.
@@ -142,13 +154,12 @@ async def take_recorded_backup(
 
 async def _save_file(client: Client, subject: BackupSource, draft: Path, key: bytes | None) -> dict[str, Any]:
     try:  # stage on the local disk, because the data is not encrypted yet
-        with tempfile.NamedTemporaryFile(prefix="plasma-backup-") as plain:
+        with tempfile.NamedTemporaryFile(prefix="plasma-backup-", dir=scratch_root()) as plain:
             facts = await subject.save(client, cast(BinaryIO, plain))
-            plain.seek(0)
-            return facts | await asyncio.to_thread(_copy, cast(BinaryIO, plain), draft, key)
+            return facts | await _write_draft(cast(BinaryIO, plain), draft, key)
     except OSError as error:
         raise StorageError(
-            f"cannot write to {tempfile.gettempdir()}: {error.strerror}", hint="set TMPDIR to another directory"
+            f"cannot write to {scratch_root()}: {error.strerror}", hint="set TMPDIR to another directory"
         ) from error
 
 
@@ -160,6 +171,7 @@ async def _save_chunks(
     draft: Path,
     key: bytes | None,
     writing: Callable[..., ChunkWriter],
+    borrow: Callable[[], Awaitable[Mapping[str, Template]]],
     reserve_bytes: int,
     series: str,
     *,
@@ -171,21 +183,23 @@ async def _save_chunks(
     # Building on a backup that lacks a disk would store all of that disk again.
     earlier = [each for each in earlier if not each.excluded or each.series == series] or earlier
     base, read_all_ns = await _base(place, earlier[:_BASES], key, subject.below)
+    templates = {} if base or full else await borrow()
     async with place.blobs() as blobs:
         resumed = await read_progress(blobs, subject.below, key, after=earlier[0].name if earlier else "")
         await references.remove_unfinished(blobs, committed, resumed.attempts[-1:] if resumed else ())
         await references.begin(blobs, name)
         full_read = ON_REQUEST if full else _NO_BASE if earlier and not (resumed or base) else ""
         writer = writing(blobs, name, key, resumed or base, damaged=await read_damage(blobs), full_read=full_read)
+        writer.templates, known = templates, set(writer.damaged)
         try:
             manifest = await subject.save_chunks(client, writer)
-            await record_damage(blobs, damaged=writer.damaged.keys())
+            await record_damage(blobs, damaged=writer.damaged.keys() - known)
             await references.record(blobs, name, manifest)
-            stored = await asyncio.to_thread(lambda: _copy(io.BytesIO(encode_manifest(manifest)), draft, key))
+            stored = await _write_draft(io.BytesIO(await asyncio.to_thread(encode_manifest, manifest)), draft, key)
             await _check_reserve(place, reserve_bytes)
             facts = stored | {
                 "size_bytes": stored["size_bytes"] + writer.stored_bytes,
-                "layout": manifest.layout,
+                "layout": BORROWING_LAYOUT if by_lender(manifest.used) else manifest.layout,
                 "identity": manifest.identity,
                 "keys": len(manifest.files),
                 "data_bytes": sum(file.size_bytes for file in manifest.files.values()),
@@ -207,7 +221,7 @@ async def _save_chunks(
                     has_space = free_bytes is None or free_bytes > reserve_bytes + CHUNK_BYTES * CHUNKS_AT_ONCE
                     resumable = state.attempts[-1:] if has_space and state.layout == UNFINISHED_LAYOUT else ()
                     await references.remove_unfinished(blobs, committed, resumable)
-                    await record_damage(blobs, damaged=writer.damaged.keys())
+                    await record_damage(blobs, damaged=writer.damaged.keys() - known)
             raise
         return facts, writer.written - manifest.used
 
@@ -240,7 +254,7 @@ async def _base(
     """Return the first readable manifest with this format and key, and when its data was last read back."""
     for each in candidates:
         # Releases before the paged layout did not record which chunk is bad.
-        is_unknown = each.layout != PAGED_LAYOUT and each.failed and not each.partial and not each.read_all_ns
+        is_unknown = each.layout not in PAGED_LAYOUTS and each.failed and not each.partial and not each.read_all_ns
         if each.layout and each.sealed == (key is not None) and not is_unknown:
             try:
                 async with open_chunks(place, each, key, source) as reader:
@@ -248,6 +262,12 @@ async def _base(
             except StorageError as error:
                 log.warning("cannot build on an earlier backup", backup=each.name, reason=str(error))
     return None, 0
+
+
+async def _write_draft(plain: BinaryIO, draft: Path, key: bytes | None) -> dict[str, Any]:
+    size_bytes = plain.seek(0, io.SEEK_END)
+    plain.seek(0)
+    return await on_share(draft.parent, lambda: _copy(plain, draft, key), 2 * size_bytes)
 
 
 def _copy(plain: BinaryIO, draft: Path, key: bytes | None) -> dict[str, Any]:

@@ -10,7 +10,9 @@ Drafts left by a crashed machine are removed when the next backup is taken.
 """
 
 import contextlib
+import errno
 import fcntl
+import hashlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,6 +23,7 @@ import msgspec
 from plasmacloud.backup.records import FORMAT, NAME, Backup, name_at
 from plasmacloud.base.errors import ConfigError, StorageError, reported_as
 from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory
+from plasmacloud.base.files.identity import MARKER
 from plasmacloud.base.logging import get_logger
 from plasmacloud.control.record_rewrite import rewrite
 
@@ -86,23 +89,45 @@ class Folder:
             sync_directory(self.path)
             self.data(backup).unlink(missing_ok=True)
 
+    def identity(self) -> str:
+        """Return a name for the folder that does not depend on where a machine has mounted its share."""
+        for top in (self.path, *self.path.parents[:4]):
+            with contextlib.suppress(OSError):
+                return f"{hashlib.sha256((top / MARKER).read_bytes()).hexdigest()[:32]}/{self.path.relative_to(top)}"
+        return str(self.path)
+
     @contextlib.contextmanager
-    def taking(self) -> Iterator[None]:
-        """Lock the folder for a new backup, creating it if necessary. Raises `Busy` if it is locked."""
+    def taking(self) -> Iterator[bool]:
+        """Lock the folder, creating it if necessary, and yield whether it supports locks. Raises `Busy`.
+
+        Many shares keep locks local to each machine, so the lock alone does not exclude other machines.
+        """
         with reported_as(ConfigError, f"cannot use the folder {self.path}"):
             create_directory_durably(self.path, mode=0o700)
             lock = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
+            yield self._lock(lock)
+        finally:
+            os.close(lock)
+
+    def _lock(self, file: int) -> bool:
+        with reported_as(ConfigError, f"cannot lock the folder {self.path}"):
             try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except (BlockingIOError, PermissionError):  # Linux's SMB client reports a held lock as EACCES.
                 raise Busy(f"another backup to {self.path} is in progress", hint="wait for it to finish") from None
+            except OSError as error:
+                if error.errno not in (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP):
+                    raise
+                return False
+        return True
+
+    def remove_drafts(self) -> None:
+        """Delete the drafts of interrupted backups. No other machine may be taking one."""
+        with reported_as(StorageError, f"cannot write to {self.path}"):
             for left in self.path.glob(f"*{_DRAFT}"):
                 if NAME.match(left.name):
                     left.unlink(missing_ok=True)
-            yield
-        finally:
-            os.close(lock)
 
 
 def private(path: str, flags: int) -> int:

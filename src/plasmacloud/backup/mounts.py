@@ -1,12 +1,12 @@
 """Detects a backup folder whose file system is not mounted, before anything is written to the disk underneath."""
 
-import asyncio
 import os
 import re
 from pathlib import Path
 from typing import Final
 
 from plasmacloud.backup.records import FOLDERS, read_report
+from plasmacloud.backup.share_calls import on_share
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.identity import MARKER, claim
 from plasmacloud.client import Client
@@ -22,13 +22,13 @@ async def claim_folder(client: Client, machine: str, folder: Path) -> None:
     found = (await client.get(key)).first
     known = "" if found is None else found.value.decode()
     if not known and (before := await read_report(client, machine)) is not None:
-        if before.folder == str(folder) and before.last_ns and await asyncio.to_thread(_is_unused, folder):
+        if before.folder == str(folder) and before.last_ns and await on_share(folder, lambda: _is_unused(folder)):
             known = "unmarked"  # release 0.2.0 stored backups here, and wrote no marker
             await client.put(key, known)
-    elif known == "unmarked" and not await asyncio.to_thread(_is_unused, folder):
+    elif known == "unmarked" and not await on_share(folder, lambda: _is_unused(folder)):
         known = ""
-    await asyncio.to_thread(check_mounted, folder)
-    identity = await asyncio.to_thread(claim, folder, known, what="backup folder")
+    await on_share(folder, lambda: check_mounted(folder))
+    identity = await on_share(folder, lambda: claim(folder, known, what="backup folder"))
     if identity != known:
         await client.put(key, identity)
 

@@ -1,5 +1,6 @@
 """Deletes the backups that the retention rules have expired, and the chunks that only they used."""
 
+import contextlib
 import socket
 import time
 from collections.abc import Mapping, Sequence
@@ -7,7 +8,7 @@ from typing import Final, TypedDict
 
 import msgspec
 
-from plasmacloud.backup.chunks import references
+from plasmacloud.backup.chunks import loans, references
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
 from plasmacloud.backup.chunks.damage import record_damage
 from plasmacloud.backup.destinations import BackupDestination, stored_sources
@@ -64,7 +65,8 @@ async def prune_source(
 ) -> int:
     """Prune a source by the rules of each series, without taking a backup. Return the number of deleted backups."""
     async with place.blobs() as blobs:
-        if not await place.backups() and not await blobs.names(references.PROGRESS):
+        leftovers = (references.PROGRESS, loans.BORROWED, loans.RETURNED)
+        if not await place.backups() and not any([await blobs.names(each) for each in leftovers]):
             return 0
     async with place.taking(client, "store", time.time_ns()), place.blobs() as blobs:
         committed = {each.name for each in await place.backups() if each.layout}
@@ -108,6 +110,26 @@ async def remove_backups(place: BackupDestination, doomed: Sequence[Backup], cli
                 if old.layout:
                     await references.mark_pruned(blobs, old.name)
                 log.info("removed old backup", backup=old.name)
-        await references.release(blobs, chunked, unused)
-        await record_damage(blobs, cleared=unused)
+        await record_damage(blobs, cleared=await references.release(blobs, chunked, unused))
+    for lender in map(place.beside, await _settle_loans(place, set(others).difference(chunked))):
+        with contextlib.suppress(PlasmaError):  # `plasma backup prune` tries again.
+            if not await lender.backups():  # Otherwise its next backup deletes the returned chunks.
+                async with lender.taking(client, "vm", time.time_ns()):
+                    await _settle_loans(lender, {each.name for each in await lender.backups() if each.layout})
     return len(expired)
+
+
+async def _settle_loans(place: BackupDestination, kept: set[str]) -> list[str]:
+    """Give back the chunks that a locked VM no longer borrows, and delete the unused ones that it has got back.
+
+    Return the lenders that have got chunks back.
+    """
+    async with place.blobs() as blobs:
+        files, returned = await loans.read_returned(blobs)
+        if not (files or await loans.lenders(blobs)) or (used := await references.find_used(blobs, kept)) is None:
+            return []
+        repaid = await loans.settle(blobs, used)
+        await record_damage(blobs, cleared=await references.delete_chunks(blobs, returned - used))
+        for file in files:
+            await blobs.delete(file)
+    return repaid

@@ -15,14 +15,16 @@ from typing import BinaryIO, Final
 import msgspec
 
 from plasmacloud.backup.chunks.damage import record_damage
-from plasmacloud.backup.chunks.manifest import LAYOUT, PAGED_LAYOUT, VERSIONS_LAYOUT, decode_manifest
+from plasmacloud.backup.chunks.manifest import LAYOUT, PAGED_LAYOUTS, VERSIONS_LAYOUT, decode_manifest
 from plasmacloud.backup.chunks.progress import UNFINISHED_LAYOUT
 from plasmacloud.backup.chunks.reader import ChunkReader
 from plasmacloud.backup.destinations import BackupDestination
 from plasmacloud.backup.encryption import OtherKey, SealBroken, unseal
 from plasmacloud.backup.folder import private
 from plasmacloud.backup.records import Backup, Trial
+from plasmacloud.backup.share_calls import on_share
 from plasmacloud.base.errors import PlasmaError, StorageError
+from plasmacloud.base.files.scratch import scratch_root
 
 _READ_BYTES: Final = 1 << 20
 
@@ -35,7 +37,7 @@ class BackupDamaged(StorageError):
 async def fetched(place: BackupDestination, backup: Backup, key: bytes | None) -> AsyncIterator[Path]:
     """Fetch a backup's data file into a temporary directory, and yield it. Raises `PlasmaError`."""
     check_key(backup, key)
-    with tempfile.TemporaryDirectory(prefix="plasma-backup-") as scratch:
+    with tempfile.TemporaryDirectory(prefix="plasma-backup-", dir=scratch_root()) as scratch:
         target = Path(scratch) / "snapshot"
         with await asyncio.to_thread(lambda: open(target, "xb", opener=private)) as output:
             await _read_file(place, backup, key, output)
@@ -50,7 +52,7 @@ async def open_chunks(
     check_key(backup, key)
     if not backup.layout:
         raise StorageError(f"{backup.name} has the format of release 0.2.0", hint="restore it as a new VM instead")
-    if backup.layout not in (LAYOUT, VERSIONS_LAYOUT, PAGED_LAYOUT):
+    if backup.layout not in (LAYOUT, VERSIONS_LAYOUT, *PAGED_LAYOUTS):
         raise StorageError(f"{backup.name} was written by a newer release of plasmacloud")
     await _read_file(place, backup, key, plain := io.BytesIO())
     manifest = await asyncio.to_thread(decode_manifest, plain.getvalue())
@@ -80,7 +82,8 @@ async def update_metadata(place: BackupDestination, backup: Backup) -> bool:
 async def _read_file(place: BackupDestination, backup: Backup, key: bytes | None, output: BinaryIO) -> None:
     try:
         async with place.opened(backup) as source:
-            await asyncio.to_thread(_decode, source, backup, key, output)
+            size_bytes = 0 if backup.layout else 2 * backup.size_bytes
+            await on_share(source.parent, lambda: _decode(source, backup, key, output), size_bytes)
     except BackupDamaged as error:
         trial = Trial(at_ns=time.time_ns(), took_s=0.0, problem=str(error))
         with suppress(PlasmaError):

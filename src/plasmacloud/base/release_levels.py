@@ -28,6 +28,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "webhook-projects": 8,
     "ciphertext-backups": 8,
     "unencrypted-destinations": 8,
+    "shared-chunks": 8,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

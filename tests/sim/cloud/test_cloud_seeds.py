@@ -55,6 +55,7 @@ def test_a_seed_has_no_new_failure(run, profile, seed):
                 "restore-as-new": "restored-as-new",
             },
         ),
+        ("backups", {"share-chunks": "borrowed-chunks-read", "prune": "borrowed-chunks-read"}),
         ("restores", {"recover": "live-restore-finished"}),
         ("hosts", {"hot-plug": "volume-plugged", "migrate": "migration-completes", "lose-safe-host": "safe-host-lost"}),
         ("hosts", {"undelete-vm": "vm-undeleted"}),

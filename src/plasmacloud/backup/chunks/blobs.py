@@ -1,6 +1,5 @@
 """Small named files below a backup destination, in a folder or in S3."""
 
-import asyncio
 import contextlib
 import errno
 import os
@@ -9,6 +8,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol, TypeVar
 
+from plasmacloud.backup.chunks.names import BESIDE, locate
+from plasmacloud.backup.chunks.summaries import read_folder, read_object
+from plasmacloud.backup.share_calls import on_share
 from plasmacloud.base.errors import StorageError, reported_as
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
 from plasmacloud.base.files.free_space import Fullness, measure
@@ -27,7 +29,16 @@ class DeleteRefused(StorageError):
 
 
 class Blobs(Protocol):
-    """Files with relative names such as ``chunks/a/1``. All methods raise `PlasmaError`."""
+    """Files with relative names such as ``chunks/a/1``. All methods raise `PlasmaError`.
+
+    The names of borrowed chunks, and those that begin with `BESIDE`, lead to the folders of other VMs.
+    """
+
+    name: str
+    """The last part of its location, which for a VM is the VM's name."""
+
+    async def read_all(self, folder: str, wanted: Callable[[str], object]) -> dict[str, bytes]:
+        """Return the content of the ``wanted`` files directly in a folder, by name."""
 
     async def read(self, name: str, span: Range | None = None) -> bytes | None:
         """Return a file's content or a part of it, or None if it does not exist."""
@@ -52,7 +63,11 @@ class FolderBlobs:
     """`Blobs` in a folder. The folder itself is never created, because its absence may be a missing mount."""
 
     def __init__(self, root: Path) -> None:
-        self._root = root
+        self._root, self.name = root, root.name
+
+    async def read_all(self, folder: str, wanted: Callable[[str], object]) -> dict[str, bytes]:
+        files = {name: await self.read(f"{folder}/{name}") for name in filter(wanted, await self.names(folder))}
+        return {name: data for name, data in files.items() if data is not None}
 
     async def read(self, name: str, span: Range | None = None) -> bytes | None:
         def read(path: Path) -> bytes | None:
@@ -70,7 +85,8 @@ class FolderBlobs:
         def write(path: Path) -> None:
             if len(data) > _METADATA_BYTES and measure(self._root).level() is Fullness.FULL:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            for folder in (self._root / each for each in reversed(Path(name).parents[:-1])):
+            root, relative = self._locate(name)
+            for folder in (root / each for each in reversed(Path(relative).parents[:-1])):
                 if not folder.is_dir():
                     folder.mkdir(mode=0o700, exist_ok=True)
                     sync_directory(folder.parent)
@@ -100,7 +116,7 @@ class FolderBlobs:
             path.unlink(missing_ok=True)
             if name.startswith("unfinished/"):  # If this marker returned, it could condemn a finished backup.
                 sync_directory(path.parent)
-            if len(Path(name).parts) > 2:
+            if len(Path(name).parts) > 2 and not name.startswith(BESIDE):
                 with contextlib.suppress(OSError):  # it is not empty yet
                     path.parent.rmdir()
 
@@ -116,9 +132,14 @@ class FolderBlobs:
 
         return await self._in_thread("list", folder, names)
 
+    def _locate(self, name: str) -> tuple[Path, str]:
+        name = locate(name)
+        return self._root.parent if name.startswith(BESIDE) else self._root, name.removeprefix(BESIDE)
+
     async def _in_thread(self, verb: str, name: str, work: Callable[[Path], T]) -> T:
-        with reported_as(StorageError, f"cannot {verb} {self._root / name}"):
-            return await asyncio.to_thread(work, self._root / name)
+        path = Path(*self._locate(name))
+        with reported_as(StorageError, f"cannot {verb} {path}"):
+            return await on_share(self._root, lambda: work(path))
 
 
 def range_header(span: Range | None) -> dict[str, str]:
@@ -131,29 +152,34 @@ class BucketBlobs:
     def __init__(self, s3: S3Client, root: S3Path) -> None:
         self._s3 = s3
         self._root = root
+        self._parent, _, self.name = root.key.rstrip("/").rpartition("/")
+
+    def path(self, name: str) -> S3Path:
+        """Return where a file or folder is stored."""
+        name = locate(name)
+        root = S3Path(self._root.bucket, self._parent) if name.startswith(BESIDE) else self._root
+        return root.below(name.removeprefix(BESIDE))
+
+    async def read_all(self, folder: str, wanted: Callable[[str], object]) -> dict[str, bytes]:
+        return await read_folder(self._s3, self.path(folder), wanted)
 
     async def download(self, name: str, file: Path) -> None:
         """Copy a file of any size to the local disk, if it exists."""
         try:
-            await self._s3.download_file(self._root.below(name), file)
+            await self._s3.download_file(self.path(name), file)
         except S3Failed as error:
             if error.code != "NoSuchKey":
                 raise
 
     async def read(self, name: str, span: Range | None = None) -> bytes | None:
-        try:
-            return await self._s3.ask("GET", self._root.below(name), b"", range_header(span))
-        except S3Failed as error:
-            if error.code != "NoSuchKey":
-                raise
-            return None
+        return await read_object(self._s3, self.path(name), range_header(span))
 
     async def write(self, name: str, data: bytes) -> None:
-        await self._s3.ask("PUT", self._root.below(name), data)
+        await self._s3.ask("PUT", self.path(name), data)
 
     async def create(self, name: str, data: bytes) -> None:
         try:
-            await self._s3.ask("PUT", self._root.below(name), data, {"if-none-match": "*"})
+            await self._s3.ask("PUT", self.path(name), data, {"if-none-match": "*"})
         except S3Failed:  # The object exists, or this S3 has no conditional writes.
             if await self.read(name) is None:
                 await self.write(name, data)
@@ -163,11 +189,12 @@ class BucketBlobs:
 
     async def delete(self, name: str) -> None:
         try:
-            await self._s3.ask("DELETE", self._root.below(name))
+            await self._s3.ask("DELETE", self.path(name))
         except S3Failed as error:
-            if error.code not in ("AccessDenied", "403"):
+            if error.code in ("AccessDenied", "403"):
+                raise DeleteRefused(str(error)) from error
+            if error.code != "NoSuchKey":  # Google Cloud Storage reports a missing key.
                 raise
-            raise DeleteRefused(str(error)) from error
 
     async def names(self, folder: str, *, folders: bool = False) -> list[str]:
-        return await self._s3.names(self._root.below(folder), folders=folders)
+        return await self._s3.names(self.path(folder), folders=folders)

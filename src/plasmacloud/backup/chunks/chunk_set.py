@@ -1,8 +1,10 @@
 """A set of chunk names that takes about one bit for each. A disk of 4 TiB has a million chunks. No I/O."""
 
-from collections.abc import Collection, Iterable, Iterator, MutableSet
+from collections.abc import Callable, Collection, Iterable, Iterator, MutableSet
 from typing import Annotated, Any, Final
 
+import msgspec
+import zstandard
 from msgspec import Meta
 
 _GROUP: Final = 4096
@@ -33,6 +35,14 @@ class ChunkSet(MutableSet[str]):
 
     def stored_by(self, backups: Collection[str]) -> "ChunkSet":
         return self._of(each for each in self._groups.items() if each[0][0] in backups)
+
+    def renamed(self, rename: Callable[[str], str]) -> "ChunkSet":
+        """Return the set with another name for each of its `backups`."""
+        result = ChunkSet()
+        for (backup, first), bits in self._groups.items():
+            group = rename(backup), first
+            result._groups[group] = result._groups.get(group, 0) | bits
+        return result
 
     def add(self, value: str) -> None:
         group, bit = _locate(value)
@@ -68,6 +78,20 @@ class ChunkSet(MutableSet[str]):
         result = cls()
         result._groups = {group: bits for group, bits in groups if bits}
         return result
+
+
+def pack_list(chunks: Masks | list[str]) -> bytes:
+    """Return the content of a file that lists chunks."""
+    return zstandard.ZstdCompressor(write_checksum=True).compress(msgspec.json.encode(chunks))
+
+
+def unpack_list(data: bytes | None) -> ChunkSet | None:
+    """Return the chunks that a file lists, or None if it is missing or corrupt."""
+    try:
+        listed = msgspec.json.decode(zstandard.decompress(data or b""), type=Masks | list[str])
+    except (zstandard.ZstdError, msgspec.MsgspecError):
+        return None
+    return ChunkSet(listed) if isinstance(listed, list) else ChunkSet.decode(listed)
 
 
 def _locate(name: str) -> tuple[tuple[str, int], int]:

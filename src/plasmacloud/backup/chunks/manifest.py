@@ -21,6 +21,9 @@ VERSIONS_LAYOUT: Final = "chunks-2"
 """The same for a bucket with all its versions, which release 0.3.0 must refuse instead of misreading it."""
 PAGED_LAYOUT: Final = "chunks-3"
 """The same for a VM whose volumes have pages, since release 0.6.0."""
+BORROWING_LAYOUT: Final = "chunks-4"
+"""The value of `Backup.layout` if such a VM uses chunks of other VMs, which release 0.7.0 would report as missing."""
+PAGED_LAYOUTS: Final = (PAGED_LAYOUT, BORROWING_LAYOUT)
 CHUNK_BYTES: Final = 4 << 20
 VERIFY_EVERY_NS: Final = 7 * 86400 * 10**9
 

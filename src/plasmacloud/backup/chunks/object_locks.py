@@ -15,7 +15,7 @@ from plasmacloud.backup.chunks.blobs import BucketBlobs
 from plasmacloud.backup.chunks.chunk_set import ChunkSet, Masks
 from plasmacloud.base.tasks import run_overlapped
 from plasmacloud.common.s3_protocol.accounts import S3Path
-from plasmacloud.common.s3_protocol.client import S3Client
+from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
 from plasmacloud.common.s3_protocol.documents import document, fields
 
 _STATE: Final = "locks.json"
@@ -46,10 +46,14 @@ async def extend_locks(s3: S3Client, root: S3Path, backup: str) -> None:
     shared = used - used.stored_by({backup})
 
     async def extend(chunk: str) -> None:
-        current = await read_lock(s3, path := root.below(f"chunks/{chunk}"))
+        current = await read_lock(s3, path := blobs.path(f"chunks/{chunk}"))
         if current is None or current[1] < state.until:
             retention = fields(Mode=current[0] if current else mode, RetainUntilDate=f"{state.until:%FT%TZ}")
-            await s3.ask("PUT", path, document("Retention", retention), retention="")
+            try:
+                await s3.ask("PUT", path, document("Retention", retention), retention="")
+            except S3Failed:  # Another VM that shares the chunk may just have locked it for longer.
+                if (current := await read_lock(s3, path)) is None or current[1] < state.until:
+                    raise
 
     if due := shared - ChunkSet.decode(state.masks):
         await run_overlapped(map(extend, due), _AT_ONCE)

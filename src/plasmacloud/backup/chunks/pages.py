@@ -6,7 +6,8 @@ from typing import Final
 
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
 from plasmacloud.backup.chunks.extents import Extent
-from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, VERIFY_EVERY_NS, Chunk, Page, Paging
+from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, Chunk, Page, Paging
+from plasmacloud.backup.chunks.names import lender_of
 from plasmacloud.vmc.storage.shared.block_set import pieces
 
 SMALLEST_REGION_BYTES = 64 << 20
@@ -23,10 +24,10 @@ def region_bytes_for(size_bytes: int) -> int:
     return min(max(1 << ((size_bytes - 1) // _REGIONS).bit_length(), SMALLEST_REGION_BYTES), _LARGEST_REGION_BYTES)
 
 
-def has_turn(since_ns: int, now_ns: int, region: int) -> bool:
-    """Return whether a region's time of the week lies in a period. The golden ratio spreads those times evenly."""
-    turn_ns = int((region + 1) * 0.6180339887 * VERIFY_EVERY_NS)
-    return (turn_ns - since_ns) % VERIFY_EVERY_NS < now_ns - since_ns
+def has_turn(since_ns: int, now_ns: int, every_ns: int, region: int) -> bool:
+    """Return whether a region's recurring turn lies in a period. The golden ratio spreads the turns evenly."""
+    turn_ns = int((region + 1) * 0.6180339887 * every_ns)
+    return (turn_ns - since_ns) % every_ns < now_ns - since_ns
 
 
 def make_page(extents: Iterable[Extent], chunks: Sequence[Chunk]) -> Page:
@@ -56,10 +57,12 @@ def choose_repack(kept: Page, paging: Paging, changed_bytes: int, written_bytes:
     """Return the indexes of the chunks whose live data is to be stored again, when ``kept`` is left of a region.
 
     The emptiest chunks go first, which frees the most for each copied byte. Too many small chunks are merged.
+    Borrowed chunks stay, because a copy would free nothing.
     """
     live = collections.Counter[int]()
     for _, length, index, _ in kept.extents:
-        live[index] += length
+        if not lender_of(kept.chunks[index].name):
+            live[index] += length
     held = {it: kept.chunks[it].size_bytes / (1 + paging.shared.get(kept.chunks[it].name, 0)) for it in live}
     excess = sum(max(0, held[it] - live[it]) for it in live) - _OBSOLETE_SHARE * (live.total() + written_bytes)
     wanted = []

@@ -3,6 +3,7 @@
 Object lock protects versions, but a stolen key can still hide them behind delete markers or newer versions.
 """
 
+from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 from urllib.parse import unquote_plus
@@ -26,12 +27,16 @@ class PastBlobs(BucketBlobs):
         self._listings: dict[str, tuple[dict[str, str], list[str]]] = {}
 
     async def read(self, name: str, span: Range | None = None) -> bytes | None:
-        version, path = await self._version(name), self._root.below(name)
+        version, path = await self._version(name), self.path(name)
         return await self._s3.ask("GET", path, b"", range_header(span), versionId=version) if version else None
+
+    async def read_all(self, folder: str, wanted: Callable[[str], object]) -> dict[str, bytes]:
+        names = filter(wanted, await self.names(folder))
+        return {name: await self.read(f"{folder}/{name}".lstrip("/")) or b"" for name in names}
 
     async def download(self, name: str, file: Path) -> None:
         if version := await self._version(name):
-            await self._s3.download_file(self._root.below(name), file, versionId=version)
+            await self._s3.download_file(self.path(name), file, versionId=version)
 
     async def names(self, folder: str, *, folders: bool = False) -> list[str]:
         versions, subfolders = await self._list(folder)
@@ -52,7 +57,7 @@ class PastBlobs(BucketBlobs):
 
     async def _list(self, folder: str) -> tuple[dict[str, str], list[str]]:
         """Return the version ID of each file in a folder, which is empty if it was deleted, and the subfolders."""
-        prefix, subfolders = self._root.below(folder).below("").key, list[str]()
+        prefix, subfolders = self.path(folder).below("").key, list[str]()
         query = {"versions": "", "prefix": prefix, "delimiter": "/", "encoding-type": "url"}
         newest: dict[str, tuple[datetime, str]] = {}
         while folder not in self._listings:

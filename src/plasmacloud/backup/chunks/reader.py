@@ -16,6 +16,7 @@ from plasmacloud.backup.chunks.chunk_set import ChunkSet
 from plasmacloud.backup.chunks.codec import FRAME_BYTES, read_frames, unpack
 from plasmacloud.backup.chunks.extents import Extent
 from plasmacloud.backup.chunks.manifest import CHUNK_BYTES, Chunk, Manifest, Page, Region
+from plasmacloud.backup.chunks.names import borrowed_name, by_lender, folder_of
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.tasks import overlapped, run_overlapped
 from plasmacloud.vmc.storage.shared.block_set import grouped, pieces
@@ -27,6 +28,7 @@ _WINDOW_BYTES: Final = 64 << 20
 _CACHED: Final = 16
 _MOST_FRAMES: Final = 4
 """A chunk of which more frames are needed is fetched whole."""
+_MOST_FOLDERS: Final = 16
 _MOST_LISTED: Final = 1 << 16
 _MEDIA_ERRORS: Final = (errno.EIO, errno.EBADMSG, errno.EUCLEAN)
 
@@ -163,16 +165,24 @@ class ChunkReader:
                 data = b"".join([memoryview(data)[at : at + size] for at, size in parts])
         return ranges, data
 
-    async def verify(self, trusted: Set[str] = frozenset(), is_due: Callable[[int], bool] = lambda _: False) -> None:
-        """Read back the chunks that are not ``trusted`` or whose region ``is_due``, and note all that are `damaged`."""
+    async def verify(
+        self,
+        trusted: Set[str] = frozenset(),
+        is_due: Callable[[int], bool] = lambda _: False,
+        fresh: Set[str] = frozenset(),
+    ) -> None:
+        """Read back the chunks that are not ``trusted`` or whose region ``is_due``, and note all that are `damaged`.
+
+        The ``fresh`` chunks have been read back recently, so they are not read even then.
+        """
         used = self.manifest.used
-        unread = used - trusted
+        unread = used - trusted - fresh
         unread = unread | await self._missing(used - unread)
         regions = [each for file in self.manifest.files.values() if file.paging for each in file.paging.regions.items()]
 
         def read(chunks: Iterable[Chunk], *, every: bool = False) -> Iterable[Coroutine[Any, Any, object]]:
             for chunk in chunks:
-                if chunk.name in unread or (every and chunk.name not in self.intact):
+                if chunk.name in unread or (every and chunk.name not in self.intact and chunk.name not in fresh):
                     unread.discard(chunk.name)
                     yield self.try_chunk(chunk)
 
@@ -189,10 +199,15 @@ class ChunkReader:
         await run_overlapped(plan(), CHUNKS_AT_ONCE)
 
     async def _missing(self, chunks: ChunkSet) -> ChunkSet:
-        """Return the chunks that do not exist. After `_MOST_LISTED` names, only their folders are looked for."""
+        """Return the chunks that do not exist. Only the folders with the most of them are listed, within a budget."""
         folders, budget = set(await self._blobs.names("chunks", folders=True) if chunks else ()), _MOST_LISTED
+        for lender in by_lender(chunks):
+            theirs = await self._blobs.names(f"{folder_of(lender)}chunks", folders=True)
+            folders.update(borrowed_name(each, lender) for each in theirs)
         missing = chunks - chunks.stored_by(folders)
-        for backup in sorted(chunks.backups & folders, reverse=True):
+        sizes = {each: len(chunks.stored_by({each})) for each in chunks.backups & folders}
+        listable = sorted(((size, each) for each, size in sizes.items() if size <= budget), reverse=True)
+        for _, backup in listable[:_MOST_FOLDERS]:
             if len(expected := chunks.stored_by({backup})) <= budget:
                 numbers = await self._blobs.names(f"chunks/{backup}")
                 missing, budget = missing | expected - (f"{backup}/{it}" for it in numbers), budget - len(numbers)

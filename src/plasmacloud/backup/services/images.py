@@ -1,5 +1,6 @@
-"""Backups of a pool's images. All are read each time, but only data that the last backup lacks is stored."""
+"""Backups of a pool's images. An image is read only if its version differs from the one in the last backup."""
 
+import itertools
 from collections.abc import Callable
 from typing import Final
 
@@ -46,12 +47,15 @@ class ImageSource:
         images = {each.name: each for listed in there.values() for each in listed if _is_kept(each)}
         # The directory may hold files that have never been usable images.
         unusable = {each.name for listed in there.values() for each in listed} - set(writer.previous.files)
-        absent = (expected & await _cataloged(client, self._pool)) - images.keys() - unusable
+        absent = (expected.keys() & await _cataloged(client, self._pool)) - images.keys() - unusable
         catalog = await read_catalog(client)
         files, unreadable = {}, dict.fromkeys(sorted(absent), _UNREADABLE)
         for name, image in sorted(images.items()):
             having = [place for place in places if image in there[place.address]]
-            if (file := await save_image(having, image, writer)) is not None:
+            version, file = expected.get(name, ""), writer.base.files.get(name) if writer.base else None
+            if file is None or not version or file.version != _stamp(version, image):
+                file = await save_image(having, image, writer, version)
+            if file is not None:
                 sharing = {_SHARED: "yes" if is_shared(catalog, self._pool, name) else "no"}
                 files[name] = msgspec.structs.replace(file, headers=file.headers | sharing)
             else:
@@ -62,19 +66,29 @@ class ImageSource:
         """Do nothing: an image is only its bytes."""
 
 
-async def _cataloged(client: Client, pool: str) -> set[str]:
+async def _cataloged(client: Client, pool: str) -> dict[str, str]:
+    """Return the current version of each image."""
     prefix = f"{IMAGES}{pool}/"
     entries = {kv.key.decode().removeprefix(prefix): kv.value for kv in await client.get(prefix, prefix=True)}
-    names = {name for name, entry in entries.items() if msgspec.json.decode(entry, type=CatalogEntry).version}
-    return {name for name in names if not name.startswith(RESTORE_PREFIX)}
+    versions = {name: msgspec.json.decode(entry, type=CatalogEntry).version for name, entry in entries.items()}
+    return {name: version for name, version in versions.items() if version and not name.startswith(RESTORE_PREFIX)}
 
 
-async def save_image(places: list[ImageEndpoint], image: ImageInfo, writer: ChunkWriter) -> StoredFile | None:
-    """Store an image from the first server that can read all of it. Return None if there is no such server."""
-    for place in places:
+def _stamp(version: str, image: ImageInfo) -> str:
+    return f"{version}:{image.format}:{image.file_bytes}"
+
+
+async def save_image(
+    places: list[ImageEndpoint], image: ImageInfo, writer: ChunkWriter, version: str = ""
+) -> StoredFile | None:
+    """Store an image from the first server that can read all of it. Return None if there is no such server.
+
+    A server may still have an earlier file, so the result has a version only if the server has confirmed ``version``.
+    """
+    for wanted, place in itertools.product(dict.fromkeys((version, "")), places):
         size_bytes, extents = 0, []
         try:
-            async for piece in cut(download_image([place], image.name), CHUNK_BYTES):
+            async for piece in cut(download_image([place], image.name, wanted), CHUNK_BYTES):
                 extents += await writer.add(size_bytes, piece)
                 size_bytes += len(piece)
                 await writer.end_chunk()
@@ -83,7 +97,7 @@ async def save_image(places: list[ImageEndpoint], image: ImageInfo, writer: Chun
                 "cannot read an image for its backup", image=image.name, server=place.address, reason=str(error)
             )
         else:
-            return StoredFile(size_bytes, extents, headers={"format": image.format})
+            return StoredFile(size_bytes, extents, wanted and _stamp(wanted, image), {"format": image.format})
     return None
 
 

@@ -16,12 +16,15 @@ from plasmacloud.backup.chunks.writer import ChunkWriter
 from plasmacloud.backup.coverage import vms_with_disks
 from plasmacloud.backup.records import Backup
 from plasmacloud.backup.services.old_formats import converted
+from plasmacloud.backup.templates import Family, family_of
 from plasmacloud.base.errors import StorageError, reported_as
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.network_model.references import Reference
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
+from plasmacloud.control.cluster_level import allows
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.associations import read_associations
 from plasmacloud.vmc.model.devices import ROOT_DISK
@@ -68,6 +71,13 @@ class VmSource:
         self.below = f"vms/{vm_service.check_name(name)}"
         self._name = name
         self._tls = tls
+
+    async def family(self, client: Client) -> Family:
+        """Return the VMs whose chunks it may share. Release 0.7.0 ignores loans, so there are none while it may run."""
+        stored = [decode_or_none(each, VmSpec) async for each in client.scan(records.VMS, prefix=True)]
+        specs = {each.name: each for each in stored if each is not None}
+        family = family_of(specs[self._name], [*specs.values()]) if self._name in specs else Family("", ())
+        return family if family.relatives and await allows(client, "shared-chunks") else Family("", ())
 
     async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest:
         pauses_s = list(_RETRY_PAUSES_S)

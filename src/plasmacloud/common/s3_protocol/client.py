@@ -6,6 +6,7 @@ because it cannot send the requests of Ceph's admin API.
 
 import asyncio
 import contextlib
+import functools
 import hashlib
 import io
 import re
@@ -22,7 +23,7 @@ import aiohttp
 from yarl import URL
 
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError, StorageError, reported_as
-from plasmacloud.common.http_api.http_client import parse_url, proxy_for
+from plasmacloud.common.http_api.http_client import parse_url, proxy_for, trusting
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
 from plasmacloud.common.s3_protocol.documents import document, fields, parse
 from plasmacloud.common.s3_protocol.signing import TIME_FORMAT, Signer
@@ -62,16 +63,16 @@ class S3Client:
     ) -> None:
         url = parse_url(account.endpoint, what="the S3 endpoint")
         with reported_as(ConfigError, f"the ca_bundle for {account.endpoint} cannot be used", ssl.SSLError, TypeError):
-            tls = ssl.create_default_context(cadata=account.ca) if account.ca and url.secure else True
+            tls = internal or (_trusting(account.ca) if url.secure else True)
         self._account = account
         self._attempts = attempts or account.max_attempts
         self._answered = False
         self._proxy = proxy_for(url) if internal is None else None
         self._timeout_s = timeout_s
         self._host = url.netloc
-        self._origin = f"{'https' if url.secure else 'http'}://{url.netloc}"
+        self.origin = f"{'https' if url.secure else 'http'}://{url.netloc}"
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=internal or tls),
+            connector=aiohttp.TCPConnector(ssl=tls),
             timeout=aiohttp.ClientTimeout(sock_connect=10, sock_read=timeout_s),
             auto_decompress=False,
         )
@@ -111,16 +112,21 @@ class S3Client:
             async with await self._persist(method, path, target, body, headers or {}) as answer:
                 yield answer
         except (aiohttp.ClientError, TimeoutError) as error:
-            raise S3Failed(f"{path} at {self._origin}: {str(error) or 'no answer in time'}") from error
+            raise S3Failed(f"{path} at {self.origin}: {str(error) or 'no answer in time'}") from error
 
     async def names(self, folder: S3Path, *, folders: bool = False) -> list[str]:
         """Return the names of the objects directly in ``folder``, or with ``folders`` those of its subfolders."""
-        prefix, found = folder.below("").key, list[str]()
+        return list(await self.etags(folder, folders=folders))
+
+    async def etags(self, folder: S3Path, *, folders: bool = False) -> dict[str, str]:
+        """Return the result of `names` with the ETag of each object, which is empty if it is not listed."""
+        prefix, found = folder.below("").key, dict[str, str]()
         query = {"list-type": "2", "prefix": prefix, "delimiter": "/", "encoding-type": "url"}
         while True:
             page = parse_result(folder, await self.ask("GET", S3Path(folder.bucket), b"", None, **query))
-            keys = page.iterfind("CommonPrefixes/Prefix" if folders else "Contents/Key")
-            found += [unquote_plus(key.text or "").removeprefix(prefix).removesuffix("/") for key in keys]
+            for entry in page.iterfind("CommonPrefixes" if folders else "Contents"):
+                key = unquote_plus(entry.findtext("Prefix" if folders else "Key", ""))
+                found[key.removeprefix(prefix).removesuffix("/")] = entry.findtext("ETag", "")
             if not (token := page.findtext("NextContinuationToken")):
                 return found
             query["continuation-token"] = token
@@ -162,7 +168,7 @@ class S3Client:
         except (aiohttp.ClientError, TimeoutError) as error:
             if isinstance(error.__cause__, PlasmaError):  # aiohttp wraps the errors of ``data``.
                 raise error.__cause__ from None
-            raise S3Failed(f"{path} at {self._origin}: {str(error) or 'no answer in time'}") from error
+            raise S3Failed(f"{path} at {self.origin}: {str(error) or 'no answer in time'}") from error
 
     async def upload_file(self, path: S3Path, file: Path) -> None:
         """Upload a local file. Raises `StorageError` if it cannot be read."""
@@ -223,11 +229,17 @@ class S3Client:
             headers["x-amz-security-token"] = account.session_token
         signer = Signer(account.secret_key, now, f"{now[:8]}/{account.region}/s3/aws4_request")
         headers["authorization"] = signer.authorization(account.access_key, method, target, headers)
-        url, data = URL(self._origin + target, encoded=True), io.BytesIO(body) if body else stream
+        url, data = URL(self.origin + target, encoded=True), io.BytesIO(body) if body else stream
         async with asyncio.timeout(self._timeout_s * (1 + int(given.get("content-length", len(body))) // _READ_BYTES)):
             return await self._session.request(
                 method, url, data=data, headers=headers, allow_redirects=False, proxy=self._proxy
             )
+
+
+@functools.lru_cache(maxsize=16)
+def _trusting(ca: str) -> ssl.SSLContext:
+    """Return a shared context, because clients are short-lived and the system's CAs take long to load."""
+    return trusting(ca)
 
 
 async def cut(data: AsyncIterator[bytes | memoryview], size: int) -> AsyncIterator[bytes]:

@@ -2,6 +2,7 @@
 
 One command runs at a time, in a process that may be killed or lose power. After each, every backup that counts as
 verified is read, and must hold the bytes of one moment of the attempt that finished it. Every held backup must exist.
+Twins are further names for the same disk, whose backups borrow chunks while their lender is backed up and pruned.
 """
 
 import asyncio
@@ -11,14 +12,16 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import ClassVar, NamedTuple
 
-from plasmacloud.backup.chunks.manifest import Manifest
+from plasmacloud.backup.chunks.manifest import BORROWING_LAYOUT, Manifest
+from plasmacloud.backup.chunks.names import own_name
 from plasmacloud.backup.chunks.reader import ChunkDamaged
+from plasmacloud.backup.chunks.references import read_list
 from plasmacloud.backup.chunks.writer import ChunkWriter
 from plasmacloud.backup.creation import take_backup
-from plasmacloud.backup.destinations import FolderDestination
+from plasmacloud.backup.destinations import BackupDestination, FolderDestination
 from plasmacloud.backup.holds import hold_backup, holding, release_backup
 from plasmacloud.backup.integrity import check_source
-from plasmacloud.backup.pruning import prune_source
+from plasmacloud.backup.pruning import prune_source, remove_backups
 from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.records import BY_COMMAND, Backup
 from plasmacloud.backup.retention import Retention
@@ -27,6 +30,7 @@ from plasmacloud.backup.services.live_restore import LiveSource
 from plasmacloud.backup.services.vm_restore import VmRestore
 from plasmacloud.backup.services.vms import VmSource
 from plasmacloud.backup.services.volume_upload import VolumeUpload
+from plasmacloud.backup.templates import Family, Relative
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.client import Client, ClientError
 from plasmacloud.sim.cloud.cloud import Action
@@ -64,12 +68,24 @@ class _TimedSource(VmSource):
         return manifest
 
 
+class _Twin(_TimedSource):
+    def __init__(self, name: str) -> None:
+        super().__init__()
+        self.below, self.relatives = f"vms/{name}", list[str]()
+        self.place = FolderDestination(Path(FOLDER).with_name(name))
+
+    async def family(self, client: Client) -> Family:
+        uuid = (await self._settings(client)).spec.uuid
+        return Family(_VM, [Relative(name, uuid) for name in self.relatives])
+
+
 class BackupCloud(DiskCloud):
     async def start(self) -> None:
         rng = self.kernel.rng_for("backups")
         self._machine, self._place = self.kernel.add_machine("backup"), FolderDestination(Path(FOLDER))
         self._source, self._key, self._keep = _TimedSource(), rng.choice((None, bytes(32))), rng.choice((1, 2, 4))
         self._restorable: list[Restorable] = []  # newest first
+        self._twins = {name: _Twin(name) for name in ("twin1", "twin2")}
         self._damaged_chunks: set[str] = set()
         self._held: dict[str, Backup] = {}  # by holder
         self._turn = asyncio.Lock()
@@ -115,7 +131,13 @@ class BackupCloud(DiskCloud):
                         raise Violation("held-backup-kept", f"{held.name} was pruned, although the {holder} holds it")
                     if held.name not in {each.name for each in backups[: self._keep]}:
                         self.note("held-backup-kept")
-                read = [await self._read(backup) for backup in backups if backup.proven]
+                for twin in self._twins.values():
+                    await self._check_lent_chunks(twin)
+                read = [await self._read(self._place, self._source, backup) for backup in backups if backup.proven]
+                for twin in self._twins.values():
+                    for backup in (each for each in await twin.place.backups() if each.proven):
+                        if await self._read(twin.place, twin, backup) and backup.layout == BORROWING_LAYOUT:
+                            self.note("borrowed-chunks-read")
             except PlasmaError as error:
                 raise Violation("backup-restores", f"a verified backup cannot be read: {error}") from error
             self._restorable = list(filter(None, read))
@@ -123,18 +145,26 @@ class BackupCloud(DiskCloud):
         self._machine.drive.heal()
         await self._run(read_all, None)
 
-    async def _read(self, backup: Backup) -> Restorable | None:
+    async def _check_lent_chunks(self, twin: _Twin) -> None:
+        """Check that no chunk is missing, also of a backup that has noticed this and so does not count as verified."""
+        async with twin.place.blobs() as blobs:
+            for backup in await twin.place.backups():
+                for chunk in await read_list(blobs, backup.name) or ():
+                    if await blobs.read(f"chunks/{chunk}", (0, 1)) is None:
+                        raise Violation("backup-restores", f"{twin.below}/{backup.name} has lost the chunk {chunk}")
+
+    async def _read(self, place: BackupDestination, source: _TimedSource, backup: Backup) -> Restorable | None:
         areas: dict[int, bytes] = {}
-        async with open_chunks(self._place, backup, self._key, self._source.below) as reader:
+        async with open_chunks(place, backup, self._key, source.below) as reader:
             try:
                 for volume in reader.manifest.files:
                     areas |= await _gather(volume, reader.read_allocated(volume))
             except ChunkDamaged:
-                if reader.damaged.keys().isdisjoint(self._damaged_chunks):
+                if self._damaged_chunks.isdisjoint(map(own_name, reader.damaged)):
                     raise
                 return None
         try:
-            self.oracles[_VM].check_copy(backup.name, areas, *self._source.periods[backup.name])
+            self.oracles[_VM].check_copy(backup.name, areas, *source.periods[backup.name])
         except Violation as violation:
             raise Violation("backup-restores", str(violation)) from None
         self.note("verified-backup-read")
@@ -183,6 +213,35 @@ class BackupCloud(DiskCloud):
     async def _prune(self, rng: random.Random) -> None:
         rules = {BY_COMMAND: Retention(last=rng.choice((1, 2)))}
         self._in_turn(lambda: self._run(lambda client: prune_source(client, self._place, rules), rng))
+
+    async def _share_chunks(self, rng: random.Random) -> None:
+        """Back up a twin, often for the first time, while a relative gives up the backups from which it borrows."""
+
+        async def take(client: Client) -> None:
+            await take_backup(client, twin.place, twin, machine="backup", key=self._key, trial=True, keep=self._keep)
+
+        async def delete(client: Client, place: BackupDestination) -> None:
+            async with place.taking(client, "vm", 0):
+                await remove_backups(place, await place.backups(), client)
+
+        async def rival(client: Client) -> None:
+            await asyncio.sleep(delay_s)
+            await (delete(client, other.place) if twin.relatives[0] != _VM else self._take(client))
+
+        async def run() -> None:
+            if not self._restorable:
+                await self._run(self._take, None)
+            if rng.random() < 0.6:
+                await self._run(lambda client: delete(client, twin.place), rng.choice((None, rng)))
+            await self._let_guests_write(rng)
+            await asyncio.gather(self._run(take, rng.choice((None, None, rng))), self._run(rival, None))
+            await self._check_backups()
+            await self._run(take, None)
+
+        name, other_name = rng.sample(sorted(self._twins), 2)
+        twin, other, delay_s = self._twins[name], self._twins[other_name], rng.choice((0.0, rng.uniform(0, 0.3)))
+        twin.relatives = rng.sample([_VM, other_name], 2)
+        self._in_turn(run)
 
     async def _hold(self, rng: random.Random) -> None:
         """Hold a backup while another command takes one and prunes, or release the previous hold."""
@@ -330,6 +389,7 @@ class BackupCloud(DiskCloud):
         "take-backup": (6, _take_backup),
         "full-backup": (1.5, _take_full_backup),
         "slow-backup": (2, _slow_destination),
+        "share-chunks": (4, _share_chunks),
         "prune": (1, _prune),
         "hold-backup": (2, _hold),
         "verify-backups": (0.5, _verify),

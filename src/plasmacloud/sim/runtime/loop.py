@@ -204,9 +204,8 @@ class SimLoop(asyncio.AbstractEventLoop):
         return task
 
     def run_in_executor(  # type: ignore[override]
-        self, executor: None, func: Callable[..., Any], *args: Any
+        self, executor: object, func: Callable[..., Any], *args: Any
     ) -> "asyncio.Future[Any]":
-        assert executor is None
         future = self.create_future()
 
         def finished(result: Any, error: BaseException | None) -> None:

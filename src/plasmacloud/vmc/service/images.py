@@ -233,12 +233,12 @@ def _check_size(size_bytes: int, max_bytes: int) -> None:
         raise ImageRefused(said, hint="raise the limit with --max-size")
 
 
-async def download_image(places: list[ImageEndpoint], name: str) -> AsyncIterator[bytes]:
-    """Yield the stored file of an image, from the first server that has it. Raises `ImageRefused`."""
+async def download_image(places: list[ImageEndpoint], name: str, version: str = "") -> AsyncIterator[bytes]:
+    """Yield an image's file from the first server that has it, in any given ``version``. Raises `ImageRefused`."""
     async with contextlib.AsyncExitStack() as stack:
         for place in places:
             try:
-                source = await stack.enter_async_context(open_volumes(place, ReadImage(name=name)))
+                source = await stack.enter_async_context(open_volumes(place, ReadImage(name=name, version=version)))
                 break
             except ImageRefused:
                 if place is places[-1]:

@@ -1,0 +1,126 @@
+"""Finds the backup of a related VM from which a VM's first backup borrows the data that both have."""
+
+import contextlib
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple, Protocol, runtime_checkable
+
+from plasmacloud.backup.chunks import loans
+from plasmacloud.backup.chunks.manifest import PAGED_LAYOUTS
+from plasmacloud.backup.chunks.names import BESIDE, as_borrowed, by_lender, folder_of, lender_of
+from plasmacloud.backup.chunks.template import Template
+from plasmacloud.backup.destinations import BackupDestination
+from plasmacloud.backup.reading import open_chunks
+from plasmacloud.base import store_keys
+from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.client import Client, ClientError, LockHeld
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.snapshots import is_snapshot_of, parse_snapshot_image
+
+_FIRSTS: Final = store_keys.BACKUP + "first-of-family/"
+_FIRST_TTL_S: Final = 10
+_FIRST_WAIT_S: Final = 300.0
+_CANDIDATES: Final = 16
+_MOST_LENDERS: Final = 3
+"""Each lender costs every later backup a few requests."""
+
+log = get_logger("backup")
+
+
+class Relative(NamedTuple):
+    """A VM whose backups with this ``identity`` are most alike at about the time ``alike_ns``."""
+
+    name: str
+    identity: str
+    alike_ns: int = 0
+
+
+class Family(NamedTuple):
+    """The other VMs of a project that descend from one image or VM, the most similar first."""
+
+    name: str
+    relatives: Sequence[Relative]
+
+
+@runtime_checkable
+class RelatedSource(Protocol):
+    """A source that may borrow chunks."""
+
+    async def family(self, client: Client) -> Family:
+        """Return the VMs from which it may borrow. Raises `PlasmaError`."""
+
+
+def family_of(spec: VmSpec, specs: Sequence[VmSpec]) -> Family:
+    """Return a VM's relatives in its project: its original, and then the others by the distance of their creation."""
+    project = [each for each in specs if each.project == spec.project]
+    clones = [each for each in project if parse_snapshot_image(each.image)]
+    originals = {it.name: each for it in clones for each in project if is_snapshot_of(it.image, each.uuid)}
+
+    def ancestor(vm: VmSpec) -> str:
+        for _ in originals:  # A restore can make a VM the clone of its own clone.
+            if vm.name not in originals:
+                break
+            vm = originals[vm.name]
+        return vm.declared_image or vm.uuid
+
+    name, original = ancestor(spec), originals.get(spec.name)
+    others = [each for each in project if each.name != spec.name and ancestor(each) == name]
+    others.sort(key=lambda each: (each is not original, abs(each.created_ns - spec.created_ns)))
+    relatives = [Relative(each.name, each.uuid, spec.created_ns if each is original else 0) for each in others]
+    return Family(f"{spec.project}/{name}", relatives)
+
+
+async def find_templates(
+    client: Client, place: BackupDestination, family: Family, key: bytes | None, backup: contextlib.AsyncExitStack
+) -> Mapping[str, Template]:
+    """Borrow the volumes of a relative's backup, and return them by name. Raises `PlasmaError`.
+
+    If no relative has a backup, only one of them goes ahead, and the others wait a while for its ``backup`` to end.
+    """
+    if not family.relatives:
+        return {}
+    if templates := await _search(place, family, key):
+        return templates
+    name = f"{str(place).rpartition('/')[0]}/{family.name}".replace("/", "|")
+    async with contextlib.AsyncExitStack() as turn:
+        with contextlib.suppress(LockHeld, ClientError):  # The lock only saves space.
+            await turn.enter_async_context(client.lock(_FIRSTS + name, ttl_s=_FIRST_TTL_S, timeout=_FIRST_WAIT_S))
+        if not (templates := await _search(place, family, key)):
+            backup.push_async_exit(turn.pop_all())
+    return templates
+
+
+async def _search(place: BackupDestination, family: Family, key: bytes | None) -> Mapping[str, Template]:
+    async with place.blobs() as blobs:
+        stored = set(await blobs.names(BESIDE, folders=True))
+    for relative in [each for each in family.relatives if each.name in stored][:_CANDIDATES]:
+        try:
+            if templates := await _borrow(place, relative, key):
+                return templates
+        except (StorageError, ConfigError) as error:  # For example, it has another key.
+            log.info("cannot share the chunks of a related VM", vm=relative.name, reason=str(error))
+    return {}
+
+
+async def _borrow(place: BackupDestination, relative: Relative, key: bytes | None) -> Mapping[str, Template]:
+    lender = place.beside(relative.name)
+    usable = [
+        each
+        for each in await lender.backups()
+        if each.layout in PAGED_LAYOUTS and not each.failed
+        if (each.identity, each.sealed) == (relative.identity, key is not None)
+    ]
+    if not usable:
+        return {}
+    chosen = min(usable, key=lambda each: abs(each.taken_ns - relative.alike_ns))
+    async with open_chunks(lender, chosen, key, f"vms/{relative.name}") as reader:
+        manifest = reader.manifest
+    used = as_borrowed(manifest.used, relative.name)
+    shares = by_lender(used)
+    lenders = {relative.name, *sorted(shares, key=lambda each: -len(shares[each]))[: _MOST_LENDERS - 1]}
+    lent = used.stored_by({each for each in used.backups if lender_of(each) in lenders})
+    async with place.blobs() as blobs:
+        await loans.borrow(blobs, lent)
+        if f"{chosen.name}.json" not in await blobs.names(folder_of(relative.name)):  # `loans` explains this check.
+            return {}
+    return {name: Template(relative.name, file.paging, lent) for name, file in manifest.files.items() if file.paging}
