@@ -176,3 +176,4 @@ async def test_an_existing_unencrypted_schedule_keeps_the_store_until_that_holds
     await cloud.add_destination("offsite")
     assert await cloud.run_by_hand(Cleartext.UNDECIDED) == []
     assert len(Folder(cloud.nas).backups()) == 2
+    assert (await cloud.status()).warnings[0].startswith("no backup job covers store")

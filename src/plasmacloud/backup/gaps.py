@@ -60,8 +60,7 @@ class Setup(NamedTuple):
         names = []
         for job in self.jobs:
             to = self._destination_of(job)
-            has_secrets = source.startswith("machines/") or (source == STORE and to is not None and to.unencrypted)
-            if has_secrets and to is not None and not to.is_encrypted:
+            if to is not None and not to.is_encrypted and self._withholds(to, source):
                 continue
             if job.covers("" if source == STORE else source, vm.spec if vm else None):
                 names.append(job.name)
@@ -91,6 +90,11 @@ class Setup(NamedTuple):
                 yield Gap(
                     f"the backup destination {each.label}", says, "plasma backup key FILE", "backup-key-is-missing"
                 )
+
+    def _withholds(self, to: Destination, source: str) -> bool:
+        """Return whether an unencrypted destination does not get a source. See `cleartext`."""
+        stores_keys = any(each.key_check and not each.key_file for each in self.destinations)
+        return source.startswith("machines/") or (source == STORE and bool(to.unencrypted or stores_keys))
 
     def _destination_of(self, job: BackupJob) -> Destination | None:
         return next((each for each in self.destinations if each.name == job.settings.destination), None)
