@@ -43,6 +43,7 @@ nav:
       - cluster/upgrade.md
   - Protect:
       - protect/back-up.md
+      - protect/manage-backups.md
       - protect/restore.md
       - protect/disaster-recovery.md
       - protect/replicate-vms.md

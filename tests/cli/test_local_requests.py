@@ -229,7 +229,8 @@ def test_forbidding_an_action_of_a_service_restricts_its_administrative_routes(k
             (f"flaredb tenant {words} bank", "metrics.write", "bank", "")
             for words in ("promote --yes", "switchover", "replication --clear-refused")
         ),
-        *((f"backup {verb} cluster://default", "backup.read", "*", "") for verb in ("list", "verify")),
+        *((f"backup {verb} cluster://default", "backup.read", "*", "") for verb in ("list", "verify", "catalog")),
+        ("backup delete cluster://default store-20261223T060000Z", "backup.delete", "*", ""),
         ("backup prune cluster://default", "backup.delete", "*", ""),
         ("backup restore-bucket cluster://default kept", "backup.restore", "*", ""),
         ("backup restore-bucket cluster://default kept --as new", "s3.read", "bank", "kept"),

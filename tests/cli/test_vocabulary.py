@@ -25,7 +25,8 @@ WITHOUT_ROUTE = {
     "readers": r"(kv|chainfire|cluster store).* (get|watch|list|show|status|members)|"
     r"s3 webhook list|flaredb (query|sql|export)",
     "holders of a lease": r"lock|kv lease keep-alive",
-    "writers of files": r"backup (key|fetch)|flaredb salvage|chainfire (snapshot \w+|recover)|pki .*|drive replaced",
+    "writers of files": r"backup (copy|key|fetch)|flaredb salvage|"
+    r"chainfire (snapshot \w+|recover)|pki .*|drive replaced",
     "steps during which the store may be down": r"cluster (init|join|set-address|shutdown|start|upgrade.*)|upgrade",
     "tools": r"(lab|sim) .*|election schema|completion|version|vm destroy",
 }

@@ -18,6 +18,7 @@ from s3_cluster import MIB, ROOT, S3Cluster, keys, open_up, read
 from plasmacloud.backup.chunks.manifest import Manifest, StoredFile
 from plasmacloud.backup.creation import take_backup
 from plasmacloud.backup.destinations import FolderDestination, open_destination
+from plasmacloud.backup.management.deletion import BackupInUse, Selected, delete_backups
 from plasmacloud.backup.services.buckets import BucketSource
 from plasmacloud.client import Client
 from plasmacloud.common.s3_protocol.access_keys import AccessKey
@@ -322,6 +323,18 @@ def test_a_locked_destination_works_with_a_key_that_cannot_delete(objects, s3, b
     assert "/chunks/" in max(until, key=until.get)
 
     root = ("--s3-credentials", credentials(*ROOT))
+    (listed,) = json.loads(objects.run("backup", "catalog", "s3://vault", *root, "-o", "json").stdout)["sources"]
+    assert (listed["backups"], listed["lock_mode"]) == (2, "compliance")
+    assert listed["locked_until_ns"] > time.time_ns() + 3 * 86400 * 10**9
+    assert listed["used_bytes"] > backup.size_bytes
+    with pytest.raises(BackupInUse, match="is locked until"):
+        call(lambda client: delete_backups(client, [Selected("", place, "", [backup])]))
+    s3.create_bucket(Bucket="mirror")
+    from_s3, to_s3 = (("--from-s3-credentials", root[1]), ("--to-s3-credentials", root[1]))
+    assert "copied 2 " in objects.run("backup", "copy", "s3://vault", "s3://mirror/a", *from_s3, *to_s3).stdout
+    assert "copied 0 " in objects.run("backup", "copy", "s3://vault", "s3://mirror/a", *from_s3, *to_s3).stdout
+    objects.run("backup", "restore-bucket", "s3://mirror/a", bucket, "--as", "mirrored", *root)
+    assert read(s3, "mirrored", "a") == b"data"
     assert "deleted 1 backups" in objects.run("backup", "prune", "s3://vault", *root).stdout
     before = datetime.now(UTC)
     wait_until(lambda: int(time.time()) > before.timestamp(), "the next second, since listings show whole seconds")

@@ -35,6 +35,10 @@ EXEMPT_ROUTES: Final = {
         [f"{method} /v1/vms/{{name}}/backups/{{backup}}/hold" for method in ("PUT", "DELETE")],
         "The simulator's profile `backups` holds and releases backups beside prunes.",
     ),
+    **dict.fromkeys(
+        ["DELETE /v1/backup-catalog/{identity}", "DELETE /v1/backup-destinations/{destination}/backups"],
+        "They only select backups, and delete them like the route of a single backup, which the storm uses.",
+    ),
     "PATCH /v1/backup-destinations/{destination}": "It changes S3 credentials, and the storm backs up to a directory.",
     "DELETE /v1/pools/{name}": "It needs a Ceph pool without VMs.",
     "POST /v1/vm-checks": "It only validates specifications, and changes nothing.",

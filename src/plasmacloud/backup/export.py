@@ -8,6 +8,8 @@ from typing import IO, BinaryIO, Final
 
 from plasmacloud.backup.chunks.reader import ChunkReader
 from plasmacloud.backup.coverage import name_sources
+from plasmacloud.backup.management.vm_settings import SETTINGS_ITEM, format_settings
+from plasmacloud.backup.services.vms import SavedVm
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.storage_records import ROOT
@@ -20,8 +22,12 @@ async def export_item(reader: ChunkReader, item: str, output: BinaryIO) -> None:
     """Write an item to ``output``, which must be a named file. Raises `PlasmaError` and `OSError`."""
     files, is_vm = reader.manifest.files, reader.manifest.source.startswith("vms/")
     item = ROOT if is_vm and item == ROOT_DISK else item
+    if is_vm and item == SETTINGS_ITEM and item not in files:
+        output.write(format_settings(SavedVm.of(reader.manifest).spec).encode())
+        return
     if item not in files:
         known = name_sources([name or ROOT_DISK for name in files if "\0" not in name]) or "nothing"
+        known += f", and {SETTINGS_ITEM}" if is_vm else ""
         raise ConfigError(f"the backup has no item {item!r}", hint=f"choose one with --item; it has {known}")
     if not is_vm:
         await _write_sparse(reader, item, output)

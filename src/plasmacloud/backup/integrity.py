@@ -162,7 +162,7 @@ async def scrub_backup(
 
 
 async def check_source(
-    client: Client, place: BackupDestination, subject: Source, key: bytes | None
+    client: Client | None, place: BackupDestination, subject: Source, key: bytes | None
 ) -> AsyncIterator[tuple[str, str]]:
     """Read back all backups of a source, and yield the name of each with its problem or an empty string.
 

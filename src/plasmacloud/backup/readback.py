@@ -68,7 +68,7 @@ class Readback(NamedTuple):
                 if single:
                     await self._verify_one(self.home.below(of), selection.source(of), check.name, boot=check.boot)
                 else:
-                    task.result = await self._verify_all(selection, sources)
+                    task.result = await verify_all(self.client, self.home, self.key, selection, self.say, self.show)
         finally:
             await self._update_status(sources)
 
@@ -83,28 +83,6 @@ class Readback(NamedTuple):
             raise StorageError(f"{backup.name} cannot be restored: {backup.problem}")
         self.show(f"{backup.name}: {'booted' if boot else 'verified'} in {backup.trial.took_s} s")
 
-    async def _verify_all(self, selection: Selection, sources: list[str]) -> str:
-        results = []
-        for source in sources:
-            async for name, problem in check_source(
-                self.client, self.home.below(source), selection.source(source), self.key
-            ):
-                self.show(f"{source or 'store'}: {name}: {problem or 'verified'}")
-                results.append(problem)
-        verified, unopened = results.count(""), results.count(OTHER_KEY)
-        problems = len(results) - verified - unopened
-        if problems:
-            hint = "the next backup stores damaged data again; see `plasma backup status`"
-            raise StorageError(f"{problems} of {len(results)} backups did not pass", hint=hint)
-        if unopened and not verified:
-            raise StorageError(f"all backups in {self.home} need another key", hint="pass it with --key-file")
-        if not verified:
-            raise ConfigError(f"there are no backups in {self.home}", hint="check the location")
-        if not unopened:
-            return _RESTORABLE
-        self.say(summary := f"{verified} of {len(results)} backups were verified; the others need another key")
-        return summary
-
     async def _update_status(self, sources: list[str]) -> None:
         try:
             if await find_home(self.home, cluster := await read_identity(self.client)) is not self.home:
@@ -116,3 +94,32 @@ class Readback(NamedTuple):
                 await note_listing(self.client, folder, source, backups, is_destination=is_destination)
         except PlasmaError as error:
             self.say(f"`plasma backup status` will show the results only after the next backup: {error}")
+
+
+async def verify_all(
+    client: Client | None,
+    home: BackupDestination,
+    key: bytes | None,
+    selection: Selection,
+    say: Callable[[str], None],
+    show: Callable[[str], None],
+) -> str:
+    """Read back the backups of all sources, and return a summary. A copy is verified without a cluster."""
+    results = []
+    for source in await stored_sources(home):
+        async for name, problem in check_source(client, home.below(source), selection.source(source), key):
+            show(f"{source or 'store'}: {name}: {problem or 'verified'}")
+            results.append(problem)
+    verified, unopened = results.count(""), results.count(OTHER_KEY)
+    problems = len(results) - verified - unopened
+    if problems:
+        hint = "the next backup stores damaged data again; see `plasma backup status`"
+        raise StorageError(f"{problems} of {len(results)} backups did not pass", hint=hint)
+    if unopened and not verified:
+        raise StorageError(f"all backups in {home} need another key", hint="pass it with --key-file")
+    if not verified:
+        raise ConfigError(f"there are no backups in {home}", hint="check the location")
+    if not unopened:
+        return _RESTORABLE
+    say(summary := f"{verified} of {len(results)} backups were verified; the others need another key")
+    return summary

@@ -56,6 +56,7 @@ def test_a_seed_has_no_new_failure(run, profile, seed):
             },
         ),
         ("backups", {"share-chunks": "borrowed-chunks-read", "prune": "borrowed-chunks-read"}),
+        ("backups", {"copy-backups": "copied-backup-read", "delete-backup": "backup-deleted"}),
         ("restores", {"recover": "live-restore-finished"}),
         ("hosts", {"hot-plug": "volume-plugged", "migrate": "migration-completes", "lose-safe-host": "safe-host-lost"}),
         ("hosts", {"undelete-vm": "vm-undeleted"}),

@@ -1,4 +1,4 @@
-"""`plasma backup catalog` and `plasma backup destination`: what has backups, and where the cluster keeps them."""
+"""`plasma backup destination`: where the cluster keeps its backups."""
 
 from pathlib import Path
 from typing import TypeVar
@@ -9,32 +9,11 @@ from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.confirmation import confirm, yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE, option
-from plasmacloud.cli.common.output import emit, format_time, print_listing, print_result, safe, table
+from plasmacloud.cli.common.output import emit, print_result, safe, table
 from plasmacloud.cli.common.password_input import ask_password, read_password
 from plasmacloud.identity.api_paths import at
 
 T = TypeVar("T")
-
-
-@click.command(epilog=examples("plasma backup catalog"))
-@cloud_command
-def catalog(settings: CloudSettings) -> None:
-    """List the sources that have backups at the cluster's destinations, including deleted VMs.
-
-    `plasma vm backup list` shows the backups of one VM.
-    """
-    from plasmacloud.backup.catalog.administration import CatalogSource
-
-    print_listing(
-        _call(settings, "GET", list[CatalogSource], "backup-catalog"),
-        settings.output,
-        {
-            "SOURCE": lambda each: safe(each.source) + (" (deleted)" if each.deleted else ""),
-            "BACKUPS": lambda each: each.backups,
-            "NEWEST": lambda each: format_time(each.newest_ns / 1e9),
-            "DESTINATIONS": lambda each: safe(", ".join(each.destinations)),
-        },
-    )
 
 
 @click.group(cls=LazyGroup, epilog=examples("plasma backup destination list"))

@@ -185,10 +185,13 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
         "exclude": Lazy("plasmacloud.cli.backup.coverage:exclude", "Leave a VM, bucket or tenant out of backups."),
         "include": Lazy("plasmacloud.cli.backup.coverage:include", "Undo an exclusion."),
         "job": Lazy("plasmacloud.cli.backup.job:job", "Manage scheduled backups."),
-        "catalog": Lazy("plasmacloud.cli.backup.catalog:catalog", "List the sources that have backups."),
+        "catalog": Lazy("plasmacloud.cli.backup.contents:catalog", "List the sources that have backups."),
         "destination": Lazy("plasmacloud.cli.backup.catalog:destination", "Manage the cluster's destinations."),
         "verify": Lazy("plasmacloud.cli.backup.verify:verify", "Read back stored backups, and record any damage."),
         "prune": Lazy("plasmacloud.cli.backup.prune:prune", "Delete expired backups without taking one."),
+        "delete": Lazy("plasmacloud.cli.backup.delete:delete", "Delete one backup."),
+        "purge": Lazy("plasmacloud.cli.backup.delete:purge", "Delete all backups of a deleted VM or bucket."),
+        "copy": Lazy("plasmacloud.cli.backup.copy:copy", "Keep a second copy of a destination."),
         "hold": Lazy("plasmacloud.cli.backup.prune:hold", "Keep a backup from being pruned, or release it."),
         "restore-store": Lazy(
             "plasmacloud.cli.backup.restore:restore_store", "Restore the store into a new directory."
@@ -322,9 +325,11 @@ def serve(settings: Settings, place: str, *, every_s: float, log_level: str, log
 @CREDENTIALS
 @place_command
 def list_backups(settings: Settings, place: str, of: str, s3_credentials: Path | None) -> None:
-    """List the backups in PLACE, newest first."""
+    """List the backups of one source in PLACE, newest first. `plasma backup catalog PLACE` lists the sources."""
     from plasmacloud.backup.records import Backup
 
+    if of.strip("/") in (*_KINDS, "machines"):
+        raise ConfigError(f"--of needs one source: {of.strip('/')}/NAME", hint="see `plasma backup catalog PLACE`")
     if route := route_of(place, "backups"):
         found = CloudSettings(settings).call("GET", route, list[Backup], query={"of": of})
     else:

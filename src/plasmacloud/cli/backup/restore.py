@@ -199,6 +199,7 @@ def restore_all(
         "plasma backup fetch /mnt/nas/plasma --of metrics/default --to all.parquet   # for `plasma flaredb import`",
         "plasma backup fetch /mnt/nas/plasma --of election --to ha.backup            # for `plasma ha backup restore`",
         "plasma backup fetch /mnt/nas/plasma --of vms/web1 --to web1.qcow2",
+        "plasma backup fetch /mnt/nas/plasma --of vms/web1 --item settings --to web1.toml",
         "plasma backup fetch /mnt/nas/plasma --of buckets/photos --item 2026/cat.jpg --to cat.jpg",
     )
 )
@@ -215,8 +216,8 @@ def fetch(
 ) -> None:
     """Verify and decrypt BACKUP, or the newest verified backup, and write its contents to a file.
 
-    A VM's volume is written in qcow2 format. The command needs no cluster, and uses one only to hold the backup
-    and to record its task.
+    A VM's volume is written in qcow2 format, and its item `settings` like `plasma vm export`. The command needs no
+    cluster, and uses one only to hold the backup and to record its task.
     """
     from plasmacloud.backup.export import export_item
     from plasmacloud.backup.holds import holding

@@ -1,5 +1,6 @@
 """`plasma backup verify`: read back stored backups, and record the results at the destination and in the store."""
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +28,8 @@ from plasmacloud.cli.common.settings import Settings
 def verify(settings: Settings, place: str, key_file: Path | None, s3_credentials: Path | None, **check: Any) -> None:
     """Read back all backups of all sources in PLACE, and record the results.
 
-    With BACKUP, only that backup is verified, and with --of alone the source's newest one.
+    With BACKUP, only that backup is verified, and with --of alone the source's newest one. Verifying all of a
+    copy needs no cluster.
 
     Exit code 7 means that a backup cannot be restored, or could not be checked. Backups under another key fail only if
     their checksum is wrong or a chunk is missing, but the key must open the newest backup of the store.
@@ -36,9 +38,14 @@ def verify(settings: Settings, place: str, key_file: Path | None, s3_credentials
         CloudSettings(settings).follow(route, check)
         return
     from plasmacloud.backup.encryption import read_key
-    from plasmacloud.backup.readback import BackupCheck, Readback
+    from plasmacloud.backup.management.copy_retention import read_copy_retention
+    from plasmacloud.backup.readback import BackupCheck, Readback, verify_all
+    from plasmacloud.backup.selection import Selection
 
     key, home = None if key_file is None else read_key(key_file), open_place(settings, place, s3_credentials)
+    if not (check["of"] or check["name"] or check["boot"]) and asyncio.run(read_copy_retention(home)) is not None:
+        asyncio.run(verify_all(None, home, key, Selection(named=(), tls=None), errors.say, click.echo))
+        return
     settings.run(
         lambda client: Readback(client, home, key, settings.tls, errors.say, click.echo).run(BackupCheck(**check))
     )

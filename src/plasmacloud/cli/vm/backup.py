@@ -11,7 +11,7 @@ from plasmacloud.cli.backup.options import FORCE_RELEASE, HOLD, TRUST_DISK
 from plasmacloud.cli.backup.restore_output import confirm_overwrite, describe_holds, show_plan, show_result
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
-from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import Columns, emit, format_time, print_listing, print_result, safe
 from plasmacloud.cli.vm.options import vm_argument
 from plasmacloud.cli.vm.undo import asking_if_permanent, no_undo_option
@@ -22,7 +22,11 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-@click.group(cls=LazyGroup, epilog=examples("plasma vm backup create web1", "plasma vm backup list web1"))
+@click.group(
+    cls=LazyGroup,
+    lazy={"delete": Lazy("plasmacloud.cli.backup.delete:delete_of_vm", "Delete one backup.")},
+    epilog=examples("plasma vm backup create web1", "plasma vm backup list web1"),
+)
 def backup() -> None:
     """Back up a VM to the cluster's backup destination, and restore its backups.
 

@@ -9,6 +9,7 @@ from plasmacloud.backup.jobs.model import Job, JobSettings, jobs_in, snapshot_jo
 from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.base.units import counted
 from plasmacloud.console.web import components, paging, vm_tabs
+from plasmacloud.console.web.deleted_vm_backups import deleted_vm_backups
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.forms.job_forms import selected_vms
 from plasmacloud.console.web.layout import Page
@@ -78,6 +79,7 @@ def backups_page(scene: PageContext) -> Page:
                 row=row,
                 nothing="No VM has data to back up yet.",
             ),
+            "deleted-vms": deleted_vm_backups(scene),
         },
     )
 

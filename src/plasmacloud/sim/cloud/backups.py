@@ -2,6 +2,7 @@
 
 One command runs at a time, in a process that may be killed or lose power. After each, every backup that counts as
 verified is read, and must hold the bytes of one moment of the attempt that finished it. Every held backup must exist.
+A copy of the folder must keep what it has received, whatever happens to its origin.
 Twins are further names for the same disk, whose backups borrow chunks while their lender is backed up and pruned.
 """
 
@@ -21,6 +22,9 @@ from plasmacloud.backup.creation import take_backup
 from plasmacloud.backup.destinations import BackupDestination, FolderDestination
 from plasmacloud.backup.holds import hold_backup, holding, release_backup
 from plasmacloud.backup.integrity import check_source
+from plasmacloud.backup.management.copy_retention import CopyRetention
+from plasmacloud.backup.management.copying import copy_backups
+from plasmacloud.backup.management.deletion import Selected, delete_backups
 from plasmacloud.backup.pruning import prune_source, remove_backups
 from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.records import BY_COMMAND, Backup
@@ -44,6 +48,7 @@ from plasmacloud.vmc.model.records import VMS
 
 _VM, _RESTORED = "db", "restored"
 FOLDER = f"/backups/vms/{_VM}"
+_ORIGIN, _VAULT = FolderDestination(Path(FOLDER).parents[1]), FolderDestination(Path("/vault"))
 _COMMAND_S = 25.0
 """The operator interrupts a command that takes longer."""
 _Command = Callable[[Client], Awaitable[object]]
@@ -88,6 +93,7 @@ class BackupCloud(DiskCloud):
         self._twins = {name: _Twin(name) for name in ("twin1", "twin2")}
         self._damaged_chunks: set[str] = set()
         self._held: dict[str, Backup] = {}  # by holder
+        self._copied: set[tuple[str, str]] = set()  # the source and name of each copy that was read intact
         self._turn = asyncio.Lock()
         await super().start()
 
@@ -150,7 +156,8 @@ class BackupCloud(DiskCloud):
         async with twin.place.blobs() as blobs:
             for backup in await twin.place.backups():
                 for chunk in await read_list(blobs, backup.name) or ():
-                    if await blobs.read(f"chunks/{chunk}", (0, 1)) is None:
+                    folder, _, number = chunk.partition("/")
+                    if number not in await blobs.names(f"chunks/{folder}"):  # A read may hit a bad sector.
                         raise Violation("backup-restores", f"{twin.below}/{backup.name} has lost the chunk {chunk}")
 
     async def _read(self, place: BackupDestination, source: _TimedSource, backup: Backup) -> Restorable | None:
@@ -241,6 +248,56 @@ class BackupCloud(DiskCloud):
         name, other_name = rng.sample(sorted(self._twins), 2)
         twin, other, delay_s = self._twins[name], self._twins[other_name], rng.choice((0.0, rng.uniform(0, 0.3)))
         twin.relatives = rng.sample([_VM, other_name], 2)
+        self._in_turn(run)
+
+    async def _delete(self, rng: random.Random) -> None:
+        """Delete any backup, also the newest or a held one. The others must stay intact."""
+
+        async def delete(client: Client, doomed: Backup) -> None:
+            await delete_backups(client, [Selected(str(_ORIGIN), _ORIGIN, self._source.below, [doomed])])
+            if doomed.name in {each.name for each in await self._place.backups()}:
+                raise Violation("backup-restores", f"{doomed.name} is still listed after its deletion")
+            self.note("backup-deleted")
+
+        async def run() -> None:
+            if self._restorable:
+                doomed = rng.choice(self._restorable).backup
+                await self._persist(lambda interruption: self._run(lambda it: delete(it, doomed), interruption), rng)
+
+        self._in_turn(run)
+
+    async def _copy(self, rng: random.Random) -> None:
+        """Bring the copy up to date. With a retention of 0, only the newest copy of each source must stay."""
+
+        async def check(_client: Client) -> None:
+            intact = set()
+            for source in (self._source, *self._twins.values()):
+                place = _VAULT.below(source.below)
+                try:
+                    read = [await self._read(place, source, each) for each in await place.backups()]
+                except PlasmaError as error:
+                    raise Violation("backup-restores", f"a copied backup cannot be read: {error}") from error
+                intact |= {(source.below, each.backup.name) for each in read if each}
+                owed = {name for below, name in self._copied if below == source.below}
+                if not rules.keep_for_s:
+                    owed &= {each.name for each in (await place.backups())[:1]}
+                if lost := {name for name in owed if (source.below, name) not in intact}:
+                    raise Violation("backup-restores", f"the copy of {source.below} has lost {min(lost)}")
+            self._copied = intact
+            if intact:
+                self.note("copied-backup-read")
+
+        async def attempt(interruption: random.Random | None) -> None:
+            await self._run(lambda _: copy_backups(_ORIGIN, _VAULT, rules), interruption)
+            self._machine.drive.heal()
+            await self._run(check, None)
+
+        async def run() -> None:
+            if not self._restorable:
+                await self._run(self._take, None)
+            await self._persist(attempt, rng)
+
+        rules = rng.choice((CopyRetention(), CopyRetention(keep_for_s=0, monthly=0)))
         self._in_turn(run)
 
     async def _hold(self, rng: random.Random) -> None:
@@ -391,6 +448,8 @@ class BackupCloud(DiskCloud):
         "slow-backup": (2, _slow_destination),
         "share-chunks": (4, _share_chunks),
         "prune": (1, _prune),
+        "delete-backup": (1.5, _delete),
+        "copy-backups": (3, _copy),
         "hold-backup": (2, _hold),
         "verify-backups": (0.5, _verify),
         "restore-in-place": (4, _restore_in_place),

@@ -6,6 +6,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.markup import Markup, el
+from plasmacloud.console.web.forms.backup_deletion_forms import BACKUP_DELETION_FORMS
 from plasmacloud.console.web.forms.host_forms import HOST_FORMS
 from plasmacloud.console.web.forms.iam_forms import IAM_FORMS
 from plasmacloud.console.web.forms.job_forms import JOB_FORMS
@@ -18,7 +19,16 @@ from plasmacloud.console.web.page_context import PageContext
 
 FORMS: Final[Mapping[str, Form]] = {
     form.command: form
-    for form in (*VM_FORMS, *LOGIN_FORMS, *STORAGE_FORMS, *JOB_FORMS, *NETWORK_FORMS, *HOST_FORMS, *IAM_FORMS)
+    for form in (
+        *VM_FORMS,
+        *LOGIN_FORMS,
+        *STORAGE_FORMS,
+        *BACKUP_DELETION_FORMS,
+        *JOB_FORMS,
+        *NETWORK_FORMS,
+        *HOST_FORMS,
+        *IAM_FORMS,
+    )
 }
 LOCKED: Final = "This VM has deletion protection."
 

@@ -24,7 +24,9 @@ function holdCell(backup, mayHold) {
   const isHeld = holds.some((hold) => hold.holder === "operator");
   const button = element("button", { type: "button" }, isHeld ? "Release" : "Hold");
   Object.assign(button.dataset, { form: `vm backup ${isHeld ? "release" : "hold"}`, values: JSON.stringify({ vm: backup.vm, backup: backup.name }) });
-  return element("div", { className: "acts" }, visible(text.join("; ")), mayHold && backup.available ? button : null);
+  const remove = element("button", { type: "button", className: "risky", disabled: holds.length > 0 }, "Delete");
+  Object.assign(remove.dataset, { form: "vm backup delete", values: JSON.stringify({ vm: backup.vm, backup: backup.name, destination: backup.destination }) });
+  return element("div", { className: "acts" }, visible(text.join("; ")), ...mayHold && backup.available ? [button, remove] : []);
 }
 
 function cells(backup) {
@@ -38,7 +40,7 @@ function cells(backup) {
 }
 
 export function start(panel, signal) {
-  document.addEventListener("request-done", (event) => event.detail.endsWith("/hold") && load(panel), { signal });
+  document.addEventListener("request-done", (event) => /\/backups\/[^/]+(\/hold)?$/.test(event.detail) && load(panel), { signal });
   return load(panel);
 }
 

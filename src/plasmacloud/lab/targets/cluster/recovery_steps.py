@@ -1,6 +1,11 @@
-"""The steps of ``disaster-recovery``: all machines and disks are destroyed, and rebuilt from a backup and its key."""
+"""The steps of ``disaster-recovery``: all machines and disks are destroyed, and rebuilt from a backup and its key.
 
+The destination is wiped too, so the backup is a copy that was pulled from it.
+"""
+
+import asyncio
 import secrets
+import shutil
 import time
 from typing import Any
 
@@ -27,18 +32,20 @@ async def drive_recovery(rig: ClusterRig) -> None:
     printed, backed_up_s = printed_ticks(rig, "db"), time.monotonic()
     await rig.plasma("h1", "backup", "run", place, *key, "--machine", "h1", "--vms", "db")
     await rig.plasma("h1", "backup", "status")
+    await rig.plasma("h1", "backup", "copy", place, vault := rig.data / "vault")
 
     rig.progress.doing = "destroying everything"
     await rig.power_cycle(wipe=True)
     rig.measure("rpo_ms", backed_up_s)
+    await asyncio.to_thread(shutil.rmtree, place)
     left = sorted(entry.name for entry in rig.data.glob("h?"))
     rig.observe("destroyed", f"{len(left)} machines have any file left", ok=not left)
 
     began_s = time.monotonic()
-    await rig.init_and_join(("--from-backup", place, *key), ("--disks-lost",))
+    await rig.init_and_join(("--from-backup", vault, *key), ("--disks-lost",))
     await rig.plasma("h1", "iam", "review", "--accept")
     rig.progress.doing = "restoring"
-    await rig.plasma("h1", "backup", "restore-all", place, *key)
+    await rig.plasma("h1", "backup", "restore-all", vault, *key)
     await until_ticking(rig, "db")
     rig.measure("rto_ms", began_s)
     resumed_after = min(tick.counter for tick in printed_ticks(rig, "db")) - 1

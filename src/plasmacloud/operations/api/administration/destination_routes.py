@@ -1,4 +1,4 @@
-"""The routes that list, verify, prune and restore the backups at one of the cluster's destinations.
+"""The routes that list, verify, delete and restore the backups at one of the cluster's destinations.
 
 A caller names no path and no key, and reaches only this cluster's part of a declared destination.
 """
@@ -7,12 +7,14 @@ import re
 from typing import Annotated, Any, Final
 
 import msgspec
-from litestar import Controller, get, post
+from litestar import Controller, delete, get, post
 from litestar.params import QueryParameter
 from litestar.types import Scope
 
 from plasmacloud.backup.catalog.registry import Destination, NoSuchDestination, existing_home
 from plasmacloud.backup.destinations import BackupDestination
+from plasmacloud.backup.management.contents import Contents, read_contents
+from plasmacloud.backup.management.deletion import DeletedBackup, delete_backups, select_named
 from plasmacloud.backup.pruning import Pruning, prune_destination
 from plasmacloud.backup.readback import BackupCheck, Readback
 from plasmacloud.backup.services.bucket_restore import BucketRestore
@@ -26,6 +28,7 @@ from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.records import OPERATOR
 from plasmacloud.operations.api.administration.access import CHANGE, READ
 from plasmacloud.operations.api.administration.s3_routes import open_metadata
+from plasmacloud.operations.api.backup_deletion_routes import DryRun, deletion_refusals
 from plasmacloud.operations.api.backup_routes import Backups
 from plasmacloud.operations.api.long_requests import LongRequest, following
 from plasmacloud.vmc.api.pool_access import PoolAccess
@@ -53,6 +56,33 @@ class DestinationRoutes(Controller):
         source = _checked_source(of)
         _, home = await _open(destination, client, backups)
         return [msgspec.to_builtins(each) for each in await home.below(source).backups()]
+
+    @get("/contents", summary="Show the space and the locks of a destination", **READ)
+    async def get_contents(self, destination: str, client: Client, backups: Backups, scope: Scope) -> Contents:
+        """Return each source with the size of its files, and the end of its newest backup's object lock."""
+        actor_of(scope).require_in("backup.read", EVERYWHERE)
+        return await read_contents((await _open(destination, client, backups))[1])
+
+    @delete("/backups", summary="Delete backups of a source", **CHANGE)
+    async def delete_stored_backups(
+        self,
+        destination: str,
+        client: Client,
+        pools: PoolAccess,
+        backups: Backups,
+        scope: Scope,
+        name: Annotated[str, QueryParameter(name="name", description="A backup, or a deleted source's identity.")],
+        of: Annotated[str, QueryParameter(description="A source such as buckets/NAME. Default: the store.")] = "",
+        dry_run: DryRun = False,
+    ) -> list[DeletedBackup]:
+        """Delete them and the chunks that only they use, unless one of them is held or locked."""
+        actor_of(scope).require_in("backup.delete", EVERYWHERE)
+        source = _checked_source(of)
+        current_notes().details = f"{'dry run: ' * dry_run}{name} of {source or 'the store'}"
+        declared, home = await _open(destination, client, backups)
+        with deletion_refusals():
+            selection = await select_named(client, pools.tls, declared.place, home, source, name)
+            return await delete_backups(client, selection, dry_run=dry_run)
 
     @post("/verify", summary="Read back stored backups", **CHANGE)
     async def verify_backups(

@@ -92,9 +92,9 @@ async def restore_in_place(storm: Storm, step: Step) -> None:
     await ensure_running(storm, step.vm)
 
 
-@operation()
+@operation("DELETE /v1/vms/{name}/backups/{backup}")
 async def repair_backup(storm: Storm, step: Step) -> None:
-    """Damage one of the VM's backups, let a verification find that, and take a new backup, which must be good."""
+    """Damage one of the VM's backups, let a verification find that, take a good one, and delete the damaged one."""
     await back_up(storm, step)
     backup, place = await _choose(storm, step), storm.deployment.backups
     await storm.faults_end()
@@ -110,6 +110,7 @@ async def repair_backup(storm: Storm, step: Step) -> None:
     status, _ = await storm.plasma("backup", "verify", place, backup.name, "--of", f"vms/{step.vm}")
     storm.journal.check("truth/backup-verify", "" if status else f"a damaged backup of {step.vm} passed verification")
     await back_up(storm, step)
+    await insist(storm, f"DELETE /v1/vms/{step.vm}/backups/{backup.name}")  # The new one shares its chunks.
 
 
 @operation(

@@ -1,0 +1,1 @@
+"""Lists, deletes and copies stored backups. None of this needs their key."""
