@@ -253,6 +253,15 @@ def test_objects_whose_keys_are_unavailable_are_reported(s3, bucket, call, back_
     assert keys(s3, "readable") == ["plain"]
 
 
+def test_an_unencrypted_destination_does_not_get_sse_s3_objects(s3, bucket, call, back_up, restore):
+    for key, sealed_key in (("master", b"S" + bytes(40)), ("plain", b"")):
+        s3.put_object(Bucket=bucket, Key=key, Body=b"data")
+        edit_head(call, bucket, key, sealed_key=sealed_key)
+    backup = back_up(bucket, kind=lambda *arguments: BucketSource(*arguments).without_sse_s3())
+    assert "this destination has no key" in backup.problem
+    assert list(restore(bucket, "--as", "without-sse", code=7)["missing"]) == ["master"]
+
+
 def test_a_restore_does_not_overwrite_the_replica(objects, s3, bucket, call, back_up, restore):
     s3.create_bucket(Bucket="offsite")
     s3.put_object(Bucket="offsite", Key="ledger", Body=b"Tuesday")
