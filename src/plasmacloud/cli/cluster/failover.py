@@ -47,7 +47,7 @@ def set_lease(settings: CloudSettings, lease: float | None, restart_delay: float
     """Set the restart delay or the lease of all hosts, without restarting guests.
 
     A network interruption that is shorter than the restart delay restarts no VM. VMs restart without the delay if
-    there is evidence that their host is dead, such as silence on two links. New clusters have a delay of 15s.
+    there is evidence that their host is dead, such as silence on two links. The default delay is 15s.
 
     The lease decides when an unreachable host pauses its guests and loses its primary replicas. A longer lease
     therefore also stalls other hosts' writes for longer. The setting overrides `plasma host run --lease`.
