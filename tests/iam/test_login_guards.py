@@ -360,6 +360,7 @@ async def test_after_a_restore_no_credential_works_until_the_review_which_ends_a
     for token in (iam.bob, *tokens.values()):
         refusal = await iam.send(token, "GET /v1/whoami")
         assert (refusal.status_code, "plasma iam review" in refusal.text) == (503, True)
+        assert refusal.json()["type"].endswith(":access-suspended")
     for attempt in (
         iam.sessions.log_in("bob", PASSWORD),
         iam.sessions.check_password("bob", PASSWORD),

@@ -24,9 +24,10 @@ from plasmacloud.identity.projects import project_of, short_name
 from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.identity.request_notes import current_notes, format_check, note_check
 from plasmacloud.identity.secret_tokens import without_secrets
-from plasmacloud.identity.verifier import RECENT_LOGIN_S, Caller, Stale, Verifier
+from plasmacloud.identity.verifier import RECENT_LOGIN_S, Caller, Stale, Suspended, Verifier
 
-STALE: Final = ProblemKind("identities-stale", 503, "The IAM data is too old to be trusted")
+STALE: Final = ProblemKind("identities-stale", 503, "The IAM data has been unavailable for too long")
+SUSPENDED: Final = ProblemKind("access-suspended", 503, "The access of the restored cluster has not been reviewed")
 LOGIN_TOO_OLD: Final = ProblemKind("recent-login-required", 403, "This call needs a recent login")
 
 INTERACTIVE_S: Final = 12 * 3600.0
@@ -186,7 +187,7 @@ class IdentityGuard:
         except TokenRefused as refused:
             raise Problem(UNAUTHENTICATED, str(refused), hint=refused.hint or "plasma login NAME") from None
         except Stale as stale:
-            raise Problem(STALE, str(stale), hint=stale.hint) from None
+            raise Problem(SUSPENDED if isinstance(stale, Suspended) else STALE, str(stale), hint=stale.hint) from None
         hint = "send the header 'Authorization: Bearer TOKEN'; `plasma token show` prints one"
         raise Problem(UNAUTHENTICATED, "authentication required", hint=hint)
 

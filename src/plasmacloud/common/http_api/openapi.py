@@ -85,7 +85,7 @@ def _add_refusals(operation: Json, handler: HTTPRouteHandler, *, guarded: bool) 
         operation |= {"x-plasma-action": action} if action else {}
         refusals[401] = "This call needs a token or a client certificate (unauthenticated)"
         refusals[403] = "This call is not allowed (forbidden)"
-        refusals[503] = "The IAM data has been unavailable for too long (identities-stale)"
+        refusals[503] = "The IAM data is too old (identities-stale), or awaits its review (access-suspended)"
     else:
         operation["security"] = []
     if "requestBody" in operation:
