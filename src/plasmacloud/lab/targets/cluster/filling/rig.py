@@ -17,7 +17,7 @@ from plasmacloud.lab.targets.cluster.storm.faults.repetition import repeating
 from plasmacloud.lab.targets.cluster.storm.healing import heal
 from plasmacloud.lab.targets.cluster.storm.inventory import read_replicas
 from plasmacloud.lab.targets.cluster.storm.operations.trash import move_to_trash, restore_from_trash
-from plasmacloud.lab.targets.cluster.storm.operations.vms import create_vm
+from plasmacloud.lab.targets.cluster.storm.operations.vms import create_vm, ensure_running
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.service_load import ServiceLoad
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, RoundFailed, Storm
@@ -109,8 +109,9 @@ class FillingRig(DeploymentRig):
         await create_vm(storm, Step(1, "launch", _DELETED))
         await move_to_trash(storm, _DELETED)
         await restore_from_trash(storm, _DELETED)
-        await audit_contents(storm, [_DELETED])
+        await ensure_running(storm, _DELETED)
         await move_to_trash(storm, _DELETED)
+        storm.capture(_DELETED)  # This judges the data that the second boot has found.
         storm.facts.apply(storm.facts.removal(f"vm/{_DELETED}"))
         storm.consoles.forget(storm.disks.pop(_DELETED).uuid)
 
