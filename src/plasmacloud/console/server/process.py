@@ -6,6 +6,7 @@ import ssl
 from collections.abc import Coroutine, Sequence
 from typing import Final
 
+from plasmacloud.backup.jobs.snapshots import run_snapshot_jobs
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.tls import TlsFiles
@@ -90,7 +91,8 @@ async def serve(
         stop_on_signals(stop, log=log)
         log.info("serving", url=access.listen.url_with("https" if access.tls else "http"))
         polls = poll_usage(live, tls), poll_services(client, live, tls), live.keep_surveying(client, tls)
-        looking = asyncio.create_task(_together(live.run(client), _examine(client, live, tls), *polls))
+        jobs = run_snapshot_jobs(client, tls)  # The console may be the cluster's only API server.
+        looking = asyncio.create_task(_together(live.run(client), _examine(client, live, tls), jobs, *polls))
         serving = asyncio.create_task(http.serve(sockets=[listener]))
         try:
             await asyncio.wait({looking, serving}, return_when=asyncio.FIRST_COMPLETED)
