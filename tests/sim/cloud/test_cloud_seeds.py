@@ -57,7 +57,7 @@ def test_a_seed_has_no_new_failure(run, profile, seed):
         ),
         ("restores", {"recover": "live-restore-finished"}),
         ("hosts", {"hot-plug": "volume-plugged", "migrate": "migration-completes", "lose-safe-host": "safe-host-lost"}),
-        ("hosts", {"undelete-vm": "vm-undeleted"}),
+        ("hosts", {"reuse-name": "vm-undeleted"}),
         ("sites", {"inspect-standby": "standby-read", "switch-over": "switchover", "promote": "promotion"}),
         pytest.param(
             "sites",

@@ -105,6 +105,9 @@ async def _suspend_failover(cloud: "HostCloud", rng: random.Random) -> str:
 
 
 async def _reuse_name(cloud: "HostCloud", rng: random.Random) -> str:
+    """Delete a VM, whose name then goes to a new VM or back to itself."""
+    if rng.random() > 0.5:
+        return await _delete_by_mistake(cloud, rng)
     if (spec := cloud.records(VMS, VmSpec).get(_SCRATCH)) and not spec.deleted:
         purge = rng.random() < 0.5
         cloud.command(lambda client: vms.delete(client, _SCRATCH, force=True, purge=purge))
@@ -123,7 +126,7 @@ async def _delete_by_mistake(cloud: "HostCloud", rng: random.Random) -> str:
         await _undelete(cloud, client, [name])
 
     cloud.command(command)
-    return f"{name} for {lasts_s:.1f} s"
+    return f"deletes {name}, and restores it after {lasts_s:.1f} s"
 
 
 async def _undelete(cloud: "HostCloud", client: Client, names: Collection[str]) -> None:
@@ -168,7 +171,6 @@ STEPS: dict[str, tuple[float, Action]] = {
     "restart-vm": (1, _on_vm(lambda client, vm, _: vms.restart(client, vm))),
     "hot-plug": (3, _on_vm(_hot_plug)),
     "reuse-name": (1, _reuse_name),
-    "undelete-vm": (1, _delete_by_mistake),
     "drain": (1, _on_host(lambda client, host, rng: hosts.drain(client, host, disks=rng.random() < 0.7))),
     "undrain": (0.5, _on_host(lambda client, host, _: hosts.undrain(client, host))),
     "remove-host": (0.5, _on_host(lambda client, host, _: hosts.remove(client, host))),
