@@ -21,8 +21,10 @@ FOLDERS = (
     "tests/rpc/",
     "tests/vmc/storage/",
 )
-NEED_SOURCES = frozenset(())
-"""The modules that subclass a compiled class as they are imported. A single such test is marked ``interpreted``."""
+NEED_SOURCES = frozenset(
+    ("tests/chainfire/replica/test_batching.py", "tests/chainfire/services/test_membership_services.py")
+)
+"""The modules whose fixtures stand in for a compiled class. A single such test is marked ``interpreted``."""
 
 
 def is_compiled_module(path):

@@ -24,4 +24,4 @@ def released(version, folder):
     with tarfile.open(fileobj=BytesIO(archive.stdout)) as files:
         files.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
         files.extractall(folder)
-    return ["/usr/bin/env", f"PYTHONPATH={folder / 'src'}", sys.executable]
+    return ["/usr/bin/env", "PLASMA_COMPILED=0", f"PYTHONPATH={folder / 'src'}", sys.executable]

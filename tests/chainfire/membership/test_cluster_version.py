@@ -224,6 +224,7 @@ def test_a_cluster_restored_from_a_snapshot_has_the_snapshots_version(tmp_path: 
     assert restored.store.leases.saved() == machine.store.leases.saved(), "the leases must be restored too"
 
 
+@pytest.mark.interpreted
 def test_an_outdated_program_is_refused_before_it_joins() -> None:
     with running_membership_server("n1=127.0.0.1:1") as host:
         host.cluster.version = cluster_version.NEWEST + 1

@@ -58,6 +58,7 @@ def test_history_stays_bounded_while_the_same_keys_are_overwritten(a_turn: int) 
     store.index.check()
 
 
+@pytest.mark.interpreted
 def test_the_slice_size_follows_the_write_rate_within_fixed_bounds() -> None:
     store = new_machine().store
     budgets: list[int] = []

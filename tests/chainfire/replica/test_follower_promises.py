@@ -68,6 +68,7 @@ async def follower(directory):
         await member.close()
 
 
+@pytest.mark.interpreted
 @asynchronous
 async def test_neither_an_append_nor_its_repetition_is_acknowledged_before_a_slow_disk_has_it(tmp_path):
     async with follower(tmp_path) as (member, link):
@@ -84,6 +85,7 @@ async def test_neither_an_append_nor_its_repetition_is_acknowledged_before_a_slo
         assert (member.fatal.done(), member.wal.durable_index) == (False, 2)
 
 
+@pytest.mark.interpreted
 @asynchronous
 async def test_heartbeats_are_answered_while_the_disk_stalls(tmp_path):
     async with follower(tmp_path) as (member, link):

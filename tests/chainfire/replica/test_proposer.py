@@ -6,6 +6,8 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from plasmacloud.base.precise_timer import LoopAlarm
 from plasmacloud.chainfire.replica.proposals import ProposalQueue
 from plasmacloud.chainfire.replica.proposer import Proposer
@@ -74,6 +76,7 @@ def with_leader(check: Callable[[Any, FakeRaft, dict[int, Session]], None]) -> N
     asyncio.run(run())
 
 
+@pytest.mark.interpreted
 def test_a_batch_is_proposed_only_once_per_term() -> None:
     def check(arrive: Any, raft: FakeRaft, sessions: dict[int, Session]) -> None:
         assert arrive(batch(1, 3), batch(4, 4)) == [(1, 3), (4, 4)]
@@ -85,6 +88,7 @@ def test_a_batch_is_proposed_only_once_per_term() -> None:
     with_leader(check)
 
 
+@pytest.mark.interpreted
 def test_executed_sequence_numbers_are_proposed_again_only_for_a_new_incarnation() -> None:
     def check(arrive: Any, raft: FakeRaft, sessions: dict[int, Session]) -> None:
         sessions[OTHER] = Session(7, 5)
@@ -95,6 +99,7 @@ def test_executed_sequence_numbers_are_proposed_again_only_for_a_new_incarnation
     with_leader(check)
 
 
+@pytest.mark.interpreted
 def test_a_batch_after_a_sequence_gap_can_be_proposed_again() -> None:
     def check(arrive: Any, raft: FakeRaft, sessions: dict[int, Session]) -> None:
         assert arrive(batch(1, 1), batch(3, 4)) == [(1, 1), (3, 4)]
@@ -104,6 +109,7 @@ def test_a_batch_after_a_sequence_gap_can_be_proposed_again() -> None:
     with_leader(check)
 
 
+@pytest.mark.interpreted
 def test_a_refused_batch_can_be_proposed_again() -> None:
     def check(arrive: Any, raft: FakeRaft, sessions: dict[int, Session]) -> None:
         raft.refuses = True

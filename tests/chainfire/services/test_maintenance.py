@@ -48,6 +48,7 @@ def write(host: MembershipServer, times: int) -> None:
             put(rpc_pb2.PutRequest(key=b"k", value=b"%d" % n).SerializeToString(), timeout=DEADLINE_S)
 
 
+@pytest.mark.interpreted
 def test_a_physical_compaction_replies_only_after_the_history_is_removed() -> None:
     with running_membership_server() as host, grpc.insecure_channel(host.endpoint) as channel:
         host.compacts = False
@@ -62,6 +63,7 @@ def test_a_physical_compaction_replies_only_after_the_history_is_removed() -> No
         assert future.result(DEADLINE_S).header.revision == 51
 
 
+@pytest.mark.interpreted
 def test_a_logical_compaction_replies_before_the_history_is_removed() -> None:
     with running_membership_server() as host, grpc.insecure_channel(host.endpoint) as channel:
         host.compacts = False
@@ -70,6 +72,7 @@ def test_a_logical_compaction_replies_before_the_history_is_removed() -> None:
         assert host.machine.store.compaction is not None
 
 
+@pytest.mark.interpreted
 def test_a_physical_compaction_of_a_future_revision_is_refused() -> None:
     with running_membership_server() as host, grpc.insecure_channel(host.endpoint) as channel:
         with pytest.raises(grpc.RpcError) as refused:

@@ -66,6 +66,7 @@ def test_fill_spares_a_guests_write_also_after_a_takeover(tmp_path):
     assert not disk.arrivals.has("", 0, 13 * KIB)
 
 
+@pytest.mark.interpreted
 def test_new_primary_replicates_and_flushes_the_bits_that_it_finds_before_it_uses_them(tmp_path):
     """Its predecessor may have died after sending a bit only to this replica."""
     disk, sent = Disk(tmp_path, MIB), []

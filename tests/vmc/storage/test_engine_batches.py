@@ -52,6 +52,7 @@ def replicas(tmp_path):
         yield replicas
 
 
+@pytest.mark.interpreted
 def test_requests_that_arrive_together_share_their_sends_and_one_sync_on_each_replica(replicas, monkeypatch):
     link, guest = replicas.link(1), connect(replicas, "guest")
     link.ask(wire.FLUSH).get()
@@ -126,7 +127,7 @@ def test_a_secondary_accepts_nothing_that_arrived_behind_a_failed_write(replicas
 
 def test_cached_and_uncached_reads_of_one_pass_return_their_own_data(replicas, monkeypatch):
     guest, read_cached = connect(replicas, "guest"), replicas.primary.read_cached
-    monkeypatch.setattr(replicas.primary, "read_cached", lambda at, target: at % 3 and read_cached(at, target))
+    monkeypatch.setattr(replicas.primary, "read_cached", lambda at, target: at % 3 > 0 and read_cached(at, target))
     guest.send(*(request(wire.READ, n, n, length=CHUNK_BYTES) for n in range(12)))
     answers = {next(iter(replies(guest, 1))): guest.read(CHUNK_BYTES) for _ in range(12)}
     assert answers == {n: DATA[n : n + CHUNK_BYTES] for n in range(12)}

@@ -169,6 +169,7 @@ def test_a_crashed_primary_is_in_sync_once_it_has_what_guests_have_written_or_re
         asyncio.run(main(pair))
 
 
+@pytest.mark.interpreted
 def test_a_scattered_catch_up_neither_rests_nor_waits_for_its_checkpoint(tmp_path, monkeypatch):
     monkeypatch.setattr(resync, "SCATTERED_REGIONS", 2)
     monkeypatch.setattr(resync.Pacer, "rest", rest := mock.Mock())

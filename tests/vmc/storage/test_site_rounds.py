@@ -367,6 +367,7 @@ def test_a_round_is_discarded_if_the_disk_was_rolled_back_or_changed_around_its_
         asyncio.run(site_sessions._Source(None, None, disk, "key", before).call(rounds.Begin()))
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("fault", ["step-down", "write error", "damaged journal"])
 def test_a_round_that_the_standby_may_not_have_stored_is_not_reported(disks, monkeypatch, fault):
     source, target = disks
@@ -390,6 +391,7 @@ def test_a_round_that_the_standby_may_not_have_stored_is_not_reported(disks, mon
         assert (connection.progress.data_ns, content(target)) == (before, (NOISE, NOISE))
 
 
+@pytest.mark.interpreted
 def test_a_seal_fails_if_the_primary_replica_steps_down_during_its_flush(disks, monkeypatch):
     standby = open_standby(disks[0])
     monkeypatch.setattr(disks[0], "flush_and_wait", lambda _: standby.close())
