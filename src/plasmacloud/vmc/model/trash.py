@@ -126,7 +126,8 @@ def choose_evictions(
     def size_on(usage: FileSystemUsage, entry: Kept) -> int:
         if entry.is_snapshot:
             return usage.snapshots.get(entry.disk, 0) // snapshots[entry.disk]
-        return usage.freed_by(entry.disk)
+        counted = usage.snapshots.get(entry.disk, 0) if snapshots[entry.disk] else 0  # by its older entries
+        return max(0, usage.freed_by(entry.disk) - counted)
 
     for server, usage in (each for each in usages if each[1].level):
         lacking = max(1, usage.margins.get(Fullness.NEARFULL, 0) - usage.free_bytes)
