@@ -22,6 +22,7 @@ from plasmacloud.vmc.model.replica_status import ReplicaMove, ReplicaStatus
 from plasmacloud.vmc.model.snapshots import is_snapshot_of, parse_snapshot_image, was_imported_to
 from plasmacloud.vmc.model.space_ledger import SpaceLedger
 from plasmacloud.vmc.model.storage_records import DEFAULT_OVERCOMMIT, DEFAULT_REPLICAS, MAX_REPLICAS, Copies, DiskServer
+from plasmacloud.vmc.model.trash import is_trashed
 from plasmacloud.vmc.storage.shared.disks.drive_classes import can_store, class_capacity, is_suitable, offered_classes
 from plasmacloud.vmc.storage.shared.disks.partners import PARTNERS, choose_partners
 
@@ -349,8 +350,9 @@ class Placement:
                 loads.add(held, size, by_class)
                 self._take_space(vm.name, [copies.joining] if copies and copies.joining else [], by_class)
                 if len(held) < self.wanted(vm.name) and not vm.spec.deleted:
-                    lacking.append((copies is None, vm.spec.created_ns, vm.name, held, size, by_class))
-        for _, _, name, held, size, by_class in sorted(lacking):
+                    rank = is_trashed(vm.name), copies is None, vm.spec.created_ns  # Live VMs get the space first.
+                    lacking.append((rank, vm.name, held, size, by_class))
+        for _, name, held, size, by_class in sorted(lacking):
             orders[name] = self._order(self.inventory.vms[name], servers, loads)
             added = [server for server in orders[name] if server not in held][: self.wanted(name) - len(held)]
             loads.add(added, size, by_class)
