@@ -31,6 +31,7 @@ from plasmacloud.operations.health.snapshot import SnapshotReader
 from plasmacloud.vmc.controller.trash_expiry import OVERDUE_S, TrashExpiry
 from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.ec2.view import read_view
+from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS
 from plasmacloud.vmc.model.configuration import disks_of
 from plasmacloud.vmc.model.devices import Devices, Disk
 from plasmacloud.vmc.model.drives import FileSystemUsage
@@ -42,6 +43,7 @@ from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot
 from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.model.trash import KEEP_NS, TRASH, Kept, choose_evictions
 from plasmacloud.vmc.service import trash, vm_devices, vms
+from plasmacloud.vmc.service.ceph_pools import remove_pool
 from plasmacloud.vmc.service.snapshots.operations import list_snapshots
 from plasmacloud.vmc.service.snapshots.rollback import request_rollback
 from plasmacloud.vmc.service.vms.errors import CannotUndo
@@ -142,6 +144,28 @@ async def test_a_project_does_not_inherit_the_trash_of_an_earlier_one_of_its_nam
     cloud.erase(PROJECTS + "shop")
     create_project(cloud)
     assert not await trash.read_trash(cloud)
+
+
+@with_cloud
+async def test_only_a_global_administrator_restores_a_vm_of_a_deleted_project(cloud):
+    await cloud.ok("ann", "PUT", "/v1/vms/web@shop", VM | {"running": False})
+    await cloud.ok("ann", "DELETE", "/v1/vms/web@shop?wait=50s")
+    project = (await cloud.client.get(PROJECTS + "shop")).first
+    await cloud.client.delete(project.key)
+    (entry,) = await cloud.ok("root", "GET", "/v1/trash")
+    await cloud.refused("root", "POST", f"/v1/trash/{entry['id']}/restore", None, "there is no project")
+    await cloud.client.put(project.key, project.value)
+    await asyncio.sleep(5)  # The API has to learn of the project.
+    assert await cloud.ok("ann", "GET", "/v1/trash") == []
+    assert (await cloud.ok("root", "POST", f"/v1/trash/{entry['id']}/restore"))["vm"] == "web@shop"
+
+
+@in_virtual_time
+async def test_a_ceph_pool_is_not_removed_while_the_trash_has_one_of_its_disks():
+    cloud = VirtualCloud(write(CEPH_POOLS + "default", {}))
+    await vms.delete(cloud, "web")
+    with pytest.raises(vms.VmError, match="in the trash"):
+        await remove_pool(cloud, "default")
 
 
 @pytest.mark.parametrize("ending", ["restore", "purge"])
@@ -253,6 +277,15 @@ def test_the_oldest_entries_make_room_for_a_drive_or_a_project(free_bytes, quota
     drives = usage({"a": 4, "d": 4, "live": 50}, free_bytes, snapshots={"live": 4}), usage({"b": 1}, 90)
     server = DiskServer(name="s", pool="default", address="", file_systems=drives)
     assert "".join(sorted(choose_evictions(kept, [server], {"shop": quota}, leaving))) == evicted
+
+
+def test_a_vm_and_its_deleted_disk_count_once_against_the_quota():
+    """This is what `terraform destroy` leaves of an instance with a large volume."""
+    kept = [Kept("volume", 1, "shop", "default", "db", is_snapshot=True)]
+    kept += [Kept("instance", 2, "shop", "default", "db", is_snapshot=False)]
+    drive = usage({"db": 1}, 90, snapshots={"db": 6})
+    server = DiskServer(name="s", pool="default", address="", file_systems=(drive,))
+    assert [list(choose_evictions(kept, [server], {"shop": quota})) for quota in (7, 6)] == [[], ["volume"]]
 
 
 @with_cloud

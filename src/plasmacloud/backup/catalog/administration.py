@@ -90,7 +90,7 @@ async def delete_destination(client: Client, destination: Destination) -> None:
         raise ConfigError(f"these jobs use {destination.label}: {', '.join(users)}", hint="change or delete them first")
     if restoring := await _restored_from(client, destination):
         problem = f"these VMs are still being restored from {destination.label}: {', '.join(restoring)}"
-        raise ConfigError(problem, hint="wait for that to finish, restore them from elsewhere, or delete them")
+        raise ConfigError(problem, hint="wait for that to finish, restore them from elsewhere, or purge them")
     if all(each.place != destination.place for each in others):
         await forget_place(client, destination.place)
     tables = [JOBS + job.name for job in jobs if job.table and job.table.place == destination.place]
@@ -99,7 +99,7 @@ async def delete_destination(client: Client, destination: Destination) -> None:
 
 async def _restored_from(client: Client, destination: Destination) -> list[str]:
     """Return the VMs whose live restore needs a destination of this name, and so perhaps its stored key."""
-    status, vms = await read_replica_status(client), (await read_inventory(client)).vms
+    status, vms = await read_replica_status(client, with_trash=True), (await read_inventory(client)).vms
     requests = [(name, vm.spec.rollback) for name, vm in vms.items() if vm.spec and not vm.spec.deleted]
     requests += [(it.vm, now.rollback) for it in status.copies.values() if (now := status.restore(it))]
     return sorted({vm for vm, it in requests if (to := parse_live_restore(it)) and to.destination == destination.label})

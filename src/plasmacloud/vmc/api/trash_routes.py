@@ -11,6 +11,7 @@ from plasmacloud.client import Client
 from plasmacloud.common.http_api.guard import actor_of, lists, require, require_no_gain
 from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.identity.projects import project_of, qualify
+from plasmacloud.identity.records import EVERYWHERE
 from plasmacloud.vmc.api.bodies import ProjectFilter
 from plasmacloud.vmc.service import trash
 from plasmacloud.vmc.service.trash import RestoredEntry, TrashEntry
@@ -29,8 +30,7 @@ class TrashRoutes(Controller):
     @get("/", summary="List deleted VMs and disks", responses=refusals(STORE), opt=lists("vm.read"))
     async def list_trash(self, client: Client, scope: Scope, project: ProjectFilter = "") -> list[TrashEntry]:
         """Return the entries that the caller may read, oldest first."""
-        entries = (found.entry for found in await trash.read_trash(client))
-        return [it for it in entries if in_project(it.vm, project) and sees_vm(actor_of(scope), it.vm)]
+        return [found.entry for found in await _read_visible(client, scope) if in_project(found.entry.vm, project)]
 
     @post(
         "/{entry:str}/restore",
@@ -61,8 +61,14 @@ class TrashRoutes(Controller):
         await trash.purge(client, found)
 
 
+async def _read_visible(client: Client, scope: Scope) -> list[trash.Found]:
+    actor = actor_of(scope)
+    entries = await trash.read_trash(client, with_deleted_projects=actor.may_in("cluster.admin", EVERYWHERE))
+    return [found for found in entries if sees_vm(actor, found.entry.vm)]
+
+
 async def _find(client: Client, scope: Scope, entry_id: str) -> trash.Found:
-    for found in await trash.read_trash(client):
-        if found.entry.id == entry_id and sees_vm(actor_of(scope), found.entry.vm):
+    for found in await _read_visible(client, scope):
+        if found.entry.id == entry_id:
             return found
     raise trash.NotInTrash(entry_id)

@@ -13,12 +13,15 @@ from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, Txn, delete, mod_revision, put
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.ceph_pools import CANNOT_CREATE_USERS, CEPH_CANDIDATES, CEPH_CHECKS, CEPH_POOLS, CephPool
-from plasmacloud.vmc.model.records import POOLS, SERVERS, decode_record
+from plasmacloud.vmc.model.inventory import InventoryReader
+from plasmacloud.vmc.model.records import POOLS, SERVERS, VMS, decode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.model.storage_records import PoolRecord
+from plasmacloud.vmc.model.trash import is_trashed
 from plasmacloud.vmc.service.machine_loss import join_names
 from plasmacloud.vmc.service.pool_capacity import POOL_ALLOCATIONS
 from plasmacloud.vmc.service.vms import NoSuchPool, VmError, read_inventory
+from plasmacloud.vmc.service.vms.live_inventory import read_records
 
 CHECK_S: Final = 120.0
 _POLL_S: Final = 0.2
@@ -130,9 +133,14 @@ async def remove_pool(client: Client, name: str) -> None:
         raise NoSuchPool(f"there is no Ceph pool {name!r}", hint=hint)
     allocations = POOL_ALLOCATIONS + name
     latest = (await client.get(allocations)).first
-    if vms := [vm.name for vm in (await read_inventory(client)).vms.values() if vm.spec and vm.spec.pool == name]:
-        hint = "delete those VMs, or use `plasma vm move`"
+    inventory = InventoryReader(with_trash=True).read(await read_records(client, VMS))
+    users = [vm.name for vm in inventory.vms.values() if vm.spec and vm.spec.pool == name]
+    if vms := [each for each in users if not is_trashed(each)]:
+        hint = "delete those VMs with --purge, or use `plasma vm move`"
         raise VmError(f"the pool {name!r} still has the disks of {join_names(vms)}", hint=hint)
+    if users:  # Nothing could restore or purge them afterwards, so their data would stay in Ceph.
+        hint = "purge them with `plasma trash purge`, and wait until the pool has deleted them"
+        raise VmError(f"the pool {name!r} still has the disks of VMs that are in the trash", hint=hint)
     unused = mod_revision(allocations) == (latest.mod_revision if latest else 0)
     removal = delete(CEPH_POOLS + name), delete(POOLS + name), delete(f"{SERVERS}{name}/", prefix=True)
     if not (await client.txn(Txn().when(unused).then(*removal, put(allocations, b"")))).succeeded:

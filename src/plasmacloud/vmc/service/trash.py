@@ -106,12 +106,13 @@ class RestoredEntry(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []
 
 
-async def read_trash(client: "Client") -> list[Found]:
-    """Return all entries, oldest first."""
+async def read_trash(client: "Client", *, with_deleted_projects: bool = False) -> list[Found]:
+    """Return the entries, oldest first. Those of deleted projects are only for the cluster's administrators."""
     view = await read_records(client, TRASH, SNAPSHOTS, records.VMS, records.COPIES)
     projects: View | None = None
-    with unless_denied():
-        projects = await read_prefixes(client, PROJECTS)
+    if not with_deleted_projects:
+        with unless_denied():
+            projects = await read_prefixes(client, PROJECTS)
     return entries_in(view, projects, await read_store_id(client))
 
 
