@@ -100,6 +100,13 @@ async def add_image(plane):
 
 
 def read(site, token, url):
+    """Return an answer. A scrape gives up on a slow store after a second, and then has nothing to search."""
+    return wait_until(
+        lambda: "plasma_vmc_store_up 0" not in (text := read_once(site, token, url)) and [text], "the store answers"
+    )[0]
+
+
+def read_once(site, token, url):
     """Return the body of any answer, or the first message of a stream, with the store's records decoded."""
     with site.http.stream("GET", url, headers={"Authorization": f"Bearer {token}"}) as answer:
         if "event-stream" not in answer.headers.get("content-type", ""):

@@ -28,7 +28,7 @@ from plasmacloud.vmc.model.scrubs import ScrubRun, ScrubStatus
 from plasmacloud.vmc.model.site_roles import OBSERVATIONS
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot
 from plasmacloud.vmc.model.storage_records import Copies, DiskServer, PoolRecord
-from plasmacloud.vmc.model.trash import TRASH, TrashedVm
+from plasmacloud.vmc.model.trash import TRASH, TrashedVm, is_trashed
 from plasmacloud.vmc.service.events import InventoryEvent
 from plasmacloud.vmc.service.image_sharing import is_shared
 
@@ -54,6 +54,8 @@ def sees_cluster(actor: Actor) -> bool:
 
 
 def sees_vm(actor: Actor, name: str) -> bool:
+    if is_trashed(name) and actor.denied_projects("vm.read"):  # Its name no longer tells its project.
+        return False
     return actor.may("vm.read", name)
 
 
