@@ -21,6 +21,7 @@ READERS = {
     "cluster": "records",
     "common/s3_protocol": "access_keys key_scopes",
     "election": "postgres_session",
+    "election/server": "probe_etcd",
     "flaredb/node": "split_fence store_directory",
     "flaredb/promql": "rollup_series rollups",
     "flaredb": "records restored_placement rollup_state",

@@ -1,11 +1,13 @@
 """The probe endpoint on etcd or ChainFire, where fencing is one more comparison in the write transaction."""
 
+import contextlib
+
 import msgspec
 
 from plasmacloud.client import Client, ClientError, OutcomeUnknown, Txn, get, put
 from plasmacloud.client.types import RangeResult
 from plasmacloud.election.errors import StaleEpoch
-from plasmacloud.election.etcd_keys import TIMELINE, child_name, epoch_name, fence
+from plasmacloud.election.etcd_keys import TIMELINE, child_name, child_prefix, epoch_name, fence
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.server.probe import WRITE_TIMEOUT_S, ProbeValue, WriteNotExecuted, WriteOutcomeUnknown
 
@@ -41,14 +43,16 @@ class EtcdProbe:
         return ProbeValue(key, value, str(epoch), found.kvs[0].version)
 
     async def get(self, key: str) -> ProbeValue | None:
+        names = {self._name(key), child_prefix(self._election, "probe") + key}  # Releases up to 0.3.0 stored it unescaped.
         try:
-            kv = (await self._client.get(self._name(key))).first
+            candidates = [kv for name in names for kv in await self._client.get(name)]
         except ClientError as error:
             raise WriteNotExecuted(str(error)) from error
-        if kv is None:
-            return None
-        stored = msgspec.json.decode(kv.value, type=_Stored)
-        return ProbeValue(key, stored.value, stored.epoch, kv.version)
+        for kv in sorted(candidates, key=lambda kv: -kv.mod_revision):
+            with contextlib.suppress(msgspec.DecodeError):  # The unescaped key may belong to another election.
+                stored = msgspec.json.decode(kv.value, type=_Stored)
+                return ProbeValue(key, stored.value, stored.epoch, kv.version)
+        return None
 
     async def warm_up(self) -> None:
         """Open the connection by reading a key."""
