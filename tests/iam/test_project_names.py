@@ -140,7 +140,7 @@ def leaks(site, token):
 
 def test_the_search_finds_the_marker_for_an_administrator(site):
     expected = {"/v1/vms", "/v1/doctor", "/v1/what-if", "/metrics", "/v1/state/stream", "/v1/s3/buckets", "/activity"}
-    urls = dict(requests_of(site))
+    urls = {path: url for path, url in requests_of(site) if url.startswith(site.console)}
     assert {path for path in expected if MARKER in read(site, site.admin, urls[path])} == expected
 
 
