@@ -40,7 +40,7 @@ def test_a_backup_is_verified_and_restored_into_a_new_store(kv: Cli, tmp_path: P
     arguments = ("--name", "r1", "--data-dir", str(tmp_path / "r1"), "--key-file", key, "-o", "json")
     restored = kv("backup", "restore-store", str(folder), *arguments)
     assert restored.exit_code == 0, restored.output
-    assert json.loads(restored.stdout)["revision"] == made["revision"] + 1_000_000_000
+    assert json.loads(restored.stdout)["revision"] == made["revision"] + 1 + 1_000_000_000, "silencing is one write"
     assert (tmp_path / "r1" / "member.json").exists()
 
 
