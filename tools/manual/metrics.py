@@ -9,6 +9,7 @@ from prometheus_client.metrics_core import Metric
 from plasmacloud.chainfire.services import grpc_metrics as store_calls
 from plasmacloud.chainfire.services import metrics as store
 from plasmacloud.cluster import machine_metrics
+from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.election.server import http_metrics as election
 from plasmacloud.flaredb import server as flaredb
 from plasmacloud.flaredb.rules import runner as rules
@@ -44,7 +45,8 @@ def _vms() -> object:
     with patch.multiple(vms, read_summary=AsyncMock(side_effect=TimeoutError), judge_networks=MagicMock()):
         vms.cluster_page(MachineLosses(inventory, None, None), MagicMock(), SiteState())
         asyncio.run(vms.get_metrics.fn(AsyncMock(), metrics, MagicMock(), {"state": {}}, usage=False))
-    return usage.render_usage(inventory, replica_status_in({}), {}, UNRESTRICTED)
+    balancers = usage.render_balancers(NetworkState({}), UNRESTRICTED)
+    return usage.render_usage(inventory, replica_status_in({}), {}, UNRESTRICTED) + balancers
 
 
 def _objects() -> object:

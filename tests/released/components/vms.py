@@ -172,6 +172,8 @@ def make(cloud):
 def check(cloud, expected):
     cloud.store()
     api = start_vms(cloud, [cloud.data / "pool-a", cloud.data / "pool-b"])
+    # Release 0.2.0 kept its images as plain files, which the pool first stores.
+    wait_for("the images are stored", lambda: all(each["format"] for each in cloud.json("image", "list")))
     same(expected["seen"], look(cloud, api))
     start_host(cloud, api, cloud.data / "h1")
     goes_on(cloud, "clock", expected["disks"]["clock"])  # by itself
