@@ -39,7 +39,7 @@ def webhook() -> None:
     help="Let the buckets of this project use it, or of all with '*'. Repeatable.  [default: default]",
 )
 @cluster_command
-def add(
+def change(
     settings: Settings,
     name: str,
     url: str | None,
@@ -89,8 +89,8 @@ def list_all(settings: Settings) -> None:
 @webhook.command("delete", epilog=examples("plasma s3 webhook delete indexer"))
 @click.argument("name")
 @cluster_command
-def remove(settings: Settings, name: str) -> None:
-    """Remove a webhook that no bucket uses, and discard its undelivered events."""
+def delete(settings: Settings, name: str) -> None:
+    """Delete a webhook that no bucket uses, and discard its undelivered events."""
     from plasmacloud.lightningstor.webhooks import remove_webhook
 
     on_metadata(settings, lambda client: remove_webhook(client, name))

@@ -78,7 +78,7 @@ def create(
     new = NewVm(name=name, image=image, running=not stopped, **given)
 
     async def order(cloud: "Cloud") -> VmSpec:
-        return await cloud.launch(new, errors.say)
+        return await cloud.create(new, errors.say)
 
     carry_out(settings, name, order, within=within, wait=wait and not stopped, takes_room=not stopped)
 

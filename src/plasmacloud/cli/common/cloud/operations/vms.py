@@ -30,7 +30,7 @@ class VmOperations(CloudAccess):
 
         return await self._api.upload(at("vms", name, "import"), ImportResult, stream, 0, {"dry_run": dry_run})
 
-    async def launch(self, new: NewVm, warn: Say) -> VmSpec:
+    async def create(self, new: NewVm, warn: Say) -> VmSpec:
         response = await self._api.call("POST", "/v1/vms", VmChange, self._api.settings_body(new))
         return await self._stored(response, warn, running=new.running)
 
