@@ -3,6 +3,7 @@
 import time
 
 import click
+import msgspec
 
 from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
@@ -10,7 +11,15 @@ from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit, printable
 from plasmacloud.cli.common.settings import Duration
-from plasmacloud.vmc.model.failover_settings import FailoverSettings
+from plasmacloud.vmc.model.failover_settings import Suspension
+
+
+class _Response(msgspec.Struct, frozen=True):
+    """The API's `FailoverSettings`. Release 0.7.0 answers with null if its cluster has no restart delay."""
+
+    lease_s: int = 0
+    suspension: Suspension | None = None
+    restart_delay_s: int | None = None
 
 
 @click.group(
@@ -87,12 +96,12 @@ def resume(settings: CloudSettings) -> None:
 
 def _request(settings: CloudSettings, **change: object) -> None:
     """Make the change, if there is any, and print the settings."""
-    found = settings.call("PATCH" if change else "GET", "/v1/cluster/failover", FailoverSettings, change or None)
-    suspension = found.suspension
+    found = settings.call("PATCH" if change else "GET", "/v1/cluster/failover", _Response, change or None)
+    suspension, delay_s = found.suspension, found.restart_delay_s or 0
     left_s = max(0, round((suspension.until_ns - time.time_ns()) / 1e9)) if suspension else None
     if settings.output != "table":
         details = {"reason": suspension.reason if suspension else "", "resumes_in_s": left_s}
-        timing = {"lease_s": found.lease_s or None, "restart_delay_s": found.restart_delay_s}
+        timing = {"lease_s": found.lease_s or None, "restart_delay_s": delay_s}
         emit({**timing, "suspended": suspension is not None, **details}, settings.output)
         return
     state = "enabled"
@@ -101,4 +110,4 @@ def _request(settings: CloudSettings, **change: object) -> None:
         state += f" ({printable(suspension.reason.encode())})" if suspension.reason else ""
     click.echo(f"failover  {state}")
     click.echo(f"lease     {format_duration(found.lease_s) if found.lease_s else 'set by each host (default: 3s)'}")
-    click.echo(f"delay     {found.restart_delay_s}s before VMs restart")
+    click.echo(f"delay     {delay_s}s before VMs restart")
