@@ -12,7 +12,7 @@ from plasmacloud.base.zones import check_zone_name
 from plasmacloud.client import Client
 from plasmacloud.client.errors import after_commit
 from plasmacloud.cluster.members import ListedMachine, list_machines
-from plasmacloud.common.http_api.guard import needs
+from plasmacloud.common.http_api.guard import lists, needs
 from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.control import cluster_level
 from plasmacloud.control.cluster_level import LevelStatus
@@ -155,6 +155,11 @@ class ClusterRoutes(Controller):
             raise ConfigError("the resync rate must be at least 1MiB per second", hint="0 removes the limit")
         await client.put(RESYNC_RATE_KEY, msgspec.json.encode(data))
         return data
+
+    @get("/prompts", opt=lists("vm.read"), include_in_schema=False)
+    async def get_prompts(self) -> dict[str, bool]:
+        """Answer the `plasma` of release 0.7.0, whose destructive commands fail at a terminal without this route."""
+        return {"ask": True}
 
 
 def _note(change: msgspec.Struct) -> None:
