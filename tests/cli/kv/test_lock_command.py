@@ -99,7 +99,7 @@ def test_commands_run_one_at_a_time_with_increasing_tokens(store: Store) -> None
 
 def test_a_caller_that_does_not_wait_learns_the_holder(kv: Cli, store: Store) -> None:
     with store.client() as client, client.lock("taken", value="host-1"):
-        for how in (["--no-wait"], ["--timeout", "100ms"]):
+        for how in (["--no-wait"], ["--within", "100ms"]):
             result = kv("lock", "taken", *how, "--", "echo", "no")
             assert (result.exit_code, result.stdout) == (ExitCode.FAILED, "")
             assert "the lock 'taken' is held by host-1" in result.stderr
@@ -168,7 +168,7 @@ def test_invalid_arguments_are_explained(plasma: Cli, tmp_path: Path) -> None:
     for args, status, said in (
         (["a"], ExitCode.USAGE, "COMMAND"),
         (["", "--", "true"], ExitCode.USAGE, "NAME must not be empty"),
-        (["a", "--no-wait", "--timeout", "1s", "--", "true"], ExitCode.USAGE, "are mutually exclusive"),
+        (["a", "--no-wait", "--within", "1s", "--", "true"], ExitCode.USAGE, "are mutually exclusive"),
         (["a", "--", "no-such-program"], 127, "command 'no-such-program' not found"),
         (["a", "--", str(tmp_path / "text")], 127, "text' not found"),
     ):

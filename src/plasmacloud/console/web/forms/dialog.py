@@ -122,7 +122,7 @@ def _checklist(each: Field, choices: list[str], ticked: list[str]) -> Markup:
 
 
 def _overwrite_guard(form: Form, checkbox: Field) -> Markup:
-    warning = el("p", "The data that this overwrites is permanently lost.", class_="warning")
+    warning = el("p", "This overwrites the data on the disks.", class_="warning")
     return el("div", warning, _retype(""), data_needed_by=checkbox.name, data_subject=form.fields[0].name)
 
 

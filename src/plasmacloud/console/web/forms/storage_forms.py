@@ -408,7 +408,7 @@ _BACKUPS: Final = (
             Field("pool", "Pool", Kind.CHOICE, "--pool", body="pool", choices=choices.pools, empty="the original pool"),
             Field("start", "Start it", Kind.CHECKBOX, "--start", body="start"),
             Field("live", "Live: start it at once, while its data follows", Kind.CHECKBOX, "--live", body="live"),
-            Field("no_undo", _NO_UNDO, Kind.CHECKBOX, "--no-undo", body="no_undo", destructive=True),
+            Field("no_undo", _NO_UNDO, Kind.CHECKBOX, "--no-undo", body="no_undo"),
         ),
         done="Restored the backup {backup} of {vm}",
     ),
