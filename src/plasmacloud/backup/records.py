@@ -36,7 +36,6 @@ ACCESS: Final = store_keys.BACKUP + "access/"
 CONFIRMED_KEYS: Final = store_keys.BACKUP + "confirmed-keys/"
 """The key prefix of the encryption keys of which an operator has shown a copy; `Destination.key_check` follows."""
 NAME: Final = re.compile(r"(store|vm|election|metrics|bucket|images|machine)-\d{8}T\d{6}Z")
-CHUNK_NAME: Final = re.compile(NAME.pattern + r"/\d+")
 BY_SCHEDULE: Final = "schedule"
 BY_COMMAND: Final = "command"
 BY_USER: Final = "user"

@@ -80,8 +80,8 @@ def proxy_for(url: Url) -> str | None:
     return proxy if "://" in proxy else f"http://{proxy}"
 
 
-def trusting(ca: str = "", *, ca_file: Path | None = None) -> ssl.SSLContext:
-    """Return a client context that trusts a CA in PEM format, or else the system's. Raises what `ssl` raises.
+def trusting(ca: str | bytes = "", *, ca_file: Path | None = None) -> ssl.SSLContext:
+    """Return a client context that trusts a CA (PEM or DER), or else the system's. Raises what `ssl` raises.
 
     Python 3.13 checks certificates strictly by default, and so refuses a CA from a plain ``openssl req -x509``, which
     curl and browsers accept. The flags are set here so that every version of Python accepts the same servers.

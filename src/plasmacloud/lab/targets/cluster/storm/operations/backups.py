@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
@@ -92,6 +93,16 @@ async def restore_in_place(storm: Storm, step: Step) -> None:
     await ensure_running(storm, step.vm)
 
 
+def _listed_chunks(file: Path) -> list[str]:
+    """Return the chunks in a backup's list. The name of a borrowed one has an underscore before its lender."""
+    names = msgspec.json.decode(zstandard.decompress(file.read_bytes()))
+    if not isinstance(names, dict):
+        return list(names)
+    # These are bitmaps, by the name of their first chunk.
+    groups = [(*first.split("/"), f"{int(bits, 16):b}"[::-1]) for first, bits in names.items()]
+    return [f"{of}/{at}" for of, first, bits in groups for at, bit in enumerate(bits, int(first)) if bit == "1"]
+
+
 @operation("DELETE /v1/vms/{name}/backups/{backup}")
 async def repair_backup(storm: Storm, step: Step) -> None:
     """Damage one of the VM's backups, let a verification find that, take a good one, and delete the damaged one."""
@@ -100,11 +111,10 @@ async def repair_backup(storm: Storm, step: Step) -> None:
     await storm.faults_end()
     storm.backups = [each for each in storm.backups if each.vm != step.vm]
     folder = place / "vms" / step.vm
-    names = msgspec.json.decode(zstandard.decompress((folder / "refs" / backup.name).read_bytes()))
-    if isinstance(names, dict):  # These are bitmaps, by the name of their first chunk.
-        groups = [(*first.split("/"), f"{int(bits, 16):b}"[::-1]) for first, bits in names.items()]
-        names = [f"{of}/{at}" for of, first, bits in groups for at, bit in enumerate(bits, int(first)) if bit == "1"]
-    chunk = max((folder / "chunks" / name for name in names), key=lambda each: each.stat().st_size)
+    names = {name for name in _listed_chunks(folder / "refs" / backup.name) if "_" not in name}
+    for other in set(place.glob("vms/*/refs/vm-*Z")).difference(folder.glob("refs/*")):  # Other VMs are to stay intact.
+        names -= {name.replace(f"_{step.vm.replace('@', '_')}/", "/") for name in _listed_chunks(other) if "_" in name}
+    chunk = max((folder / "chunks" / name for name in sorted(names)), key=lambda each: each.stat().st_size)
     chunk.write_bytes(bytes(chunk.stat().st_size))
     storm.journal.write(f"    overwrote {chunk.relative_to(place)}")
     status, _ = await storm.plasma("backup", "verify", place, backup.name, "--of", f"vms/{step.vm}")
