@@ -17,10 +17,12 @@ from plasmacloud.backup.destinations import FolderDestination
 from plasmacloud.backup.management import origin
 from plasmacloud.backup.management.copy_retention import CopyRetention, find_expired_copies
 from plasmacloud.backup.management.copying import copy_backups
+from plasmacloud.backup.pruning import prune_destination
 from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.records import Backup, Trial, name_at
 from plasmacloud.base.errors import ConfigError, StorageError
 from support.cli import Cli
+from support.memory_store import MemoryClient
 
 DAY_NS, FORGED = 86400 * 10**9, "vm-20260101T000000Z"
 AT_ONCE = CopyRetention(keep_for_s=0, monthly=0)
@@ -82,6 +84,13 @@ def test_only_changes_are_copied_and_the_origins_prunes_are_not_followed(sites):
     assert result.read_bytes < 1 << 20
     assert sites.copy().read_bytes == 0
     assert sites.intact() == [second.name, sites.first.name]
+
+
+def test_a_cluster_does_not_prune_a_copy_by_its_own_rules(sites):
+    sites.copy()
+    with pytest.raises(ConfigError, match="is a copy"):
+        asyncio.run(prune_destination(MemoryClient(), FolderDestination(sites.vault)))
+    assert sites.intact() == [sites.first.name]
 
 
 def test_an_interrupted_copy_continues_also_if_its_backup_was_pruned_meanwhile(sites, monkeypatch):

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.backup.destinations import BackupDestination, open_destination
+from plasmacloud.backup.management.copy_retention import RULES as COPY_RULES
 from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, ClientError, Txn, missing, put
@@ -85,6 +86,11 @@ async def claim_home(client: Client, top: BackupDestination, machine: str) -> tu
     await top.prepare(client, machine)
     cluster = await ensure_identity(client)
     async with top.blobs() as blobs:
+        if await blobs.read(COPY_RULES) is not None:  # It has the cluster's ID, so the cluster's rules would prune it.
+            raise ConfigError(
+                f"{top} is a copy with its own retention, so no cluster writes to it or prunes it",
+                hint="use another destination; `plasma backup copy` deletes the expired backups of a copy",
+            )
         if await blobs.read(_OWNER) is None and await find_home(top, cluster) is top:
             await blobs.create(_OWNER, cluster.id.encode())
         home, marker = await find_home(top, cluster), f"clusters/{cluster.id}/{_OWNER}"
