@@ -36,7 +36,8 @@ async def show_live_restores(parent: Path | None, size_mib: int) -> None:
     with tempfile.TemporaryDirectory(dir=parent) as directory:
         root, network = Path(directory), "127.{}.{}".format(*divmod(free_ports(1)[0], 256))
         (root / "nas").mkdir()
-        tables = roles("store", "host", pool={"overcommit": 100_000}, backup={"to": root / "nas", "store-only": True})
+        backup = {"to": root / "nas", "store-only": True, "unencrypted": True}
+        tables = roles("store", "host", pool={"overcommit": 100_000}, backup=backup)
         plans = [MachinePlan(f"n{it}", f"{network}.{it}", root / f"n{it}", tables) for it in (1, 2, 3)]
         with contextlib.closing(LocalCloud(CloudPlan(tuple(plans), tls=False), root, timeout_s=_WITHIN_S)) as cloud:
             await cloud.start()

@@ -82,7 +82,7 @@ async def test_block_that_spans_two_chunks_is_sent_whole_and_a_damaged_one_not_a
 def test_vm_runs_beside_a_damaged_backup_until_the_operator_gives_up_the_lost_blocks(tmp_path):
     (nas := tmp_path / "nas").mkdir()
     (image := tmp_path / "data.raw").write_bytes(data := ticker.IMAGE[:512] + os.urandom(8 * MIB - 512))
-    tables = roles("store", "pool", "host", backup={"to": nas, "store-only": True})
+    tables = roles("store", "pool", "host", backup={"to": nas, "store-only": True, "unencrypted": True})
     with Cloud(tmp_path, {"h1": tables}, tls=False) as cloud:
         cloud.start()
         cli = cloud.on("h1")
