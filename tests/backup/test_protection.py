@@ -26,6 +26,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import RequestRefused, StatusCode
 from plasmacloud.identity.records import PRIVATE
 from plasmacloud.operations.api.backup_coverage_routes import _read_coverage
+from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS
 from plasmacloud.vmc.model.records import IMAGE_SERVERS
 from support.memory_store import MemoryClient, asynchronous
 
@@ -152,9 +153,10 @@ async def test_a_store_that_is_too_full_for_a_lock_is_still_backed_up(cloud):
     assert len(Folder(cloud.directory / "n1/backup").backups()) == 1
 
 
+@pytest.mark.parametrize("secret", [PRIVATE + "signing-key", CEPH_POOLS + "ceph"])
 @asynchronous
-async def test_an_unencrypted_destination_needs_consent_and_gets_no_store_with_secrets(cloud):
-    await cloud.client.put(PRIVATE + "signing-key", "secret")
+async def test_an_unencrypted_destination_needs_consent_and_gets_no_store_with_secrets(cloud, secret):
+    await cloud.client.put(secret, "secret")
     await cloud.client.put(IMAGE_SERVERS + "ssd/s1", "{}")
     assert "has no encryption key" in (await cloud.run_by_hand(Cleartext.UNDECIDED))[0]
     assert cloud.saved() == []

@@ -20,6 +20,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client
 from plasmacloud.flaredb import records as flaredb
 from plasmacloud.identity import records as identity
+from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS
 
 _CONSENT: Final = "unencrypted"
 _SECRET_PREFIXES: Final = (
@@ -28,6 +29,7 @@ _SECRET_PREFIXES: Final = (
     store_keys.OBJECT_METADATA,
     store_keys.VMC + "site-secrets/",
     store_keys.OVN_CREDENTIALS,
+    CEPH_POOLS,
     flaredb.PRIVATE,
 )
 """The parts of the store that can hold keys or credentials."""
