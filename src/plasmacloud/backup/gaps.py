@@ -24,7 +24,7 @@ class Gap(msgspec.Struct, frozen=True):
     subject: str
     says: str
     command: str
-    runbook: str = "backups-are-not-scheduled"
+    is_about_key: bool = False
 
     def __str__(self) -> str:
         return f"{self.subject} {self.says}"
@@ -83,13 +83,11 @@ class Setup(NamedTuple):
         for name in self.unconfirmed:
             says = "has a key of which no copy outside the cluster is confirmed"
             command = f"plasma backup destination confirm-key {name}"
-            yield Gap(f"the backup destination {name}", says, command, "backup-key-is-missing")
+            yield Gap(f"the backup destination {name}", says, command, is_about_key=True)
         for each in self.destinations:
             if not each.is_encrypted and not each.unencrypted:
                 says = "is not encrypted, so it exposes keys and credentials: set key-file under [backup]"
-                yield Gap(
-                    f"the backup destination {each.label}", says, "plasma backup key FILE", "backup-key-is-missing"
-                )
+                yield Gap(f"the backup destination {each.label}", says, "plasma backup key FILE", is_about_key=True)
 
     def _withholds(self, to: Destination, source: str) -> bool:
         """Return whether an unencrypted destination does not get a source. See `cleartext`."""

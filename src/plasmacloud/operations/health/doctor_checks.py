@@ -150,7 +150,10 @@ def _of_backup_setup(facts: DoctorInputs) -> Iterator[Advice]:
     sources = (STORE, *machines, *facts.image_sources, *facts.sources)
     uncovered = setup.without_job(sources, facts.inventory, facts.coverage.excluded) if setup.destinations else None
     for gap in filter(None, (*setup.gaps(), uncovered)):
-        yield Advice(subject=gap.subject, says=gap.says, command=gap.command, runbook=gap.runbook)
+        if gap.is_about_key:
+            yield Advice(subject=gap.subject, says=gap.says, command=gap.command, runbook="backup-key-is-missing")
+        else:
+            yield Advice(subject=gap.subject, says=gap.says, command=gap.command, runbook="backups-are-not-scheduled")
 
 
 def _of_coverage(facts: DoctorInputs) -> Iterator[Advice]:
