@@ -1,9 +1,10 @@
 """Protections of S3 take effect or are refused, and nothing is shared until somebody decides so."""
 
+import contextlib
 import json
 
 import pytest
-from memory_objects import ROOT, Objects, enable_versioning
+from memory_objects import ROOT, Objects, enable_versioning, signed
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
@@ -11,6 +12,7 @@ from plasmacloud.identity import records as iam
 from plasmacloud.lightningstor.api import routes
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.records import WEBHOOKS, now_ms
+from plasmacloud.lightningstor.rules import acl
 from plasmacloud.lightningstor.rules.actions import ACTIONS, Permission, permission_of
 from plasmacloud.lightningstor.rules.notifications import arn_of
 from plasmacloud.lightningstor.rules.policies import ARN, CANNED, evaluate, is_public
@@ -162,6 +164,25 @@ async def test_an_operator_can_neither_lift_a_hold_nor_lock_for_longer_than_the_
         assert [await retain("COMPLIANCE", 31), await retain("COMPLIANCE", 32)] == [{"ok"}, {"AccessDenied"}]
         objects.realm.give("ann", "default", iam.Role.ADMIN)
         await s3.ok(*lift, key)
+
+
+@asynchronous
+async def test_an_operator_cannot_publish_an_object_with_a_chunked_acl_that_claims_to_be_private(tmp_path):
+    grant = f"<Grant><Grantee><URI>{acl.GROUPS[acl.EVERYONE]}</URI></Grantee><Permission>READ</Permission></Grant>"
+    body = f"<AccessControlPolicy><AccessControlList>{grant}</AccessControlList></AccessControlPolicy>"
+    async with Objects(tmp_path) as objects:
+        s3, key = objects.s3, await objects.add_key("ann", iam_since_s=0.0)
+        objects.realm.give("ann", "default", iam.Role.OPERATOR)
+        await s3.open_up()
+        await s3.ok("PUT /data/a")
+        await s3.ok(line := "PUT /data/a?acl", b"", private := {"x-amz-acl": "private"}, key)
+        headers = signed(line, body.encode(), private, key) | {"transfer-encoding": "chunked", "connection": "close"}
+        head = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+        reader, writer = await s3.connect()
+        with contextlib.closing(writer):
+            writer.write(f"{line} HTTP/1.1\r\n{head}\r\n{len(body):x}\r\n{body}\r\n0\r\n\r\n".encode())
+            assert b"AccessDenied" in await reader.read()
+        assert (await s3.send("GET /data/a", b"", {})).code == "AccessDenied"
 
 
 @asynchronous

@@ -113,7 +113,7 @@ def _is_harmless(request: S3Request, action: str) -> bool:
     headers = request.headers | request.implied
     match action:
         case "PutObjectAcl" | "PutObjectVersionAcl":
-            has_document = request.http.length and "acl" in request.query
+            has_document = request.http.length != 0 and "acl" in request.query  # A chunked body has no length.
             return acl.CANNED.get(headers.get("x-amz-acl", "")) == () and not has_document
         case "PutObjectLegalHold":
             return "legal-hold" not in request.query and headers.get(f"x-amz-{_LOCK}legal-hold") == "OFF"
