@@ -33,7 +33,7 @@ from plasmacloud.identity import records
 from plasmacloud.identity.certificate_callers import identify_certificate
 from plasmacloud.identity.records import Role
 from plasmacloud.identity.secret_tokens import LINK, REFRESH, make_token, parse_token
-from plasmacloud.identity.verifier import RECENT_LOGIN_S, Suspended, Verifier
+from plasmacloud.identity.verifier import RECENT_LOGIN_S, Suspended, Verifier, open_verifier_at_once
 from plasmacloud.lightningstor.api.authentication import find_key
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.vmc.ec2 import authentication as ec2
@@ -393,7 +393,7 @@ async def test_a_new_api_token_expires_unless_the_request_says_otherwise(iam):
 
 
 @asynchronous
-async def test_after_a_restore_only_the_root_key_signs_s3_and_ec2_requests(iam):
+async def test_after_a_restore_only_the_keys_of_root_sign_s3_and_ec2_requests(iam):
     key, root = (AccessKey(id=it, secret="s", user="bob", iam_since_s=0, services=("s3", "ec2")) for it in "kr")
     request = mock.Mock(backend=mock.Mock(root=root, identities=iam.verifier))
     claim = ec2.Claim("k", "r", "20300101/r/ec2/aws4_request", "20300101T000000Z", "", "")
@@ -404,5 +404,15 @@ async def test_after_a_restore_only_the_root_key_signs_s3_and_ec2_requests(iam):
         with pytest.raises((S3Error, Ec2Error), match="suspended"):
             use()
     assert find_key(request, "r", "", None) == root
+    of_restore = AccessKey(id="b", secret="s", user="plasma-backup", for_backup=True)
+    assert find_key(request, "b", "", msgspec.json.encode(of_restore)) == of_restore
     await access_review.accept(iam.client)
     assert all(use() for use in uses)
+
+
+@asynchronous
+async def test_a_starting_server_knows_of_the_suspension_before_its_first_request():
+    await silence(client := MemoryClient())
+    async with open_verifier_at_once(client, wait_s=60) as verifier:
+        with pytest.raises(Suspended):
+            verifier.check_reviewed()

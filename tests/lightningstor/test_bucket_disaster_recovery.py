@@ -80,7 +80,6 @@ def test_keys_and_intact_objects_of_the_chosen_time_come_back(tmp_path, webhook)
         call(lambda client: client.put(records.STORE, msgspec.json.encode(link)))
         assert call(lambda client: declare_disks_lost(client, monday)) == ["objects/settings"]
         call(silence)
-        cluster.run("iam", "review", "--accept")
 
         cluster.start("n1")
         (root := cluster.client()).create_bucket(Bucket="offsite")
@@ -92,6 +91,7 @@ def test_keys_and_intact_objects_of_the_chosen_time_come_back(tmp_path, webhook)
         root.put_bucket_notification_configuration(Bucket="watched", NotificationConfiguration=events)
         root.put_object(Bucket="watched", Key="new")
         assert "'ledger': the chunk" in cluster.run("backup", "restore-all", place, code=9).stdout
+        cluster.run("iam", "review", "--accept")
         assert read(s3, "books", "ledger") == b"Monday"
         assert list(call(read_lost)) == ["buckets/damaged"]
         cluster.run("backup", "restore-all", place, "--accept-loss", code=9)

@@ -20,7 +20,7 @@ import msgspec
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.store_keys import UNREVIEWED_ACCESS
-from plasmacloud.client import Client, ClientError, KeyValue
+from plasmacloud.client import Client, ClientError, KeyValue, RequestRefused
 from plasmacloud.control.silence import REVIEW_COMMAND
 from plasmacloud.identity import records, secret_tokens
 from plasmacloud.identity.access_tokens import (
@@ -237,6 +237,8 @@ class _PendingMirror:
     def __init__(self) -> None:
         self._copy: Copy | None = None
         self._nothing: Mapping[str, KeyValue] = MappingProxyType({})
+        self.answered = asyncio.Event()
+        """Set once the store has delivered the records, or has refused them."""
 
     @property
     def view(self) -> Mapping[str, KeyValue]:
@@ -251,8 +253,11 @@ class _PendingMirror:
         while True:
             try:
                 async with client.mirror([records.PUBLIC]) as self._copy:
+                    self.answered.set()
                     await asyncio.Event().wait()
             except ClientError as error:
+                if isinstance(error, RequestRefused):
+                    self.answered.set()
                 log.warning("cannot authenticate callers yet: the store does not answer", problem=str(error))
                 await asyncio.sleep(_PAUSE_S)
 
@@ -268,11 +273,19 @@ async def open_verifier(client: Client, *, max_stale_s: float = MAX_STALE_S) -> 
 
 
 @contextlib.asynccontextmanager
-async def open_verifier_at_once(client: Client, *, max_stale_s: float = MAX_STALE_S) -> AsyncIterator[Verifier]:
-    """Like `open_verifier`, but do not wait for the store. Until it answers, `Verifier.identify` raises `Stale`."""
+async def open_verifier_at_once(
+    client: Client, *, max_stale_s: float = MAX_STALE_S, wait_s: float = 0.0
+) -> AsyncIterator[Verifier]:
+    """Like `open_verifier`, but wait at most ``wait_s`` for the store.
+
+    Until the store answers, `Verifier.identify` raises `Stale`, and `Verifier.check_reviewed` knows of no restore.
+    """
     copy = _PendingMirror()
     following = asyncio.ensure_future(copy.follow(client))
     try:
+        if wait_s:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(copy.answered.wait(), wait_s)
         yield Verifier(copy, max_stale_s=max_stale_s)
     finally:
         following.cancel()

@@ -54,6 +54,8 @@ _ROOT_VARIABLES: Final = (
     ("MINIO_ACCESS_KEY", "MINIO_SECRET_KEY"),
 )
 _LOOK_S: Final = 0.5
+_IDENTITIES_S: Final = 60.0
+"""How long a start waits for the IAM records, which say whether a restore has suspended the access keys."""
 _SHARED_STORE, _OWN_STORE = 0.4, 0.9
 """The default share of the store's quota that object metadata may take."""
 _FREE_STEP: Final = 64 << 20
@@ -145,7 +147,7 @@ async def _serve_store(stack: contextlib.AsyncExitStack, main: Client, client: C
         catalog=server.catalog,
         blobs=server.blobs,
         writers=WriteBatcher(),
-        identities=await stack.enter_async_context(open_verifier_at_once(main)),
+        identities=await stack.enter_async_context(open_verifier_at_once(main, wait_s=_IDENTITIES_S)),
         root=config.root,
         region=config.region,
         domains=config.domains,

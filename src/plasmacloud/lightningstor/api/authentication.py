@@ -93,7 +93,9 @@ def find_key(request: S3Request, access_key: str, token: str, record: bytes | No
         key = decode_access_key(record)
         if key.services and "s3" not in key.services:
             raise S3Error("InvalidAccessKeyId", "this access key is not valid for S3")
-    if not request.by_root:  # The root key is in the server's configuration, which no restore changes.
+    # The root key is in the server's configuration, which no restore changes. The key of a backup or restore was
+    # written to the store by root, and ends with its lease.
+    if not request.by_root and not key.for_backup:
         try:
             request.backend.identities.check_reviewed()
         except Suspended as suspended:
