@@ -4,10 +4,14 @@ import json
 import shutil
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
 
+from plasmacloud.prismnet import tunnel_filter
 from plasmacloud.prismnet.config import search_path
+from plasmacloud.prismnet.jsonrpc import OvnError
+from support.memory_store import asynchronous
 from support.wait import DEADLINE_S
 
 PROGRAM = """
@@ -54,3 +58,14 @@ def test_only_registered_hosts_reach_the_port_also_after_the_firewall_was_flushe
     seen = json.loads(subprocess.check_output([*alone, sys.executable, "-c", PROGRAM], timeout=DEADLINE_S))
     first, second = "127.0.0.2", "127.0.0.3"
     assert seen == [[], [first, second], [second], [second], [first, second, "::1"]]
+
+
+@asynchronous
+async def test_a_failure_of_nft_is_reported_until_a_retry_succeeds():
+    guard, hosts = tunnel_filter.TunnelFilter(mock.Mock(address="192.0.2.1")), frozenset({"192.0.2.1"})
+    with mock.patch.object(tunnel_filter, "run_tool", side_effect=[OvnError("cannot run nft"), ""]):
+        with pytest.raises(OvnError):
+            await guard.admit(hosts)
+        assert guard.problem == "cannot run nft"
+        await guard.admit(hosts)
+    assert guard.problem == ""

@@ -211,5 +211,6 @@ class _Supervisor:
             chassis.guard_problem,
             self._schemas.installed,
             self._databases.failed_checks,
+            "" if self._config.userspace else self._filter.problem,  # That datapath discards strangers itself.
         )
         return encode_registration(status)

@@ -38,12 +38,18 @@ class TunnelFilter:
         self._directory, self._has_tunnels = config.directory, not is_loopback(config.address)
         self._admitted = frozenset[str]()
         self._repair_s = 0.0
+        self.problem = ""
+        """Why the table could not be written, or ""."""
 
     async def admit(self, addresses: frozenset[str]) -> None:
         """Reconcile the table with the hosts' tunnel addresses, unless none is known yet. Raises `OvnError`."""
         if self._has_tunnels and addresses and (addresses != self._admitted or time.monotonic() >= self._repair_s):
-            await run_tool(self._directory, "nft", ruleset(addresses))
-            self._admitted, self._repair_s = addresses, time.monotonic() + _REPAIR_S
+            try:
+                await run_tool(self._directory, "nft", ruleset(addresses))
+            except OvnError as error:
+                self.problem = str(error)
+                raise
+            self._admitted, self._repair_s, self.problem = addresses, time.monotonic() + _REPAIR_S, ""
 
     async def remove(self) -> None:
         """Delete the table, once the switch has stopped."""

@@ -185,6 +185,8 @@ def _remarks_on_hosts(state: NetworkState) -> Iterator[str]:
     for name, status in sorted(state.statuses.items()):
         if status.guard_problem and state.topology.subnets6:
             yield f"{name} cannot filter forged IPv6 router advertisements: {status.guard_problem}"
+        if status.filter_problem:
+            yield f"{name} cannot restrict its tunnel port to the hosts with nftables: {status.filter_problem}"
 
 
 def remarks_on_resources(state: NetworkState) -> Iterator[str]:

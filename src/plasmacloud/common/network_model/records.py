@@ -115,7 +115,8 @@ class HostStatus(msgspec.Struct, frozen=True):
     ``incarnation`` identifies one run of the reporting process; `plasma server` needs it to consider the role ready.
     ``guard_problem``: why it cannot filter forged router advertisements. ``schemas``: the schema version of each
     database in the OVN that the host has installed. ``failed_checks``: for each member of a load balancer, the services
-    (such as ``tcp/80``) whose health check fails, reported by the southbound leader.
+    (such as ``tcp/80``) whose health check fails, reported by the southbound leader. ``filter_problem``: why it cannot
+    restrict its tunnel port to the registered hosts.
     """
 
     pieces: dict[str, ProcessStatus]
@@ -126,6 +127,7 @@ class HostStatus(msgspec.Struct, frozen=True):
     guard_problem: str = ""
     schemas: dict[str, str] = {}
     failed_checks: dict[str, list[str]] | None = None
+    filter_problem: str = ""
 
 
 class VmSummary(msgspec.Struct, frozen=True):
