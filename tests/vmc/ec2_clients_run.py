@@ -258,6 +258,9 @@ def ansible(client: Client) -> None:
         assert re.search(rf"ok=\d+ +changed={changes} ", output), output
         if not more:
             assert client.vms()["app"]["state"] == "running"
+    client.cluster.wait("no VM is left", lambda: not client.vms())
+    # The instance named no security group. As on AWS, the default group outlives it.
+    client.cluster.plasma("network", "group", "delete", "default", "--yes", "--no-wait", "--project", PROJECT)
     client.check_nothing_is_left()
 
 

@@ -6,10 +6,12 @@ import msgspec
 import pytest
 from team_cloud import IMAGES, VM, with_cloud
 
+from plasmacloud.backup.chunks.manifest import StoredFile
+from plasmacloud.backup.services import images as image_backups
 from plasmacloud.vmc.model.image_catalog import IMAGES as CATALOG
 from plasmacloud.vmc.model.image_catalog import decode_entry
 from plasmacloud.vmc.service.image_sharing import is_shared, read_catalog, set_shared, state_earlier_sharing
-from plasmacloud.vmc.storage.shared.images.catalog import Content, publish_entry
+from plasmacloud.vmc.storage.shared.images.catalog import Content, publish_entry, swap_entry
 from support.memory_store import MemoryClient, asynchronous
 
 pytestmark = pytest.mark.filterwarnings("ignore::litestar.exceptions.LitestarDeprecationWarning")
@@ -69,3 +71,29 @@ async def test_earlier_images_keep_their_access_before_and_after_the_migration()
         assert {name: is_shared(catalog, "default", name) for name in expected} == expected
         await state_earlier_sharing(client)
     assert {name: decode_entry(catalog[f"{CATALOG}default/{name}"]).shared for name in expected} == expected
+
+
+@asynchronous
+async def test_a_restored_image_is_shared_as_in_its_backup_unless_the_catalog_knows_it():
+    client, reader = MemoryClient(), mock.Mock()
+    saved = {"public": "yes", "private": "no", "old": None, "old@shop": None, "withdrawn": "yes"}
+    reader.manifest.unreadable, reader.manifest.files = {}, {}
+    for name, shared in saved.items():
+        reader.manifest.files[name] = StoredFile(
+            0, [], headers={"format": "raw"} | ({"shared": shared} if shared else {})
+        )
+    await publish_entry(client, f"{CATALOG}default/withdrawn", Content("1", "withdrawn.raw"))
+
+    async def imported(_servers, request, *_):
+        await swap_entry(client, key := f"{CATALOG}default/{request.name}", (await client.get(key)).first, Content("2"))
+
+    with mock.patch.multiple(
+        image_backups,
+        image_servers=mock.AsyncMock(return_value={"default": [mock.Mock(address="empty")]}),
+        list_everywhere=mock.AsyncMock(return_value={"empty": ()}),
+        import_everywhere=imported,
+    ):
+        outcome = await image_backups.restore_images(client, reader, "default", None, lambda _: None)
+    catalog = await read_catalog(client)
+    assert (outcome.restored, outcome.missing) == (len(saved), {})
+    assert [name for name in saved if is_shared(catalog, "default", name)] == ["public", "old"]
