@@ -12,8 +12,10 @@ from iam_server import IamServer, User
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.cli.iam.audit import _Memory
 from plasmacloud.client import SyncClient
 from plasmacloud.common.audit import entries
+from plasmacloud.common.audit.entries import Link
 from support.cli import PLASMA
 from support.store import ChainFire
 from support.wait import DEADLINE_S, wait_until
@@ -182,3 +184,9 @@ def test_tampering_with_the_log_is_detected(site: Site) -> None:
     assert site.ann.plasma("audit", "verify", "--known", head).exit_code == ExitCode.FAILED
     assert "entries 1 to 1 are" in site.ann.does("audit", "verify", "--anew")
     assert site.ann.does("audit", "verify")
+
+
+def test_the_verified_head_is_kept_for_a_user_who_has_never_logged_in(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "absent"))
+    _Memory().keep("log", head := Link(7, "digest"))
+    assert _Memory().heads == {"log": head}

@@ -192,6 +192,7 @@ class _Memory:
     def keep(self, log: str, head: Link) -> None:
         """Store the new head atomically."""
         with reported_as(ConfigError, f"cannot write {self._path}"):
+            self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # Root may never have logged in.
             write_durably(self._path, msgspec.json.encode({**self.heads, log: head}), mode=0o644)
 
 
