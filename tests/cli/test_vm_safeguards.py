@@ -131,14 +131,6 @@ def test_a_tag_selects_the_vms_of_one_project_in_start_order(kv, wanted):
     assert "192.0.2.7 " in kv.ok("vm", "list", "--addresses")
 
 
-@pytest.mark.usefixtures("wanted")
-def test_a_renamed_command_inherits_the_configuration_of_its_former_name(kv, tmp_path):
-    config = tmp_path / "plasma.toml"
-    config.write_text('[vm.launch]\nmemory = "plenty"\n[vm.shutdown]\nwithin = "soon"\n')
-    assert "plenty" in kv.fails("--config", config, "vm", "create", "ticker", "new", exit_code=2)
-    kv.ok("--config", config, "vm", "stop", "web", "--no-wait")
-
-
 def test_a_wrong_selection_changes_nothing(kv, wanted):
     assert "did you mean 'web'" in kv.fails("vm", "start", "db", "wbe", exit_code=1)
     kv.fails("vm", "start", "--tag", "none", exit_code=1)

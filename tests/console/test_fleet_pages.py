@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from project_scenes import seen_by, two_projects
 from stories import Story
 
+from plasmacloud.base.store_keys import IMAGES
 from plasmacloud.cluster import records as machines
 from plasmacloud.console.server.host_usage import usage_between
 from plasmacloud.console.web.forms.catalog import FORMS
@@ -15,6 +16,7 @@ from plasmacloud.console.web.vm_tabs import TABS
 from plasmacloud.vmc.host.usage.samples import Sample, UsageReport
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.drives import DriveStatus
+from plasmacloud.vmc.model.image_catalog import CatalogEntry
 from plasmacloud.vmc.model.storage_records import DiskServer, PoolRecord
 
 
@@ -68,6 +70,8 @@ def test_the_creation_form_starts_with_a_real_image_and_a_nic():
     pool = replace(pool, images=(*pool.images, "data", "ubuntu"), unbootable={"data": "no boot sector"})
     story.cluster.launch("web", segment="bridge:br0")
     assert command("root") == "ubuntu NAME --cpus 1 --network bridge:br0"
+    assert command("owner") == "linux NAME --cpus 1 --network lan"
+    story.cluster.put(f"{IMAGES}default/ubuntu", CatalogEntry(version="1", shared=True))
     assert command("owner") == "ubuntu NAME --cpus 1 --network lan"
 
 

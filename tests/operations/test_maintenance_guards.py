@@ -80,8 +80,9 @@ async def test_a_machine_checks_its_wave_and_ignores_only_the_unfinished_trials_
     await advance(site.client)
     with pytest.raises(NotNow, match="more than one of them is a store member"):
         await upgrade(site, wave=("h1", "h2")).check()
-    for problem in ("it crashed", "its trial has not finished"):
-        await site.client.put(f"{REJECTED}next/h4", encode(RejectedRelease(machine="h4", problem=problem)))
+    for is_on_trial in (False, True):
+        rejection = RejectedRelease(machine="h4", problem="a problem", is_on_trial=is_on_trial)
+        await site.client.put(f"{REJECTED}next/h4", encode(rejection))
         with pytest.raises(NotNow, match="failed on h4"):
-            await upgrade(site, wave=("h1", "h4" if problem == "it crashed" else "h5")).check()
+            await upgrade(site, wave=("h1", "h5" if is_on_trial else "h4")).check()
     await upgrade(site, wave=("h1", "h4")).check()

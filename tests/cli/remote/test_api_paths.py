@@ -98,7 +98,7 @@ def test_the_path_follows_the_flags_and_the_login(
 @pytest.mark.parametrize(
     "words", ["s3 bucket list", "flaredb status", "pool remove x", "cluster failover resume", "backup status"]
 )
-def test_a_command_that_had_only_the_store_still_prefers_it(tmp_path, monkeypatch, words):
+def test_a_named_api_or_a_login_wins_over_a_store_at_the_default_address(tmp_path, monkeypatch, words):
     def call(settings, *_, **__):
         click.echo("store" if settings.store else "api")
         raise click.exceptions.Exit
@@ -115,9 +115,10 @@ def test_a_command_that_had_only_the_store_still_prefers_it(tmp_path, monkeypatc
         store.bind(("127.0.0.1", 0))
         address, api = f"127.0.0.1:{store.getsockname()[1]}", "https://a:1"
         monkeypatch.setattr(next(it for it in cli.params if it.name == "endpoints"), "default", address)
-        assert (path(), path(PLASMA_API=api), path(PLASMA_API=api, PLASMA_ENDPOINTS=address)) == ("api", "api", "store")
         store.listen()
-        assert (path(), path(PLASMA_API=api), path("--api", api)) == ("store", "store", "api")
+        assert (path(), path(PLASMA_API=api), path("--api", api)) == ("api", "api", "api")
+        assert invoke("--api", api, *words.split(), env={"PLASMA_ENDPOINTS": address}).output.strip() == "api"
+        assert path(PLASMA_ENDPOINTS=address) == "store"
 
 
 def test_a_login_completes_wildcard_addresses_and_never_falls_back_to_plain_text() -> None:

@@ -149,7 +149,7 @@ def test_a_matching_name_does_not_take_over_a_local_user(
 def test_without_make_users_only_existing_users_log_in(
     corp: OpenIdProvider, ann: User, carol: User, server: IamServer
 ) -> None:
-    put(ann, corp)
+    put(ann, corp, "--no-make-users")
     assert "plasma iam user create carol --provider corp" in log_in(carol, server)[1]
     ann.does("iam", "user", "create", "carol", "--provider", "corp")
     assert log_in(carol, server)[0] == ExitCode.OK

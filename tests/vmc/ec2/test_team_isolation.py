@@ -210,15 +210,15 @@ def test_a_key_for_s3_cannot_manage_vms(cloud):
         cloud.ec2(project, "for-buckets").describe_instances()
 
 
-def test_the_disk_quota_extends_to_snapshots_and_buckets_only_in_new_projects(cloud):
+def test_the_first_disk_quota_extends_to_snapshots_and_buckets_in_old_and_new_projects(cloud):
     def quotas(project, **limits):
         changed = set_limits(cloud, project, **limits)
         return changed.snapshot_bytes, changed.bucket_bytes
 
     cloud.put(PROJECTS + "old", Project(name="old"))
     cloud.put(PROJECTS + "new", Project(name="new", created_s=1.0))
-    assert quotas("old", disk_bytes=5) == quotas("new", vms=1) == (None, None)
-    assert quotas("new", disk_bytes=5) == (5, 5)
+    assert quotas("new", vms=1) == (None, None)
+    assert quotas("old", disk_bytes=5) == quotas("new", disk_bytes=5) == (5, 5)
     assert quotas("new", snapshot_bytes=None) == (None, 5)
     assert quotas("new", disk_bytes=9) == (None, 9)
 

@@ -147,8 +147,8 @@ def test_a_new_vm_gets_the_newest_hardware_that_all_live_hosts_support_and_keeps
                 boot_id="b",
                 accelerator="tcg",
                 qemu="7.2",
-                cpus=1,
-                memory_mib=1,
+                cpus=2,
+                memory_mib=4096,
                 hardware=version,
             )
             await client.put(records.HOSTS + name, encode_record(host))

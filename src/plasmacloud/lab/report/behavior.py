@@ -75,7 +75,7 @@ COMPONENTS: Final = (
     Component(
         "Virtual machines",
         ("vm-", "service-restart"),
-        "The scenarios with a stale instance have a [restart delay](../standalone/lab.md#cables-switches-and-the-ups) "
+        "Some of these scenarios have a [restart delay](../standalone/lab.md#cables-switches-and-the-ups) "
         "of 0 s. By default, a silent host's VMs restart 15 s later, unless it has two links.\n\n"
         "**Not survived**: a VM whose disk has a single replica stalls until its storage server is back "
         "(`plasma vm show` warns about this). If two hosts fail at once, their VMs restart on other hosts as far as "

@@ -1,5 +1,6 @@
 """The steps of ``disaster-recovery``: all machines and disks are destroyed, and rebuilt from a backup and its key."""
 
+import json
 import secrets
 import time
 from typing import Any
@@ -97,14 +98,15 @@ async def _objects(rig: ClusterRig, verb: str) -> str:
 async def _describe(rig: ClusterRig) -> dict[str, Any]:
     """Return what must be the same after the recovery."""
     vms = {name: await rig.ask("h1", "vm", "show", name) for name in ("db", "unused")}
-    users = "/plasmacloud/iam/v1/public/users/"
+    users = await rig.plasma("h1", "kv", "get", "--prefix", "/plasmacloud/iam/v1/public/users/", "--print-value-only")
     return {
         "the CA": [(rig.config(host).parent / "pki" / "ca.crt").read_bytes() for host in NAMES],
         "machine settings": [rig.config(host).read_text().partition("[host]")[2] for host in NAMES],
         "VM identities and states": {name: (vm["uuid"], vm["state"]) for name, vm in vms.items()},
         "addresses": {name: (each["address"], each["mac"]) for name, each in await _members(rig)},
         "networks": await rig.plasma("h1", "network", "export"),
-        "users": await rig.plasma("h1", "kv", "get", "--prefix", users),
+        # The review of access gives each user a new epoch, which ends their sessions.
+        "users": [json.loads(user) | {"epoch": ""} for user in users.splitlines()],
         "images": [
             file.read_bytes() == slow_guest.IMAGE
             for file in rig.data.glob("h?/pool/images/.stored/golden*/golden*")
