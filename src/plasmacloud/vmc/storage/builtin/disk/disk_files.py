@@ -23,7 +23,7 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.base.logging import get_logger
-from plasmacloud.vmc.model.disk_history import spliced
+from plasmacloud.vmc.model.disk_history import includes, spliced
 from plasmacloud.vmc.model.storage_records import ROOT, Copies, disk_name
 from plasmacloud.vmc.model.vm_definitions import VmDefinition
 from plasmacloud.vmc.storage.builtin.engine.activity import Writer
@@ -34,6 +34,7 @@ from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDi
 from plasmacloud.vmc.storage.builtin.files.links import Draft, data_path, remove_sidecars
 from plasmacloud.vmc.storage.builtin.replication.staged_resync import StagedResync
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, REGION_BYTES
+from plasmacloud.vmc.storage.shared.disks.membership import members
 from plasmacloud.vmc.storage.shared.images.volume_io import create_sparse
 from plasmacloud.vmc.storage.shared.reserve import allocated_bytes
 from plasmacloud.vmc.storage.shared.workers import in_thread
@@ -180,20 +181,23 @@ class DiskFiles:
     def write_history(self, record: Copies | None, **changes: object) -> None:
         """Change the metadata durably, and note that the replica has the history and volumes of ``record``, if given.
 
-        Unless the volumes have changed, this writes one sector, and leaves the rest to a later `save_record`.
+        If the saved record can stand in for the new one, this writes one sector, and leaves the rest to `save_record`.
         """
         if record is None:
             self.write_metadata(**changes)
             return
-        if self.record is None or self.record.contents != record.contents:
+        # `save_record` may be replacing the saved record with the current one, so a crash can leave either.
+        if not (_stands_in_for(self._saved_record, record) and _stands_in_for(self.record, record)):
             with self._saving:
                 try:
                     self._write_record(record)
-                except OSError:
-                    if record.restoring:
-                        raise
-                    # A full pool must still serve disks and delete volumes. No record is better than a wrong one.
-                    self.directory.path(self.name).with_suffix(".history").unlink(missing_ok=True)
+                except OSError:  # A full pool must still serve disks and delete volumes.
+                    if self.record is None or self.record.contents != record.contents:
+                        if record.restoring:
+                            raise
+                        # No record is better than one with the wrong volumes.
+                        self.directory.path(self.name).with_suffix(".history").unlink(missing_ok=True)
+                        self._saved_record = None
                 self.record = record
         self.write_metadata(marks=record.history[-_MARKS_IN_METADATA:], **changes)
         self.record, self.history = record, record.history
@@ -405,6 +409,18 @@ class DiskFiles:
         except (OSError, ValueError):
             serial = 0  # The drive may have gone back to a time when the file was still a draft.
         return min(self.metadata.serial, max(1, serial))  # A replica with the number 0 would not be checked.
+
+
+def _stands_in_for(saved: Copies | None, record: Copies) -> bool:
+    """Return whether ``saved`` and the marks in the metadata tell all that `recovery_steps` needs of ``record``.
+
+    After a restore of the store, a replica with a gap in its history could not prove that it is the newest, and one
+    that has forgotten a peer would not wait for it. In both cases an outdated replica would be served.
+    """
+    if saved is None or saved.contents != record.contents or not members(record) <= members(saved):
+        return False
+    history = spliced(saved.history, record.history[-_MARKS_IN_METADATA:])
+    return all(includes(history, mark) for mark in record.history)
 
 
 def _first_serial() -> int:
