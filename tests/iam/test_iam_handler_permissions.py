@@ -46,7 +46,8 @@ def send(realm, passwords, monkeypatch):
     """Return a function that sends a request to an identity server whose store is ``realm``."""
 
     async def change(_client, _by, _what, plan):
-        realm.write(plan(realm.directory))
+        realm.write(planned := plan(realm.directory))
+        return planned
 
     for routes in (project_routes, token_routes, user_routes):
         monkeypatch.setattr(routes, "change", change)

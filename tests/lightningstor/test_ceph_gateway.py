@@ -91,7 +91,7 @@ def test_users_buckets_and_quotas_are_managed_on_a_ceph_gateway(ceph):
         return done.output
 
     enter("bucket create photos --owner ann --quota 8KiB --versioning")
-    key = json.loads(enter("user add ann --secret-file - -o json", input="a+b/c&d=e-secret\n"))
+    key = json.loads(enter("user create ann --secret-file - -o json", input="a+b/c&d=e-secret\n"))
     ann = boto3.client("s3", "us-east-1", endpoint_url=key.pop("endpoint_url"), **{f"aws_{it}": key[it] for it in key})
     assert "VersionId" in ann.put_object(Bucket="photos", Key="small", Body=b"12345")
     with pytest.raises(ClientError, match="QuotaExceeded"):
@@ -107,15 +107,15 @@ def test_users_buckets_and_quotas_are_managed_on_a_ceph_gateway(ceph):
         ("bucket delete photos", "BucketNotEmpty"),
         ("bucket set photos --owner bob", "would be unable to read"),
         ("bucket set none --quota 1MiB", "NoSuchBucket"),
-        ("user add bob --access-key boss", "already"),
-        ("user add bob --policy readonly", "is not supported with --ceph"),
+        ("user create bob --access-key boss", "already"),
+        ("user create bob --policy readonly", "is not supported with --ceph"),
         ("heal", "is not supported with --ceph"),
     ):
         assert words in enter(line, fails=True), line
     enter("bucket create empty")
     enter("bucket delete empty")
     assert "1 buckets" in enter("status")
-    enter("user remove ann")
+    enter("user delete ann")
     with pytest.raises(ClientError, match="InvalidAccessKeyId"):
         ann.list_buckets()
     ann.close()

@@ -111,6 +111,7 @@ def _session(shell: Shell, directory: Path, *flags: str) -> list[tuple[str, int,
     for line in script.strip().splitlines():
         done = shell(*flags, *line.split())
         result = done.stdout + "".join(re.findall(r"(?m)^(?:error|hint): .*", done.stderr))
+        result = re.sub(r"undo~\S+|\d{4}-\d\d-\d\d \d\d:\d\d:\d\d", "…", result)
         results.append(
             (line.strip(), done.exit_code, re.sub(r"(after|in) [\d.]+ ?m?s|\bh[12]\b|[0-9a-f]{16}", "…", result))
         )
