@@ -6,8 +6,6 @@ import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-import webencodings
-
 from plasmacloud.base.errors import ConfigError, reported_as
 
 
@@ -20,11 +18,15 @@ def decode_text(data: bytes, *, errors: str = "replace") -> str:
 
     Invalid bytes are replaced, or raise `UnicodeDecodeError` with ``errors="strict"``.
     """
+    import webencodings  # Most commands read no file, and start faster without it.
+
     return io.StringIO(webencodings.decode(data, webencodings.UTF8, errors)[0], newline=None).read()
 
 
 def decode_chunks(chunks: Iterable[bytes], *, errors: str) -> Iterator[str]:
     """Decode like `decode_text`, but piece by piece, for a file that may not fit into memory."""
+    import webencodings
+
     newlines = io.IncrementalNewlineDecoder(None, translate=True)
     yield from map(newlines.decode, webencodings.iter_decode(chunks, webencodings.UTF8, errors)[0])
     yield newlines.decode("", final=True)
