@@ -43,7 +43,7 @@ class EtcdProbe:
         return ProbeValue(key, value, str(epoch), found.kvs[0].version)
 
     async def get(self, key: str) -> ProbeValue | None:
-        names = {self._name(key), child_prefix(self._election, "probe") + key}  # Releases up to 0.3.0 stored it unescaped.
+        names = {self._name(key), child_prefix(self._election, "probe") + key}  # Releases up to 0.3.0 do not escape.
         try:
             candidates = [kv for name in names for kv in await self._client.get(name)]
         except ClientError as error:
