@@ -77,7 +77,7 @@ def _session(shell: Shell, directory: Path, *flags: str) -> list[tuple[str, int,
         vm export-disk web {directory}/web.raw --snapshot clean --force
         image create saved --from-vm web
         vm snapshot delete web clean
-        vm snapshot list web
+        vm snapshot list web --undo
         vm apply {directory}/more.toml --dry-run
         vm apply {directory}/more.toml
         vm apply {directory}/more.toml

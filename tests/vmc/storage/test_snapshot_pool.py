@@ -95,6 +95,9 @@ def test_a_snapshot_is_one_moment_of_all_volumes_and_survives_its_primary(store,
             assert done.stdout.startswith("web is rolled back to one and stopped"), done.stderr
             undo = (await operations.list_snapshots(client, "web"))[-1]
             assert (bool(undo.expires_ns), f"rollback web {undo.name}" in done.stderr) == (True, True)
+            for flags, is_listed in (((), False), (("--undo",), True)):
+                listed = await plasma(first, "vm", "snapshot", "list", "web", *flags)
+                assert (undo.name in listed.stdout) == is_listed
             await operations.delete_snapshot(client, "web", undo.name)
             assert (await operations.read_spec(client, "web"))[0].last_rollback, "the generation ID changes"
             await set_owner(first, "web", 3, running=True)

@@ -75,8 +75,9 @@ def create(settings: CloudSettings, vm: str, name: str, description: str) -> Non
 
 @snapshot.command("list", epilog=examples("plasma vm snapshot list web1", "plasma vm snapshot list web1 -o json"))
 @vm_argument
+@option("--undo", is_flag=True, help="Include the snapshots that can undo a recent change.")
 @project_command("vm")
-def list_snapshots(settings: CloudSettings, vm: str) -> None:
+def list_snapshots(settings: CloudSettings, vm: str, undo: bool) -> None:
     """List a VM's snapshots, oldest first."""
     columns: Columns[SnapshotStatus] = {
         "NAME": lambda it: safe(it.name),
@@ -87,7 +88,7 @@ def list_snapshots(settings: CloudSettings, vm: str) -> None:
         "COPIES": lambda it: len(it.servers),
         "DESCRIPTION": lambda it: safe(it.description) + _expiry(it),
     }
-    print_listing(settings.run(lambda cloud: cloud.snapshots(vm)), settings.output, columns)
+    print_listing(settings.run(lambda cloud: cloud.snapshots(vm, undo=undo)), settings.output, columns)
 
 
 @snapshot.command(

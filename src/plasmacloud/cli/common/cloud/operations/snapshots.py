@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 class SnapshotOperations(CloudAccess):
     """The part of `Cloud` that covers snapshots, clones and images."""
 
-    async def snapshots(self, vm: str) -> "list[SnapshotStatus]":
+    async def snapshots(self, vm: str, *, undo: bool = True) -> "list[SnapshotStatus]":
         from plasmacloud.vmc.service.snapshots.operations import SnapshotStatus
 
-        return await self._api.get(at("vms", vm, "snapshots"), list[SnapshotStatus])
+        return await self._api.get(at("vms", vm, "snapshots"), list[SnapshotStatus], {"undo": undo})
 
     async def delete_snapshot(self, vm: str, name: str) -> None:
 
