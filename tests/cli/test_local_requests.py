@@ -199,8 +199,9 @@ def test_a_full_store_still_accepts_a_command_that_only_deletes(keys, root, monk
 
 def test_taking_and_verifying_a_backup_are_audited(keys, root, tmp_path):
     keys.put(HEAD, "{}")
-    root.ok("backup", "run", "--unencrypted", tmp_path, "--no-trial")
-    root.ok("backup", "verify", tmp_path)
+    root.ok("backup", "key", key := tmp_path / "key")
+    root.ok("backup", "run", "--key-file", key, tmp_path / "nas", "--no-trial")
+    root.ok("backup", "verify", "--key-file", key, tmp_path / "nas")
     entries = [msgspec.json.decode(it.value, type=Entry) for it in keys.get(ENTRIES, prefix=True)]
     assert [it.what.split()[:2] for it in entries] == [["backup", "run"], ["backup", "verify"]]
 

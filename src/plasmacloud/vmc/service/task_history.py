@@ -27,6 +27,7 @@ from plasmacloud.identity.actor import UNRESTRICTED, Actor
 from plasmacloud.identity.projects import project_of, qualify
 from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE, PROJECTS, Project
 from plasmacloud.vmc.model.inventory import InventoryReader, View
+from plasmacloud.vmc.model.origins import is_same_vm
 from plasmacloud.vmc.model.records import VMS, VmSpec
 from plasmacloud.vmc.service.visibility import in_project, sees_cluster
 from plasmacloud.vmc.service.vms import VmError
@@ -77,7 +78,7 @@ def is_task_of(task: TaskRecord, vm: VmSpec) -> bool:
     if task.subject_type != "vm":
         return False
     if task.uuid:
-        return task.uuid == vm.uuid
+        return is_same_vm(task.uuid, vm.uuid)
     # An import or a restore begins before its VM is created, so only the end of a task can rule it out.
     is_older = task.state is not TaskState.RUNNING and max(task.started_ns, task.ended_ns) < vm.created_ns
     return task.subject == vm.name and not is_older
