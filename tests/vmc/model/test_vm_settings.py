@@ -99,7 +99,7 @@ def test_a_formatted_duration_is_parsed_to_the_same_value(seconds):
 
 def request_of(command, line, monkeypatch):
     """Run a command against a cloud that refuses everything, and return the body of its request."""
-    cloud = AsyncMock(**{f"{method}.side_effect": ConfigError("refused") for method in ("launch", "patch")})
+    cloud = AsyncMock(**{f"{method}.side_effect": ConfigError("refused") for method in ("create", "patch")})
     monkeypatch.setattr(CloudSettings, "run", lambda _settings, work: asyncio.run(work(cloud)))
     result = CliRunner().invoke(cli, ["vm", command, *line.split(), "--no-wait", "--project", "default"])
     assert cloud.mock_calls, result.output
