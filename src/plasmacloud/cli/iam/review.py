@@ -43,7 +43,7 @@ def review(settings: Settings, disable: tuple[str, ...], *, accept: bool) -> int
         return ExitCode.OK
     if accept:
         settings.run(access_review.accept)
-        print_result({"suspended": False}, settings.output, "the credentials work again; all users must log in anew")
+        print_result({"suspended": False}, settings.output, "the credentials work again; all users must log in again")
         return ExitCode.OK
     _show(directory, settings.output)
     say("also check `plasma s3 user list`, `plasma iam policy list` and `plasma iam provider list`")
