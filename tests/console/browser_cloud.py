@@ -7,23 +7,20 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from playwright.sync_api import Browser, Page, expect
+from console_browser import ADMIN, PASSWORD, WAIT_MS, ConsoleBrowser
+from playwright.sync_api import expect
 
 from plasmacloud.cluster.roles import CONSOLE_PORT, IDENTITY_PORT, METRICS_PORT, OBJECTS_PORT
 from plasmacloud.sandbox.cloud.plan import roles
 from served_cluster import http
 from support.browser import chromium, find_chromium
 from support.cloud import Cloud
-from support.wait import DEADLINE_S
 
-ADMIN = "ann"
-PASSWORD = "seven quiet lanterns drift"
-WAIT_MS = 1000 * DEADLINE_S
 _CONTROL = "control"
 
 
-class BrowserCloud(Cloud):
-    """``url`` is the console, which requires sign-in. ``script_errors`` collects uncaught errors and CSP violations."""
+class BrowserCloud(Cloud, ConsoleBrowser):
+    """Machines on loopback addresses, whose roles the test chooses."""
 
     def __init__(self, directory: Path, only_roles: dict[str, Any] | None = None) -> None:
         services = roles(
@@ -38,8 +35,7 @@ class BrowserCloud(Cloud):
         super().__init__(directory, {_CONTROL: only_roles} if only_roles else machines, tls=False)
         self.address = self.machines[_CONTROL].address
         self.url = f"http://{self.address}:{CONSOLE_PORT}"
-        self.script_errors: list[str] = []
-        self.browser: Browser
+        self.script_errors = []
 
     def plasma(self, *argv: str, stdin: str | None = None) -> str:
         """Run a command against the store, or for IAM commands as `ADMIN`, and return its output."""
@@ -54,36 +50,6 @@ class BrowserCloud(Cloud):
 
     def host_of(self, vm: str) -> str:
         return str(json.loads(self.plasma("vm", "show", vm, "-o", "json"))["host"])
-
-    @contextlib.contextmanager
-    def page(self, user: str = "", path: str = "/", **options: Any) -> Iterator[Page]:
-        """Yield a page in a new browser profile. With ``user``, it is signed in and shows ``path``."""
-        with self.browser.new_context(**{"viewport": {"width": 1440, "height": 900}, **options}) as context:
-            context.set_default_timeout(WAIT_MS)
-            context.on("weberror", lambda error: self.script_errors.append(str(error.error)))
-            context.on("console", lambda message: self._note(message.text))
-            context.on("request", lambda request: self._note_request(request.url))
-            page = context.new_page()
-            if user:
-                page.goto(self.url + path)
-                page.locator("#sign-in [name=name]").fill(user)
-                page.locator("#sign-in [name=password]").fill(PASSWORD)
-                page.keyboard.press("Enter")
-                page.wait_for_url(self.url + path)
-            yield page
-
-    def sign_in_again(self, page: Page, user: str) -> None:
-        """Give a page a new session, so that its access token does not expire during a test."""
-        form, headers = {"name": user, "password": PASSWORD}, {"Origin": self.url, "Connection": "close"}
-        assert page.request.post(f"{self.url}/session", form=form, headers=headers, max_redirects=0).status == 303
-
-    def _note(self, text: str) -> None:
-        if "Content Security Policy" in text:
-            self.script_errors.append(text)
-
-    def _note_request(self, url: str) -> None:
-        if not url.startswith((f"http://{self.address}:", "data:", "blob:")):
-            self.script_errors.append(f"request to {url}")
 
 
 @contextlib.contextmanager

@@ -11,7 +11,8 @@ from typing import Any
 
 import pytest
 import viewer_steps
-from browser_cloud import ADMIN, PASSWORD, BrowserCloud, browser_cloud
+from browser_cloud import BrowserCloud, browser_cloud
+from console_browser import ADMIN, PASSWORD
 from form_steps import freeze, needs_axe, open_form, problems_of, refused, row, submit
 from playwright.sync_api import Page, expect
 from vi_step import edit_in_vi, expect_line, run, wait_for_shell

@@ -2,7 +2,8 @@
 
 import pyotp
 import pytest
-from browser_cloud import ADMIN, PASSWORD, browser_cloud
+from browser_cloud import browser_cloud
+from console_browser import ADMIN, PASSWORD
 from form_steps import SCREENSHOTS, needs_axe, open_form, problems_of, refused, row, submit
 from playwright.sync_api import expect
 

@@ -9,7 +9,8 @@ import re
 from urllib.parse import quote
 
 import pytest
-from browser_cloud import ADMIN, BrowserCloud
+from browser_cloud import BrowserCloud
+from console_browser import ADMIN
 from playwright.sync_api import Page, expect
 from prometheus_client.parser import text_string_to_metric_families
 from vi_step import expect_line, run, wait_for_shell
