@@ -67,7 +67,7 @@ def test_a_page_that_stays_open_shows_a_failover_and_carries_out_commands(cloud:
         page, f"document.querySelector('#verdict .status')?.textContent.startsWith('✓ {host} died, 1 of 1 back in ')"
     )
 
-    assert run(page, "vm stop b") == "b is stopped: powered off."
+    assert run(page, "vm stop b") == "b is stopped: shut down."
     assert json.loads(cloud.plasma("vm", "show", "b", "-o", "json"))["state"] == "stopped"
     assert run(page, "vm stop nobody").startswith("there is no VM 'nobody'")
     assert run(page, "pool serve --data-dir x").endswith("is not available in the console. Run it in a terminal.")

@@ -81,10 +81,11 @@ def _addresses(vm: "Vm") -> str:
 
 
 def _cells(vm: "Vm", protections: "Protections") -> list[object]:
+    from plasmacloud.vmc.model.running_settings import running_spec
     from plasmacloud.vmc.service.vm_state import health_of, reason_of, state_of
 
     inventory, protection = protections.inventory, protections.of(vm)
-    spec, owner = vm.spec, vm.owner
+    spec, owner = running_spec(vm), vm.owner
     return [
         safe(vm.name),
         state_of(vm, inventory),
@@ -103,6 +104,7 @@ def _cells(vm: "Vm", protections: "Protections") -> list[object]:
 def vm_plain(vm: "Vm", protections: "Protections") -> dict[str, Any]:
     """Return a VM as plain data for JSON and YAML output."""
     from plasmacloud.vmc.model.network_names import ip_address, requested_network
+    from plasmacloud.vmc.model.running_settings import running_spec
     from plasmacloud.vmc.service.vm_state import health_of, reason_of, state_of
 
     inventory, protection = protections.inventory, protections.of(vm)
@@ -128,7 +130,7 @@ def vm_plain(vm: "Vm", protections: "Protections") -> dict[str, Any]:
         "after": list(spec.after) if spec else None,
         "spread": spec.spread if spec else None,
         "network": requested_network(spec) if spec else None,
-        "address": ip_address(spec) or None if spec else None,
+        "address": ip_address(running) or None if (running := running_spec(vm)) else None,
         "screen": spec.screen if spec else None,
         "hardware": spec.hardware if spec else None,
         "running_hardware": vm.running_hardware,

@@ -102,7 +102,7 @@ async def change_devices(cloud: "Cloud", name: str, order: Order, within_s: floa
     Return the spec that was written, and the settings that wait for a restart. Raises `WaitTimeout`.
     """
     from plasmacloud.vmc.service.convergence import has_devices
-    from plasmacloud.vmc.service.vm_state import needs_restart
+    from plasmacloud.vmc.service.pending_settings import needs_restart
 
     written = []
 

@@ -112,6 +112,7 @@ def _moves_in(view: "View", name: str) -> "tuple[Move, ...]":
 def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> list[tuple[str, str]]:
     """Return (label, value) rows, most important first."""
     from plasmacloud.vmc.model.hardware import describe_version
+    from plasmacloud.vmc.model.running_settings import running_spec
     from plasmacloud.vmc.service.vm_state import reason_of, state_of
 
     inventory, protection = protections.inventory, protections.of(vm)
@@ -129,8 +130,9 @@ def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> l
     if why := _why(vm, inventory, moves):
         facts.append(("placement" if owner and owner.host else "not placed", safe(why)))
     if spec is not None:
+        running = running_spec(vm) or spec
         size = format_size(spec.disk_bytes) if spec.disk_bytes else "as large as its image"
-        facts.append(("size", f"{spec.cpus} CPU, {format_size(spec.memory_mib * MIB)} memory"))
+        facts.append(("size", f"{running.cpus} CPU, {format_size(running.memory_mib * MIB)} memory"))
         facts.append(("cpu model", safe(spec.cpu_model or "host")))
         if owner is not None and owner.host and owner.cpu_model not in (None, spec.cpu_model):
             facts.append(("running as", safe(owner.cpu_model or "host")))
@@ -140,7 +142,7 @@ def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> l
         facts.append(("hardware", hardware))
         facts.append(("image", safe(spec.declared_image)))
         facts.append(("disk", f"{size}, in pool {safe(spec.pool)}"))
-        if network := _network(spec, inventory):
+        if network := _network(running, inventory):
             facts.append(("network", safe(network)))
         facts += _device_facts(vm, spec)
         if spec.cloud_init:
@@ -179,8 +181,9 @@ def _device_facts(vm: "Vm", spec: "VmSpec") -> list[tuple[str, str]]:
     """Return the rows for the devices and settings that differ from the defaults."""
     from plasmacloud.vmc.model.configuration import configuration_of
     from plasmacloud.vmc.model.devices import DEFAULT_BOOT
-    from plasmacloud.vmc.service.vm_devices import list_nics
-    from plasmacloud.vmc.service.vm_state import describe_growth, needs_restart
+    from plasmacloud.vmc.service.pending_settings import pending_settings
+    from plasmacloud.vmc.service.vm_devices import list_disks, list_nics
+    from plasmacloud.vmc.service.vm_state import describe_growth
 
     devices, settings = spec.devices, configuration_of(spec)
     rows = [
@@ -188,9 +191,12 @@ def _device_facts(vm: "Vm", spec: "VmSpec") -> list[tuple[str, str]]:
         for it in list_nics(vm)
         if it.name != "nic0" or it.vlan or it.model != "virtio"
     ]
+    states = {it.name: it.state for it in list_disks(vm, None)}
     for name, disk in (settings.disks or {}).items():
         size = format_size(disk.size_bytes) if disk.size_bytes else "as large as its image"
-        rows.append(("disk", f"{name}: {size}, {disk.bus if disk.attached else 'detached'}"))
+        rows.append(
+            ("disk", f"{name}: {size}, {disk.bus if disk.attached and states[name] == 'attached' else states[name]}")
+        )
     extras = {
         f"{devices.disk_bus.upper()} root disk": devices.disk_bus != "virtio",
         "TPM 2.0": devices.tpm,
@@ -218,7 +224,7 @@ def _device_facts(vm: "Vm", spec: "VmSpec") -> list[tuple[str, str]]:
         ("on drain", "live migration only" if spec.require_live_migration else ""),
         ("balancing", "" if spec.balance else "off"),
         ("deletion", "protected" if spec.deletion_protection else ""),
-        ("on restart", ", ".join(needs_restart(vm))),
+        *(("on restart", str(each)) for each in pending_settings(vm)),
         ("tags", ", ".join(spec.tags)),
     ]
     notes = [("" if number else "notes", line.expandtabs()) for number, line in enumerate(spec.notes.splitlines())]
@@ -301,13 +307,14 @@ def _plain(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> d
     import msgspec
 
     from plasmacloud.vmc.model.configuration import configuration_of
-    from plasmacloud.vmc.service.vm_state import needs_restart
+    from plasmacloud.vmc.service.pending_settings import needs_restart, pending_settings
 
     export, report = vm.current_export, vm.current_report
     return {
         **vm_plain(vm, protections),
         **(msgspec.json.decode(msgspec.json.encode(configuration_of(vm.spec))) if vm.spec is not None else {}),
         "needs_restart": needs_restart(vm),
+        "pending": msgspec.to_builtins(pending_settings(vm)),
         "resets": vm.guest.resets,
         "last_reset": vm.guest.last_reset or None,
         "why": _why(vm, protections.inventory, moves),

@@ -1,6 +1,6 @@
 """`plasma vm set`: change the configuration of a VM."""
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
@@ -18,17 +18,13 @@ from plasmacloud.cli.vm.options import (
 from plasmacloud.cli.vm.progress import change_devices, follow, warn_of_risk
 from plasmacloud.cli.vm.selection import RepeatedCommand
 from plasmacloud.cli.vm.setting_options import SettingsCommand, given_settings, setting_options, with_first_nic
-from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS
-from plasmacloud.vmc.model.devices import Devices
-from plasmacloud.vmc.model.settings import CHANGEABLE_SETTINGS, SETTINGS
+from plasmacloud.vmc.model.settings import CHANGEABLE_SETTINGS
 from plasmacloud.vmc.model.spec import WantedVm
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.model.records import VmSpec
     from plasmacloud.vmc.service.vms.changes import VmPatch
-
-_REPORTED_AS: Final = {"cpus": "size", "memory_mib": "size"} | dict.fromkeys(CLOUD_INIT_OPTIONS, "cloud-init")
 
 
 class _SetCommand(SettingsCommand, RepeatedCommand):
@@ -80,7 +76,6 @@ def set_vm(
     user needs too; by default that renews the SSH host keys.
     """
     from plasmacloud.vmc.service.vms.changes import VmPatch
-    from plasmacloud.vmc.service.vms.logins import APPLIED
 
     given = given_settings(values)
     if network is not None:
@@ -91,30 +86,23 @@ def set_vm(
         raise click.UsageError("nothing to change; pass an option such as --memory 4GiB")
     add_tags = given.pop("tags", ())
     patch = VmPatch(**given, add_tags=add_tags, remove_tags=untag, repeat_first_boot=repeat_first_boot or None)
-    # The host reports the devices that wait for a restart, but not these settings.
-    later = [
-        _REPORTED_AS.get(setting.name, setting.key)
-        for setting in SETTINGS.values()
-        if setting.name in given and setting.about.restart and setting.name not in Devices.__struct_fields__
-    ]
-
+    resizes = given.keys() & {"cpus", "memory_mib"}
     warned = _warn_of_renamed_disks(settings, name, patch, yes=yes)
 
     async def change(cloud: "Cloud") -> "VmSpec":
         changed = await cloud.patch(name, patch, lambda warning: None if warning in warned else errors.say(warning))
-        if changed.running and "size" in later:
+        if changed.running and resizes:
             await warn_of_risk(cloud)
         return changed
 
     waits = wait and given.keys() & {"disk_bytes", "cdrom", "driver_cdrom", "disconnected_nics"}
-    spec, devices = settings.run(lambda cloud: change_devices(cloud, name, change, within if waits else None))
-    later, growth = list(dict.fromkeys([*later, *devices])) if spec.running else [], ""
-    if spec.running and given.keys() & {"cpus", "memory_mib"}:
-        growth, is_pending = settings.run(lambda cloud: _follow_growth(cloud, spec, within if wait else None))
-        later = [each for each in later if each != "size" or is_pending]
-    if spec.running and given.keys() & {"ssh_keys", "guest_password"} and "cloud-init" not in later:
-        state = settings.run(lambda cloud: follow_login(cloud, spec, within)) if wait and spec.login else ""
-        later += [] if state == APPLIED else ["cloud-init"]
+    spec, later = settings.run(lambda cloud: change_devices(cloud, name, change, within if waits else None))
+    growth = ""
+    if spec.running and spec.login and wait and given.keys() & {"ssh_keys", "guest_password"}:
+        settings.run(lambda cloud: follow_login(cloud, spec, within))
+    if spec.running and given.keys() & {"cpus", "memory_mib", "ssh_keys", "guest_password"}:
+        growth, later = settings.run(lambda cloud: _follow_growth(cloud, spec, within if wait and resizes else None))
+        growth = growth if resizes else ""
     if settings.output == "table":
         click.echo(f"{name}: changed" + (f" (at the next start: {', '.join(later)})" if later else ""))
         if growth:
@@ -150,14 +138,14 @@ def _warn_of_renamed_disks(settings: CloudSettings, name: str, patch: "VmPatch",
     return warnings
 
 
-async def _follow_growth(cloud: "Cloud", spec: "VmSpec", within_s: float | None) -> tuple[str, bool]:
-    """Wait for the guest's response to a new size. Return its description, and whether a part needs a restart."""
+async def _follow_growth(cloud: "Cloud", spec: "VmSpec", within_s: float | None) -> tuple[str, list[str]]:
+    """Wait for the guest's response to a new size. Return its description, and what still needs a restart."""
     from plasmacloud.vmc.service.convergence import has_grown
+    from plasmacloud.vmc.service.pending_settings import needs_restart
     from plasmacloud.vmc.service.vm_state import describe_growth
 
     inventory = await cloud.inventory()
     if within_s is not None and not has_grown(inventory.vms.get(spec.name), spec):
         inventory, _ = await follow(cloud, spec.name, spec, within_s, has_grown, "is still being resized")
-    if (vm := inventory.vms.get(spec.name)) is None or vm.board is None or vm.owner is None:
-        return "", True
-    return describe_growth(vm), bool(vm.board.obstacles(spec.size)) or vm.owner.denied_size == spec.size
+    vm = inventory.vms.get(spec.name)
+    return ("", []) if vm is None else (describe_growth(vm), needs_restart(vm))

@@ -11,9 +11,11 @@ from plasmacloud.vmc.model.configuration import configuration_of
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.running_settings import running_spec
 from plasmacloud.vmc.model.settings import SETTINGS
 from plasmacloud.vmc.model.spec import WantedVm, default_text
 from plasmacloud.vmc.model.trash import KEEP_NS, expires
+from plasmacloud.vmc.service.pending_settings import pending_settings
 from plasmacloud.vmc.service.vm_devices import list_disks, list_nics
 
 _MACHINE_SETTINGS = ("cpus", "cpu_model", "memory_mib", "firmware", "tpm", "guest_type", "boot", "screen", "pool")
@@ -22,12 +24,18 @@ _MACHINE_SETTINGS = ("cpus", "cpu_model", "memory_mib", "firmware", "tpm", "gues
 def machine_panel(vm: Vm) -> Markup:
     if vm.spec is None:
         return Markup()
-    wanted, values = WantedVm.of(vm.spec), {}
+    wanted, values = WantedVm.of(running_spec(vm) or vm.spec), dict[str, Child]()
     for setting in (SETTINGS[name] for name in _MACHINE_SETTINGS):
         value = getattr(wanted, setting.name)
         text = ("yes" if value else "no") if setting.kind is bool else setting_text(setting, value)
         values[setting.about.label] = text or default_text(setting)
+    for each in pending_settings(vm):
+        values[SETTINGS[each.setting].about.label] = [each.running, _note(f"{each.wanted} at the next start")]
     return components.properties("Machine", values)
+
+
+def _note(text: str) -> Markup:
+    return el("b", f" ({text})", class_="warn")
 
 
 def disks_panel(scene: PageContext, found: Vm, spec: VmSpec) -> Markup:
@@ -35,6 +43,8 @@ def disks_panel(scene: PageContext, found: Vm, spec: VmSpec) -> Markup:
     rows: list[list[Child]] = []
     for disk in list_disks(found, scene.snapshot.disks.copies.get(spec.disk)):
         verbs = ["grow"] if disk.name == ROOT_DISK else ["grow", "detach"] if disk.bus else ["attach", "delete"]
+        if disk.state == "detaching":  # The guest still has it.
+            verbs.remove("delete")
         rows.append(
             [
                 disk.name,
@@ -55,12 +65,17 @@ def nics_panel(scene: PageContext, vm: Vm) -> Markup:
     rows: list[list[Child]] = [
         [
             nic.name,
-            nic.network + (f", VLAN {nic.vlan}" if nic.vlan else "") + ("" if nic.connected else ", disconnected"),
+            [
+                nic.network + (f", VLAN {nic.vlan}" if nic.vlan else "") + ("" if nic.connected else ", disconnected"),
+                None if nic.state == "attached" else _note(nic.state),
+            ],
             nic.address or nic.mac,
             actions(
                 button(scene, f"vm nic {'disconnect' if nic.connected else 'connect'}", vm=vm.name, name=nic.name),
                 button(scene, "vm nic remove", vm=vm.name, name=nic.name) if nic.name != "nic0" else None,
-            ),
+            )
+            if nic.state != "detaching"
+            else "",
         ]
         for nic in list_nics(vm)
     ]

@@ -13,6 +13,7 @@ from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Level, is_down
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.network_names import ip_address
+from plasmacloud.vmc.model.running_settings import running_spec
 from plasmacloud.vmc.service.protection import Protection
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
 
@@ -119,7 +120,7 @@ def _bulk_actions(scene: PageContext) -> Markup:
 
 
 def _row(scene: PageContext, vm: Vm) -> list[Child]:
-    inventory, protection, spec = scene.snapshot.inventory, scene.overview.protections.get(vm.name), vm.spec
+    inventory, protection, spec = scene.snapshot.inventory, scene.overview.protections.get(vm.name), running_spec(vm)
     state, host, load = state_of(vm, inventory), vm.owner.host if vm.owner is not None else "", _load(scene, vm)
     remark = reason_of(vm, inventory) or (protection.why if protection is not None else "")
     first, *others = addresses_of(vm) or ["–"]
@@ -139,7 +140,8 @@ def _row(scene: PageContext, vm: Vm) -> list[Child]:
 
 def addresses_of(vm: Vm) -> list[str]:
     """Return the assigned address and those that the guest agent reports, with IPv4 first."""
-    addresses = dict.fromkeys(filter(None, (ip_address(vm.spec) if vm.spec else "", *vm.guest.addresses)))
+    running = running_spec(vm)
+    addresses = dict.fromkeys(filter(None, (ip_address(running) if running else "", *vm.guest.addresses)))
     return sorted(addresses, key=lambda address: ":" in address)
 
 
@@ -152,10 +154,12 @@ def _load(scene: PageContext, vm: Vm) -> float | None:
 
 
 def _boot(scene: PageContext, vm: Vm) -> tuple[int, bool]:
-    """Return when the VM was powered on, or 0, and whether that is exact. Only its latest moves are stored."""
+    """Return when the guest has booted, or 0, and whether that is exact. Only its latest moves are stored."""
     starts = [move for move in scene.snapshot.moves.get(vm.name, ()) if move.running_ns]
     if not starts or state_of(vm, scene.snapshot.inventory) not in _WITH_GUEST:
         return 0, False
+    if vm.guest.rebooted_ns:
+        return vm.guest.rebooted_ns, True
     boots = [move for move in starts if not move.stopped_ns]
     return (boots[-1].running_ns, True) if boots else (starts[0].running_ns, False)
 

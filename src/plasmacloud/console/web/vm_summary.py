@@ -10,7 +10,10 @@ from plasmacloud.console.web.vm_list_page import addresses_of, uptime_of
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.network_names import requested_network
 from plasmacloud.vmc.model.records import VmSpec
-from plasmacloud.vmc.service.vm_state import health_of, needs_restart
+from plasmacloud.vmc.model.running_settings import running_spec
+from plasmacloud.vmc.model.settings import SETTINGS
+from plasmacloud.vmc.service.pending_settings import pending_settings
+from plasmacloud.vmc.service.vm_state import health_of
 
 
 def summary_columns(scene: PageContext, vm: Vm) -> tuple[Parts, ...]:
@@ -25,19 +28,20 @@ def summary_columns(scene: PageContext, vm: Vm) -> tuple[Parts, ...]:
 def _facts(scene: PageContext, vm: Vm, spec: VmSpec) -> Markup:
     label, wanted = ("Turn off", "") if spec.deletion_protection else ("Turn on", "true")
     switch = button(scene, "vm set", label, name=vm.name, deletion_protection=wanted)
-    addresses = addresses_of(vm)
+    addresses, running = addresses_of(vm), running_spec(vm) or spec
+    pending = [f"{SETTINGS[it.setting].about.label}: {it.running} → {it.wanted}" for it in pending_settings(vm)]
     more = el("small", f" +{len(addresses) - 2}", title=", ".join(addresses)) if len(addresses) > 2 else None
     return components.properties(
         "Details",
         {
-            "size": f"{counted(spec.cpus, 'vCPU')}, {components.size(spec.memory_mib)}",
+            "size": f"{counted(running.cpus, 'vCPU')}, {components.size(running.memory_mib)}",
             "image": spec.declared_image,
-            "network": requested_network(spec),
+            "network": requested_network(running),
             "addresses": join([", ".join(addresses[:2]), more]),
             "uptime": uptime_of(scene, vm),
             "guest": health_of(vm, scene.snapshot.inventory),
             "tags": ", ".join(spec.tags),
-            "needs a restart for": ", ".join(needs_restart(vm)),
+            "at the next start": [el("div", each) for each in pending] or None,
             "deletion protection": ["on " if spec.deletion_protection else "off ", switch],
         },
     )

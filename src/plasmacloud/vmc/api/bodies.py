@@ -9,9 +9,11 @@ from msgspec import Meta
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.network_names import ip_address
 from plasmacloud.vmc.model.records import HAS_GUEST
+from plasmacloud.vmc.model.running_settings import running_spec
 from plasmacloud.vmc.model.spec import WantedVm
+from plasmacloud.vmc.service.pending_settings import PendingSetting, needs_restart, pending_settings
 from plasmacloud.vmc.service.protection import Protections
-from plasmacloud.vmc.service.vm_state import health_of, needs_restart, reason_of, state_of, was_powered_off
+from plasmacloud.vmc.service.vm_state import health_of, reason_of, state_of, was_powered_off
 
 ProjectFilter = Annotated[
     str, QueryParameter(name="project", description="Only this project. Default: all that you may see.")
@@ -29,7 +31,8 @@ class VmStatus(msgspec.Struct, frozen=True, kw_only=True):
     ``unprotected_why``: why it would not. ``stayed``: why its last migration did not happen.
 
     ``health``: starting, healthy or unhealthy; null without a health check or a guest agent. ``guest_addresses``: as
-    the guest agent reports them. ``needs_restart``: the device settings that the guest gets only at its next start.
+    the guest agent reports them. ``pending``: the settings that the guest gets only at its next start, with the values
+    that it has until then. ``needs_restart``: their keys, with ``size`` for the vCPUs and the memory.
     ``powered_off``: the guest did not shut down for its last stop or restart, so its host cut the power.
     """
 
@@ -49,6 +52,7 @@ class VmStatus(msgspec.Struct, frozen=True, kw_only=True):
     guest_addresses: tuple[str, ...]
     needs_restart: list[str]
     powered_off: bool
+    pending: tuple[PendingSetting, ...] = ()
 
 
 class VmAnswer(msgspec.Struct, frozen=True, kw_only=True):
@@ -119,12 +123,13 @@ def vm_answer(vm: Vm, protections: Protections) -> VmAnswer:
             unprotected_why=protection.why or None if protection is not None else None,
             console=f"{scheme}://{console}/v1/vms/{vm.name}/console" if console and has_it else None,
             screen=f"{scheme}://{console}/v1/vms/{vm.name}/screen" if console and has_it and vm.has_screen else None,
-            address=ip_address(spec) or None if spec is not None else None,
+            address=ip_address(running) or None if (running := running_spec(vm)) else None,
             stayed=owner.stayed or None if owner is not None else None,
             health=health_of(vm, inventory) or None,
             guest_agent=vm.guest.agent,
             guest_addresses=vm.guest.addresses,
             needs_restart=needs_restart(vm),
+            pending=tuple(pending_settings(vm)),
             powered_off=was_powered_off(vm),
         ),
     )

@@ -9,7 +9,7 @@ import re
 import uuid
 from collections.abc import Collection
 from enum import StrEnum
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -182,6 +182,7 @@ class Plugged(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     board: Board | None = None
     assigned: tuple[HostDevice, ...] = ()  # the host's choice for each of `Devices.host_devices`
     silenced: bool = False  # the guest has booted in a silent cluster; see `host.agent.silenced_nics`
+    booted_with: dict[str, Any] = {}  # further fields of the spec at the guest's start; see `running_settings`
 
     def has_problem(self, kind: PlugProblem) -> bool:
         text_of_0_7 = STATE_PROCESS_DIED if kind is PlugProblem.STATE_PROCESS else GROWTH_STEP
@@ -199,6 +200,7 @@ class GuestStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     reset_serial: int = 0  # the last `ResetRequest.serial` that was carried out
     resets: int = 0  # how often the host has reset this generation because it hung
     last_reset: str = ""  # the reason
+    rebooted_ns: int = 0  # when the guest was last reset, by itself or by its host
     frozen: str = ""  # the `Freeze.id` for which its file systems are frozen
     not_frozen: str = ""  # the `Freeze.id` that has failed or timed out
     uptake: Uptake | None = None

@@ -87,6 +87,9 @@ POWER_CUT = "ended by the host"
 This is a stored code that no user sees, and not a message: `vm_state.describe_reason` has the wording.
 """
 
+GUEST_SHUTDOWN = "powered off"
+"""The same code for a guest that has shut down."""
+
 HOST_STOPPED = "ended because its host is stopping"
 """The `Report.status` of a guest that its stopping host has powered down before the controller asked for that."""
 
@@ -383,6 +386,8 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The `cloud_init.digest` of the VM's `CloudInit` record, or empty if it has none."""
     instance_id: str = ""
     """The instance ID for cloud-init, which repeats its first-boot steps for a new one. Empty means ``uuid``."""
+    seed_edits: int = 0
+    """Incremented by each change of its `CloudInit` that a running guest cannot get."""
     login: LoginChanges | None = None
     vendor_data: bool = False
     """Whether cloud-init also gets the hook of `vendor_data`. VMs that earlier releases created do not."""

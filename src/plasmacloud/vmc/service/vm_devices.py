@@ -18,6 +18,7 @@ from plasmacloud.vmc.model.devices import NIC_SLOTS, ROOT_DISK, Bus
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.network_names import derived_address, ip_address, network_of, nics_of, uses_switch
 from plasmacloud.vmc.model.records import HAS_GUEST, VMS, Owner, Phase, VmSpec
+from plasmacloud.vmc.model.running_settings import running_spec
 from plasmacloud.vmc.model.settings import Configuration, WantedDisk, WantedNic
 from plasmacloud.vmc.model.storage_records import ROOT, Copies
 from plasmacloud.vmc.model.trash import deleted_disk, disk_snapshot_name
@@ -106,7 +107,8 @@ def list_nics(vm: Vm) -> list[NicAnswer]:
     """Return the VM's NICs, including those that its guest has not released yet."""
     spec = vm.spec
     assert spec is not None
-    wanted, plugged = nics_of(spec), (vm.running_devices or spec.devices).nics
+    running = running_spec(vm) or spec
+    wanted, plugged = nics_of(spec), nics_of(running)
     return [
         NicAnswer(
             name=nic.name,
@@ -114,9 +116,15 @@ def list_nics(vm: Vm) -> list[NicAnswer]:
             mac=(mac := nic.mac_address(spec.uuid)),
             vlan=nic.vlan or None,
             model=nic.model,
-            address=(derived_address(mac) if nic.slot and uses_switch(nic) else "" if nic.slot else ip_address(spec))
+            address=(
+                derived_address(mac)
+                if nic.slot and uses_switch(nic)
+                else ""
+                if nic.slot
+                else ip_address(running if nic in plugged else spec)
+            )
             or None,
-            state=_state(wanted=nic in wanted, plugged=nic in plugged or not nic.slot),
+            state=_state(wanted=nic in wanted, plugged=nic in plugged),
             connected=nic.name not in spec.devices.disconnected_nics,
         )
         for nic in sorted({*wanted, *plugged}, key=lambda nic: (nic.slot, nic in wanted))

@@ -7,12 +7,9 @@ from plasmacloud.vmc.controller.capacity import reasons_to_leave
 from plasmacloud.vmc.controller.migration import transfer
 from plasmacloud.vmc.controller.placement import format_cpus
 from plasmacloud.vmc.model.admission import host_refusals
-from plasmacloud.vmc.model.devices import hot_plugged
-from plasmacloud.vmc.model.hardware import OLDEST, has_hot_plug
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause
-from plasmacloud.vmc.model.records import DISK_STALL, POWER_CUT, QEMU_STALL, Phase, RunState
-from plasmacloud.vmc.model.settings import SETTINGS
+from plasmacloud.vmc.model.records import DISK_STALL, GUEST_SHUTDOWN, POWER_CUT, QEMU_STALL, Phase, RunState
 from plasmacloud.vmc.model.shutdowns import NOT_SHUT_DOWN
 
 VM_STATES: Final = (
@@ -21,6 +18,11 @@ VM_STATES: Final = (
 )
 """All values that `state_of` can return."""
 _STALLS: Final = {DISK_STALL: "its disk requests get no reply", QEMU_STALL: "its QEMU process does not respond"}
+_STORED_REASONS: Final = {
+    POWER_CUT: "powered off without a guest shutdown",
+    GUEST_SHUTDOWN: "shut down",
+    f"the guest exited: {GUEST_SHUTDOWN}": "the guest has shut itself down",
+}
 _NEEDS_DISK = (Phase.FENCING, Phase.STARTING, Phase.RUNNING, Phase.MIGRATING)
 
 
@@ -110,7 +112,7 @@ def reason_of(vm: Vm, inventory: Inventory) -> str:
 
 def describe_reason(reason: str) -> str:
     """Return an owner's reason for people, with a stored code put into words."""
-    return "powered off without a guest shutdown" if reason == POWER_CUT else reason
+    return _STORED_REASONS.get(reason, reason)
 
 
 def _stall(vm: Vm) -> str:
@@ -129,18 +131,6 @@ def health_of(vm: Vm, inventory: Inventory) -> str:
     if vm.guest.health and _stall(vm):
         return "unhealthy"
     return vm.guest.health if state_of(vm, inventory) in (Phase.RUNNING.value, Phase.MIGRATING.value) else ""
-
-
-def needs_restart(vm: Vm) -> list[str]:
-    """Return the device settings that the running guest gets only at its next start."""
-    running, spec = vm.running_devices, vm.spec
-    if running is None or spec is None:
-        return []
-    if has_hot_plug(vm.running_hardware or OLDEST):
-        running = hot_plugged(running, spec.devices, spec.devices.drive_volumes, vm.running_hardware or OLDEST)
-    differing = (name for name in running.__struct_fields__ if getattr(running, name) != getattr(spec.devices, name))
-    names = [SETTINGS[name].key for name in differing if name in SETTINGS]
-    return names + (["size"] if vm.board and vm.board.obstacles(spec.size) else [])
 
 
 def describe_growth(vm: Vm) -> str:

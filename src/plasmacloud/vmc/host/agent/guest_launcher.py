@@ -14,10 +14,7 @@ from plasmacloud.vmc.host import protocol
 from plasmacloud.vmc.host.agent import console_log
 from plasmacloud.vmc.host.agent.bridge_nics import create_tap, migrated_tap_features, tap_features
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient
-from plasmacloud.vmc.host.agent.migration_target import (
-    as_running,
-    as_started,
-)
+from plasmacloud.vmc.host.agent.migration_target import as_running
 from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices
 from plasmacloud.vmc.host.agent.reconcile import (
     startable_devices,
@@ -37,6 +34,7 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import Devices, Plugged
 from plasmacloud.vmc.model.hardware import has_hot_plug
 from plasmacloud.vmc.model.records import COPIES, Owner, Report, VmSpec
+from plasmacloud.vmc.model.running_settings import as_started, boot_settings
 from plasmacloud.vmc.model.storage_records import ROOT, Copies, Export
 from plasmacloud.vmc.qemu_programs import Qemu
 
@@ -85,7 +83,13 @@ class GuestLauncher:
             argv += tuple(passthrough_options(located, devices))
             assigned = tuple(each.device for each in located)
             plugged = Plugged(
-                devices=devices, sizes=export.volumes, taps=taps, board=board, assigned=assigned, silenced=silenced
+                devices=devices,
+                sizes=export.volumes,
+                taps=taps,
+                board=board,
+                assigned=assigned,
+                silenced=silenced,
+                booted_with=boot_settings(spec),
             )
             await self._provide_devices(spec, owner.generation, plugged, export)
             down = (*devices.disconnected_nics, *(outside_nics(spec) if silenced else ()))

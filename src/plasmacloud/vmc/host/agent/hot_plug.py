@@ -17,7 +17,6 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.host.agent.bridge_nics import create_nic_tap, remove_nic_tap
 from plasmacloud.vmc.host.agent.disk_connectors import DiskConnectors
-from plasmacloud.vmc.host.agent.migration_target import as_started
 from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices, stem_of
 from plasmacloud.vmc.host.agent.silenced_nics import outside_nics
 from plasmacloud.vmc.host.passthrough.assignment import HostDevices
@@ -44,6 +43,7 @@ from plasmacloud.vmc.model.devices import GROWTH_STEP, NIC_SLOTS, Devices, Disk,
 from plasmacloud.vmc.model.hardware import VERSIONS, has_hot_plug
 from plasmacloud.vmc.model.network_names import bridge_of, tap_name, uses_switch
 from plasmacloud.vmc.model.records import Owner, VmSpec
+from plasmacloud.vmc.model.running_settings import as_started
 from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.storage.shared.ceph.close_guard import ImageBusy
 

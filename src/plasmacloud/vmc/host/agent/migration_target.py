@@ -20,6 +20,7 @@ from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError, connec
 from plasmacloud.vmc.host.qemu.multifd import set_channels
 from plasmacloud.vmc.model.devices import Plugged
 from plasmacloud.vmc.model.records import Owner, Report, VmSpec
+from plasmacloud.vmc.model.running_settings import as_started
 
 _COMPLETE_S: Final = 5.0
 """How long to wait for completion after the source has reported that it sent everything."""
@@ -30,16 +31,6 @@ _ANNOUNCEMENTS: Final[dict[str, object]] = {"initial": 10, "step": 50, "max": 20
 
 class MemoryLost(MonitorError):
     """The guest's memory is not complete and never will be."""
-
-
-def as_started(spec: VmSpec, owner: Owner) -> VmSpec:
-    """Return the spec with the size and devices of this generation; the user may have changed them since."""
-    size = {"cpus": owner.cpus or spec.cpus, "memory_mib": owner.memory_mib or spec.memory_mib}
-    card = {} if owner.network is None else {"network": owner.network, "segment": owner.segment}
-    screen = spec.screen if owner.screen is None else owner.screen
-    cpu_model = spec.cpu_model if owner.cpu_model is None else owner.cpu_model
-    devices = msgspec.structs.replace(spec.devices, host_devices=owner.host_devices)
-    return msgspec.structs.replace(spec, **size, **card, screen=screen, cpu_model=cpu_model, devices=devices)
 
 
 def as_running(spec: VmSpec, owner: Owner, report: Report | None) -> VmSpec:

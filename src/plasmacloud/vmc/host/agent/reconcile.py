@@ -31,6 +31,7 @@ from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.hardware import OLDEST
 from plasmacloud.vmc.model.records import (
     DISK_STALL,
+    GUEST_SHUTDOWN,
     HOST_STOPPED,
     POWER_CUT,
     Departure,
@@ -375,7 +376,7 @@ def how_it_ended(guest: GuestView, log_line: str) -> tuple[str, bool]:
     if guest.stops_with_host:  # After an intended exit, the VM would stay off.
         return HOST_STOPPED, False
     if guest.cause == "guest-shutdown":
-        return "powered off", True
+        return GUEST_SHUTDOWN, True
     if guest.ordered and guest.arrives and not guest.boots and not guest.running_ns:
         return "its migration did not complete", False
     if guest.ordered:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.controller.migration import was_booted
-from plasmacloud.vmc.model.cloud_init import SshKey, describe_key, digest, with_ssh_keys
+from plasmacloud.vmc.model.cloud_init import SshKey, describe_key, digest, has_other_files, with_ssh_keys
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import CloudInit, LoginChanges, RunState, VmSpec, next_serial
 from plasmacloud.vmc.model.user_data import login_user, parse_user_data
@@ -117,7 +117,8 @@ def with_seed(
             raise ConfigError(f"nothing can be removed from the guest of {spec.name}: {obstacle}")
         elif dropped:
             warn(f"the guest of {spec.name} keeps the keys {', '.join(dropped)}, because {obstacle}; remove them there")
-    return replace(spec, cloud_init=digest(new), login=login)
+    needs_start = old is not None and (has_other_files(new, old) or (new.user or "") != (old.user or ""))
+    return replace(spec, cloud_init=digest(new), login=login, seed_edits=spec.seed_edits + needs_start)
 
 
 def what_needs_first_boot(spec: VmSpec, old: CloudInit, new: CloudInit) -> str:
