@@ -43,6 +43,12 @@ def open_form(where: Page | Locator, button: str, **fields: str | bool | Path) -
     return dialog
 
 
+def find(page: Page, text: str) -> None:
+    """Type into the search in the header, and open its first result."""
+    page.locator("#search").fill(text)
+    page.keyboard.press("Enter")
+
+
 def submit(dialog: Locator, says: str) -> None:
     """Submit a form, and expect it to succeed with a message."""
     page = dialog.page

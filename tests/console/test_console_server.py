@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from form_steps import find
 from scripted_cloud import ScriptedCloud
 
 from plasmacloud.base.errors import ExitCode
@@ -40,12 +41,11 @@ def sign_in(page, password):
     page.press("#sign-in [name=password]", "Enter")
 
 
-def run(page, line: str) -> str:
-    """Type a command into the bar; what it answers."""
-    page.evaluate("document.getElementById('answer').textContent = ''")
-    page.evaluate(f"document.getElementById('command').value = {json.dumps(line)}")
-    page.evaluate("document.getElementById('bar').requestSubmit()")
-    return str(wait_in_page(page, "(document.getElementById('answer').textContent || '…').replace('…', '')"))
+def run(page, words: str) -> str:
+    """Find a form with the search, submit it with the keyboard, and return the notice."""
+    find(page, words)
+    page.locator("dialog[open] [type=submit]").press("Enter")
+    return str(wait_in_page(page, "document.getElementById('answer').textContent"))
 
 
 @needs_chromium
@@ -69,8 +69,6 @@ def test_a_page_that_stays_open_shows_a_failover_and_carries_out_commands(cloud:
 
     assert run(page, "vm stop b") == "b is stopped: shut down."
     assert json.loads(cloud.plasma("vm", "show", "b", "-o", "json"))["state"] == "stopped"
-    assert run(page, "vm stop nobody").startswith("there is no VM 'nobody'")
-    assert run(page, "pool serve --data-dir x").endswith("is not available in the console. Run it in a terminal.")
 
     page.goto(url + "/vms")
     click(page.locator("#select-all"))
@@ -129,7 +127,7 @@ def test_users_must_sign_in_and_are_limited_by_their_roles(cloud: ScriptedCloud,
     sign_in(page, "wrong")
     wait_in_page(page, "document.getElementById('refused')?.textContent === 'wrong user name or password'")
     sign_in(page, "a long password")
-    wait_in_page(page, "location.pathname === '/vms/a' && !!document.getElementById('command')")
+    wait_in_page(page, "location.pathname === '/vms/a' && !!document.getElementById('search')")
     assert page.evaluate("document.cookie") == "", "no script can read who this is"
     assert run(page, "vm pause a") == "a is paused: paused by the user."
 
@@ -164,7 +162,7 @@ def test_users_must_sign_in_and_are_limited_by_their_roles(cloud: ScriptedCloud,
 
     page.goto(f"{url}/wall#{json.loads(made)['token']}")
     wait_in_page(page, "location.pathname === '/' && !!document.getElementById('verdict')")
-    assert page.evaluate("document.getElementById('command')") is None, "it only reads, though ann may do more"
+    assert page.evaluate("document.getElementById('search')") is None, "it only reads, though ann may do more"
     assert json.loads(made)["token"] not in (cloud.directory / cloud.processes[-1].log_path.name).read_text()
 
 

@@ -13,7 +13,7 @@ import pytest
 import viewer_steps
 from browser_cloud import BrowserCloud, browser_cloud
 from console_browser import ADMIN, PASSWORD
-from form_steps import freeze, needs_axe, open_form, problems_of, refused, row, submit
+from form_steps import find, freeze, needs_axe, open_form, problems_of, refused, row, submit
 from playwright.sync_api import Page, expect
 from vi_step import edit_in_vi, expect_line, run, wait_for_shell
 
@@ -59,11 +59,6 @@ def open_tab(page: Page, name: str) -> None:
     click(page.locator(".tabs").get_by_role("link", name=name))
     expect(page.locator(".tabs [aria-current]")).to_have_text(name)
     page.wait_for_load_state()
-
-
-def type_command(page: Page, line: str) -> None:
-    page.locator("#command").fill(line)
-    page.keyboard.press("Enter")
 
 
 def shown(cloud: BrowserCloud, *argv: str) -> Any:
@@ -120,8 +115,6 @@ def test_the_query_box_draws_and_lists_alerts(cloud: BrowserCloud, web: str) -> 
 
 
 def test_creating_a_vm_never_overwrites_one(cloud: BrowserCloud, idle: str, page: Page) -> None:
-    type_command(page, f"vm create ticker {idle} --memory 256MiB")
-    expect(page.locator("#answer")).to_contain_text("exists")
     go(page, "VMs")
     refused(open_form(page, "Create VM", image="ticker", name=idle, memory="256MiB"), "exists")
     assert shown(cloud, "vm", "show", idle)["memory_mib"] == 64
@@ -142,7 +135,7 @@ def test_a_vm_is_created_protected_backed_up_deleted_and_restored(cloud: Browser
     submit(open_form(page, "Turn on", notes=HOSTILE), "Saved clock")
     expect(page.locator(".notes")).to_have_text(HOSTILE)
     expect(page.get_by_role("button", name="Delete", exact=True)).to_be_disabled()
-    type_command(page, "vm delete clock")
+    find(page, "delete vm clock")
     page.locator("dialog[open] #retype").fill("clock")
     refused(page.get_by_role("dialog"), "clock has deletion protection")
 
@@ -164,7 +157,7 @@ def test_a_vm_is_created_protected_backed_up_deleted_and_restored(cloud: Browser
     dialog.locator("#retype").fill("clock")
     submit(dialog, "Restored the backup")
 
-    type_command(page, "vm delete clock")
+    find(page, "delete vm clock")
     dialog = page.get_by_role("dialog")
     dialog.locator("#retype").fill("web")
     click(dialog.locator("[type=submit]"))
@@ -228,8 +221,10 @@ def test_an_administrator_sets_up_a_project_for_a_team(cloud: BrowserCloud, idle
         expect(bobs.get_by_role("button", name="Delete", exact=True)).to_be_visible()
         submit(open_form(page, "Grant role", subject="bob", role="viewer", scope="shop"), "Granted the role viewer")
         expect(bobs.locator("main [data-form]")).to_have_count(0)
-        type_command(bobs, "vm start till@shop")
-        expect(bobs.locator("#answer")).to_contain_text("vm.start needs operator")
+        bobs.locator("#search").fill("start till")
+        expect(bobs.locator("#no-results")).to_have_text("Nothing matches.")
+        started = bobs.request.post(cloud.url + "/v1/vms/till@shop/start", headers={"Origin": cloud.url})
+        assert "vm.start needs operator" in started.text()
 
     go(page, "VMs")
     expect(open_form(page, "Create VM", project="shop").locator("[name=network]")).to_have_value("back")

@@ -20,9 +20,10 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.main import cli
 from plasmacloud.common.http_api.access import make_access
 from plasmacloud.console.web.forms.catalog import FORMS
-from plasmacloud.console.web.forms.command_line import needs_dialog, parse_command
 from plasmacloud.console.web.forms.dialog import render_dialog
 from plasmacloud.console.web.forms.model import YES, Entry, Field, Form, Kind
+from plasmacloud.console.web.pages import draw
+from plasmacloud.console.web.search import search
 from plasmacloud.iam.api.app import make_app as make_iam_api
 from plasmacloud.operations.api.app import make_app as make_api
 
@@ -100,93 +101,51 @@ def test_a_route_of_the_api_accepts_the_request(form: Form, apis: dict[str, Lite
         )
 
 
-@EACH_FORM
-def test_the_command_bar_turns_the_equivalent_command_back_into_the_same_request(form: Form) -> None:
-    hidden = {each.name for each in form.fields if each.kind in (Kind.PASSWORD, Kind.DOCUMENT) and not each.required}
-    full = filled(form, completely=True)
-    entry = Entry(form, SCENE, full.values | dict.fromkeys(hidden, ""), full.before)
-    again = parse_command(entry.command(), SCENE)
-    assert isinstance(again, Entry)
-    assert again.command() == entry.command()
-    assert needs_dialog(again) or again.request() == entry.request()
-    assert f'data-command="{form.command}"' in render_dialog(form, SCENE, again.values)
-
-
-def typed(line: str, scene: Any = SCENE) -> Entry:
-    entry = parse_command(line, scene)
-    assert isinstance(entry, Entry)
-    return entry
-
-
 @pytest.mark.parametrize(
-    ("line", "method", "path", "body"),
+    ("command", "values", "method", "path", "body"),
     [
-        ("vm stop web", "POST", "/v1/vms/web@shop/stop?wait=30s", None),
-        ("plasma vm stop web@default --force", "POST", "/v1/vms/web/stop?wait=30s&force=true", None),
-        ("vm migrate web --to=h2", "POST", "/v1/vms/web@shop/migrate?wait=30s&to=h2", None),
-        ("vm stop 'a?b#'", "POST", "/v1/vms/a%3Fb%23@shop/stop?wait=30s", None),
+        ("vm stop", {"name": "a?b#@shop"}, "POST", "/v1/vms/a%3Fb%23@shop/stop?wait=30s", None),
         (
-            "vm create ticker new --memory 1GiB",
+            *("vm create", {"image": "ticker", "name": "new", "memory": "1GiB"}),
             *("POST", "/v1/vms", {"image": "ticker", "name": "new@shop", "memory_mib": 1024, "running": True}),
-        ),
-        ("vm set web --cpus 4 --tag a", "PATCH", "/v1/vms/web@shop", {"cpus": 4, "tags": ["a"]}),
-        ("host drain h1 --reason 'new memory'", "POST", "/v1/hosts/h1/drain", {"reason": "new memory"}),
-        (
-            "network group set web --allow tcp/443 --remove-allow icmp",
-            "PATCH",
-            "/v1/security-groups/web@shop",
-            {"add": {"allow": ["tcp/443"]}, "remove": {"allow": ["icmp"]}},
         ),
     ],
 )
-def test_commands_act_in_the_chosen_project(line: str, method: str, path: str, body: object) -> None:
-    request = typed(line, IN_SHOP).request()
+@pytest.mark.parametrize("scene", [IN_SHOP, seen_by(STORY, "owner")], ids=["chosen", "only"])
+def test_forms_act_in_the_chosen_or_the_only_project(scene, command, values, method, path, body) -> None:
+    request = Entry(FORMS[command], scene, values).request()
     assert (request.method, request.path, json.loads(request.body or "null")) == (method, path, body)
 
 
 @pytest.mark.parametrize(
-    ("line", "page"),
+    ("command", "values", "message"),
     [
-        ("", "/"),
-        ("plasma status", "/"),
-        ("vm list", "/vms"),
-        ("vm show web", "/vms/web@shop"),
-        ("vm console web", "/vms/web@shop/console"),
-        ("host what-if h1", "/hosts/h1"),
+        ("vm create", {"image": "ticker"}, "Name is required"),
+        ("vm create", {"image": "ticker", "name": "a", "cpus": "many"}, "vCPUs: 'many' is not a whole number"),
+        ("vm create", {"image": "ticker", "name": "a", "memory": "1GB3"}, "Memory: '1GB3' is not a size"),
+        ("vm snapshot delete", {"vm": "web", "name": ".."}, "'..' is not a valid name"),
+        ("vm stop", {"name": "../hosts"}, "'../hosts' is not a valid name"),
     ],
 )
-def test_commands_that_only_read_open_a_page(line: str, page: str) -> None:
-    assert parse_command(line, IN_SHOP) == page
-
-
-@pytest.mark.parametrize(
-    ("line", "message"),
-    [
-        ("vm stop", "Missing argument NAME"),
-        ("vm stop a b", "Unexpected argument 'b'"),
-        ("vm stop web --now", "The console does not support --now"),
-        ("vm stop web --force=no", "--force takes no value"),
-        ("vm migrate web --to", "--to needs a value"),
-        ("vm create ticker a --cpus many", "vCPUs: 'many' is not a whole number"),
-        ("vm create ticker a --memory 1GB3", "Memory: '1GB3' is not a size"),
-        ("vm create ticker a --disk 1G --disk 2G", "The console supports only one --disk"),
-        ("vm set nobody --cpus 2", "There is no VM 'nobody'"),
-        ("vm snapshot delete web ..", "'..' is not a valid name"),
-        ("vm stop ../hosts", "'../hosts' is not a valid name"),
-        ("host run --name h1", "`plasma host run --name h1` is not available in the console"),
-        ("vm show 'web", "Cannot parse the command: No closing quotation"),
-    ],
-)
-def test_a_mistake_is_explained_and_sends_nothing(line: str, message: str) -> None:
+def test_a_mistake_is_explained_and_sends_nothing(command: str, values: dict[str, str], message: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(message)):
-        typed(line).request()
+        Entry(FORMS[command], SCENE, values).request()
 
 
-def test_everything_that_deletes_or_overwrites_asks_first() -> None:
-    asking = {command for command, form in FORMS.items() if needs_dialog(filled(form, completely=False))}
+def test_everything_that_deletes_or_overwrites_has_a_warning() -> None:
+    warning = {command for command, form in FORMS.items() if form.warning}
     deleting = {command for command, form in FORMS.items() if form.route.startswith("DELETE")} - {"vm cdrom eject"}
-    assert deleting | {"vm snapshot rollback", "host confirm-dead"} <= asking
-    assert [needs_dialog(typed(line)) for line in ("vm stop web", "vm stop web --force")] == [False, True]
+    assert deleting | {"vm snapshot rollback", "host confirm-dead"} <= warning
+
+
+@EACH_FORM
+def test_the_search_finds_the_form_or_the_page_with_its_button(form: Form) -> None:
+    found = [each for each in search(SCENE, form.command) if each.note == f"plasma {form.command}"]
+    assert found, "its first words may be missing in `search._PAGES_OF_FORMS`"
+    if found[0].page:
+        assert draw(found[0].page, SCENE) is not None
+    else:
+        assert f'data-command="{form.command}"' in render_dialog(form, SCENE, found[0].values)
 
 
 def test_an_edit_keeps_what_another_user_has_changed_meanwhile() -> None:

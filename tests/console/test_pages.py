@@ -113,8 +113,8 @@ def test_a_wall_display_has_no_command_bar() -> None:
     now = scene(failed_over())
     page = draw("/", now)
     assert page is not None
-    assert 'id="command"' in document(page, now)
-    assert 'id="command"' not in document(page, msgspec.structs.replace(now, reads_only=True))
+    assert 'id="search"' in document(page, now)
+    assert 'id="search"' not in document(page, msgspec.structs.replace(now, reads_only=True))
 
 
 def test_the_overview_says_how_the_last_drill_went() -> None:

@@ -128,25 +128,19 @@ def test_long_names_in_advice_and_reasons_do_not_widen_the_overview(tab, tmp_pat
     assert tab.evaluate("document.documentElement.scrollWidth") <= 390
 
 
-def test_a_button_fills_the_command_bar_and_the_slash_key_focuses_it(tab, tmp_path: Path) -> None:
+def test_the_slash_key_focuses_the_search(tab, tmp_path: Path) -> None:
     tab.goto(page_file(tmp_path, calm(), "/vms/db1").as_uri())
     tab.keyboard.press("/")
-    assert tab.evaluate("document.activeElement.id") == "command"
-    assert tab.evaluate("document.activeElement.value") == ""
-    tab.goto(page_file(tmp_path, dying()).as_uri())
-    typed = tab.evaluate("document.querySelector('.do').textContent")
-    tab.evaluate("document.querySelector('.do').click()")
-    assert "plasma " + tab.evaluate("document.activeElement.value") == typed
+    assert tab.evaluate("[document.activeElement.id, document.activeElement.value]") == ["search", ""]
 
 
-def test_the_command_bar_is_disabled_until_its_script_has_loaded(tab, tmp_path: Path) -> None:
+def test_the_search_is_disabled_until_its_script_has_loaded(tab, tmp_path: Path) -> None:
     file = page_file(tmp_path, Story())
-    disabled = "[...document.getElementById('bar').elements].map((control) => control.disabled)"
-    script = (tmp_path / "forms.js").rename(tmp_path / "late.js")
+    script = (tmp_path / "search.js").rename(tmp_path / "late.js")
     show(tab, file)
-    assert tab.evaluate(disabled) == [True, True]
+    assert tab.is_disabled("#search")
     tab.add_script_tag(url=script.as_uri())
-    assert tab.evaluate(disabled) == [False, False]
+    assert tab.is_enabled("#search")
 
 
 def test_times_are_in_the_time_zone_of_the_browser(browser, tmp_path: Path) -> None:

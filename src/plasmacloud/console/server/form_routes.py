@@ -1,10 +1,10 @@
-"""The routes behind dialogs and the command bar. They change nothing: they tell the browser which API request to send.
+"""The routes behind dialogs and the search. They change nothing: they tell the browser which API request to send.
 
 The identity service is a separate server, so the requests of its forms are passed on under ``/iam``.
 """
 
 import re
-from typing import Final
+from typing import Annotated, Final
 from urllib.parse import quote
 
 import msgspec
@@ -19,29 +19,28 @@ from plasmacloud.console.server.live import LivePages
 from plasmacloud.console.server.responses import HEADERS, AnyRequest
 from plasmacloud.console.server.sign_in import IdentityService
 from plasmacloud.console.web.forms.catalog import FORMS
-from plasmacloud.console.web.forms.command_line import needs_dialog, parse_command
 from plasmacloud.console.web.forms.dialog import render_dialog
 from plasmacloud.console.web.forms.model import ApiRequest, Entry, Form
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.console.web.search import Result, search
 from plasmacloud.identity.verifier import Verifier
 
 _OF_FORMS: Final = re.compile(r"/iam(/v1/(?:users|groups|projects|bindings|api-tokens)(?:/[^./][^/]*){0,2})")
 
 
 class FormQuestion(msgspec.Struct, frozen=True, kw_only=True):
-    """A form (``command``) with its values, or a ``line`` from the command bar. ``project`` is that of the page."""
+    """A form (``command``) with its values, or the ``text`` of a search. ``project`` is that of the page."""
 
     project: str = ""
     command: str = ""
     values: dict[str, str] = {}
     before: dict[str, str] = {}
-    line: str = ""
+    text: Annotated[str, msgspec.Meta(max_length=500)] = ""
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What the browser does next: open a ``page`` or a ``dialog``, show a ``problem``, or send a ``request``."""
+    """What the browser does next: open a ``dialog``, show a ``problem``, or send a ``request``."""
 
-    page: str = ""
     dialog: str = ""
     problem: dict[str, str] | None = None
     command: str = ""
@@ -103,17 +102,10 @@ def plan_form(request: AnyRequest, data: FormQuestion, live: LivePages, verifier
     return _plan(Entry(_form(data.command), _scene(request, data, live, verifier), data.values, data.before))
 
 
-@post("/forms/command", status_code=200, opt=IDENTIFIED, sync_to_thread=False)
-def plan_command(request: AnyRequest, data: FormQuestion, live: LivePages, verifier: Verifier | None) -> Plan:
-    """Translate a line from the command bar. A command that can lose data opens its form instead of running."""
-    scene = _scene(request, data, live, verifier)
-    try:
-        found = parse_command(data.line, scene)
-        if isinstance(found, str):
-            return Plan(page=found)
-        return Plan(dialog=render_dialog(found.form, scene, found.values)) if needs_dialog(found) else _plan(found)
-    except PlasmaError as error:
-        return Plan(problem=_problem(error))
+@post("/forms/search", status_code=200, opt=IDENTIFIED, sync_to_thread=False)
+def find(request: AnyRequest, data: FormQuestion, live: LivePages, verifier: Verifier | None) -> list[Result]:
+    """Search the pages, VMs, hosts and forms that the user can see."""
+    return search(_scene(request, data, live, verifier), data.text)
 
 
 @route("/iam/{rest:path}", http_method=["POST", "PUT", "PATCH", "DELETE"], opt=IDENTIFIED)
@@ -133,4 +125,4 @@ async def forward_to_iam(
     return Response(answer.body, status_code=answer.status, media_type="application/json", headers=HEADERS)
 
 
-FORM_ROUTES: Final = (open_dialog, plan_form, plan_command, forward_to_iam)
+FORM_ROUTES: Final = (open_dialog, plan_form, find, forward_to_iam)

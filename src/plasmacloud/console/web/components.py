@@ -5,10 +5,9 @@ from datetime import UTC, datetime
 from typing import Final
 from urllib.parse import quote
 
-from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.markup import Child, Markup, el, hidden, join
 from plasmacloud.base.units import format_elapsed
-from plasmacloud.console.web.forms.command_line import parse_command
+from plasmacloud.console.web.forms.catalog import remedy_button
 from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.incidents import Incident, steps
@@ -38,13 +37,8 @@ def link(kind: str, name: str, *children: Child) -> Markup:
 
 
 def command(scene: PageContext, text: str) -> Markup:
-    """Render a command. If the user can run it here, it is a button that enters it into the command bar."""
-    try:
-        found = parse_command(text, scene)
-        runs_here = not scene.reads_only and (isinstance(found, str) or found.form.is_offered(scene, found.values))
-    except PlasmaError:
-        runs_here = False
-    return el("button", el("code", text), type="button", class_="do") if runs_here else el("code", text, class_="shell")
+    """Render a suggested command, as a button if it is the equivalent of a form that the user may open."""
+    return remedy_button(scene, text) or el("code", text, class_="shell")
 
 
 def host_link(scene: PageContext, name: str) -> Child:
@@ -214,11 +208,17 @@ def advice_list(scene: PageContext, found: tuple[Advice, ...], nothing: str) -> 
     return el("ul", (_advice(scene, each) for each in found), class_="list")
 
 
+def _subject(scene: PageContext, name: str) -> Child:
+    inventory = scene.snapshot.inventory
+    kinds = [kind for kind, names in (("vms", inventory.vms), ("hosts", inventory.hosts)) if name in names]
+    return name if len(kinds) != 1 else link("vms", name) if kinds == ["vms"] else host_link(scene, name)
+
+
 def _advice(scene: PageContext, advice: Advice) -> Markup:
     sign, level = ("✕", "fail") if advice.down else ("!", "warn")
     return el(
         "li",
-        el("b", f"{sign} {advice.subject}", class_=level),
+        el("b", f"{sign} ", _subject(scene, advice.subject), class_=level),
         f" {advice.says}.",
         el("br"),
         command(scene, advice.command),

@@ -1,7 +1,5 @@
 """The host list, and the page of one host with its failover plan."""
 
-from shlex import quote
-
 from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.base.units import counted
 from plasmacloud.console.web import components, viewers
@@ -56,7 +54,6 @@ def hosts_page(scene: PageContext) -> Page:
         title="Hosts",
         at="/hosts",
         said=said,
-        hint="host drain h1 --reason 'new memory'",
         top={
             "verdict": components.heading("Hosts", [components.status(level, said), count]),
             "hosts": components.host_map(lines),
@@ -90,7 +87,6 @@ def host_page(scene: PageContext, name: str) -> Page | None:
         title=f"{level.sign} {headline}",
         at="/hosts",
         said=headline,
-        hint=f"host drain {quote(name)}",
         assets=viewers.ASSETS,
         top={
             "verdict": components.heading(

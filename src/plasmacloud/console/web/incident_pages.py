@@ -54,7 +54,6 @@ def incident_page(scene: PageContext, name: str) -> Page | None:
         title=f"{level.sign} {incident.what}",
         at="/incidents",
         said=f"{incident.back} of {len(incident.returns)} VMs back",
-        hint=f"host what-if {incident.host}",
         top={
             "verdict": components.heading(
                 f"Failover of {incident.host}",

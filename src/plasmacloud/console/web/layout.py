@@ -33,7 +33,7 @@ Parts = Mapping[str, Markup]
 class Page(msgspec.Struct, frozen=True, kw_only=True):
     """A rendered page. ``top`` and ``bottom`` span the full width, and ``columns`` are side by side between them.
 
-    ``said`` is announced by screen readers when it changes. ``hint`` is the placeholder of the command bar.
+    ``said`` is announced by screen readers when it changes.
     ``assets`` names the stylesheets and JavaScript modules that the page needs in addition to the common ones.
     """
 
@@ -43,7 +43,6 @@ class Page(msgspec.Struct, frozen=True, kw_only=True):
     columns: tuple[Parts, ...] = ()
     bottom: Parts = {}
     said: str = ""
-    hint: str = "…"
     assets: tuple[str, ...] = ()
 
     @property
@@ -84,6 +83,7 @@ def _html(
         el("link", rel="stylesheet", href=asset_url("console.css")),
         *(el("link", rel="stylesheet", href=asset_url(name)) for name in assets if name.endswith(".css")),
         *(el("script", src=asset_url(name), defer=True) for name in ("session.js", "console.js", "forms.js")),
+        el("script", src=asset_url("search.js"), defer=True),
         *(el("script", src=asset_url(name), type="module") for name in assets if name.endswith(".js")),
     ]
     live = "yes" if level is not None else None
@@ -125,17 +125,22 @@ def _navigation(page: Page, scene: PageContext) -> Iterator[Markup]:
             yield el("div", el("small", group, aria_hidden="true"), links, role="group", aria_label=group)
 
 
-def _bar(page: Page, scene: PageContext) -> Markup:
-    # `forms.js` enables the controls. Before it has loaded, Enter would reload the page and discard the command.
+def _search() -> Markup:
+    # `search.js` enables the input. Before it has loaded, Enter would reload the page and discard the text.
+    label = "Find a VM, host, page or action"
     verbatim = {"autocomplete": "off", "autocapitalize": "off", "spellcheck": "false"}
-    command = el(
+    combobox = {"role": "combobox", "aria_controls": "results", "aria_expanded": "false", "aria_autocomplete": "list"}
+    return el(
         "form",
-        el("label", el("code", "plasma"), for_="command"),
-        el("input", id="command", placeholder=page.hint, disabled=True, **verbatim),
-        el("kbd", "/", title="Press / to focus the command bar"),
-        el("button", "Run", type="submit", disabled=True),
+        el("input", id="search", placeholder=label, aria_label=label, disabled=True, **verbatim, **combobox),
+        el("kbd", "/", title="Press / to search"),
+        el("ul", id="results", role="listbox", aria_label="Results", hidden=True),
+        el("p", id="no-results", role="status"),
         id="bar",
     )
+
+
+def _bar(page: Page, scene: PageContext) -> Markup:
     now = datetime.fromtimestamp(scene.overview.now_ns / 1e9, UTC)
     name = "" if scene.reads_only else scene.actor.name
     account = el("a", name, href="/account", title="Your account")
@@ -144,11 +149,11 @@ def _bar(page: Page, scene: PageContext) -> Markup:
         "header",
         el("strong", "PlasmaCloud"),
         _project_switcher(scene),
-        command if not scene.reads_only else None,
+        _search() if not scene.reads_only else None,
         el("p", f"{now:%H:%M:%S} UTC", id="live", data_now=now.isoformat(timespec="seconds")),
         who if name else None,
         el("nav", _navigation(page, scene), aria_label="Pages"),
-        el("output", id="answer", for_="command"),
+        el("output", id="answer"),
         class_="bar",
     )
 

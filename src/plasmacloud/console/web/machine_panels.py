@@ -7,6 +7,7 @@ from plasmacloud.cluster.records import MachineRecord, MachineStatus
 from plasmacloud.console.web import components
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.console.web.paging import natural_key
 from plasmacloud.vmc.model.drives import DriveStatus
 
 
@@ -16,6 +17,13 @@ def _machine(scene: PageContext, name: str) -> MachineRecord | None:
 
 def _status(scene: PageContext, name: str) -> MachineStatus | None:
     return next((status for status in scene.snapshot.statuses if status.name == name), None)
+
+
+def machine_names(scene: PageContext) -> list[str]:
+    """Return the names of all machines, whether they run VMs or not."""
+    joined = (key.removeprefix(records.MACHINES) for key in scene.view if key.startswith(records.MACHINES))
+    storing = (server.host for server in scene.snapshot.disks.servers.values() if server.host)
+    return sorted({*scene.snapshot.inventory.hosts, *joined, *storing}, key=natural_key)
 
 
 def machine_facts(scene: PageContext, name: str) -> Markup:

@@ -31,7 +31,6 @@ def overview_page(scene: PageContext) -> Page:
         title=f"{verdict.level.sign} {verdict.headline}",
         at="/",
         said=f"{verdict.headline}. {verdict.count} VMs up",
-        hint=f"host what-if {now.hosts[0].status.name}" if now.hosts else "vm create ticker clock",
         top={
             "verdict": components.verdict(scene, running),
             "hosts": components.host_map(now.hosts) if verdict.is_current else _machine_table(now.machines),
@@ -64,7 +63,6 @@ def _project_overview(scene: PageContext) -> Page:
         title=f"{verdict.level.sign} {verdict.headline}",
         at="/",
         said=f"{verdict.headline}. {verdict.count} VMs up",
-        hint="vm list",
         top={
             "verdict": components.banner(verdict.level, verdict.headline, count),
             "actions": actions(button(scene, "vm create"), button(scene, "image import")),

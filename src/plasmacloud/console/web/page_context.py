@@ -78,6 +78,12 @@ class PageContext(msgspec.Struct, frozen=True, kw_only=True):
         known = {DEFAULT_PROJECT, *(self.directory.projects if self.directory is not None else ())}
         return [project for project in sorted(known) if self.may_in(action, project)]
 
+    @property
+    def home_project(self) -> str:
+        """The project of a name without one: the chosen project, or the user's only one, as after `plasma login`."""
+        own = self.projects("vm.read")
+        return self.project or (own[0] if len(own) == 1 else "")
+
     def selects(self, full_name: str) -> bool:
         """Return whether an object belongs to the project that is chosen in the switcher."""
         return in_project(full_name, self.project)

@@ -1,7 +1,8 @@
 """Search and paging for long lists. Both are query parameters, so that every result has a URL."""
 
-from collections.abc import Callable, Iterable, Sequence
-from typing import Final, TypeVar
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final, TypeVar
 from urllib.parse import urlencode
 
 from plasmacloud.base.markup import Child, Markup, el, join
@@ -9,13 +10,15 @@ from plasmacloud.console.web import components
 from plasmacloud.console.web.page_context import PageContext
 
 PAGE_ROWS: Final = 50
+_ORDER: Final = ("sort", "reverse")
 Item = TypeVar("Item")
 
 
 def search_box(scene: PageContext, label: str) -> Markup:
     """Render the search form. Give it a part of its own, so that a live update does not interrupt typing."""
     box = el("input", type="search", name="q", value=scene.query.get("q", ""), placeholder=label, aria_label=label)
-    return el("form", box, el("button", "Search"), role="search", class_="search")
+    order = [el("input", type="hidden", name=name, value=scene.query[name]) for name in _ORDER if scene.query.get(name)]
+    return el("form", box, order, el("button", "Search"), role="search", class_="search")
 
 
 def paged_table(
@@ -51,14 +54,30 @@ def paged_table(
     return join([components.table(head, map(row, shown), label=label, selectable=names), pager])
 
 
+def natural_key(text: str) -> tuple[str | int, ...]:
+    """Return a sort key that compares the numbers in a name by value, so that n2 comes before n10."""
+    return tuple(int(part) if at % 2 else part for at, part in enumerate(re.split(r"([0-9]{1,30})", text)))
+
+
+def sort_items(scene: PageContext, items: list[Item], keys: Mapping[str, Callable[[Item], Any]]) -> None:
+    """Sort a list by the column that the user has chosen with a `sort_link`, if any."""
+    if (key := keys.get(scene.query.get("sort", ""))) is not None:
+        items.sort(
+            key=lambda item: natural_key(value) if isinstance(value := key(item), str) else value,
+            reverse=bool(scene.query.get("reverse")),
+        )
+
+
 def sort_link(scene: PageContext, column: str) -> Markup:
-    """Render a heading that sorts by its column or, if the list is already sorted so, restores the default order."""
+    """Render a heading whose clicks sort by its column, reverse that order, and then restore the default order."""
     is_sorted = scene.query.get("sort") == column
-    return el("a", column, " ▾" * is_sorted, href=f"?{_query(scene, sort='' if is_sorted else column)}")
+    is_reversed = is_sorted and bool(scene.query.get("reverse"))
+    query = _query(scene, sort="" if is_reversed else column, reverse="1" * (is_sorted and not is_reversed))
+    return el("a", column, " ▴" if is_reversed else " ▾" * is_sorted, href=f"?{query}")
 
 
 def _query(scene: PageContext, **changes: str) -> str:
-    parameters = {name: scene.query.get(name, "").strip() for name in ("q", "sort")} | changes
+    parameters = {name: scene.query.get(name, "").strip() for name in ("q", *_ORDER)} | changes
     return urlencode({name: value for name, value in parameters.items() if value})
 
 

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 from plasmacloud.base.markup import Child, Markup, el
@@ -39,9 +40,8 @@ def vms_page(scene: PageContext) -> Page:
     inventory, protections = scene.snapshot.inventory, scene.overview.protections
     vms = [vm for vm in inventory.vms.values() if scene.selects(vm.name)]
     unprotected = {name for name, each in protections.items() if not each.protected}
-    vms.sort(key=lambda vm: (not is_down(vm, inventory), vm.name not in unprotected, vm.name))
-    if (sort_key := _SORT_KEYS.get(scene.query.get("sort", ""))) is not None:
-        vms.sort(key=lambda vm: sort_key(scene, vm))
+    vms.sort(key=lambda vm: (not is_down(vm, inventory), vm.name not in unprotected, paging.natural_key(vm.name)))
+    paging.sort_items(scene, vms, {column: partial(key, scene) for column, key in _SORT_KEYS.items()})
 
     def words(vm: Vm) -> list[str]:
         of_spec = [vm.spec.declared_image, *vm.spec.tags, vm.spec.notes] if vm.spec is not None else []
@@ -62,7 +62,6 @@ def vms_page(scene: PageContext) -> Page:
         title="VMs",
         at="/vms",
         said=f"{states['running']} of {len(vms)} VMs running",
-        hint="vm create IMAGE NAME",
         assets=("bulk.js",),
         top={
             "verdict": components.heading("VMs", summary),

@@ -32,7 +32,6 @@ def vm_page(scene: PageContext, path: str) -> Page | None:
         title=f"{name} ({state})",
         at="/vms",
         said=f"{name} is {state}",
-        hint=f"vm {'start' if state in ('stopped', 'failed') else 'migrate'} {name}",
         assets=viewers.ASSETS,
         top={
             "verdict": _heading(scene, vm, state),

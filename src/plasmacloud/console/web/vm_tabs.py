@@ -16,8 +16,12 @@ def tab_link(vm: str, tab: str, text: str, *, is_current: bool = False) -> Marku
     return el("a", text, href=path, aria_current="page" if is_current else None)
 
 
+def open_tabs(scene: PageContext, vm: str) -> list[str]:
+    """Return the tabs that the user's role allows."""
+    return [tab for tab in TABS if tab not in _PERMISSIONS or scene.may(_PERMISSIONS[tab], vm)]
+
+
 def tab_bar(scene: PageContext, vm: str, current: str) -> Markup:
     """Render the links to the tabs that the user's role allows."""
-    allowed = (tab for tab in TABS if tab not in _PERMISSIONS or scene.may(_PERMISSIONS[tab], vm))
-    links = (tab_link(vm, tab, tab.capitalize(), is_current=tab == current) for tab in allowed)
+    links = (tab_link(vm, tab, tab.capitalize(), is_current=tab == current) for tab in open_tabs(scene, vm))
     return el("nav", links, class_="tabs", aria_label="Tabs")

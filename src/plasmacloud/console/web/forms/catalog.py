@@ -1,6 +1,7 @@
 """All forms, and the buttons that open them."""
 
 from collections.abc import Mapping
+from itertools import pairwise
 from typing import Final
 
 import msgspec
@@ -11,7 +12,7 @@ from plasmacloud.console.web.forms.host_forms import HOST_FORMS
 from plasmacloud.console.web.forms.iam_forms import IAM_FORMS
 from plasmacloud.console.web.forms.job_forms import JOB_FORMS
 from plasmacloud.console.web.forms.login_forms import LOGIN_FORMS
-from plasmacloud.console.web.forms.model import Form
+from plasmacloud.console.web.forms.model import ARGUMENT, Entry, Form
 from plasmacloud.console.web.forms.network_forms import NETWORK_FORMS
 from plasmacloud.console.web.forms.storage_forms import STORAGE_FORMS
 from plasmacloud.console.web.forms.vm_forms import VM_FORMS
@@ -54,6 +55,20 @@ def button(scene: PageContext, command: str, label: str = "", /, **values: str) 
         data_form=command,
         data_values=msgspec.json.encode(values).decode(),
     )
+
+
+def remedy_button(scene: PageContext, text: str) -> Markup | None:
+    """Render a command of the cluster's advice as a button, if a form shows exactly that equivalent command."""
+    for form in (form for form in FORMS.values() if text.startswith(f"plasma {form.command} ") and not form.current):
+        words = text.removeprefix(f"plasma {form.command} ").split()
+        values = dict(zip((each.name for each in form.fields if each.option == ARGUMENT), words, strict=False))
+        values |= {each.name: value for flag, value in pairwise(words) for each in form.fields if each.option == flag}
+        if Entry(form, scene, values).command() == text and form.is_offered(scene, values):
+            encoded = msgspec.json.encode(values).decode()
+            return el(
+                "button", el("code", text), type="button", class_="do", data_form=form.command, data_values=encoded
+            )
+    return None
 
 
 def actions(*buttons: Markup | None) -> Markup:

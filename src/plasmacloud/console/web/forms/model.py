@@ -93,7 +93,7 @@ class Field:
     checklist: bool = False
     """Whether a list is entered by ticking some of its choices."""
     destructive: bool = False
-    """Whether ticking this checkbox can lose data, so that the command bar asks first."""
+    """Whether ticking this checkbox can lose data, so that the user has to type the name."""
 
 
 class ApiRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -166,7 +166,7 @@ class Entry:
         self.before = before or {}
         self.values = {each.name: _clean(each, values.get(each.name, "")) for each in form.fields}
         existing = [self.values[each.name] for each in form.fields if each.in_project and each.kind is Kind.FIXED]
-        project = project_of(existing[0]) if existing else self.values.get(PROJECT) or scene.project
+        project = project_of(existing[0]) if existing else self.values.get(PROJECT) or scene.home_project
         for each in form.fields:
             if each.in_project and each.kind is not Kind.FIXED:
                 self.values[each.name] = qualify(self.values[each.name], project)
@@ -178,11 +178,6 @@ class Entry:
     def url(self, template: str) -> str:
         """Fill the values into a path."""
         return template.format_map({name: quote(value, safe="@/") for name, value in self.values.items()})
-
-    @property
-    def asks_first(self) -> bool:
-        """Whether the request can lose data."""
-        return bool(self.form.warning) or any(each.destructive and self.values[each.name] for each in self.form.fields)
 
     def command(self) -> str:
         """Return the equivalent command. It contains no password, and placeholders for what is still missing."""

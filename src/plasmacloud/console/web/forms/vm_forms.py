@@ -82,9 +82,7 @@ VM_FORMS: Final = (
     _control(
         "stop",
         "The guest is asked to shut down.",
-        Field(
-            "force", "Power off at once, losing unsaved data", Kind.CHECKBOX, "--force", query="force", destructive=True
-        ),
+        Field("force", "Power off at once, losing unsaved data", Kind.CHECKBOX, "--force", query="force"),
     ),
     _control("restart", "The guest shuts down and starts again."),
     replace(

@@ -57,7 +57,7 @@ setInterval(() => {
 }, 100);
 
 let source, again;
-let requests = 0; // in progress, from forms or the command bar
+let requests = 0; // in progress, from forms
 
 function reload() { // a reload would discard what the user has typed, or the result that they are waiting for
   if (!requests && !$("dialog").open) location.reload();

@@ -1,7 +1,7 @@
-// Dialogs and the command bar. The console's server turns values into a request, and this script sends it to the API.
+// Dialogs. The console's server turns values into a request, and this script sends it to the API.
 "use strict";
 
-const dialog = $("dialog"), bar = $("command"), notice = $("answer");
+const dialog = $("dialog"), notice = $("answer");
 const sentence = (text) => text && `${text}${/[.!?]$/.test(text) ? "" : "."}`;
 
 class Refusal extends Error {
@@ -220,44 +220,22 @@ function showSecret(form, secret) {
   text.select();
 }
 
-document.addEventListener("click", async (event) => {
-  const button = event.target.closest("button[data-form], .do");
-  if (!button || !bar) return;
-  if (!button.dataset.form) {
-    bar.value = button.textContent.trim().replace(/^plasma /, "");
-    return bar.focus();
-  }
+async function openForm(command, values) {
   try {
     say("");
-    showDialog((await ask("dialog", { command: button.dataset.form, values: JSON.parse(button.dataset.values) })).dialog);
+    const html = (await ask("dialog", { command, values })).dialog;
+    if (!dialog.open) showDialog(html); // A double click asks twice.
   } catch (error) {
     say(error.message, true);
   }
+}
+
+document.addEventListener("click", (event) => {
+  const button = event.target.closest("button[data-form]");
+  if (button) openForm(button.dataset.form, JSON.parse(button.dataset.values));
 });
 
-// -- the command bar and the project switcher
-
-document.addEventListener("keydown", (event) => {
-  if (event.key !== "/" || !bar || event.target.closest("input, textarea, select, dialog, .serial, .screen")) return;
-  event.preventDefault();
-  bar.focus();
-});
-
-$("bar")?.addEventListener("submit", async (event) => {
-  event.preventDefault();
-  say("…");
-  try {
-    const plan = await ask("command", { line: bar.value });
-    if (plan.problem) throw new Refusal(400, plan.problem);
-    if (plan.page) return location.assign(BASE + plan.page);
-    if (plan.dialog) { say(""); return showDialog(plan.dialog); }
-    await execute(plan);
-    bar.select();
-  } catch (error) {
-    say(error.loss ? `${error.loss} To confirm that, use the form on its page.` : error.message, true);
-  }
-});
-for (const control of $("bar")?.elements ?? []) control.disabled = false;
+// -- the project switcher
 
 $("project")?.addEventListener("change", (event) => {
   document.cookie = `plasma-project=${encodeURIComponent(event.target.value)}; path=${BASE || "/"}; max-age=31536000; samesite=lax`;
