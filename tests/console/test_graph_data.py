@@ -12,7 +12,7 @@ from stories import Story
 
 from plasmacloud.backup.coverage import sources_of
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
-from plasmacloud.console.server.viewers.charts import growth, pool_chart
+from plasmacloud.console.server.viewers.charts import pool_chart
 from plasmacloud.console.server.viewers.flaredb_client import times_of
 from plasmacloud.console.server.viewers.object_store import attachment, presign
 from plasmacloud.flaredb.records import USAGE_TENANT
@@ -20,34 +20,18 @@ from plasmacloud.identity.actor import UNRESTRICTED, Actor
 from plasmacloud.identity.decisions import Decision
 from plasmacloud.vmc.api.usage import render_usage
 from plasmacloud.vmc.host.usage.samples import HOST, Sample, UsageReport
+from plasmacloud.vmc.service.space_outlook import PoolSpace
 
 HOUR = 3600
 
 
-@pytest.mark.parametrize(
-    ("used", "note"),
-    [
-        ([500], "needs ten minutes"),
-        ([500, 500, 500], "has not grown"),
-        ([500, 400, 300], "has not grown"),
-        ([1, 10, 20], "begins when 5%"),
-        ([100, 200, 300], "full in about 7 hours"),
-        ([100, 101, 102], "full in about 37 days"),
-        ([100, 500, 900], "full in about 15 minutes"),
-        ([100, 100.01, 100.02], "more than a year"),
-        ([800, 900, 1000], "The pool is full."),
-    ],
-)
-def test_the_forecast_says_when_a_pool_is_full(used: list[float], note: str) -> None:
-    chart = pool_chart("p", [(number * HOUR, each, 1000) for number, each in enumerate(used)], HOUR)
-    assert note in chart.note
+@pytest.mark.parametrize("days_left", [None, 0.0, 0.01, 0.55, 37.0, 1000.0])
+def test_the_graph_of_a_pool_has_the_forecast_of_its_table(days_left: float | None) -> None:
+    space = PoolSpace(used_bytes=900, promised_bytes=0, days_left=days_left)
+    chart = pool_chart("p", [(0, 100, 1000), (HOUR, 900, 1000)], HOUR, space)
+    assert ("no forecast" if days_left is None else f"full in {space.time_left}.") in chart.note
     assert all(len(line.values) == len(chart.times) for line in chart.lines)
-    assert all(0 <= value <= 1001 for line in chart.lines for value in line.values if value is not None)
-
-
-def test_a_server_that_was_down_does_not_look_like_growth() -> None:
-    assert growth([(0, 400, 1000), (HOUR, 200, 500), (2 * HOUR, 400, 1000)]) == 0
-    assert growth([(0, 200, 500), (HOUR, 400, 1000)]) is None
+    assert all(0 <= value <= 1000 for line in chart.lines for value in line.values if value is not None)
 
 
 def test_the_usage_tenant_is_not_a_backup_source() -> None:

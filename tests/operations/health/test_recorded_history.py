@@ -32,7 +32,7 @@ class Recorded(Story):
 
     def record(self) -> None:
         store, now_ns = self.cluster.store, int(self.cluster.now_s * 1e9)
-        store.apply(Txn().then(*self.recorder.writes(store.view, now_ns)))
+        store.commit(Txn().then(*self.recorder.writes(store.view, now_ns)))
         assert self.recorder.writes(store.view, now_ns + 10**9) == [], "the history does not settle"
 
     def lose(self, host: str) -> None:

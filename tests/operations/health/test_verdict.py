@@ -4,8 +4,9 @@ import pytest
 from stories import GIB, Story, store
 
 from plasmacloud.cluster.records import MACHINES, MachineRecord
-from plasmacloud.operations.health.incidents import RecoveryState, steps
+from plasmacloud.operations.health.incidents import steps
 from plasmacloud.vmc.model.drives import DriveStatus
+from plasmacloud.vmc.model.incidents import RecoveryState
 from plasmacloud.vmc.model.records import SERVERS
 from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.service.store_health import StoreHealth

@@ -14,7 +14,7 @@ from plasmacloud.cluster.monitoring import RUNBOOKS
 from plasmacloud.control.conditions import Effect
 from plasmacloud.operations.api.status import StatusReport
 from plasmacloud.operations.health.advice import Advice
-from plasmacloud.operations.health.incidents import steps
+from plasmacloud.operations.health.incidents import describe_incident, steps
 from plasmacloud.operations.health.outages import describe_outage
 from plasmacloud.operations.health.overview import HostLine, Overview
 from plasmacloud.operations.health.verdict import Level
@@ -37,6 +37,9 @@ def screen(now: Overview) -> list[str]:
         if (age_ns := now.now_ns - outage.ended_ns) < _WEEK_NS:
             text = f"past incident, ended {format_elapsed(age_ns)} ago: {describe_outage(outage)}"
             tried += _wrapped(safe(text), indent="  ")
+    for incident in now.incidents[:_OUTAGES]:
+        if not incident.under_way and (age_ns := now.now_ns - incident.detected_ns) < _WEEK_NS:
+            tried += _wrapped(safe(f"{format_elapsed(age_ns)} ago: {describe_incident(incident)}"), indent="  ")
     notes = [
         line
         for each in now.conditions

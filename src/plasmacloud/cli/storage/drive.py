@@ -29,24 +29,28 @@ def drive() -> None:
 @drive.command("list", epilog=examples("plasma pool drive list", "plasma pool drive list -o json"))
 @cloud_command
 def list_drives(settings: CloudSettings) -> None:
-    """List the drives of all online storage servers, and the disks that are moving between them.
+    """List the drives of all storage servers, and the disks that are moving between them.
 
     VOLUMES counts the volumes of replicas and of snapshots.
     """
     import msgspec
 
     from plasmacloud.cli.storage.drive_progress import describe_moves
+    from plasmacloud.vmc.model.drives import DriveStatus
     from plasmacloud.vmc.model.replica_status import replica_status_in
 
     places = replica_status_in(settings.run(lambda cloud: cloud.state("inventory", "replicas")).view)
     servers = sorted((it for it in places.servers.values() if not it.stands_in_for), key=lambda it: (it.host, it.name))
     drives = [(server, each) for server in servers for each in server.drives or [_only_drive(server)]]
+    drives += [
+        (it, each) for it in places.offline.values() for each in it.drives or [DriveStatus(path="", offline=True)]
+    ]
     if settings.output != "table":
-        plain = [
-            {"server": it.name, "host": it.host, "pool": it.pool, "state": each.state, **msgspec.to_builtins(each)}
-            for it, each in drives
-        ]
-        emit({"drives": plain}, settings.output)
+        plain: dict[str, list[object]] = {"drives": [], "offline_drives": []}
+        for it, each in drives:
+            place = {"server": it.name, "host": it.host, "pool": it.pool, "state": each.state}
+            plain["offline_drives" if each.offline else "drives"].append(place | msgspec.to_builtins(each))
+        emit(plain, settings.output)
         return
     rows = [[safe(cell or "-") for cell in _row(server, each)] for server, each in drives]
     table(["HOST", "SERVER", "DRIVE", "CLASS", "SIZE", "FREE", "VOLUMES", "STATE"], rows)
@@ -63,8 +67,13 @@ def _only_drive(server: "DiskServer") -> "DriveStatus":
 
 
 def _row(server: "DiskServer", status: "DriveStatus") -> list[str]:
-    space = ["" if status.problem else format_size(size) for size in (status.total_bytes, status.free_bytes)]
-    path, files = (status.path, str(status.files)) if status.path else ("(data directory)", "")
+    space = [
+        "" if status.problem or status.offline else format_size(size)
+        for size in (status.total_bytes, status.free_bytes)
+    ]
+    path, files = (
+        (status.path, "" if status.offline else str(status.files)) if status.path else ("(data directory)", "")
+    )
     return [server.host, server.name, path, status.drive_class, *space, files, status.state]
 
 

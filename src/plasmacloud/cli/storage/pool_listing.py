@@ -28,6 +28,11 @@ def pools_plain(placement: Placement) -> list[dict[str, Any]]:
                 for each in places.servers.values()
                 if each.pool == name
             ],
+            "offline_servers": [
+                {"name": it.name, "host": it.host, "address": it.address}
+                for it in places.offline.values()
+                if it.pool == name
+            ],
             "disks": {disk: places.plain(copies) for disk, copies in places.of(name).items()},
         }
         for name, pool in placement.inventory.pools.items()
@@ -46,13 +51,15 @@ def print_pools(placement: Placement) -> None:
             count = str(len(disks))
             free = free if any(server.total_bytes for server in places.active(name).values()) else "unknown"
         rows.append([name, pool.address, free, ", ".join(servers), count, ", ".join(pool.images)])
+    offline = sorted({server.pool for server in places.offline.values()} - placement.inventory.pools.keys())
+    rows += [[safe(name), "offline", "-", "-", str(len(places.of(name))), "-"] for name in offline]
     table(["NAME", "ADDRESS", "FREE", "SERVERS", "DISKS", "IMAGES"], rows)
     for name, pool in placement.inventory.pools.items():
         if pool.health:
             click.echo("\n" + safe(": ".join(filter(None, (name, pool.health, pool.problem or pool.warning)))))
-    if places.servers:
+    if places.listed:
         click.echo()
-        servers_rows = [_server_row(placement, server) for _, server in sorted(places.servers.items())]
+        servers_rows = [_server_row(placement, server) for server in places.listed]
         table(["SERVER", "POOL", "HOST", "SIZE", "FREE", "PROMISED", "REPLICAS", "STATE"], servers_rows)
         click.echo()
         _print_space(placement)
@@ -78,6 +85,8 @@ def _print_space(placement: Placement) -> None:
 
 def _server_row(placement: Placement, server: DiskServer) -> list[object]:
     held = sum(server.name in copies.complete for copies in placement.places.copies.values())
+    if server.name in placement.places.offline:
+        return [safe(server.name), safe(server.pool), safe(server.host) or "-", "-", "-", "-", held, "offline"]
     size = format_size(server.total_bytes) if server.total_bytes else "-"
     space = [size, format_size(server.free_bytes), format_size(placement.loads(server.pool).promised[server.name])]
     cells = ["-"] * 4 if server.stands_in_for or server.backend else [*space, held]

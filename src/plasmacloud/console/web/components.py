@@ -10,10 +10,11 @@ from plasmacloud.base.units import format_elapsed
 from plasmacloud.console.web.forms.catalog import remedy_button
 from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.operations.health.advice import Advice
-from plasmacloud.operations.health.incidents import Incident, steps
+from plasmacloud.operations.health.incidents import steps
 from plasmacloud.operations.health.overview import Block, HostLine
 from plasmacloud.operations.health.verdict import Figure, Level, Verdict
 from plasmacloud.vmc.controller.placement import CPUS_SHARED
+from plasmacloud.vmc.model.incidents import Incident
 
 _DAY_NS: Final = 86_400 * 10**9
 _STATES: Final = {
@@ -181,8 +182,8 @@ def _host(line: HostLine) -> Markup:
         class_="side",
     )
     role: Child = line.role if not dead else status.state
-    if status.state == "unhealthy":
-        role = el("b", "! unhealthy", class_="warn")
+    if status.state in ("unhealthy", "draining", "drained"):
+        role = el("b", f"! {status.state}", class_="warn")
     name = el("div", el("h3", link("hosts", status.name)), el("span", role, class_="soft"))
     return el("li", name, el("div", blocks, cores, class_="lanes"), side, class_="dead" if dead else None)
 

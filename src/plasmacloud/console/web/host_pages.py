@@ -75,7 +75,9 @@ def host_page(scene: PageContext, name: str) -> Page | None:
     now_ns, status = scene.overview.now_ns, line.status
     level = Level.FAIL if line.may_die is None else Level.PASS if line.may_die else Level.WARN
     headline = f"{name} " + {None: f"is {status.state}", True: "is safe to lose", False: "must not die"}[line.may_die]
-    explanation = f"If it fails: {line.says}" if line.may_die and status.vms else line.says
+    if line.drain:
+        headline = f"{name} is {line.drain}" + ("" if line.may_die else ", and must not die")
+    explanation = f"If it fails: {line.says}" if line.may_die and status.vms and not line.drain else line.says
     explanation += f". Its VMs {line.restart.clause}." if line.restart and status.vms else ""
     conditions = [each for each in scene.overview.conditions if each.machine == name]
     if line.may_die is not None and conditions and conditions[0].effect.includes(Effect.WARN):

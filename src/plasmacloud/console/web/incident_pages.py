@@ -8,15 +8,16 @@ from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import incident_table, outage_table
 from plasmacloud.console.web.page_context import PageContext
-from plasmacloud.operations.health.incidents import Incident, Recovery, RecoveryState
+from plasmacloud.operations.health.incidents import describe_incident
 from plasmacloud.operations.health.verdict import Figure, Level
+from plasmacloud.vmc.model.incidents import Incident, Recovery, RecoveryState
 
 _SAME_NS: Final = 60 * 10**9
 """Tolerance for the time in an incident URL, which may predate the controller's record of when it saw the loss."""
 
 
 def incidents_page(scene: PageContext) -> Page:
-    """Render the recorded outages, and the failovers that are still in the VMs' move history."""
+    """Render the recorded outages, failovers and other losses of hosts."""
     now = scene.overview
     running = next((each for each in now.incidents if each.under_way), None)
     headline = running.what if running is not None else "No failover is in progress"
@@ -41,15 +42,14 @@ def incident_page(scene: PageContext, name: str) -> Page | None:
         return None
     now_ns = scene.overview.now_ns
     waiting = [each for each in incident.returns if each.way is RecoveryState.WAITS]
-    moving = len(incident.returns) - len(waiting)
     if incident.under_way:
         ago = [" ", components.running_clock(incident.began_ns, now_ns), " ago"] if incident.began_ns else []
         level, headline = Level.FAIL, [incident.what, *ago]
     else:
-        level = Level.WARN if waiting else Level.PASS
-        headline = [f"{incident.what}, {incident.back} of {moving} back in {format_elapsed(incident.took_ns)}"]
+        level = Level.WARN if waiting or not (incident.returns or incident.ended_ns) else Level.PASS
+        headline = [describe_incident(incident)]
     count = f"{incident.back} of {len(incident.returns)} back" if incident.under_way else None
-    advice = tuple(each for each in scene.overview.advice if each.subject == incident.host)
+    advice = tuple(each for each in scene.overview.advice if each.subject == incident.host and not incident.ended_ns)
     return Page(
         title=f"{level.sign} {incident.what}",
         at="/incidents",
@@ -58,11 +58,12 @@ def incident_page(scene: PageContext, name: str) -> Page | None:
             "verdict": components.heading(
                 f"Failover of {incident.host}",
                 [components.status(level, headline), count],
-                components.step_list(incident, now_ns),
+                components.step_list(incident, now_ns) if incident.returns else None,
                 components.figures(_figures(scene, incident)),
             ),
             "race": components.panel(
-                f"Recovery per VM, in seconds since {incident.host} was last seen", _race(incident, now_ns)
+                f"Recovery per VM, in seconds since {incident.host} was last seen",
+                _race(scene, incident, now_ns) if incident.returns else None,
             ),
         },
         columns=(
@@ -88,17 +89,28 @@ def _figures(scene: PageContext, incident: Incident) -> list[Figure]:
     ]
     waiting = [each.vm for each in incident.returns if each.way is RecoveryState.WAITS]
     found = [Figure(str(len(waiting)), f"VMs waiting for capacity or for {incident.host}")] if waiting else []
+    if incident.ended_ns > incident.detected_ns:
+        found.append(Figure(format_elapsed(incident.ended_ns - incident.began_ns), f"{incident.host} was absent for"))
     if earlier:
         found.append(Figure(format_elapsed(max(earlier[:3])), "Slowest earlier failover"))
     return found
 
 
-def _race(incident: Incident, now_ns: int) -> Markup:
+def _race(scene: PageContext, incident: Incident, now_ns: int) -> Markup:
     """Render a timeline for each VM, all on the same scale."""
     end_ns = now_ns if incident.under_way else incident.began_ns + incident.took_ns
     span_ns = max(end_ns - incident.began_ns, 1)
-    rows: list[list[Child]] = [_lane(each, incident, end_ns, span_ns) for each in incident.returns]
-    return components.table(["VM", "timeline", "back after", "now on"], rows, label="Recovery per VM")
+    rows: list[list[Child]] = [
+        [_vm(scene, each, incident), *_lane(each, incident, end_ns, span_ns)] for each in incident.returns
+    ]
+    return components.table(["VM", "timeline", "back after", "restarted on"], rows, label="Recovery per VM")
+
+
+def _vm(scene: PageContext, each: Recovery, incident: Incident) -> Child:
+    """Link to the VM, unless it is gone or another one has its name now."""
+    vm = scene.snapshot.inventory.vms.get(each.vm)
+    is_same = vm is not None and vm.spec is not None and not 0 < incident.detected_ns < vm.spec.created_ns
+    return components.link("vms", each.vm) if is_same else each.vm
 
 
 def _lane(each: Recovery, incident: Incident, end_ns: int, span_ns: int) -> list[Child]:
@@ -114,6 +126,8 @@ def _lane(each: Recovery, incident: Incident, end_ns: int, span_ns: int) -> list
         aria_hidden="true",
     )
     if each.way is RecoveryState.WAITS:
-        return [components.link("vms", each.vm), "", el("b", "! waiting", class_="warn"), each.why]
+        return ["", el("b", "! waiting", class_="warn"), each.why]
+    if each.way is RecoveryState.OVER:
+        return ["", "stopped or deleted", ""]
     took: Child = ["✓ ", format_elapsed(each.back_ns - incident.began_ns)] if each.back_ns else "starting"
-    return [components.link("vms", each.vm), lane, took, components.link("hosts", each.to) if each.to else ""]
+    return [lane, took, each.to]

@@ -25,6 +25,8 @@ def storage_page(scene: PageContext) -> Page:
     healthy = safe == len(found) and not full and not any(server.problem for server in disks.servers.values())
     if any(server.scrub and server.scrub.damage for server in disks.servers.values()):
         said, healthy = f"{said}; some data is damaged", False
+    if silent := [it.host or it.name for it in disks.listed if placement.state_of(it) in ("offline", "unreachable")]:
+        said, healthy = f"{said}; no answer from {', '.join(silent)}", False
     servers: list[list[Child]] = [
         [
             name,
@@ -38,6 +40,8 @@ def storage_page(scene: PageContext) -> Page:
         ]
         for name, server in sorted(disks.servers.items())
     ]
+    offline = components.status(Level.FAIL, "offline")
+    servers += [[name, it.pool, it.host, "–", "–", "–", offline, ""] for name, it in sorted(disks.offline.items())]
     return Page(
         title="Storage",
         at="/storage",

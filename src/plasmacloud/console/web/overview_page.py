@@ -6,11 +6,11 @@ from plasmacloud.console.web import components
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
-from plasmacloud.operations.health.incidents import Incident
 from plasmacloud.operations.health.outages import Outage, format_length
 from plasmacloud.operations.health.overview import MachineLine
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.verdict import judge_vms
+from plasmacloud.vmc.model.incidents import Incident
 from plasmacloud.vmc.service.space_outlook import space_of
 from plasmacloud.vmc.service.store_health import StoreHealth
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
@@ -104,7 +104,7 @@ def incident_table(incidents: tuple[Incident, ...], now_ns: int) -> Markup:
             [
                 components.moment(each.detected_ns, now_ns) if each.detected_ns else "–",
                 components.link("incidents", each.id, each.what),
-                f"{each.back} of {moving}",
+                f"{each.back} of {moving}" if moving else "none had to move",
                 "now" if each.under_way else format_elapsed(each.took_ns) if each.took_ns else "–",
             ]
         )
@@ -137,11 +137,12 @@ def _first_steps(scene: PageContext) -> Markup:
 
 def pool_table(snapshot: Snapshot) -> Markup:
     pools, disks = snapshot.inventory.pools, snapshot.disks
-    if not pools:
+    if not (pools or disks.offline):
         return el("p", "No pool is online.", class_="soft")
     rows, placement = [], Placement(snapshot.inventory, disks)
     for name in pools:
         servers = sorted(server.name for server in disks.servers.values() if server.pool == name)
+        servers += [f"{server.name} (offline)" for server in disks.offline.values() if server.pool == name]
         copies, space = disks.of(name).values(), space_of(placement, disks.active(name).values())
         rows.append(
             [
@@ -152,4 +153,6 @@ def pool_table(snapshot: Snapshot) -> Markup:
                 f"{sum(map(disks.is_safe, copies))} of {len(copies)}",
             ]
         )
+    offline = sorted({server.pool for server in disks.offline.values()} - pools.keys())
+    rows += [[name, "–", "–", "all are offline", f"0 of {len(disks.of(name))}"] for name in offline]
     return components.table(["pool", "free", "full in", "servers", "replicated disks"], rows, label="Pools")

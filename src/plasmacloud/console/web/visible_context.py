@@ -15,7 +15,13 @@ from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.snapshot import Snapshot, SnapshotReader
 from plasmacloud.operations.health.verdict import judge_vms
 from plasmacloud.vmc.service.task_history import visible_tasks
-from plasmacloud.vmc.service.visibility import sees_vm, visible_inventory, visible_replicas, visible_view
+from plasmacloud.vmc.service.visibility import (
+    sees_vm,
+    visible_incident,
+    visible_inventory,
+    visible_replicas,
+    visible_view,
+)
 
 
 def visible_context(whole: PageContext, actor: Actor, directory: Directory | None) -> PageContext:
@@ -45,7 +51,9 @@ def visible_context(whole: PageContext, actor: Actor, directory: Directory | Non
     protections = {name: each for name, each in whole.overview.protections.items() if name not in hidden}
     overview = replace(whole.overview, protections=protections, dangers=())
     if sees_cluster:
-        reduced = replace(whole, view=view, snapshot=snapshot, overview=_without_vms(overview, hidden), events=events)
+        reduced = replace(
+            whole, view=view, snapshot=snapshot, overview=_without_vms(overview, hidden, actor), events=events
+        )
         return _redacted(reduced, hidden_names)
     return PageContext(
         actor=actor,
@@ -86,7 +94,7 @@ def _of_own_vms(report: Report, actor: Actor) -> Report:
     return Report(machine="", folder="", others=own, every_s=report.every_s)
 
 
-def _without_vms(overview: Overview, hidden: set[str]) -> Overview:
+def _without_vms(overview: Overview, hidden: set[str], actor: Actor) -> Overview:
     """Remove the VMs that a policy hides from a user who otherwise sees the whole cluster."""
     messages = {each.message for each in overview.conditions if each.subject in hidden}
     return replace(
@@ -95,10 +103,7 @@ def _without_vms(overview: Overview, hidden: set[str]) -> Overview:
             replace(line, blocks=tuple(each for each in line.blocks if each.vm not in hidden))
             for line in overview.hosts
         ),
-        incidents=tuple(
-            replace(incident, returns=tuple(each for each in incident.returns if each.vm not in hidden))
-            for incident in overview.incidents
-        ),
+        incidents=tuple(visible_incident(incident, actor) for incident in overview.incidents),
         advice=tuple(each for each in overview.advice if each.subject not in hidden and each.says not in messages),
         conditions=tuple(each for each in overview.conditions if each.subject not in hidden),
         faults=(),

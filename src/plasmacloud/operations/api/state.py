@@ -10,6 +10,7 @@ from plasmacloud.common.network_model import records as network_records
 from plasmacloud.vmc.model import records, replica_status
 from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import View
+from plasmacloud.vmc.model.known_servers import KNOWN_SERVERS
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.protection import Protection
 from plasmacloud.vmc.service.store_health import StoreHealth
@@ -19,7 +20,7 @@ Part = Literal["inventory", "replicas", "moves", "networks", "health"]
 
 _PREFIXES: Final[Mapping[Part, tuple[str, ...]]] = {
     "inventory": (*vms.PREFIXES, IMAGES),
-    "replicas": replica_status.PREFIXES,
+    "replicas": (*replica_status.PREFIXES, KNOWN_SERVERS),
     "moves": (records.MOVES,),
     "networks": (network_records.PREFIX, records.VMS, records.OWNERS),
 }

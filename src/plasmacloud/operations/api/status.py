@@ -12,12 +12,15 @@ from plasmacloud.operations.health.outages import Outage
 from plasmacloud.operations.health.overview import MachineLine, Overview
 from plasmacloud.operations.health.verdict import VMS_UNKNOWN, Figure, Level, is_down_or_restarting
 from plasmacloud.operations.health.zones import ZoneOutlook
+from plasmacloud.vmc.model.incidents import Incident
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.service.machine_loss import Risk
 from plasmacloud.vmc.service.protection import Protection
 from plasmacloud.vmc.service.restart_outlook import RestartOutlook
 from plasmacloud.vmc.service.store_health import StoreHealth
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
+
+_INCIDENTS = 10
 
 
 class HostVerdict(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,6 +40,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     ``zones`` says the same about each whole zone, and has no effect on ``may_die``.
     ``causes`` has the fault of each faulty machine, the most fundamental first. Without a quorum, ``machines`` has what
     the machines say themselves, ``vms_up`` counts the guests that they see running, and ``vms_unknown`` those unseen.
+    ``incidents`` are the latest losses of hosts, newest first.
     """
 
     time: str
@@ -57,6 +61,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     vms_unknown: int = 0
     machines: tuple[MachineLine, ...] = ()
     outages: tuple[Outage, ...] = ()
+    incidents: tuple[Incident, ...] = ()
 
 
 def cluster_report(now: Overview) -> StatusReport:
@@ -87,6 +92,7 @@ def cluster_report(now: Overview) -> StatusReport:
         zones=now.zones,
         conditions=now.conditions,
         outages=now.outages,
+        incidents=now.incidents[:_INCIDENTS],
         causes=now.causes,
         vms_unknown=verdict.unknown,
         machines=now.machines,

@@ -18,7 +18,6 @@ from plasmacloud.control.silence import PAUSED, RESUME_COMMAND
 from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.lightningstor.sites.status import summary_in
 from plasmacloud.operations.health.conditions import find_conditions
-from plasmacloud.operations.health.incidents import Incident, RecoveryState
 from plasmacloud.operations.health.pool_backends import backend_problems
 from plasmacloud.operations.health.sites import SITE
 from plasmacloud.operations.health.snapshot import Snapshot
@@ -28,6 +27,7 @@ from plasmacloud.vmc.controller.capacity import bound_host
 from plasmacloud.vmc.controller.repair.planner import Goal, PlannedMove, Scope, after_move, find_move
 from plasmacloud.vmc.controller.replica_gate import hosts_with_disk
 from plasmacloud.vmc.controller.restart.absences import unexplained_absences
+from plasmacloud.vmc.model.incidents import Incident, RecoveryState
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.service.machine_loss import Kind, MachineLosses, Risk, join_names

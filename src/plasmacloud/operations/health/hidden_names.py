@@ -43,6 +43,7 @@ class Subjects(msgspec.Struct, frozen=True):
         images = {name for pool in inventory.pools.values() for name in pool.images}
         images.update(name for server in snapshot.disks.servers.values() for name in server.images)
         disks = {name: vm.spec.disk if vm.spec else "" for name, vm in inventory.vms.items()}
+        disks = {each.vm: "" for incident in snapshot.incidents for each in incident.returns} | disks
         return cls(disks, sorted(images.difference(BUILT_IN_NAMES)), resources)
 
 

@@ -11,12 +11,13 @@ from plasmacloud.control.conditions import Condition
 from plasmacloud.operations.health.advice import Advice, advise
 from plasmacloud.operations.health.causes import RootCause, explain, recorded_faults
 from plasmacloud.operations.health.conditions import find_conditions
-from plasmacloud.operations.health.incidents import Incident, RecoveryState, find_incidents
+from plasmacloud.operations.health.incidents import find_incidents
 from plasmacloud.operations.health.outages import Outage, find_outages
 from plasmacloud.operations.health.risks import find_risks
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.verdict import Verdict, is_down, judge
 from plasmacloud.operations.health.zones import ZoneOutlook, judge_zones, zone_advice
+from plasmacloud.vmc.model.incidents import Incident, RecoveryState
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.service.host_status import HostStatus, host_statuses
 from plasmacloud.vmc.service.machine_loss import Risk
@@ -47,6 +48,8 @@ class HostLine(msgspec.Struct, frozen=True, kw_only=True):
     blocks: tuple[Block, ...]
     restart: RestartOutlook | None = None
     """How soon its VMs would restart. It is None unless the host may die."""
+    drain: str = ""
+    """The progress and the reason of its drain, with which ``says`` also begins."""
 
 
 class MachineLine(msgspec.Struct, frozen=True):
@@ -141,8 +144,20 @@ def _host_lines(snapshot: Snapshot, dangers: list[Risk], incidents: list[Inciden
         role = _role(snapshot.store, status.name)
         blocks = _blocks(snapshot, status.name, now)
         restart = restart_outlook(snapshot.inventory, status.name) if may_die else None
-        lines.append(HostLine(status=status, role=role, may_die=may_die, says=says, blocks=blocks, restart=restart))
+        drain = _describe_drain(status)
+        says = "; ".join(filter(None, (drain, says))) or ("its VMs are moving away" if status.vms else "it has no VMs")
+        lines.append(
+            HostLine(status=status, role=role, may_die=may_die, says=says, blocks=blocks, restart=restart, drain=drain)
+        )
     return tuple(lines)
+
+
+def _describe_drain(status: HostStatus) -> str:
+    if status.state not in ("draining", "drained"):
+        return ""
+    reason = status.drain.reason if status.drain else "it is stopping"
+    left = f", {counted(len(status.vms), 'VM')} left" if status.vms else ""
+    return f"{status.state}{left}" + (f" ({reason})" if reason else "")
 
 
 def _role(store: StoreHealth | None, host: str) -> str:
@@ -152,12 +167,12 @@ def _role(store: StoreHealth | None, host: str) -> str:
 
 
 def _where_to(snapshot: Snapshot, status: HostStatus) -> str:
-    """Describe where the host's VMs would go if it died now."""
+    """Describe where the host's VMs would go if it died now, or return "" if none would be placed."""
     targets = Counter(
         choice.host for choice in snapshot.protections.losses.failover(status.name).values() if choice.host
     )
     if not targets:
-        return "it has no VMs"
+        return ""
     count = sum(targets.values())
     return f"{counted(count, 'VM')} to {', '.join(sorted(targets))}"
 

@@ -23,8 +23,10 @@ from plasmacloud.lightningstor.layout import DiskLayout
 from plasmacloud.lightningstor.records import CLUSTER as OBJECTS
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.failover_settings import FAILOVER, SUSPENSION_KEY
+from plasmacloud.vmc.model.incidents import INCIDENTS, Incident
 from plasmacloud.vmc.model.interruptions import INTERRUPTIONS, InterruptionLog
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, View
+from plasmacloud.vmc.model.known_servers import KNOWN_SERVERS, KnownServer, offline_among
 from plasmacloud.vmc.model.lease_terms import LEASE_TERMS
 from plasmacloud.vmc.model.records import Move
 from plasmacloud.vmc.model.replica_status import REBALANCES, SERVER_REPORTS, Rebalance, ReplicaStatus, latest_version
@@ -63,6 +65,8 @@ PREFIXES: Final = (
     SITES,
     LEASE_TERMS,
     INTERRUPTIONS,
+    INCIDENTS,
+    KNOWN_SERVERS,
 )
 """The key prefixes from which a `Snapshot` is built."""
 _KINDS: Final[Mapping[str, type[Any]]] = {
@@ -74,6 +78,8 @@ _KINDS: Final[Mapping[str, type[Any]]] = {
     DRILLS: DrillRecord,
     ALIVE: MachineStatus,
     INTERRUPTIONS: InterruptionLog,
+    INCIDENTS: Incident,
+    KNOWN_SERVERS: KnownServer,
 }
 
 
@@ -106,6 +112,10 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     interruptions: Mapping[str, InterruptionLog] = {}
     absent: tuple[str, ...] = ()
     """The machines that have joined and do not report."""
+    incidents: tuple[Incident, ...] = ()
+    """The stored ones, which `find_incidents` brings up to date."""
+    unchecked: tuple[str, ...] = ()
+    """The hosts that were lost after ``store`` was polled."""
 
     @property
     def has_quorum(self) -> bool:
@@ -142,6 +152,8 @@ class SnapshotReader:
         drills: list[DrillRecord] = []
         statuses: list[MachineStatus] = []
         interruptions: dict[str, InterruptionLog] = {}
+        incidents: list[Incident] = []
+        known_servers: list[KnownServer] = []
         for key, kv in view.items():
             kind = _KINDS.get(key[: key.find("/", key.find("/v1/") + len("/v1/")) + 1])
             if kind is None:
@@ -167,12 +179,17 @@ class SnapshotReader:
                     statuses.append(status)
                 case InterruptionLog() as log:
                     interruptions[key.removeprefix(INTERRUPTIONS)] = log
+                case Incident() as incident:
+                    incidents.append(incident)
+                case KnownServer() as known_server:
+                    known_servers.append(known_server)
         of_data = {key: kv for key, kv in view.items() if key.startswith((OBJECTS, METRICS))}
         joined = [key.removeprefix(MACHINES) for key in view if key.startswith(MACHINES)]
         inventory = self._inventory.read(view)
         return Snapshot(
             inventory=inventory,
-            disks=ReplicaStatus(servers, inventory.replicas.copies, rebalances),
+            disks=ReplicaStatus(servers, inventory.replicas.copies, rebalances, offline_among(known_servers, servers)),
+            incidents=tuple(incidents),
             moves={vm: tuple(found) for vm, found in moves.items()},
             store=store,
             now_ns=now_ns,

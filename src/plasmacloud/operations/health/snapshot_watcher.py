@@ -6,6 +6,8 @@ import time
 from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Final, Self
 
+from msgspec.structs import replace
+
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import ClientError
 from plasmacloud.operations.health.snapshot import PREFIXES, Snapshot, SnapshotReader, read_last
@@ -34,6 +36,7 @@ class SnapshotWatcher:
         self.store: StoreHealth | None = None
         self._asked_s = 0.0  # loop time of the last health response
         self._lost: dict[str, int] | None = None
+        self._checked: frozenset[str] = frozenset()  # the hosts that were lost before the last poll began
         self._looked: tuple[int, object] = (0, None)  # the revision and `polled` of the last snapshot
         self._terms: dict[Term, float] = {}  # those whose renewals count, oldest first, and when each was last current
 
@@ -57,7 +60,7 @@ class SnapshotWatcher:
     @property
     def polled(self) -> object:
         """A value that changes whenever something other than a record affects the snapshots."""
-        return self.store, tuple(self._terms)
+        return self.store, tuple(self._terms), self._checked
 
     def note_term(self, term: Term) -> None:
         """Record that the store has a leader in this term."""
@@ -72,9 +75,9 @@ class SnapshotWatcher:
         lost = [host.name for host in found.inventory.hosts.values() if host.lease is None]
         before, since_ns = (self._lost, now_ns) if self._lost is not None else ({}, 0)  # 0: lost before watching began
         self._lost = {name: before.get(name, since_ns) for name in lost}
-        if self._lost == before:
-            return found
-        return self._reader.read(view, self.store, now_ns, self._lost)
+        members = {member.name for member in self.store.members if member.answers} if self.store else set()
+        unchecked = (name for name, at_ns in self._lost.items() if at_ns and name in members - self._checked)
+        return replace(found, lost_since_ns=self._lost, unchecked=tuple(unchecked))
 
     async def changed(self, timeout_s: float) -> bool:
         """Wait for a change since the last `current`. Return False on timeout."""
@@ -98,7 +101,9 @@ class SnapshotWatcher:
     async def ask(self) -> Self:
         """Poll the store's health. If no member answers, the last result is kept and `age_s` grows."""
         with contextlib.suppress(ClientError):
+            lost = frozenset(self._lost or ())
             self.store = store = await read_store_health(self._client)
+            self._checked = lost
             self._asked_s = asyncio.get_running_loop().time()
             if store is None or not store.term:  # etcd
                 header = (await self._client.get(LEASE_TERMS, count_only=True, timeout=_ASK_EVERY_S)).header

@@ -13,10 +13,11 @@ from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.lightningstor.health import object_health
 from plasmacloud.operations.health.conditions import find_conditions
-from plasmacloud.operations.health.incidents import Incident, awaits_restart
+from plasmacloud.operations.health.incidents import awaits_restart
 from plasmacloud.operations.health.pool_backends import backend_problems
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.space import space_conditions
+from plasmacloud.vmc.model.incidents import Incident
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.service.machine_loss import Kind, Risk, join_names
 from plasmacloud.vmc.service.protection import Protection
@@ -190,6 +191,8 @@ def _risks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[_Finding]:
         yield _Finding(Level.WARN, *_endangered(snapshot, dangers))
     if unsafe:
         yield _Finding(Level.WARN if unsafe[0][0] else Level.FAIL, unsafe[0][1])
+    if lost := [name for name in snapshot.unchecked if not snapshot.inventory.hosts[name].closed]:
+        yield _Finding(Level.WARN, f"{join_names(lost)} stopped responding", "checking the store's members")
 
 
 def _defects(snapshot: Snapshot, conditions: list[Condition]) -> Iterator[_Finding]:

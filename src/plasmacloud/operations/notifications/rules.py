@@ -12,9 +12,9 @@ import msgspec
 
 from plasmacloud.base.units import format_elapsed
 from plasmacloud.operations.health.advice import Advice
-from plasmacloud.operations.health.incidents import Incident, RecoveryState
 from plasmacloud.operations.health.outages import Outage, describe_outage
 from plasmacloud.operations.health.overview import Overview
+from plasmacloud.vmc.model.incidents import Incident, RecoveryState
 
 LASTS_S: Final = 10.0
 AWAY_S: Final = 30.0

@@ -30,9 +30,12 @@ class DriveStatus(msgspec.Struct, frozen=True, kw_only=True):
     draining: bool = False
     files: int = 0  # the number of its volumes, including those of snapshots
     volumes: dict[str, tuple[str, ...]] = {}  # by disk: the names of the volumes that it holds
+    offline: bool = False  # its server is offline; see `known_servers`
 
     @property
     def state(self) -> str:
+        if self.offline:
+            return "offline"
         if self.problem:
             return f"failed: {self.problem}"
         if self.draining:

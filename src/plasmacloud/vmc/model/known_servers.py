@@ -48,6 +48,11 @@ def expected_servers(
     return expected
 
 
+def offline_among(known: Iterable[KnownServer], live: Collection[str]) -> dict[str, DiskServer]:
+    """Return the expected servers that are not live, by name."""
+    return {each.server.name: each.server for each in known if each.server.name not in live}
+
+
 def _lasting(server: DiskServer) -> DiskServer:
     drives = (DriveStatus(path=it.path, drive_class=it.drive_class, offline=True) for it in server.drives)
     return DiskServer(name=server.name, pool=server.pool, address=server.address, host=server.host, drives=(*drives,))

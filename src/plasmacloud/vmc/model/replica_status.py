@@ -11,6 +11,7 @@ from plasmacloud.base.address import is_loopback
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.base.units import format_elapsed, format_size
 from plasmacloud.client import KeyValue, RangeResult, Txn, get
+from plasmacloud.vmc.model.known_servers import KNOWN_SERVERS, KnownServer, offline_among
 from plasmacloud.vmc.model.live_restores import ARRIVALS, RestoreProgress, parse_live_restore
 from plasmacloud.vmc.model.records import COPIES, PREFIX, SERVERS, VMS, VmSpec
 from plasmacloud.vmc.model.storage_records import Copies, DiskServer, ResyncProgress, disk_name
@@ -51,6 +52,13 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
     servers: Mapping[str, DiskServer]
     copies: Mapping[str, Copies]
     rebalances: Mapping[str, Rebalance] = {}
+    offline: Mapping[str, DiskServer] = {}
+    """The expected servers that are not live, if `KNOWN_SERVERS` was read. They are only for display."""
+
+    @property
+    def listed(self) -> list[DiskServer]:
+        """The live and the offline servers, sorted by name."""
+        return [server for _, server in sorted({**self.offline, **self.servers}.items())]
 
     def of(self, pool: str) -> dict[str, Copies]:
         """Return the disks of one pool."""
@@ -252,10 +260,12 @@ def replica_status_in(view: Mapping[str, KeyValue], *, with_trash: bool = False)
         stored = (latest_version(view, key, kv) for key, kv in view.items() if key.startswith(prefix))
         return [it for kv in stored if (it := _decode_cached(kv.value, kind))]
 
+    servers = {server.name: server for server in decoded(SERVERS, DiskServer)}
     return ReplicaStatus(
-        {server.name: server for server in decoded(SERVERS, DiskServer)},
+        servers,
         {it.disk: it for it in decoded(COPIES, Copies) if not it.deleted and (with_trash or not is_trashed(it.vm))},
         {each.pool: each for each in decoded(REBALANCES, Rebalance)},
+        offline_among(decoded(KNOWN_SERVERS, KnownServer), servers),
     )
 
 

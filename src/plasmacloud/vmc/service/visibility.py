@@ -22,7 +22,9 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE, HISTORIES, HostHistory
 from plasmacloud.vmc.model.host_selectors import HOST_TAGS
 from plasmacloud.vmc.model.image_catalog import IMAGES
+from plasmacloud.vmc.model.incidents import INCIDENTS, Incident
 from plasmacloud.vmc.model.inventory import Inventory, View
+from plasmacloud.vmc.model.known_servers import KNOWN_SERVERS
 from plasmacloud.vmc.model.replica_status import REBALANCES, SERVER_REPORTS, Rebalance, ReplicaStatus
 from plasmacloud.vmc.model.scrubs import ScrubRun, ScrubStatus
 from plasmacloud.vmc.model.site_roles import OBSERVATIONS
@@ -45,6 +47,7 @@ _SHARED: Final = (
     records.SWITCHES,
     records.IMAGE_SERVERS,
     HOST_TAGS,
+    KNOWN_SERVERS,
 )
 
 
@@ -111,7 +114,13 @@ def visible_replicas(status: ReplicaStatus, actor: Actor, catalog: View = _NO_CA
         {name: _visible_server(server, sees_disk, actor, catalog, None) for name, server in status.servers.items()},
         {disk: copies for disk, copies in status.copies.items() if sees_vm(actor, copies.vm)},
         {pool: _visible_rebalance(rebalance, sees_disk) for pool, rebalance in status.rebalances.items()},
+        status.offline,
     )
+
+
+def visible_incident(incident: Incident, actor: Actor) -> Incident:
+    """Return an incident without the VMs that the actor may not see, which may have been deleted since."""
+    return msgspec.structs.replace(incident, returns=tuple(it for it in incident.returns if sees_vm(actor, it.vm)))
 
 
 def visible_events(events: Iterable[InventoryEvent], actor: Actor) -> Iterator[InventoryEvent]:
@@ -179,6 +188,8 @@ def _visible_value(
             return rewritten(PoolRecord, lambda record: visible_pool(record, actor, view, project))
         if key.startswith((records.SERVERS, SERVER_REPORTS)):
             return rewritten(DiskServer, lambda server: _visible_server(server, sees_disk, actor, view, project))
+        if key.startswith(INCIDENTS) and sees_cluster(actor):
+            return rewritten(Incident, lambda incident: visible_incident(incident, actor))
         if key.startswith(HISTORIES):
             return rewritten(HostHistory, lambda history: msgspec.structs.replace(history, disk_addresses={}))
         if key.startswith(REBALANCES):

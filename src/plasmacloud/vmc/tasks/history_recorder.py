@@ -95,8 +95,7 @@ async def record_history(client: "Client", leadership: Leadership, mirror: "Mirr
         try:
             writes = recorder.writes(mirror.current, time.time_ns())
             for first in range(0, len(writes), _WRITES_PER_TXN):
-                answer = await client.txn(Txn().when(leadership.fence).then(*writes[first : first + _WRITES_PER_TXN]))
-                await mirror.reached(answer.header.revision, _PAUSE_S)
+                await client.txn(Txn().when(leadership.fence).then(*writes[first : first + _WRITES_PER_TXN]))
         except ClientError as error:
             log.debug("cannot write the history; retrying", error=str(error))
             is_due.set()

@@ -19,7 +19,7 @@ from plasmacloud.vmc.model.lifecycle import Cause
 from plasmacloud.vmc.model.records import Move, Phase
 
 KEPT_PER_KIND: Final = 50
-"""The number of incidents kept with a failover, and again without one, so that a flapping host displaces no failover."""
+"""So many incidents are kept with a failover, and again without, so that a flapping host displaces no failover."""
 LEASE_NS: Final = 3_000_000_000
 """The default host lease TTL, and so the time between a host's last renewal and the detection of its loss."""
 _SAME_LOSS_NS: Final = 60_000_000_000
@@ -76,11 +76,13 @@ class _History:
     def end_if_back(self, lost_since_ns: int) -> None:
         """End the incidents after which the host has returned, even if it is lost again."""
         host = self._inventory.hosts.get(self._host)
+        self._incidents.sort(key=lambda each: each.detected_ns)
         for index, it in enumerate(self._incidents):
             if it.ended_ns:
                 continue
             started_ns = host.record.started_ns if host and host.record else 0
-            is_lost_again = started_ns > it.detected_ns or lost_since_ns > it.detected_ns + _SAME_LOSS_NS
+            has_started = it.failed_over and started_ns > it.detected_ns
+            is_lost_again = has_started or lost_since_ns > it.detected_ns + _SAME_LOSS_NS
             if host is None or host.lease or is_lost_again or index + 1 < len(self._incidents):
                 back_ns = host.lease.since_ns if host and host.lease else started_ns
                 self._incidents[index] = replace(it, ended_ns=max(back_ns, it.detected_ns, 1))
@@ -106,7 +108,8 @@ class _History:
         """Return the index of the incident to which a new move belongs, which may be a new one too."""
         restarted, at_ns = move.cause == Cause.HOST_RESTARTED.value, move.detected_ns
         for index, it in reversed(list(enumerate(self._incidents))):
-            if any(each.move and each.vm == vm for each in it.returns) or at_ns < it.detected_ns - _SAME_LOSS_NS:
+            earliest_ns = it.detected_ns - (_SAME_LOSS_NS if restarted == it.restarted or it.ended_ns else 0)
+            if at_ns < earliest_ns or any(each.move and each.vm == vm for each in it.returns):
                 continue
             is_near = at_ns <= it.detected_ns + _SAME_LOSS_NS
             has_waited = any(each.vm == vm for each in it.returns) and at_ns <= it.ended_ns + _SAME_LOSS_NS

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import in_background
 from plasmacloud.client import ClientError, Leadership, Txn
 from plasmacloud.common.tasks.records import OPEN, OpenTask, TaskRecord, TaskState
 from plasmacloud.common.tasks.store import commit, decode_all, saving
@@ -21,6 +22,7 @@ from plasmacloud.vmc.model.scrubs import SCRUB_REQUESTS
 from plasmacloud.vmc.tasks import goals, storage_progress, vm_progress
 from plasmacloud.vmc.tasks.discovery import discover
 from plasmacloud.vmc.tasks.goals import Goal, goal_of
+from plasmacloud.vmc.tasks.history_recorder import HISTORY, record_history
 from plasmacloud.vmc.tasks.observation import Observation
 
 if TYPE_CHECKING:
@@ -159,7 +161,10 @@ async def track_tasks(client: "Client", leadership: Leadership) -> None:
 
 async def _track(client: "Client", leadership: Leadership) -> None:
     tracker, has_changes = Tracker(leadership.won_at), asyncio.Event()
-    async with client.mirror([OPEN, *EVIDENCE]) as mirror:
+    async with (
+        client.mirror([OPEN, *EVIDENCE, *HISTORY]) as mirror,
+        in_background(record_history(client, leadership, mirror)),
+    ):
 
         def on_change(keys: Sequence[str]) -> None:
             try:

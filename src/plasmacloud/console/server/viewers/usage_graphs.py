@@ -20,6 +20,7 @@ from plasmacloud.identity.records import EVERYWHERE
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.vmc.api.usage import PREFIX, SERIES, ask_hosts, pool_usage
 from plasmacloud.vmc.host.usage.samples import HOST, INTERVAL_S, KEPT_S, Point, UsageReport, points
+from plasmacloud.vmc.service.space_outlook import space_of
 
 _MIN_WINDOW_S: Final = 60
 _UNMEASURED: Final = {
@@ -88,14 +89,15 @@ class UsageGraphs:
         answers, note = await self._query([f"{PREFIX}pool_used_bytes", f"{PREFIX}pool_size_bytes"], times)
         used, sizes = ({each.metric["pool"]: each.by_time() for each in answer} for answer in answers)
         range_s = range_s if used else RANGES["1h"]
-        charts = []
-        for pool, current in pool_usage(self._snapshot().disks).items():
+        charts, now = [], self._snapshot()
+        for pool, current in pool_usage(now.disks).items():
             size_at = sizes.get(pool, {})
             past: list[PoolPoint] = [
                 (at, each, size_at[at]) for at, each in used.get(pool, {}).items() if at in size_at
             ]
             past = past or [(at_s, *pools[pool]) for at_s, pools in self._pools if pool in pools]
-            charts.append(pool_chart(pool, [*past, (time.time(), *current)], range_s / 3))
+            space = space_of(now.placement, now.disks.active(pool).values())
+            charts.append(pool_chart(pool, [*past, (time.time(), *current)], range_s / 3, space))
         return self._page(charts, range_s, note, ahead_s=range_s / 3)
 
     async def _history(self, kind: str, selector: str, range_s: int) -> tuple[list[Point], str]:

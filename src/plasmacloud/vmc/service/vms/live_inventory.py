@@ -18,6 +18,7 @@ from plasmacloud.client.ops import Get
 from plasmacloud.rpc.status import StatusCode
 from plasmacloud.vmc.model import replica_status
 from plasmacloud.vmc.model.inventory import PREFIXES, Inventory, InventoryReader, View
+from plasmacloud.vmc.model.known_servers import KNOWN_SERVERS
 from plasmacloud.vmc.model.records import COPIES, PREFIX
 from plasmacloud.vmc.model.replica_status import ReplicaStatus, replica_status_in
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client, KeyValue, Mirror
 
 _DECODED: Final = (*PREFIXES, *replica_status.PREFIXES)
-_MIRRORED: Final = (*_DECODED, SNAPSHOTS)
+_MIRRORED: Final = (*_DECODED, SNAPSHOTS, KNOWN_SERVERS)
 _LAG_S: Final = 3.0
 
 

@@ -188,6 +188,10 @@ class Placement:
 
     def state_of(self, server: DiskServer) -> str:
         """Describe a server's state in a few words."""
+        if server.name in self.places.offline:
+            return "offline"
+        if self._is_unreachable(server):
+            return "unreachable"
         if server.problem:
             return f"failing: {server.problem}"
         if server.stands_in_for:
@@ -195,6 +199,12 @@ class Placement:
         if server.full or self.is_drained(server.name):
             return "full" if server.full else "drained"
         return "nearly full" if any(usage.level for usage in server.file_systems) else "ok"
+
+    def _is_unreachable(self, server: DiskServer) -> bool:
+        """Return whether the hosts have noticed the loss of a server whose lease has not expired yet."""
+        hosts, own = self.inventory.hosts.values(), self.inventory.hosts.get(server.host)
+        reached = {host.record.reaches.get(server.address) for host in hosts if host.record and host.ready}
+        return True not in reached and (False in reached or bool(own and own.lease is None and not own.closed))
 
     def lack_of_room(self, copies: Copies) -> str:
         """Return why a disk gets no further replica if the reason is space, and otherwise an empty string."""
