@@ -24,9 +24,7 @@ from plasmacloud.backup.schedule import log_backup
 from plasmacloud.backup.services.machines import MachineSource
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import RequestRefused, StatusCode
-from plasmacloud.identity.records import PRIVATE
 from plasmacloud.operations.api.backup_coverage_routes import _read_coverage
-from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS
 from plasmacloud.vmc.model.records import IMAGE_SERVERS
 from support.memory_store import MemoryClient, asynchronous
 
@@ -34,15 +32,31 @@ KEY = "5a" * 32
 
 
 class Empty:
-    """Stands in for the store and for a pool's images, whose real backups need servers."""
+    """Stands in for a pool's images, whose real backups need servers."""
 
-    def __init__(self, pool="", _tls=None):
-        self.kind, self.below = ("images", f"images/{pool}") if pool else ("store", "")
+    def __init__(self, pool, _tls):
+        self.kind, self.below = "images", f"images/{pool}"
 
     async def save_chunks(self, client, writer):
         return await writer.finish(Manifest(source=self.below), {})
 
     async def try_use(self, client, reader):
+        pass
+
+
+class Store:
+    kind, below = "store", ""
+
+    def __init__(self, warning=""):
+        self.warning = warning
+
+    def without_secrets(self):
+        return Store("redacted")
+
+    async def save(self, client, file):
+        return {"warning": self.warning}
+
+    async def try_restore(self, backup, file):
         pass
 
 
@@ -85,7 +99,7 @@ class Cloud:
 
 @pytest.fixture
 def cloud(tmp_path, monkeypatch):
-    monkeypatch.setattr("plasmacloud.backup.schedule.StoreSource", Empty)
+    monkeypatch.setattr("plasmacloud.backup.schedule.StoreSource", Store)
     monkeypatch.setattr(selection, "ImageSource", Empty)
     for name in ("os.fsync", "os.fdatasync"):
         monkeypatch.setattr(name, lambda _: None)
@@ -153,29 +167,20 @@ async def test_a_store_that_is_too_full_for_a_lock_is_still_backed_up(cloud):
     assert len(Folder(cloud.directory / "n1/backup").backups()) == 1
 
 
-@pytest.mark.parametrize("secret", [PRIVATE + "signing-key", CEPH_POOLS + "ceph"])
 @asynchronous
-async def test_an_unencrypted_destination_needs_consent_and_gets_no_store_with_secrets(cloud, secret):
-    await cloud.client.put(secret, "secret")
-    await cloud.client.put(IMAGE_SERVERS + "ssd/s1", "{}")
+async def test_a_new_unencrypted_destination_needs_consent(cloud):
     assert "has no encryption key" in (await cloud.run_by_hand(Cleartext.UNDECIDED))[0]
     assert cloud.saved() == []
     for cleartext in (Cleartext.ACCEPTED, Cleartext.UNDECIDED):
         assert await cloud.run_by_hand(cleartext) == []
-    await cloud.machine("n1", Destination.of("", str(cloud.nas)).with_consent(True)).step()
-    assert cloud.saved() == ["images/ssd"]
-    assert Folder(cloud.directory / "n1/backup").backups(), "the store is backed up beside its own data instead"
+    assert [each.warning for each in Folder(cloud.nas).backups()] == ["redacted"] * 2
 
 
 @asynchronous
-async def test_an_existing_unencrypted_schedule_keeps_the_store_until_that_holds_the_key_of_another_destination(cloud):
-    await cloud.client.put(PRIVATE + "signing-key", "secret")
-    await cloud.client.put(IMAGE_SERVERS + "ssd/s1", "{}")
+async def test_an_existing_unencrypted_schedule_keeps_running_without_the_secrets(cloud):
     await cloud.run_by_hand(Cleartext.LOCAL)  # This leaves what an earlier release did.
-    await cloud.machine("n1", Destination.of("", str(cloud.nas))).step()
-    assert len(Folder(cloud.nas).backups()) == 2
-    assert "is not encrypted" in (await cloud.status()).gaps[0]
     await cloud.add_destination("offsite")
-    assert await cloud.run_by_hand(Cleartext.UNDECIDED) == []
-    assert len(Folder(cloud.nas).backups()) == 2
-    assert (await cloud.status()).warnings[0].startswith("no backup job covers store")
+    await cloud.machine("n1", Destination.of("", str(cloud.nas))).step()
+    assert [each.warning for each in Folder(cloud.nas).backups()] == ["redacted", ""]
+    assert [each.warning for each in Folder(cloud.directory / "n1/backup").backups()] == [""], "a complete one"
+    assert "is not encrypted" in (await cloud.status()).gaps[-1]

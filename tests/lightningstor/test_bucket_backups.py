@@ -11,6 +11,7 @@ from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
+import zstandard
 from botocore.exceptions import ClientError
 from msgspec.structs import replace
 from s3_cluster import MIB, ROOT, S3Cluster, keys, open_up, read
@@ -253,13 +254,24 @@ def test_objects_whose_keys_are_unavailable_are_reported(s3, bucket, call, back_
     assert keys(s3, "readable") == ["plain"]
 
 
-def test_an_unencrypted_destination_does_not_get_sse_s3_objects(s3, bucket, call, back_up, restore):
-    for key, sealed_key in (("master", b"S" + bytes(40)), ("plain", b"")):
-        s3.put_object(Bucket=bucket, Key=key, Body=b"data")
-        edit_head(call, bucket, key, sealed_key=sealed_key)
-    backup = back_up(bucket, kind=lambda *arguments: BucketSource(*arguments).without_sse_s3())
-    assert "this destination has no key" in backup.problem
-    assert list(restore(bucket, "--as", "without-sse", code=7)["missing"]) == ["master"]
+def test_an_unencrypted_destination_gets_sse_s3_objects_only_as_ciphertext(s3, bucket, back_up, restore, tmp_path):
+    def in_clear():
+        return [b"salary" in zstandard.decompress(it.read_bytes()) for it in tmp_path.glob("buckets/*/chunks/*/*")]
+
+    names = {"Bucket": bucket, "Key": "parts"}
+    for key, body in (("whole", b"salary"), ("empty", b"")):
+        s3.put_object(Bucket=bucket, Key=key, Body=body, ServerSideEncryption="AES256")
+    upload = {"UploadId": s3.create_multipart_upload(**names, ServerSideEncryption="AES256")["UploadId"]}
+    etag = s3.upload_part(**names, **upload, PartNumber=1, Body=b"salary" * 20000)["ETag"]
+    s3.complete_multipart_upload(**names, **upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": etag}]})
+    s3.put_object(Bucket=bucket, Key="plain", Body=b"data")
+    back_up(bucket)  # as an earlier release did
+    assert any(in_clear())
+    for reads in (True, False):
+        backup = back_up(bucket, kind=lambda *arguments: BucketSource(*arguments).without_secrets(), keep=1)
+        assert (backup.proven, bool(backup.read_bytes), set(in_clear())) == (True, reads, {False})
+    assert restore(bucket, "--as", "from-ciphertext")["restored"] == 4
+    assert describe(s3, "from-ciphertext") == describe(s3, bucket)
 
 
 def test_a_restore_does_not_overwrite_the_replica(objects, s3, bucket, call, back_up, restore):

@@ -60,7 +60,7 @@ class Setup(NamedTuple):
         names = []
         for job in self.jobs:
             to = self._destination_of(job)
-            if to is not None and not to.is_encrypted and self._withholds(to, source):
+            if to is not None and not to.is_encrypted and source.startswith("machines/"):  # These files include keys.
                 continue
             if job.covers("" if source == STORE else source, vm.spec if vm else None):
                 names.append(job.name)
@@ -86,13 +86,8 @@ class Setup(NamedTuple):
             yield Gap(f"the backup destination {name}", says, command, is_about_key=True)
         for each in self.destinations:
             if not each.is_encrypted and not each.unencrypted:
-                says = "is not encrypted, so it exposes keys and credentials: set key-file under [backup]"
+                says = "is not encrypted, so it restores no credentials: set key-file or unencrypted under [backup]"
                 yield Gap(f"the backup destination {each.label}", says, "plasma backup key FILE", is_about_key=True)
-
-    def _withholds(self, to: Destination, source: str) -> bool:
-        """Return whether an unencrypted destination does not get a source. See `cleartext`."""
-        stores_keys = any(each.key_check and not each.key_file for each in self.destinations)
-        return source.startswith("machines/") or (source == STORE and bool(to.unencrypted or stores_keys))
 
     def _destination_of(self, job: BackupJob) -> Destination | None:
         return next((each for each in self.destinations if each.name == job.settings.destination), None)

@@ -12,7 +12,7 @@ import msgspec
 from plasmacloud.backup.catalog.index import note_listing
 from plasmacloud.backup.catalog.registry import read_destinations
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
-from plasmacloud.backup.cleartext import STORE_WITHHELD, Cleartext, without_secrets
+from plasmacloud.backup.cleartext import Cleartext, without_secrets
 from plasmacloud.backup.creation import take_recorded_backup
 from plasmacloud.backup.destinations import BackupDestination
 from plasmacloud.backup.encryption import SealBroken
@@ -33,7 +33,7 @@ from plasmacloud.backup.records import BY_COMMAND, BY_SCHEDULE, REPORTS, Backup,
 from plasmacloud.backup.reports import keeping_recent_sources, with_listings
 from plasmacloud.backup.retention import Retention, find_prunable, space_to_reserve
 from plasmacloud.backup.sources import Source, StoreSource
-from plasmacloud.base.errors import ConfigError, PlasmaError, StorageError
+from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import finish_all
 from plasmacloud.base.tls import TlsFiles
@@ -241,13 +241,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             run.store_id = f"{(await client.get(REPORTS)).header.cluster_id:x}"
             await drop_inherited_exclusions(client, run.incarnations)
             subjects += await self.subjects(client)
-        if self.key is None:
-            subjects = await without_secrets(client, home, self.cleartext, subjects)
-            if not subjects and self.job is None:
-                raise ConfigError(STORE_WITHHELD, hint="pass --key-file")
-            if all(each.below for each in subjects):
-                self.notice(STORE_WITHHELD)
-        return subjects
+        return subjects if self.key else await without_secrets(home, self.cleartext, subjects)
 
     async def _open(self, client: Client, run: _Run) -> BackupDestination:
         home, run.cluster = await claim_home(client, self.place(), self.machine)

@@ -8,6 +8,7 @@ from plasmacloud.backup.chunks.reader import ChunkReader
 from plasmacloud.backup.chunks.writer import ChunkWriter
 from plasmacloud.backup.plasma_command import run_plasma_json
 from plasmacloud.backup.records import Backup
+from plasmacloud.backup.redaction import redact_snapshot
 from plasmacloud.backup.verification import try_restore
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.waiting import wait_until
@@ -62,6 +63,12 @@ class StoreSource:
 
     kind, below = "store", ""
 
+    def __init__(self, *, redacts: bool = False) -> None:
+        self._redacts = redacts
+
+    def without_secrets(self) -> "StoreSource":
+        return StoreSource(redacts=True)
+
     async def save(self, client: Client, file: BinaryIO) -> dict[str, Any]:
         problem: Exception | None = None
         for endpoint in await _followers_first(client):
@@ -75,6 +82,7 @@ class StoreSource:
             found = await run_plasma_json(["chainfire", "snapshot", "status", str(file.name)], _CHECK_S)
             facts = {"endpoint": endpoint, "revision": found["revision"], "keys": found["total_keys"]}
             return facts | {
+                "warning": await redact_snapshot(file, found["revision"]) if self._redacts else "",
                 "identity": f"{(await client.status(endpoint)).header.cluster_id:x}",
                 "restores_silent": is_marked,
             }

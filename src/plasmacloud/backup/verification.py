@@ -48,7 +48,7 @@ async def temporary_store(snapshot: Path, size_bytes: int, revision: int, scratc
         "the test-restore member",
         [
             *PLASMA, "chainfire", "serve", *place, "--initial-cluster", f"{_MEMBER}={peer}",
-            "--listen-client", endpoint, "--tls", str(certificates), "--client-auth",
+            "--listen-client", endpoint, "--tls", str(certificates), "--client-auth", "--quota-backend-bytes", "none",
         ],
         log_path=scratch / "log",
         env=environment(),

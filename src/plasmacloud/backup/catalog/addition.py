@@ -37,7 +37,7 @@ _LOGIN: Final = ("endpoint", "region", "access_key", "secret_key")
 class NewDestination(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A directory or ``s3://BUCKET/PREFIX``, with an encryption ``key`` of 64 hexadecimal digits.
 
-    An ``unencrypted`` one has no key. It gets neither the store nor the CA, so it cannot restore a lost cluster.
+    An ``unencrypted`` one has no key. Its backups lack the CA, and the store's keys and credentials.
     """
 
     place: _Text

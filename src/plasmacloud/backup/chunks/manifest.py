@@ -83,7 +83,7 @@ class StoredFile(msgspec.Struct, frozen=True, array_like=True):
     """A volume, an image or an object. ``version`` changes whenever the content does, if the source can tell.
 
     An object has its metadata in ``record``, and the number and size of each part in ``parts`` if it is multipart.
-    An SSE-C object is stored as its ciphertext, and ``encrypted_parts`` is then the packed list of its `Part` records.
+    If an object is stored as its ciphertext, ``encrypted_parts`` is the packed list of its `Part` records.
     """
 
     size_bytes: int

@@ -106,7 +106,7 @@ class MachineTable:
         return job.table, default, job
 
     def local_jobs(self) -> list[tuple[BackupJob, Destination]]:
-        """Return the jobs that only this machine runs. The store always has one if its table's is unencrypted."""
+        """Return the jobs that only this machine runs. One keeps the secrets that an unencrypted table's job omits."""
         table, destination, job = self.current()
         tables = [] if job else [(table, destination)]
         if not destination.is_encrypted and self.machine.local_place not in ("", destination.place):

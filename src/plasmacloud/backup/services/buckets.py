@@ -3,6 +3,7 @@
 The metadata is read from the store each time, because tags, locks and ACLs change without a trace in a listing. Data is
 read through S3, unless the previous backup has it. A current object's file is named after its key, and any other
 version's is named ``KEY\\0VERSION-ID``. Only its client can decrypt an SSE-C object, so its ciphertext is stored.
+The same is done for SSE-S3 objects at a destination without a key, so their restore needs the master key.
 """
 
 import contextlib
@@ -46,8 +47,7 @@ class BucketSource:
         self.below = f"buckets/{name}"
         self._name, self._tls, self._decrypts = name, tls, decrypts
 
-    def without_sse_s3(self) -> "BucketSource":
-        """Return a source that treats SSE-S3 objects as unreadable, because its backup would hold them decrypted."""
+    def without_secrets(self) -> "BucketSource":
         return BucketSource(self._name, self._tls, decrypts=False)
 
     async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest:
@@ -59,10 +59,10 @@ class BucketSource:
             if any(key.endswith(f"{self.below}/unfinished/{writer.name}") for key in listing):
                 hint = f"run: plasma backup exclude {self.below}"
                 raise ConfigError("this bucket is the destination, so it would be copied into itself", hint=hint)
-            has_sse_c = any(map(_is_sse_c, itertools.chain(*listing.values())))
-            skips_sse_c = has_sse_c and not await allows(client, "ciphertext-backups")
+            is_encrypted = any(each.sealed_key for each in itertools.chain(*listing.values()))
+            has_ciphertext = not is_encrypted or await allows(client, "ciphertext-backups")
             async with own_s3(metadata, self._tls) as s3:
-                copy = _BucketCopy(metadata, s3, writer, skips_sse_c=skips_sse_c, decrypts=self._decrypts)
+                copy = _BucketCopy(metadata, s3, writer, has_ciphertext=has_ciphertext, decrypts=self._decrypts)
                 for key, versions in listing.items():
                     await copy.save_key(S3Path(self._name, key), versions)
         head = Manifest(
@@ -83,6 +83,16 @@ def _is_sse_c(version: Version) -> bool:
     return version.sealed_key.startswith(BY_CUSTOMER)
 
 
+def _was_decrypted(file: StoredFile) -> bool:
+    return not file.encrypted_parts and (not file.record or bool(records.decode_version(file.record).sealed_key))
+
+
+def _nonces(file: StoredFile) -> list[bytes] | None:
+    """Return what tells apart two encryptions of equal data, or None for plaintext."""
+    parts = file.encrypted_parts
+    return [part.blob.encrypted_as for part in records.decode_manifest(parts)] if parts else None
+
+
 class _Replaced(Exception):
     """A version no longer exists."""
 
@@ -91,14 +101,16 @@ class _BucketCopy:
     """Collects the fields of one backup's manifest."""
 
     def __init__(
-        self, metadata: Client, s3: S3Client, writer: ChunkWriter, *, skips_sse_c: bool, decrypts: bool
+        self, metadata: Client, s3: S3Client, writer: ChunkWriter, *, has_ciphertext: bool, decrypts: bool
     ) -> None:
         self._decrypts = decrypts
         self.files: dict[str, StoredFile] = {}
         self.unreadable: dict[str, str] = {}
-        self.skipped, self._skips_sse_c = 0, skips_sse_c
+        self.skipped, self._has_ciphertext = 0, has_ciphertext
         self._metadata, self._s3, self._writer = metadata, s3, writer
         before = {} if writer.base is None or writer.base.is_fragmented else writer.base.files
+        if not decrypts and any(map(_was_decrypted, before.values())):  # Other objects may share its chunks.
+            before = {}
         self._stored = {(name.partition("\0")[0], file.version): file for name, file in before.items()}
 
     async def save_key(self, path: S3Path, versions: list[Version]) -> None:
@@ -113,20 +125,21 @@ class _BucketCopy:
 
     async def _save_versions(self, path: S3Path, versions: list[Version]) -> None:
         files, unreadable = {}, {}
-        readable = [each for each in versions if not (self._skips_sse_c and _is_sse_c(each))]
+        readable = [each for each in versions if self._has_ciphertext or not _is_sse_c(each)]
         for version in readable:
             name = path.key if version is versions[0] and not version.marker else f"{path.key}\0{version.id}"
-            if not self._decrypts and version.sealed_key.startswith(BY_SERVER):
-                unreadable[name] = "it is encrypted with SSE-S3, and this destination has no key"
+            if (as_ciphertext := self._as_ciphertext(version)) and not self._has_ciphertext:
+                unreadable[name] = "it is encrypted with SSE-S3, which needs a backup key until the upgrade is complete"
                 continue
             content = f'"{version.etag}" {iso_time(version.modified_ms // 1000 * 1000)}'  # as in a listing
             known = self._stored.get((path.key, content))
-            file = known if known and known.record else await self._describe(version)
+            file = known if known and known.record and not version.sealed_key else await self._describe(version)
+            known = known if known and _nonces(known) == _nonces(file) else None
             extents = known.extents if known else [] if version.marker else await self._read(path, version, file)
             if isinstance(extents, str):
                 unreadable[name] = extents
                 continue
-            sealed_key = version.sealed_key if _is_sse_c(version) else version.sealed_key[:1]
+            sealed_key = version.sealed_key if as_ciphertext else version.sealed_key[:1]
             record = records.pack(replace(version, blob=None, upload_id="", sealed_key=sealed_key))
             files[name] = self._stored[path.key, content] = replace(
                 file, extents=extents, version=content, record=record
@@ -135,11 +148,14 @@ class _BucketCopy:
         self.unreadable |= unreadable
         self.skipped += len(versions) - len(readable)
 
+    def _as_ciphertext(self, version: Version) -> bool:
+        return _is_sse_c(version) or (version.sealed_key.startswith(BY_SERVER) and not self._decrypts)
+
     async def _describe(self, version: Version) -> StoredFile:
         """Return the size and the parts of a version's file."""
         parts = await self._parts(version)
         sizes = [(part.number, part.blob.plain_size) for part in parts if version.upload_id]
-        if _is_sse_c(version):
+        if self._as_ciphertext(version):
             return StoredFile(sum(it.blob.size for it in parts), [], parts=sizes, encrypted_parts=records.pack(parts))
         return StoredFile(version.size, [], parts=sizes)
 
@@ -167,7 +183,7 @@ class _BucketCopy:
                 size_bytes += len(piece)
 
     async def _download(self, path: S3Path, version: Version) -> AsyncGenerator[bytes, None]:
-        query = {"versionId": version.id} | ({SUBRESOURCE: ""} if _is_sse_c(version) else {})
+        query = {"versionId": version.id} | ({SUBRESOURCE: ""} if self._as_ciphertext(version) else {})
         async with self._s3.open("GET", path, b"", {"if-match": f'"{version.etag}"'}, **query) as answer:
             async for piece in cut(answer.content.iter_any(), CHUNK_BYTES):
                 yield piece

@@ -8,6 +8,7 @@ from plasmacloud.backup.chunks.manifest import Manifest
 from plasmacloud.backup.chunks.reader import ChunkReader
 from plasmacloud.backup.chunks.writer import ChunkWriter
 from plasmacloud.backup.inventory import object_metadata
+from plasmacloud.backup.redaction import redact_record
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, missing, put
 from plasmacloud.control.record_rewrite import rewrite
@@ -24,14 +25,20 @@ class ObjectSettingsSource:
 
     kind, below = "bucket", OBJECT_SETTINGS
 
-    def __init__(self, tls: TlsFiles | None) -> None:
-        self._tls = tls
+    def __init__(self, tls: TlsFiles | None, *, redacts: bool = False) -> None:
+        self._tls, self._redacts = tls, redacts
+
+    def without_secrets(self) -> "ObjectSettingsSource":
+        return ObjectSettingsSource(self._tls, redacts=True)
 
     async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest:
         async with object_metadata(client, self._tls) as metadata:
             check_hold(records.decode_state((await metadata.get(records.CATALOG)).first))
             stored = [each for prefix in SETTINGS async for each in metadata.scan(prefix, prefix=True, page=50)]
-        settings = msgspec.json.encode([(each.key, each.value) for each in stored if not each.lease])
+        saved = {
+            it.key: redact_record(it.key, it.value) if self._redacts else it.value for it in stored if not it.lease
+        }
+        settings = msgspec.json.encode([(key, value) for key, value in saved.items() if value is not None])
         return await writer.finish(Manifest(source=self.below, settings=settings), {})
 
     async def try_use(self, client: Client, reader: ChunkReader) -> None:

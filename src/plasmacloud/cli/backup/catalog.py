@@ -25,7 +25,7 @@ def destination() -> None:
 @click.argument("name")
 @click.argument("place")
 @option("--key-file", type=FILE, help="The encryption key from `plasma backup key`.  [default: prompt]")
-@option("--unencrypted", is_flag=True, help="Do without a key. Such backups cannot restore a lost cluster.")
+@option("--unencrypted", is_flag=True, help="Do without a key. Such backups lack all keys and credentials.")
 @option("--s3-endpoint", default="", metavar="URL", help="The endpoint of a bucket.")
 @option("--s3-region", default="", metavar="NAME", help="Its region.  [default: us-east-1]")
 @option("--s3-access-key", default="", metavar="ID", help="Its access key.")

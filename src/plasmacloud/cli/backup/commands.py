@@ -49,7 +49,7 @@ _KINDS = ("vms", "buckets", "metrics", "images")
 
 _taking_options = options(
     option("--key-file", type=FILE, help="Encrypt with this key, created by `plasma backup key`."),
-    option("--unencrypted", is_flag=True, help="Do without a key, and leave out keys, credentials and SSE-S3 objects."),
+    option("--unencrypted", is_flag=True, help="Do without a key, and leave out all keys and credentials."),
     option("--vms", multiple=True, metavar="PATTERN", help="Select these VMs; '*' for all."),
     option("--buckets", multiple=True, metavar="PATTERN", help="Select these buckets."),
     option("--metrics", multiple=True, metavar="TENANT", help="Select these FlareDB tenants."),

@@ -25,7 +25,7 @@ from plasmacloud.cli.common.cloud.command import CloudSettings
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import private_file
 from plasmacloud.cli.common.options import FILE, FOLDER, option
-from plasmacloud.cli.common.output import emit, print_result
+from plasmacloud.cli.common.output import emit, print_result, safe
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.common.task_recording import client_if_configured, recording_if_configured
 
@@ -85,6 +85,8 @@ def restore_store(
     done = asyncio.run(
         restoring.restore(*found, member=member, data_dir=data_dir.absolute(), listen_peer=listen_peer, silent=True)
     )
+    if chosen.warning:
+        errors.say(safe(chosen.warning))
     if settings.output != "table":
         emit({"backup": chosen.name, **done}, settings.output)
         return

@@ -27,6 +27,7 @@ from plasmacloud.cli.cluster.roles import read_server
 from plasmacloud.cli.cluster.server import prepare
 from plasmacloud.cli.cluster.startup import connect
 from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.output import safe
 from plasmacloud.client import ClientError
 from plasmacloud.cluster.bootstrap import forget_other_machines, mark_restored
 from plasmacloud.cluster.machine_config import MachineConfig
@@ -88,6 +89,8 @@ class ClusterBackup:
         peer, directory = str(Address(machine.address, PEER_PORT)), machine.directory / "store"
         asyncio.run(restore(self._place, chosen, self._key, member=machine.name, data_dir=directory, listen_peer=peer))
         click.echo(f"Restored the store from {chosen.name}.")
+        if chosen.warning:
+            errors.say(f"Note that {safe(chosen.warning)}. The disaster recovery guide says how to enter them again.")
 
 
 def saved_settings(files: dict[str, bytes]) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:

@@ -4,8 +4,8 @@
 multipart version, ``POST ?plasma-restore`` returns an upload ID for ordinary part uploads, and
 ``PUT ?plasma-restore=ID`` completes it. The bucket's defaults do not apply, and no events are sent.
 
-An SSE-C version travels as its ciphertext, which ``GET ?plasma-restore`` reads. Each ``PUT`` with such data describes
-it in `PART_HEADER`, and ``PUT ?plasma-restore=ID`` with that header uploads a part.
+A version that comes with its wrapped data key travels as its ciphertext, which ``GET ?plasma-restore`` reads. Each
+``PUT`` with such data describes it in `PART_HEADER`, and ``PUT ?plasma-restore=ID`` with that header uploads a part.
 """
 
 import os
@@ -22,7 +22,7 @@ from plasmacloud.lightningstor.api.multipart import multipart_etag
 from plasmacloud.lightningstor.api.object_reads import requested_version
 from plasmacloud.lightningstor.api.object_writes import store_blob
 from plasmacloud.lightningstor.api.request import S3Request
-from plasmacloud.lightningstor.encryption import BY_CUSTOMER
+from plasmacloud.lightningstor.encryption import BY_SERVER
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.metadata.limits import weight
@@ -42,10 +42,10 @@ _T = TypeVar("_T")
 
 
 async def get_ciphertext(request: S3Request) -> Response:
-    """Return the stored bytes of an SSE-C version."""
+    """Return the stored bytes of an encrypted version."""
     _authorize(request)
     version = await requested_version(request)
-    if not conditions.is_modified(request.headers, version) or not version.sealed_key.startswith(BY_CUSTOMER):
+    if not conditions.is_modified(request.headers, version) or not version.sealed_key:
         raise conditions.failed()
     blobs = [part.blob for part in await request.catalog.parts_of(version)]
     if not (size := sum(blob.size for blob in blobs)):
@@ -55,7 +55,7 @@ async def get_ciphertext(request: S3Request) -> Response:
 
 
 async def begin_restore(request: S3Request) -> Response:
-    draft = replace(_saved_version(request), modified_ms=now_ms())
+    draft = replace(_saved_version(request)[0], modified_ms=now_ms())
     upload_id = f"{now_ms():012x}{os.urandom(10).hex()}"
 
     async def decide(change: ObjectChange) -> None:
@@ -69,7 +69,7 @@ async def begin_restore(request: S3Request) -> Response:
 
 async def restore_version(request: S3Request) -> Response:
     """Commit a version. The answer is PreconditionFailed if the bucket does not need it."""
-    saved = _saved_version(request)
+    saved, is_ciphertext = _saved_version(request)
     digests = Digests("", request.headers)
 
     async def with_blob(change: ObjectChange, blob: Blob) -> None:
@@ -79,10 +79,10 @@ async def restore_version(request: S3Request) -> Response:
         await _add(change, replace(saved, blob=blob, etag=digests.md5.hexdigest()))
 
     upload_id = request.query[SUBRESOURCE]
-    if saved.sealed_key.startswith(BY_CUSTOMER) and (PART_HEADER in request.headers or not upload_id):
+    if is_ciphertext and (PART_HEADER in request.headers or not upload_id):
         await _store_ciphertext(request, saved, upload_id)
     elif upload_id:
-        await request.change(request.key, lambda change: _complete(change, saved, upload_id))
+        await request.change(request.key, lambda change: _complete(change, saved, upload_id, is_ciphertext))
     elif saved.marker:
         await request.change(request.key, lambda change: _add(change, saved))
     else:
@@ -91,7 +91,7 @@ async def restore_version(request: S3Request) -> Response:
 
 
 async def _store_ciphertext(request: S3Request, saved: Version, upload_id: str) -> None:
-    """Store a whole SSE-C version, or one of its parts. Its tags authenticate the data whenever it is read."""
+    """Store a whole encrypted version, or one of its parts. Its tags authenticate the data whenever it is read."""
     part = _decode_header(request, PART_HEADER, Part)
     part_key = records.part_key(upload_id, part.number)
 
@@ -123,16 +123,20 @@ def _decode_header(request: S3Request, name: str, kind: type[_T]) -> _T:
         raise S3Error("InvalidArgument", f"{name} is missing or invalid") from None
 
 
-def _saved_version(request: S3Request) -> Version:
-    """Authorize the request and return its version, with a new data key if it used SSE-S3."""
+def _saved_version(request: S3Request) -> tuple[Version, bool]:
+    """Authorize the request, and return its version and whether the data is ciphertext. SSE-S3 plaintext gets a key."""
     _authorize(request)
     saved = _decode_header(request, VERSION_HEADER, Version)
     if saved.legal_hold == "ON" or is_retained(saved, bypass=False):
         object_lock.require_lock(request.bucket)
-    if saved.sealed_key and not saved.sealed_key.startswith(BY_CUSTOMER):
+    is_ciphertext = saved.sealed_key not in (b"", BY_SERVER)
+    if saved.sealed_key.startswith(BY_SERVER):
         sse.require_master_key(request.backend)
-        saved = replace(saved, sealed_key=request.backend.keys.new_sealed_key())
-    return replace(saved, blob=None, upload_id="", shared=False)
+        if is_ciphertext:
+            request.backend.keys.unseal(saved.sealed_key)  # Without its master key, the version would be unreadable.
+        else:
+            saved = replace(saved, sealed_key=request.backend.keys.new_sealed_key())
+    return replace(saved, blob=None, upload_id="", shared=False), is_ciphertext
 
 
 async def _read_draft(change: ObjectChange, upload_id: str) -> Version:
@@ -141,11 +145,11 @@ async def _read_draft(change: ObjectChange, upload_id: str) -> Version:
     return records.decode_for_change(record, Upload).draft
 
 
-async def _complete(change: ObjectChange, saved: Version, upload_id: str) -> None:
+async def _complete(change: ObjectChange, saved: Version, upload_id: str, is_ciphertext: bool) -> None:
     upload_key, parts_key = records.upload_key(change.bucket.name, change.key, upload_id), records.part_key(upload_id)
     draft = await _read_draft(change, upload_id)
     parts = [records.decode_for_change(each, records.Part) for each in await change.read_all(parts_key)]
-    etag = saved.etag if saved.sealed_key.startswith(BY_CUSTOMER) else multipart_etag(parts)  # It needs the data key.
+    etag = saved.etag if is_ciphertext else multipart_etag(parts)  # It needs the data key.
     if sum(part.blob.plain_size for part in parts) != saved.size or saved.etag not in ("", etag):
         raise S3Error("BadDigest", "the parts do not match the version's size and ETag")
     manifest = pack([Part(part.number, part.blob, part.checksum) for part in parts])

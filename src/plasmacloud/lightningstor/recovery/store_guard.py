@@ -58,7 +58,12 @@ async def found_installation(client: Client, new: Installation, *, has_data: boo
     ):
         if not any([(await client.get(key)).kvs for key in keys]):  # a full store refuses even an idle transaction
             await client.txn(Txn().when(*map(missing, keys)).then(*ops))
-    return msgspec.json.decode((await client.get(records.INSTALLATION)).kvs[0].value, type=Installation)
+    stored = (await client.get(records.INSTALLATION)).kvs[0]
+    if not (installation := msgspec.json.decode(stored.value, type=Installation)).secret:  # See `backup.redaction`.
+        renewed = put(records.INSTALLATION, rewrite(stored, replace(installation, secret=new.secret)))
+        await client.txn(Txn().when(mod_revision(records.INSTALLATION) == stored.mod_revision).then(renewed))
+        stored = (await client.get(records.INSTALLATION)).kvs[0]
+    return msgspec.json.decode(stored.value, type=Installation)
 
 
 async def suspend_writes(client: Client, hold: Hold) -> CatalogState:

@@ -80,7 +80,9 @@ async def add_pool(
 
 
 def _check_replacement(before: CephPool, after: CephPool, *, replace: bool) -> None:
-    if msgspec.structs.replace(before, takeover=after.takeover, shared_key=after.shared_key) != after and not replace:
+    key = before.key or after.key  # An unencrypted backup restores the pool without its key.
+    same = msgspec.structs.replace(before, key=key, takeover=after.takeover, shared_key=after.shared_key)
+    if same != after and not replace:
         raise VmError(f"the pool {after.name!r} already exists", hint="pass --replace to change its key or monitors")
     clusters = {each.options["fsid"] for each in (before, after) if "fsid" in each.options}
     if before.ceph_pool != after.ceph_pool or len(clusters) > 1:

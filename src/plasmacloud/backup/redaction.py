@@ -1,0 +1,116 @@
+"""Removes the keys and credentials from the store's records, so that an unencrypted backup opens no other data.
+
+All other records stay, so such a backup still restores a lost cluster, and needs no key that could be lost with it. The
+services create their internal keys again when they find none. The operator enters the other credentials again.
+"""
+
+import asyncio
+import mmap
+import tempfile
+from pathlib import Path
+from typing import Any, BinaryIO, Final, NamedTuple
+
+import msgspec
+
+from plasmacloud.backup.verification import temporary_store
+from plasmacloud.base import store_keys
+from plasmacloud.base.files.scratch import scratch_root
+from plasmacloud.client import Client
+from plasmacloud.client.transfer.snapshot_file import receive_snapshot
+from plasmacloud.flaredb import records as flaredb
+from plasmacloud.identity import records as identity
+from plasmacloud.lightningstor import records as objects
+from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS
+from plasmacloud.vmc.sites import records as sites
+
+
+class _Secret(NamedTuple):
+    """The records below ``prefix``, which are deleted unless only their ``fields`` are secret.
+
+    ``label`` names them for the operator, and is empty if nothing has to be entered again.
+    """
+
+    prefix: str
+    label: str = ""
+    fields: tuple[str, ...] = ()
+
+
+_SECRETS: Final = (
+    _Secret(identity.PASSWORDS, "passwords"),  # A password without its second factor would be a weaker login.
+    _Secret(identity.SECOND_FACTORS, "second factors"),
+    _Secret(identity.PROVIDER_SECRETS, "OpenID client secrets"),
+    _Secret(identity.PRIVATE),
+    _Secret(identity.KEYS),  # IAM creates a signing key only if it has no public one.
+    _Secret(store_keys.BACKUP_SECRETS, "the keys of backup destinations"),
+    _Secret(objects.ACCESS_KEYS.decode(), "S3 access keys"),
+    _Secret(objects.INSTALLATION.decode(), "", ("secret",)),
+    _Secret(objects.WEBHOOKS.decode(), "webhook tokens", ("token",)),
+    _Secret(
+        store_keys.BUCKETS,
+        "the credentials of bucket replication",
+        ("remote.account.secret_key", "remote.account.session_token"),
+    ),
+    _Secret(flaredb.SECRET),
+    _Secret(flaredb.REMOTES, "metrics forwarding"),
+    _Secret(CEPH_POOLS, "Ceph keys", ("key",)),
+    _Secret(sites.PEER, "the pairing with the second site"),
+    _Secret(sites.INVITATION),
+    _Secret(store_keys.OVN_CREDENTIALS),
+)
+
+
+def redact_record(key: bytes, value: bytes) -> bytes | None:
+    """Return a record without its secrets, or None if it must be left out."""
+    secret = next((each for each in _SECRETS if key.startswith(each.prefix.encode())), None)
+    if secret is None:
+        return value
+    if not secret.fields:
+        return None
+    try:
+        record = msgspec.json.decode(value, type=dict[str, Any])
+    except msgspec.MsgspecError:
+        return None
+    is_changed = [_blank(record, field.split(".")) for field in secret.fields]
+    return msgspec.json.encode(record) if any(is_changed) else value
+
+
+def _blank(record: object, path: list[str]) -> bool:
+    if not isinstance(record, dict) or not record.get(path[0]):
+        return False
+    if path[1:]:
+        return _blank(record[path[0]], path[1:])
+    record[path[0]] = ""
+    return True
+
+
+async def redact_store(client: Client) -> list[str]:
+    """Remove all secrets from a temporary store and its history. Return what the operator would have to enter again."""
+    labels = []
+    for secret in _SECRETS:
+        for stored in [each async for each in client.scan(secret.prefix, prefix=True, page=50)]:
+            if (value := redact_record(stored.key, stored.value)) != stored.value:
+                await (client.delete(stored.key) if value is None else client.put(stored.key, value))
+                labels.append(secret.label)
+    await client.compact((await client.put(store_keys.BACKUP + "redacted")).header.revision, physical=True)
+    return list(filter(None, dict.fromkeys(labels)))
+
+
+async def redact_snapshot(file: BinaryIO, revision: int) -> str:
+    """Replace the content of a snapshot file, and return a warning if a restore will lack credentials.
+
+    Raises `PlasmaError` and `OSError`.
+    """
+    if not await asyncio.to_thread(_mentions_secrets, file):
+        return ""
+    with tempfile.TemporaryDirectory(prefix="plasma-backup-", dir=scratch_root()) as scratch:
+        async with temporary_store(Path(file.name), file.seek(0, 2), revision, Path(scratch)) as client:
+            labels = await redact_store(client)
+            file.truncate(file.seek(0))
+            await receive_snapshot(client, client.endpoints[0], file)
+    return f"this unencrypted backup lacks {', '.join(labels)}" if labels else ""
+
+
+def _mentions_secrets(file: BinaryIO) -> bool:
+    """Search the file, whose keys are not compressed, because its history may hold secrets that were deleted."""
+    with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+        return any(content.find(each.prefix.encode()) >= 0 for each in _SECRETS)

@@ -1,0 +1,68 @@
+"""An unencrypted backup of the store holds no secret, not even in its history, and still restores everything else."""
+
+import json
+
+import msgspec
+
+from plasmacloud.backup.catalog.registry import SECRETS
+from plasmacloud.backup.folder import Folder
+from plasmacloud.backup.redaction import redact_record
+from plasmacloud.base import store_keys
+from plasmacloud.common.s3_protocol.accounts import S3Account
+from plasmacloud.flaredb import records as flaredb
+from plasmacloud.identity import records as identity
+from plasmacloud.lightningstor import records as objects
+from plasmacloud.lightningstor.recovery.store_guard import found_installation
+from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS, CephPool
+from plasmacloud.vmc.sites import records as sites
+from support.cli import Cli
+from support.memory_store import MemoryClient, asynchronous
+from support.store import ChainFire
+
+HIDDEN = "hidden-5d1c0e"
+ACCOUNT = S3Account(endpoint="https://s3.test", access_key="a", secret_key=HIDDEN, session_token=HIDDEN)
+REMOTE = objects.RemoteBucket(ACCOUNT, "offsite", "", deletes=False)
+INSTALLATION = objects.Installation(id="kept-installation", secret=HIDDEN, copies=2)
+RECORDS = {
+    objects.INSTALLATION: INSTALLATION,
+    objects.BUCKETS + b"b": objects.Bucket(name="b", owner="kept-owner", created_ms=1, remote=REMOTE),
+    objects.WEBHOOKS + b"w": objects.Webhook(name="w", url="https://kept-hook.test", token=HIDDEN),
+    CEPH_POOLS + "c": CephPool(name="c", ceph_pool="kept-pool", user="u", key=HIDDEN, options={}),
+    identity.USERS + "ann": "kept-user",
+    objects.ACCESS_KEYS + b"k": HIDDEN,
+    **{prefix + "x": HIDDEN for prefix in (identity.SIGNING_KEYS, identity.SECOND_FACTORS, flaredb.REMOTES)},
+    **dict.fromkeys((flaredb.SECRET, sites.PEER, sites.INVITATION, store_keys.OVN_CREDENTIALS), HIDDEN),
+}
+
+
+def test_an_unencrypted_backup_lacks_current_and_former_secrets_and_says_so(tmp_path):
+    def back_up():
+        plasma.ok("backup", "run", "--unencrypted", folder.path, "--store-only", "--no-trial")
+        return folder.data(folder.backups()[0]).read_bytes()
+
+    folder = Folder(tmp_path / "nas")
+    with ChainFire(tmp_path) as store, store.client() as client:
+        plasma = Cli("--endpoints", store.address)
+        client.put(SECRETS + "deleted", HIDDEN)
+        client.delete(SECRETS + "deleted")
+        assert HIDDEN.encode() not in back_up()
+        for key, record in RECORDS.items():
+            client.put(key, msgspec.json.encode(record))
+        saved = back_up()
+        assert json.loads(client.get(flaredb.SECRET).kvs[0].value) == HIDDEN
+    assert HIDDEN.encode() not in saved
+    assert all(f"kept-{each}".encode() in saved for each in ("installation", "owner", "hook", "pool", "user"))
+    member = ("--name", "n1", "--data-dir", tmp_path / "restored", "--listen-peer", "127.0.0.1:2380")
+    result = plasma("backup", "restore-store", folder.path, folder.backups()[0].name, *member)
+    assert result.exit_code == 0
+    assert "lacks second factors, S3 access keys, webhook tokens" in result.stderr
+
+
+@asynchronous
+async def test_restored_object_servers_agree_on_a_new_secret():
+    client = MemoryClient()
+    await found_installation(client, INSTALLATION, has_data=False)
+    await client.put(objects.INSTALLATION, redact_record(objects.INSTALLATION, msgspec.json.encode(INSTALLATION)))
+    for secret in ("first", "second"):
+        found = await found_installation(client, objects.Installation(id="x", secret=secret, copies=1), has_data=False)
+        assert (found.id, found.secret) == (INSTALLATION.id, "first")
