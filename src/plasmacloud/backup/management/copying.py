@@ -5,13 +5,11 @@ replaces a file of a backup that it has, and expires backups by its own clock (`
 input. A backup is committed last, as in `creation`, so an interrupted run leaves only chunks that the next one reuses.
 """
 
-import asyncio
 import contextlib
-import hashlib
+import functools
 import os
-import socket
 import time
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import msgspec
@@ -22,7 +20,8 @@ from plasmacloud.backup.chunks.chunk_set import ChunkSet
 from plasmacloud.backup.chunks.damage import read_damage
 from plasmacloud.backup.chunks.manifest import LAYOUT, VERSIONS_LAYOUT
 from plasmacloud.backup.destinations import BackupDestination, BucketDestination, open_destination, stored_sources
-from plasmacloud.backup.folder import Busy, private
+from plasmacloud.backup.folder import private
+from plasmacloud.backup.management.copy_lock import with_locked_copy
 from plasmacloud.backup.management.copy_retention import (
     ARRIVALS,
     RULES,
@@ -36,6 +35,7 @@ from plasmacloud.backup.mounts import check_mounted
 from plasmacloud.backup.ownership import read_owner
 from plasmacloud.backup.pruning import remove_backups
 from plasmacloud.backup.records import NAME, Backup
+from plasmacloud.backup.share_calls import ShareHung, on_share
 from plasmacloud.base.errors import ConfigError, PlasmaError, StorageError, reported_as
 from plasmacloud.base.tasks import run_overlapped
 
@@ -79,42 +79,36 @@ async def copy_backups(
     The problem of one backup does not stop the others. With ``repair``, the chunks that a verification of the copy has
     found damaged are fetched again.
     """
-    await asyncio.to_thread(_check_target, home, target)
+
+    async def copy(draft: Path) -> None:
+        await _claim(target, owner, rules)
+        for source in dict.fromkeys([*sources, *await stored_sources(target)]):
+            try:
+                await _SourceCopy(origin, source, target, result, progress).run(rules, draft, repair=repair)
+            except PlasmaError as error:
+                _note_problem(result, source, error)
+
+    if not isinstance(target, BucketDestination):  # `_check_claim` refuses a bucket that is the origin itself.
+        await on_share(Path(str(target)), lambda: _check_folder(home, target))
     result = CopyResult()
     async with open_origin(home, bytes_per_s) as origin:
         sources, owner = await origin.sources(result.problems.append), await origin.owner()
         if not sources[2:] and not await origin.backup_names(""):
             raise StorageError(f"there are no backups in {home}", hint="check whether it is mounted, or was wiped")
         await _check_claim(target, owner)
-        async with locked_copy(target) as draft:
-            await _claim(target, owner, rules)
-            for source in dict.fromkeys([*sources, *await stored_sources(target)]):
-                try:
-                    await _SourceCopy(origin, source, target, result, progress).run(rules, draft, repair=repair)
-                except PlasmaError as error:
-                    result.problems.append(f"{source or 'store'}: {error}")
+        await with_locked_copy(target, copy)
         result.read_bytes = origin.read_bytes
     return result
 
 
-@contextlib.asynccontextmanager
-async def locked_copy(top: BackupDestination) -> AsyncIterator[Path]:
-    """Lock a whole copy, and yield a draft file. Raises `Busy`.
-
-    S3 has no lock without a cluster, so a socket's name excludes at least the other commands of this machine.
-    """
-    with contextlib.ExitStack() as stack:
-        if isinstance(top, BucketDestination):
-            name = f"\0plasma-backup-copy-{hashlib.sha256(str(top).encode()).hexdigest()}"
-            with reported_as(Busy, f"another command is using {top}", hint="wait for it to finish"):
-                stack.enter_context(socket.socket(socket.AF_UNIX)).bind(name)
-        async with top.taking(None, "store", time.time_ns()) as (_, draft):
-            yield draft
+def _note_problem(result: CopyResult, source: str, error: PlasmaError) -> None:
+    """Record a problem. A hung share ends the run instead, because every further source would wait for it too."""
+    if isinstance(error, ShareHung):
+        raise error
+    result.problems.append(f"{source or 'store'}: {error}")
 
 
-def _check_target(home: BackupDestination, target: BackupDestination) -> None:
-    if isinstance(target, BucketDestination):
-        return  # Two providers can have buckets of one name. `_check_claim` refuses the origin itself.
+def _check_folder(home: BackupDestination, target: BackupDestination) -> None:
     copy = Path(os.path.realpath(str(target)))
     if not isinstance(home, BucketDestination) and copy.is_relative_to(os.path.realpath(str(home))):
         raise ConfigError(f"the copy {target} would be inside {home}", hint="choose a place beyond the cluster's reach")
@@ -185,7 +179,7 @@ class _SourceCopy:
             with contextlib.suppress(DeleteRefused):  # An append-only copy is pruned by a run with other credentials.
                 self._result.expired += await remove_backups(self._place, expired)
         except PlasmaError as error:
-            self._result.problems.append(f"{self._source or 'store'}: {error}")
+            _note_problem(self._result, self._source, error)
 
     async def _try_copy(self, blobs: Blobs, name: str, draft: Path, arrivals: dict[str, int]) -> bool:
         """Copy a backup, and return False if it has failed."""
@@ -204,9 +198,11 @@ class _SourceCopy:
             await blobs.write(ARRIVALS, msgspec.json.encode(arrivals))
             if backup.layout:
                 await self._place.protect(backup)
+        except ShareHung:
+            raise
         except PlasmaError as error:
             with contextlib.suppress(OSError):
-                await asyncio.to_thread(draft.unlink)
+                await on_share(draft.parent, draft.unlink)
             if name not in await self._origin.backup_names(self._source):
                 return True  # The origin has pruned it meanwhile.
             self._result.problems.append(f"{self._source or 'store'}: {name}: {error}")
@@ -237,10 +233,11 @@ class _SourceCopy:
         await run_overlapped(map(fetch, chunks), _CHUNKS_AT_ONCE)
 
     async def _download(self, backup: Backup, draft: Path) -> None:
-        with (
-            reported_as(StorageError, f"cannot write {draft}"),
-            await asyncio.to_thread(lambda: open(draft, "wb", opener=private)) as file,
-        ):
-            async for piece in self._origin.data(self._source, backup):
-                await asyncio.to_thread(file.write, piece)
-                self._progress(self._source or "store", self._origin.read_bytes)
+        def write(mode: str, piece: bytes) -> None:
+            with reported_as(StorageError, f"cannot write {draft}"), open(draft, mode, opener=private) as file:
+                file.write(piece)
+
+        await on_share(draft.parent, functools.partial(write, "wb", b""))
+        async for piece in self._origin.data(self._source, backup):
+            await on_share(draft.parent, functools.partial(write, "ab", piece), len(piece))
+            self._progress(self._source or "store", self._origin.read_bytes)

@@ -8,6 +8,7 @@ import contextlib
 import functools
 import time
 from collections.abc import Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
@@ -19,8 +20,8 @@ from plasmacloud.backup.holds import hold_id, read_holds
 from plasmacloud.backup.inventory import read_incarnations
 from plasmacloud.backup.lost_disks import read_lost
 from plasmacloud.backup.management.contents import lock_of
+from plasmacloud.backup.management.copy_lock import with_locked_copy
 from plasmacloud.backup.management.copy_retention import read_arrivals
-from plasmacloud.backup.management.copying import locked_copy
 from plasmacloud.backup.pruning import remove_backups
 from plasmacloud.backup.records import LOST, Backup
 from plasmacloud.backup.services.restore_plan import NoSuchBackup
@@ -112,13 +113,16 @@ async def delete_copies(
     copy: BackupDestination, selection: Sequence[Selected], *, dry_run: bool = False
 ) -> list[DeletedBackup]:
     """Work like `delete_backups` in a copy. All of it is locked, because a run relies on the chunks of other VMs."""
+
+    async def delete(_draft: Path) -> None:
+        for each in selection:
+            place = copy.below(each.source)
+            async with place.taking(None, "store", time.time_ns()) if each.source else contextlib.nullcontext():
+                await remove_backups(place, each.backups)
+
     await _check_unprotected(None, selection)
     if not dry_run:
-        async with locked_copy(copy):
-            for each in selection:
-                place = copy.below(each.source)
-                async with place.taking(None, "store", time.time_ns()) if each.source else contextlib.nullcontext():
-                    await remove_backups(place, each.backups)
+        await with_locked_copy(copy, delete)
     return _listed(selection)
 
 
