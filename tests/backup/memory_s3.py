@@ -2,6 +2,8 @@
 
 import contextlib
 import hashlib
+import re
+from datetime import datetime
 from types import SimpleNamespace
 from urllib.parse import quote
 
@@ -13,6 +15,7 @@ from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
 class MemoryS3:
     def __init__(self, monkeypatch):
         self.objects, self.requests, self.downloads = {}, 0, []
+        self.locks, self.default_lock = {}, None  # the end of each object's lock, and of that of new objects
         account = S3Account(endpoint="http://127.0.0.1:1", access_key="a", secret_key="b")
         self.top = BucketDestination(account, S3Path("vault", "plasma"))
         monkeypatch.setattr(S3Client, "open", self._open)
@@ -28,16 +31,25 @@ class MemoryS3:
         self.requests, answer = self.requests + 1, b""
         if not path.key:
             answer = self._list(query["prefix"])
+        elif "retention" in query:
+            until = datetime.fromisoformat(re.search(rb"<RetainUntilDate>(.*?)<", body)[1].decode())
+            if until < self.locks[path.key]:
+                raise S3Failed("a lock cannot be shortened", "AccessDenied")
+            self.locks[path.key] = until
         elif method == "PUT":
+            self.locks[path.key] = self.default_lock
             self.objects[path.key] = body, hashlib.sha256(body).hexdigest()
         elif path.key not in self.objects:
             raise S3Failed(f"{path} does not exist", "NoSuchKey")
         elif method == "DELETE":
             del self.objects[path.key]
         elif method == "GET":
-            answer = self.objects[path.key][0]
+            first, last = map(int, (headers or {}).get("range", f"bytes=0-{1 << 40}")[6:].split("-"))
+            answer = self.objects[path.key][0][first : last + 1]
             self.downloads.append((path.key, len(answer)))
-        yield SimpleNamespace(read=read, headers={}, content=SimpleNamespace(iter_any=pieces))
+        until = self.locks.get(path.key)
+        lock = until and {"x-amz-object-lock-mode": "COMPLIANCE", "x-amz-object-lock-retain-until-date": f"{until}"}
+        yield SimpleNamespace(read=read, headers=lock or {}, content=SimpleNamespace(iter_any=pieces))
 
     def _list(self, prefix):
         entries = set()

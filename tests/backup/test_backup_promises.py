@@ -7,11 +7,13 @@ import errno
 import io
 import itertools
 import shutil
+import time
 from types import SimpleNamespace
 from unittest import mock
 
 import msgspec
 import pytest
+from memory_s3 import MemoryS3
 from msgspec.structs import replace
 from simulated_disk import KEY, Opened
 
@@ -252,6 +254,19 @@ async def test_a_job_encrypts_its_backups_and_applies_its_own_retention_only_to_
     long, short = await list_jobs(vm.client)
     kept = collections.Counter(each.series for each in await vm.place.backups() if each.sealed)
     assert kept == {long.series: 2, short.series: 1, BY_COMMAND: 1}
+
+
+@asynchronous
+async def test_each_backup_in_s3_is_downloaded_once_a_month_whatever_its_key(schedule, monkeypatch):
+    s3, client, began_ns, days = MemoryS3(monkeypatch), MemoryClient(), time.time_ns(), collections.defaultdict(list)
+    for day in range(0, 72, 8):
+        monkeypatch.setattr(time, "time_ns", lambda day=day: began_ns + day * 86400 * 10**9)
+        changes = {"place": lambda: s3.top, "keep": {"last": 99}, "key": KEY if day else b"x" * 32}
+        assert await msgspec.structs.replace(schedule, **changes).take_due(client, log_backup) == []
+        while s3.downloads:
+            days[s3.downloads.pop()[0]].append(day)
+    read = [days[key] for key in sorted(days) if key.endswith(".backup")]
+    assert read == [list(range(day, 72, 32)) for day in range(0, 72, 8)]
 
 
 @pytest.mark.parametrize("fault", ["test restore", "retention", "unmounted", "never mounted"])

@@ -1,5 +1,6 @@
 """A job without filters protects the whole cluster, the status says when it does not, and no backup leaks a key."""
 
+import asyncio
 import shutil
 from unittest import mock
 
@@ -8,13 +9,13 @@ from msgspec.structs import replace
 
 from plasmacloud.backup import selection
 from plasmacloud.backup.catalog.addition import KeyCopy, NewDestination, add_destination, confirm_key_copy
-from plasmacloud.backup.catalog.administration import find_destination
+from plasmacloud.backup.catalog.administration import find_destination, list_destinations
 from plasmacloud.backup.catalog.index import rescan
 from plasmacloud.backup.catalog.registry import Destination, Destinations
 from plasmacloud.backup.chunks.manifest import Manifest
 from plasmacloud.backup.cleartext import Cleartext
 from plasmacloud.backup.folder import Folder
-from plasmacloud.backup.gaps import Setup
+from plasmacloud.backup.gaps import Setup, read_setup
 from plasmacloud.backup.jobs.machine_table import Machine, MachineTable
 from plasmacloud.backup.jobs.model import JobSettings, TableSettings
 from plasmacloud.backup.jobs.runner import JobRunner
@@ -23,6 +24,7 @@ from plasmacloud.backup.records import MachineAccess
 from plasmacloud.backup.schedule import log_backup
 from plasmacloud.backup.services.machines import MachineSource
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import RequestRefused, StatusCode
 from plasmacloud.operations.api.backup_coverage_routes import _read_coverage
 from plasmacloud.vmc.model.records import IMAGE_SERVERS
@@ -71,7 +73,12 @@ class Cloud:
         config.write_text(f'name = "{name}"')
         machine = Machine(name, files=lambda: MachineSource(name, config, None), local_place=local.place)
         table = TableSettings(place=(to or local).place, every_s=6 * 3600, named=None if to else ())
-        return JobRunner(self.client, None, {}, MachineTable(machine, table, to or local, [to] if to else []))
+        return JobRunner(
+            self.client,
+            mock.Mock(machine=name, tls=None),
+            {},
+            MachineTable(machine, table, to or local, [to] if to else []),
+        )
 
     async def add_destination(self, name="default"):
         place = self.nas if name == "default" else self.directory / name
@@ -148,6 +155,38 @@ async def test_the_status_says_when_no_machine_can_run_a_job(cloud):
     unmounted = MachineAccess(machine="n1", problems={destination.place: "not mounted"})
     (gap,) = Setup(await list_jobs(cloud.client), [destination], [unmounted]).gaps()
     assert str(gap).startswith("no machine can run the backup job nightly")
+
+
+@asynchronous
+async def test_a_failed_run_shows_in_its_destination_and_sources_until_one_succeeds(cloud):
+    await cloud.add_destination()
+    await cloud.run_job("n1")
+    (before,) = await list_destinations(cloud.client)
+    assert (before.failed_jobs, before.machines, before.used_bytes > 0) == ((), {"n1": ""}, True)
+    with mock.patch("plasmacloud.backup.schedule.claim_home", side_effect=ConfigError("read-only")):
+        await cloud.run_job("n1")
+    status = await cloud.status()
+    assert {(each.state, each.error) for each in status.sources} == {("failing", "read-only")}
+    assert status.gaps[-1].startswith("the backup job nightly has failed: read-only")
+    assert (await list_destinations(cloud.client))[0].failed_jobs == ("nightly",)
+    await cloud.run_job("n1")
+    assert {each.state for each in (await cloud.status()).sources} == {"ok"}
+
+
+@asynchronous
+async def test_a_scheduler_that_has_stopped_reaches_no_destination_and_runs_no_job(cloud):
+    async def state():
+        setup, (destination,) = await read_setup(cloud.client), await list_destinations(cloud.client)
+        return setup.obstacle(setup.jobs[0]), destination.machines
+
+    await cloud.add_destination()
+    await cloud.run_job()
+    scheduler = asyncio.create_task(cloud.machine("n1").run())
+    async with asyncio.timeout(60):
+        while await state() != ("", {"n1": ""}):
+            await asyncio.sleep(0.01)
+    await cancel_all(scheduler)
+    assert await state() == ("no machine runs backups", {})
 
 
 @asynchronous

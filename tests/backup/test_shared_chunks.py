@@ -5,6 +5,7 @@ import contextlib
 import itertools
 import time
 from collections import Counter
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,7 @@ from memory_s3 import MemoryS3
 from msgspec.structs import replace
 from simulated_disk import BLOCK, KEY, Disk
 
-from plasmacloud.backup.chunks import loans, summaries
+from plasmacloud.backup.chunks import loans, references, summaries
 from plasmacloud.backup.chunks.blobs import FolderBlobs
 from plasmacloud.backup.creation import take_backup
 from plasmacloud.backup.destinations import FolderDestination
@@ -202,6 +203,20 @@ async def test_the_requests_of_a_new_process_do_not_grow_with_the_kept_backups(m
     assert counts[0] == counts[1]
 
 
+@asynchronous
+async def test_borrowed_chunks_stay_locked_as_long_as_any_backup_that_uses_them(monkeypatch):
+    s3, client = MemoryS3(monkeypatch), MemoryClient()
+    lender, borrower = Vm(client, s3.top, "a"), Vm(client, s3.top, "b", "a")
+    for vm, days in ((lender, 10), (borrower, 20), (lender, 21), (borrower, 40)):
+        s3.default_lock = datetime.now(UTC).replace(microsecond=0) + timedelta(days=days)
+        backup = await vm.take(keep=9)
+        assert backup.failure == ""
+        async with vm.place.blobs() as blobs:
+            used = [blobs.path(f"chunks/{each}").key for each in await references.read_list(blobs, backup.name)]
+        assert any("/vms/a/" in key for key in used)
+        assert min(s3.locks[key] for key in used) >= s3.default_lock
+
+
 @pytest.mark.parametrize("has_lender", [True, False])
 @asynchronous
 async def test_s3_chunks_are_downloaded_at_most_once_a_month_but_are_downloaded(monkeypatch, has_lender):
@@ -221,3 +236,4 @@ async def test_s3_chunks_are_downloaded_at_most_once_a_month_but_are_downloaded(
     data = [each for each in days.values() if each]
     assert all(len(each) >= 2 for each in data)
     assert min(later - earlier for each in data for earlier, later in itertools.pairwise(each)) >= 30
+    assert max(later - earlier for each in data for earlier, later in itertools.pairwise(each)) <= 65

@@ -123,7 +123,8 @@ def find_uncovered(
         source
         for source, created_ns in sources.items()
         if source not in excluded and (new_since_ns is None or created_ns < new_since_ns)
-        if now_ns - last_verified_ns(source, created_ns, reports) > allowed_age_s(_covering(source, reports)) * 10**9
+        if not (verified_ns := last_verified_ns(source, created_ns, reports))
+        or now_ns - verified_ns > allowed_age_s(_covering(source, reports)) * 10**9
     ]
 
 

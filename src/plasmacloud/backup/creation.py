@@ -183,7 +183,7 @@ async def _save_chunks(
     # Building on a backup that lacks a disk would store all of that disk again.
     earlier = [each for each in earlier if not each.excluded or each.series == series] or earlier
     base, read_all_ns = await _base(place, earlier[:_BASES], key, subject.below)
-    templates = {} if base or full else await borrow()
+    templates = {} if base else await borrow()
     async with place.blobs() as blobs:
         resumed = await read_progress(blobs, subject.below, key, after=earlier[0].name if earlier else "")
         await references.remove_unfinished(blobs, committed, resumed.attempts[-1:] if resumed else ())

@@ -1,4 +1,4 @@
-"""Finds what keeps the cluster's jobs and destinations from protecting it, whatever backups exist now. No I/O."""
+"""Finds what keeps the cluster's jobs and destinations from protecting it, whatever backups exist now."""
 
 import contextlib
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -9,11 +9,14 @@ import msgspec
 from plasmacloud.backup.catalog.registry import PLACES, Destination, destinations_in
 from plasmacloud.backup.coverage import name_sources, unconfirmed_keys
 from plasmacloud.backup.jobs.model import JOBS, BackupJob, jobs_in
-from plasmacloud.backup.records import ACCESS, CONFIRMED_KEYS, MachineAccess
-from plasmacloud.cluster.records import MachineStatus
+from plasmacloud.backup.records import ACCESS, CONFIRMED_KEYS, RUNNERS, MachineAccess
+from plasmacloud.base.stored_json import decode_or_none
+from plasmacloud.client import Client
+from plasmacloud.cluster.records import ALIVE, MachineStatus
 from plasmacloud.vmc.model.inventory import Inventory, View
+from plasmacloud.vmc.service.vms.reads import read_keys
 
-PREFIXES: Final = (JOBS, PLACES, ACCESS, CONFIRMED_KEYS)
+PREFIXES: Final = (JOBS, PLACES, ACCESS, RUNNERS, CONFIRMED_KEYS)
 """The key prefixes from which a `Setup` is built."""
 STORE: Final = "store"
 
@@ -40,17 +43,19 @@ class Setup(NamedTuple):
 
     @classmethod
     def of(cls, view: View, statuses: Collection[MachineStatus]) -> "Setup":
-        """Without ``statuses``, the servers have no supervisor, and all that have ever reported count as running."""
+        """A scheduler that does not announce itself runs if its supervisor says so, or if there are no ``statuses``."""
         access = {}
         for key in (key for key in view if key.startswith(ACCESS)):
             with contextlib.suppress(msgspec.MsgspecError):
                 access[key.removeprefix(ACCESS)] = msgspec.json.decode(view[key].value, type=MachineAccess)
-        names = backup_machines(statuses) if statuses else access
+        assumed = backup_machines(statuses) if statuses else access
+        names = {name for name in assumed if name not in access or not access[name].announces}
+        names.update(key.removeprefix(RUNNERS) for key in view if key.startswith(RUNNERS))
         current = list({each.name: each for each in reversed(destinations_in(view))}.values())
         return cls(
             jobs_in(view),
             current,
-            [access.get(name, MachineAccess(machine=name)) for name in names],
+            [access.get(name, MachineAccess(machine=name)) for name in sorted(names)],
             unconfirmed_keys(view),
         )
 
@@ -78,8 +83,8 @@ class Setup(NamedTuple):
         if self.destinations and not self.machines:
             yield Gap("no machine", "runs backups: add a [backup] table to a server.toml", "plasma server --reload")
         for job in self.jobs if self.machines else ():
-            if (to := self._destination_of(job)) and all(each.problems.get(to.place) for each in self.machines):
-                yield Gap("no machine", f"can run the backup job {job.name}, because none can use {to.place}", listing)
+            if place := self._unusable_place(job):
+                yield Gap("no machine", f"can run the backup job {job.name}, because none can use {place}", listing)
         for name in self.unconfirmed:
             says = "has a key of which no copy outside the cluster is confirmed"
             command = f"plasma backup destination confirm-key {name}"
@@ -89,8 +94,29 @@ class Setup(NamedTuple):
                 says = "is not encrypted, so it restores no credentials: set key-file or unencrypted under [backup]"
                 yield Gap(f"the backup destination {each.label}", says, "plasma backup key FILE", is_about_key=True)
 
+    def failures(self) -> Iterator[Gap]:
+        """Yield the jobs whose last run has failed."""
+        for job in (each for each in self.jobs if each.problem):
+            yield Gap(f"the backup job {job.name}", f"has failed: {job.problem}", f"plasma backup job run {job.name}")
+
+    def obstacle(self, job: BackupJob) -> str:
+        """Return why no machine will run a job, or an empty string."""
+        if not self.machines:
+            return "no machine runs backups"
+        return f"no machine can use {place}" if (place := self._unusable_place(job)) else ""
+
+    def _unusable_place(self, job: BackupJob) -> str:
+        to = self._destination_of(job)
+        return to.place if to and all(each.problems.get(to.place) for each in self.machines) else ""
+
     def _destination_of(self, job: BackupJob) -> Destination | None:
         return next((each for each in self.destinations if each.name == job.settings.destination), None)
+
+
+async def read_setup(client: Client) -> Setup:
+    """Read the setup from the store. Raises `ClientError`."""
+    statuses = (decode_or_none(each, MachineStatus) for each in await client.get(ALIVE, prefix=True))
+    return Setup.of(await read_keys(client, *PREFIXES), list(filter(None, statuses)))
 
 
 def backup_machines(statuses: Iterable[MachineStatus]) -> list[str]:

@@ -122,9 +122,16 @@ async def _read_by_relatives(place: BackupDestination, used: ChunkSet) -> ChunkS
 
 
 def due_for_scrub(backups: Sequence[Backup], now_ns: int) -> list[Backup]:
-    """Return the backups to reread: all that have passed a test restore, once any was last read a month ago."""
+    """Return the backups to reread, among those that have passed a test restore.
+
+    A backup is due a month after it was last read. Incremental ones share chunks, so they are all read together.
+    """
+
+    def is_due(backup: Backup) -> bool:
+        return backup.trial is not None and now_ns - max(backup.trial.at_ns, backup.other_key_ns) > _SCRUB_EVERY_NS
+
     passed = [each for each in backups if each.proven or each.partial]
-    return passed if any(each.trial and now_ns - each.trial.at_ns > _SCRUB_EVERY_NS for each in passed) else []
+    return [each for each in passed if each.layout or is_due(each)] if any(map(is_due, passed)) else []
 
 
 async def scrub_backup(

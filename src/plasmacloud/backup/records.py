@@ -33,6 +33,10 @@ FOLDERS: Final = store_keys.BACKUP + "folders/"
 """The key prefix of the remembered identities of backup folders."""
 ACCESS: Final = store_keys.BACKUP + "access/"
 """The key prefix of the `MachineAccess` records; the machine name follows."""
+RUNNERS: Final = store_keys.BACKUP + "runners/"
+"""The key prefix of the leased keys of the schedulers that are running; the machine name follows."""
+USAGE: Final = store_keys.BACKUP + "usage/"
+"""The key prefix of the `Usage` records; the digest of the destination's place follows."""
 CONFIRMED_KEYS: Final = store_keys.BACKUP + "confirmed-keys/"
 """The key prefix of the encryption keys of which an operator has shown a copy; `Destination.key_check` follows."""
 NAME: Final = re.compile(r"(store|vm|election|metrics|bucket|images|machine)-\d{8}T\d{6}Z")
@@ -91,6 +95,8 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
 
     The regions of a volume are read in turn, and all turns up to this time have been taken.
     """
+    other_key_ns: int = 0
+    """When a scrub could last verify only its checksum, because it needs another key."""
     cluster: str = ""
     """The ID of the cluster that took the backup. Releases up to 0.3.0 left this empty."""
     run_ns: int = 0
@@ -191,18 +197,31 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     defects: dict[str, Defects] = {}
     """The keys are source names, and the empty name is the store. Sources with nothing to list are omitted."""
     problem: str = ""
+    aborted_ns: int = 0
+    """Set if the problem has ended the whole run. It then concerns each source whose backup is older than this."""
+
+
+class Usage(msgspec.Struct, frozen=True, kw_only=True):
+    """A destination's space. ``sources`` has the bytes of each source, and the end of its newest backup's lock or 0."""
+
+    measured_ns: int
+    used_bytes: int
+    free_bytes: int | None = None
+    sources: dict[str, tuple[int, int]] = {}
 
 
 class MachineAccess(msgspec.Struct, frozen=True, kw_only=True):
     """Why a machine cannot use each of the cluster's destinations, by place. An empty string means that it can.
 
-    ``declared`` is a digest of the settings that the machine has last given to the cluster.
+    ``declared`` is a digest of the settings that the machine has last given to the cluster. With ``announces``, its
+    scheduler has a key below `RUNNERS` while it runs, which those of releases up to 0.7.0 lack.
     """
 
     machine: str
     default_place: str = ""
     problems: dict[str, str] = {}
     declared: str = ""
+    announces: bool = False
 
 
 async def read_report(client: "Client", machine: str) -> Report | None:

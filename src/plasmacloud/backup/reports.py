@@ -87,7 +87,7 @@ def _states_of_run(run: Report, place: _States, inventory: Inventory) -> _States
             continue
         verified_ns = place[source][0] if source in place else 0
         error = run.defects[source].error if source in run.defects and verified_ns <= seen_ns else ""
-        states[source] = verified_ns, Defects(error=error)
+        states[source] = verified_ns, Defects(error=error or (run.problem if verified_ns < run.aborted_ns else ""))
     return states
 
 

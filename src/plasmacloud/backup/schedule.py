@@ -15,7 +15,7 @@ from plasmacloud.backup.chunks.chunk_set import ChunkSet
 from plasmacloud.backup.cleartext import Cleartext, without_secrets
 from plasmacloud.backup.creation import take_recorded_backup
 from plasmacloud.backup.destinations import BackupDestination
-from plasmacloud.backup.encryption import SealBroken
+from plasmacloud.backup.encryption import OtherKey
 from plasmacloud.backup.folder import Busy
 from plasmacloud.backup.integrity import due_for_scrub, scrub_backup
 from plasmacloud.backup.inventory import (
@@ -28,7 +28,7 @@ from plasmacloud.backup.jobs.model import REPORTER
 from plasmacloud.backup.jobs.sharing import DEFAULT_PARALLEL, Invitation, SharedRun
 from plasmacloud.backup.ownership import claim_home
 from plasmacloud.backup.pruning import RETENTION, prune_source, read_retention
-from plasmacloud.backup.reading import confirm_key
+from plasmacloud.backup.reading import update_metadata
 from plasmacloud.backup.records import BY_COMMAND, BY_SCHEDULE, REPORTS, Backup, Report, read_report
 from plasmacloud.backup.reports import keeping_recent_sources, with_listings
 from plasmacloud.backup.retention import Retention, find_prunable, space_to_reserve
@@ -89,12 +89,13 @@ class _Run:
         self.sources = self.finished = 0
         self.read_bytes: dict[str, int] = {}
         self.cluster = self.store_id = ""
-        self.place, self.is_destination = "", False
+        self.place, self.is_destination, self.owns_top = "", False, False
         self.unpruned: list[str] = []
         self.incarnations: dict[str, Incarnation] = {}
         self.taken: set[str] = set()
         self.errors: dict[str, str] = {}
         self.problems: list[PlasmaError] = []
+        self.aborted_ns = 0
         self._ignores_busy = ignores_busy
 
     def identity_of(self, source: str) -> str:
@@ -186,6 +187,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
                     await self._share(client, subjects, run, tell)
         except PlasmaError as error:
             run.problems.insert(0, error)
+            run.aborted_ns = self.job.since_ns if self.job else 0
         await self._report(client, folder, run)
         for source in sorted(run.taken) if self.trial else ():
             if due_for_scrub(run.listings[source], time.time_ns()):
@@ -244,7 +246,11 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         return subjects if self.key else await without_secrets(home, self.cleartext, subjects)
 
     async def _open(self, client: Client, run: _Run) -> BackupDestination:
-        home, run.cluster = await claim_home(client, self.place(), self.machine)
+        top = self.place()
+        if top.is_metered and run.cluster:  # A bucket is no mount that could vanish, and its requests cost money.
+            return top if run.owns_top else top.below(f"clusters/{run.cluster}")
+        home, run.cluster = await claim_home(client, top, self.machine)
+        run.owns_top = home is top
         return home
 
     async def _list(self, client: Client, top: BackupDestination, source: str, run: _Run) -> list[Backup]:
@@ -283,14 +289,12 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
 
     async def _scrub(self, client: Client, source: str, run: _Run) -> None:
         top, intact = await self._open(client, run), ChunkSet()
-        readable = []
-        for backup in await self._list(client, top, source, run):
-            with contextlib.suppress(SealBroken):  # The key has been changed since.
-                if backup.sealed == (self.key is not None):
-                    await confirm_key(top.below(source), backup, self.key)
-                    readable.append(backup)
+        readable = [it for it in await self._list(client, top, source, run) if it.sealed == (self.key is not None)]
         for backup in due_for_scrub(readable, time.time_ns()):
-            await scrub_backup(top.below(source), source, backup, self.key, intact)
+            try:
+                await scrub_backup(top.below(source), source, backup, self.key, intact)
+            except OtherKey:  # The key has been changed since. The checksum was right.
+                await update_metadata(top.below(source), msgspec.structs.replace(backup, other_key_ns=time.time_ns()))
         await self._list(client, top, source, run)
 
     async def _take(self, client: Client, top: BackupDestination, subject: Source, run: _Run) -> Backup:
@@ -366,6 +370,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
                 buckets=await bucket_times(client, self.tls),
                 automatic=self.automatic and bool(self.every_s),
                 problem="; ".join(map(str, run.problems[:3])),
+                aborted_ns=run.aborted_ns,
             )
             await client.put(REPORTS + reporter, msgspec.json.encode(report))
         except (PlasmaError, OSError) as error:

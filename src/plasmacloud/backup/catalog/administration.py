@@ -2,7 +2,7 @@
 
 import msgspec
 
-from plasmacloud.backup.catalog.entries import Entry
+from plasmacloud.backup.catalog.entries import Entry, place_digest
 from plasmacloud.backup.catalog.index import all_entries, forget_place
 from plasmacloud.backup.catalog.registry import (
     PLACES,
@@ -12,10 +12,12 @@ from plasmacloud.backup.catalog.registry import (
     destinations_in,
     read_destinations,
 )
+from plasmacloud.backup.gaps import STORE, Setup, read_setup
 from plasmacloud.backup.jobs.model import JOBS, REPORTER
 from plasmacloud.backup.jobs.store import list_jobs
-from plasmacloud.backup.records import ACCESS, CONFIRMED_KEYS, REPORTS, MachineAccess
+from plasmacloud.backup.records import CONFIRMED_KEYS, REPORTS, USAGE, Usage
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Client, Txn, delete
 from plasmacloud.vmc.model.inventory import View
 from plasmacloud.vmc.model.live_restores import parse_live_restore
@@ -27,8 +29,10 @@ from plasmacloud.vmc.service.vms.reads import read_keys
 class DestinationStatus(msgspec.Struct, frozen=True, kw_only=True):
     """A destination. It is ``superseded`` if its name was later declared for another place.
 
-    ``machines`` has an empty string for each machine that can use it, and the problem of each that cannot.
-    ``key_confirmed`` says that an operator has shown a copy of its key.
+    ``machines`` has an empty string for each running machine that can use it, and the problem of each that cannot.
+    ``key_confirmed`` says that an operator has shown a copy of its key. ``failed_jobs`` names its jobs whose last run
+    has failed. The space is as of ``measured_ns``, which is 0 until a job has run. The newest backup of the store
+    has an S3 object lock until ``locked_until_ns``, unless that is 0.
     """
 
     id: str
@@ -38,6 +42,11 @@ class DestinationStatus(msgspec.Struct, frozen=True, kw_only=True):
     superseded: bool
     machines: dict[str, str]
     key_confirmed: bool = False
+    failed_jobs: tuple[str, ...] = ()
+    measured_ns: int = 0
+    used_bytes: int = 0
+    free_bytes: int | None = None
+    locked_until_ns: int = 0
 
 
 class CatalogSource(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,25 +61,35 @@ class CatalogSource(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def list_destinations(client: Client) -> list[DestinationStatus]:
-    return destination_statuses(await read_keys(client, PLACES, ACCESS, CONFIRMED_KEYS))
+    return destination_statuses(await read_keys(client, PLACES, CONFIRMED_KEYS, USAGE), await read_setup(client))
 
 
-def destination_statuses(view: View) -> list[DestinationStatus]:
-    destinations = destinations_in(view)
-    current = {each.name: each for each in reversed(destinations)}
-    reports = [msgspec.json.decode(view[key].value, type=MachineAccess) for key in view if key.startswith(ACCESS)]
-    return [
-        DestinationStatus(
+def destination_statuses(view: View, setup: Setup) -> list[DestinationStatus]:
+    def status(each: Destination) -> DestinationStatus:
+        usage, is_current = usage_at(view, each.place), each == current[each.name]
+        failed = (job.name for job in setup.jobs if job.problem and job.settings.destination == each.name)
+        return DestinationStatus(
             id=each.id,
             name=each.label,
             place=each.place,
             encrypted=each.is_encrypted,
             key_confirmed=CONFIRMED_KEYS + each.key_check in view,
-            superseded=each != current[each.name],
-            machines={it.machine: it.problems[each.place] for it in reports if each.place in it.problems},
+            superseded=not is_current,
+            machines={it.machine: it.problems[each.place] for it in setup.machines if each.place in it.problems},
+            failed_jobs=tuple(failed) if is_current else (),
+            measured_ns=usage.measured_ns,
+            used_bytes=usage.used_bytes,
+            free_bytes=usage.free_bytes,
+            locked_until_ns=usage.sources.get(STORE, (0, 0))[1],
         )
-        for each in sorted(destinations, key=lambda each: each.name)
-    ]
+
+    destinations = destinations_in(view)
+    current = {each.name: each for each in reversed(destinations)}
+    return [status(each) for each in sorted(destinations, key=lambda each: each.name)]
+
+
+def usage_at(view: View, place: str) -> Usage:
+    return decode_or_none(view.get(USAGE + place_digest(place)), Usage) or Usage(measured_ns=0, used_bytes=0)
 
 
 async def find_destination(client: Client, name: str) -> Destination:

@@ -12,7 +12,7 @@ import msgspec
 from plasmacloud.backup.catalog.entries import BY_FOLDER, BY_IDENTITY, CATALOG, UNLISTED, Entry, entry_of, place_digest
 from plasmacloud.backup.catalog.registry import Destination, existing_home
 from plasmacloud.backup.destinations import stored_sources
-from plasmacloud.backup.records import Backup
+from plasmacloud.backup.records import USAGE, Backup
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError, Txn, delete, put
@@ -77,7 +77,7 @@ async def needs_rescan(client: Client, place: str) -> bool:
 
 
 async def forget_place(client: Client, place: str) -> None:
-    await client.delete(_SCANS + place_digest(place))
+    await client.txn(Txn().then(*(delete(prefix + place_digest(place)) for prefix in (_SCANS, USAGE))))
     for folder in await _folders_at(client, place):
         await _record(client, place, folder, ())
 

@@ -93,6 +93,7 @@ class MachineTable:
         self.destinations = Destinations(declared)
         self.usable = {each.name: each for each in declared}
         """The destinations to which this machine runs jobs."""
+        self.announces = False
         self._job: BackupJob | None = None
         self._checked: object = None
         self._next_check_s = 0.0
@@ -151,6 +152,7 @@ class MachineTable:
             before = msgspec.json.decode(stored.value, type=MachineAccess)
         access = replace(
             before,
+            announces=self.announces,
             default_place=next((each.place for each in problems if not each.name), ""),
             problems={each.place: problem for each, problem in problems.items()},
         )

@@ -184,8 +184,10 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
         is_new = not due_ns <= self.due_ns <= now_ns + _RETRY_NS  # A run in the future shows a clock that was wrong.
         return due_ns if is_new or (self.problem and now_ns - self.finished_ns >= _RETRY_NS) else 0
 
-    def describe(self, now_ns: int) -> str:
-        """Describe its state in a few words."""
+    def describe(self, now_ns: int, obstacle: str = "") -> str:
+        """Describe its state in a few words. ``obstacle`` says why no machine will run it."""
+        if obstacle:
+            return obstacle
         if self.problem:
             return f"failed: {self.problem}"
         if self.pending_ns(now_ns):
@@ -239,6 +241,12 @@ class BackupJob(Job, frozen=True, kw_only=True):
 
     def period_s(self, due_ns: int) -> float:
         return self.table.every_s if self.table else self.settings.calendar.period_s(due_ns)
+
+
+class ListedJob(BackupJob, frozen=True, kw_only=True):
+    """A job with the ``obstacle`` that keeps all machines from running it, if there is one."""
+
+    obstacle: str = ""
 
 
 J = TypeVar("J", bound=Job)

@@ -17,6 +17,7 @@ from msgspec.structs import asdict, replace
 
 from plasmacloud.backup.catalog.index import needs_rescan, rescan
 from plasmacloud.backup.catalog.registry import Destination, Destinations, read_destinations
+from plasmacloud.backup.catalog.usage import measure_if_due
 from plasmacloud.backup.coverage import vms_with_disks
 from plasmacloud.backup.destinations import BackupDestination
 from plasmacloud.backup.inventory import read_coverage
@@ -25,7 +26,7 @@ from plasmacloud.backup.jobs.model import REPORTER, BackupJob, JobSettings, Tabl
 from plasmacloud.backup.jobs.records import NoSuchJob
 from plasmacloud.backup.jobs.sharing import DEFAULT_PARALLEL, INVITATIONS, Invitation
 from plasmacloud.backup.jobs.store import BACKUP_JOBS, DESTINATIONS, list_jobs
-from plasmacloud.backup.records import BY_SCHEDULE, REPORTS
+from plasmacloud.backup.records import BY_SCHEDULE, REPORTS, RUNNERS
 from plasmacloud.backup.schedule import JobRun, Schedule, log_backup
 from plasmacloud.backup.selection import Selection
 from plasmacloud.backup.services.feeder import Feeder
@@ -38,7 +39,7 @@ from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.client import Client, RequestRefused
 from plasmacloud.client.errors import LockHeld
 from plasmacloud.common.tasks.origin import SCHEDULE, set_origin
-from plasmacloud.control.duties import repeat
+from plasmacloud.control.duties import announce, repeat
 from plasmacloud.control.silence import is_silent
 from plasmacloud.vmc.service.vms import read_inventory
 
@@ -97,7 +98,10 @@ class JobRunner:
     async def run(self) -> None:
         """Run jobs until cancelled. Neither a long run nor a scan delays the other jobs."""
         destinations = self._table.destinations if self._table else Destinations()
+        if self._table is not None:
+            self._table.announces = True
         await run_until_first_ends(
+            announce(self._client, RUNNERS + self._machine.name, bytes, every_s=_AGAIN_S),
             repeat_overlapping("running backup jobs", self.step),
             repeat_overlapping("sharing the backups of another machine", self.step_invitations),
             repeat("scanning a backup destination", self.step_catalog, _POLL_S),
@@ -206,6 +210,11 @@ class JobRunner:
         shared = replace(shared, machines=()) if runnable.is_local else shared
         problem = await self._take(job, lambda: self._schedule_of(runnable, due_ns), shared)
         await self._record(runnable, due_ns, problem=problem, selected_nothing=selected_nothing)
+        if runnable.destination is not None and not runnable.is_local:
+            try:
+                await measure_if_due(self._client, runnable.destination)
+            except PlasmaError as error:
+                log.warning("cannot measure a backup destination", place=runnable.destination.place, reason=str(error))
 
     async def _add_own_part(self, runnable: _Runnable) -> None:
         """Add what only this machine can read to a job's last run, also if the machine was off at that time."""

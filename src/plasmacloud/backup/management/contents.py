@@ -1,18 +1,22 @@
 """Reads from a destination's own files which sources it holds, their space and their locks. No cluster is needed."""
 
-import asyncio
 import contextlib
+import functools
 import os
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
 from plasmacloud.backup.chunks.object_locks import read_lock
 from plasmacloud.backup.destinations import BackupDestination, BucketDestination, stored_sources
 from plasmacloud.backup.records import Backup
+from plasmacloud.backup.share_calls import on_share
 from plasmacloud.base.errors import ConfigError, StorageError, reported_as
 from plasmacloud.common.s3_protocol.accounts import S3Path
 from plasmacloud.common.s3_protocol.client import S3Failed, parse_result
+
+_FILES_PER_CALL: Final = 1000
 
 
 class StoredSource(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,7 +45,7 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True):
 
 async def read_contents(home: BackupDestination) -> Contents:
     """List all sources at a location. Raises `PlasmaError`."""
-    if not isinstance(home, BucketDestination) and not await asyncio.to_thread(os.path.isdir, str(home)):
+    if not isinstance(home, BucketDestination) and not await on_share(path := Path(str(home)), path.is_dir):
         raise ConfigError(f"directory {home} does not exist", hint="check the path, and whether it is mounted")
     rows, total_bytes = [], 0
     for source in await stored_sources(home):
@@ -83,7 +87,7 @@ async def _used_bytes(place: BackupDestination, *, recursive: bool) -> int:
     """Add up the files. The backups' own sizes miss the chunks that they have inherited from pruned ones."""
     if not isinstance(place, BucketDestination):
         with reported_as(StorageError, f"cannot measure {place}"):
-            return await asyncio.to_thread(_folder_bytes, Path(str(place)), recursive=recursive)
+            return await _folder_bytes(Path(str(place)), recursive=recursive)
     async with place.connected() as (s3, root):
         query, total = {"list-type": "2", "prefix": root.below("").key} | ({} if recursive else {"delimiter": "/"}), 0
         while True:
@@ -94,13 +98,26 @@ async def _used_bytes(place: BackupDestination, *, recursive: bool) -> int:
             query["continuation-token"] = token
 
 
-def _folder_bytes(folder: Path, *, recursive: bool) -> int:
-    total = 0
-    with contextlib.suppress(FileNotFoundError), os.scandir(folder) as entries:
-        for entry in entries:
+async def _folder_bytes(folder: Path, *, recursive: bool) -> int:
+    """Measure in short calls, each of which has the deadline of `on_share`."""
+
+    def list_entries() -> tuple[list[str], list[str]]:
+        files, folders = list[str](), list[str]()
+        with contextlib.suppress(FileNotFoundError), os.scandir(folder) as entries:
+            for entry in entries:
+                (folders if entry.is_dir(follow_symlinks=False) else files).append(entry.name)
+        return files, folders
+
+    def add_sizes(names: list[str]) -> int:
+        total = 0
+        for name in names:
             with contextlib.suppress(FileNotFoundError):  # A prune may be running.
-                if not entry.is_dir(follow_symlinks=False):
-                    total += entry.stat(follow_symlinks=False).st_size
-                elif recursive:
-                    total += _folder_bytes(Path(entry.path), recursive=True)
+                total += (folder / name).lstat().st_size
+        return total
+
+    total, (files, folders) = 0, await on_share(folder, list_entries)
+    for at in range(0, len(files), _FILES_PER_CALL):
+        total += await on_share(folder, functools.partial(add_sizes, files[at : at + _FILES_PER_CALL]))
+    for name in folders if recursive else ():
+        total += await _folder_bytes(folder / name, recursive=True)
     return total

@@ -1,15 +1,17 @@
 """`plasma backup destination`: where the cluster keeps its backups."""
 
+import time
 from pathlib import Path
 from typing import TypeVar
 
 import click
 
+from plasmacloud.base.units import format_size
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.confirmation import confirm, yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE, option
-from plasmacloud.cli.common.output import emit, print_result, safe, table
+from plasmacloud.cli.common.output import emit, format_time, print_result, safe, table
 from plasmacloud.cli.common.password_input import ask_password, read_password
 from plasmacloud.identity.api_paths import at
 
@@ -86,7 +88,7 @@ def set_destination(settings: CloudSettings, name: str, s3_secret_key_file: Path
 @destination.command("list", epilog=examples("plasma backup destination list"))
 @cloud_command
 def list_destinations(settings: CloudSettings) -> None:
-    """List the destinations, and the machines that can use them."""
+    """List the destinations with the machines that can use them, and their space and lock as last measured."""
     from plasmacloud.backup.catalog.administration import DestinationStatus
 
     destinations = _call(settings, "GET", list[DestinationStatus], "backup-destinations")
@@ -100,11 +102,15 @@ def list_destinations(settings: CloudSettings) -> None:
             safe(each.place),
             "no" if not each.encrypted else "yes" if each.key_confirmed else "yes (key not confirmed)",
             safe(", ".join(name for name, problem in each.machines.items() if not problem)) or "none",
+            format_size(each.used_bytes) if each.measured_ns else "-",
+            format_time(each.locked_until_ns / 1e9) if each.locked_until_ns > time.time_ns() else "-",
         ]
         for each in destinations
     ]
-    table(["NAME", "ID", "PLACE", "ENCRYPTED", "MACHINES"], rows)
+    table(["NAME", "ID", "PLACE", "ENCRYPTED", "MACHINES", "SPACE", "LOCKED UNTIL"], rows)
     for each in destinations:
+        for job in each.failed_jobs:
+            click.echo(safe(f"the job {job} has failed at {each.name}; see `plasma backup job list`"))
         for machine, problem in each.machines.items():
             if problem:
                 click.echo(safe(f"{machine} cannot use {each.name}: {problem}"))

@@ -15,7 +15,7 @@ def status(settings: CloudSettings) -> int:
     """List each source with its newest verified backup, and the jobs that cover it.
 
     Exit code 1 means that the cluster is not protected: a source that is not excluded has no recent intact backup, no
-    machine runs the jobs, or no copy of a key has been confirmed.
+    machine runs the jobs, a job has failed, or no copy of a key has been confirmed.
     """
     from plasmacloud.operations.api.backup_coverage_routes import BackupCoverage
 

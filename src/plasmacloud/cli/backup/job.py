@@ -99,9 +99,9 @@ def _change(settings: CloudSettings, kind: _Kind, name: str, given: dict[str, An
 
 
 def _list(settings: CloudSettings, kind: _Kind) -> None:
-    from plasmacloud.backup.jobs.model import BackupJob, Job
+    from plasmacloud.backup.jobs.model import Job, ListedJob
 
-    jobs: list[Any] = settings.call("GET", kind.path(), list[BackupJob] if kind.has_destination else list[Job])
+    jobs: list[Any] = settings.call("GET", kind.path(), list[ListedJob] if kind.has_destination else list[Job])
     if settings.output != "table":
         emit(jobs, settings.output)
         return
@@ -112,7 +112,7 @@ def _list(settings: CloudSettings, kind: _Kind) -> None:
             safe(", ".join(each.settings.projects)) or ("-" if each.settings.vms else "all"),
             safe(", ".join(each.settings.tags)) or "any",
             *([safe(each.settings.destination) or "default"] if kind.has_destination else []),
-            safe(each.describe(time.time_ns())),
+            safe(each.describe(time.time_ns(), each.obstacle if kind.has_destination else "")),
         ]
         for each in jobs
     ]

@@ -17,7 +17,7 @@ import msgspec
 
 from plasmacloud.backup.catalog.registry import destinations_in
 from plasmacloud.backup.jobs.model import JOBS, SNAPSHOT_JOBS_PREFIX
-from plasmacloud.backup.records import ACCESS
+from plasmacloud.backup.records import ACCESS, EXCLUDED_SSE_C, RUNNERS, USAGE
 from plasmacloud.base.problems import FORBIDDEN, Problem
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.base.tls import TlsFiles
@@ -61,6 +61,9 @@ PREFIXES: Final = (
     JOBS,
     SNAPSHOT_JOBS_PREFIX,
     ACCESS,
+    EXCLUDED_SSE_C,
+    RUNNERS,
+    USAGE,
     OPEN,
     ALIVE,
     DONE,
@@ -98,6 +101,8 @@ class LivePages:
         self._before: Inventory = snapshot.inventory
         self._events.extendleft(_remembered(snapshot))
         self._warnings: tuple[Advice, ...] = ()
+        self.wants_checks = asyncio.Event()
+        """Set when the backups have changed in a way that outdates the doctor's warnings."""
         self._usage = Usage()
         self._survey = Survey()
         self._logs: dict[str, KeyValue] = {}
@@ -239,6 +244,8 @@ class LivePages:
         self._before = inventory
 
     def _show(self, scene: PageContext) -> None:
+        if _backup_troubles(scene.snapshot) != _backup_troubles(self.scene.snapshot):
+            self.wants_checks.set()
         self.scene, self._scenes, self._pages = scene, {}, {}
         self.version += 1
         told, self._news = self._news, asyncio.Event()
@@ -262,6 +269,10 @@ class LivePages:
             log_of=lambda task_id: log_in({**view, **self._logs}, task_id, snapshot.now_ns),
             trash=functools.cache(lambda: [found.entry for found in entries_in(view, view, store.store_id)]),
         )
+
+
+def _backup_troubles(snapshot: Snapshot) -> object:
+    return snapshot.unconfirmed_keys, {(it.machine, bool(it.problem), bool(it.proven_ns)) for it in snapshot.backups}
 
 
 def _remembered(snapshot: Snapshot) -> Iterable[TimedEvent]:

@@ -30,6 +30,7 @@ from plasmacloud.operations.health.snapshot_watcher import follow
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.service.vms.live_inventory import share_mirror
 
+_EXAMINATION_PAUSE_S: Final = 10.0
 _EXAMINED_EVERY_S: Final = 600.0
 
 log = get_logger("console")
@@ -46,9 +47,12 @@ async def _examine(client: Client, live: LivePages, tls: TlsFiles | None) -> Non
     """Run the doctor checks periodically while the console has a viewer, until cancelled."""
     while True:
         await live.awake.wait()
+        live.wants_checks.clear()
         with contextlib.suppress(ClientError):
             live.set_warnings(run_checks(await gather_inputs(client, tls)))
-        await asyncio.sleep(_EXAMINED_EVERY_S)
+        await asyncio.sleep(_EXAMINATION_PAUSE_S)
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(live.wants_checks.wait(), _EXAMINED_EVERY_S)
 
 
 async def serve(

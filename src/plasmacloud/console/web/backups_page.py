@@ -1,15 +1,18 @@
 """The backups page: the last verified backup of each VM, the jobs and destinations, and their gaps."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
 
-from plasmacloud.backup.catalog.administration import DestinationStatus, destination_statuses
-from plasmacloud.backup.coverage import find_uncovered, last_verified_ns, sources_of, vms_with_disks
-from plasmacloud.backup.gaps import STORE, Setup, backup_machines
-from plasmacloud.backup.jobs.model import Job, JobSettings, jobs_in, snapshot_jobs_in
+from plasmacloud.backup.catalog.administration import DestinationStatus, destination_statuses, usage_at
+from plasmacloud.backup.coverage import sources_of
+from plasmacloud.backup.gaps import Setup, backup_machines
+from plasmacloud.backup.jobs.model import Job, JobSettings, snapshot_jobs_in
+from plasmacloud.backup.records import EXCLUDED_SSE_C, Usage
+from plasmacloud.backup.source_states import SourceCoverage, judge_sources
 from plasmacloud.base.markup import Child, Markup, el
-from plasmacloud.base.units import counted
+from plasmacloud.base.units import counted, format_size
 from plasmacloud.console.web import components, paging, vm_tabs
-from plasmacloud.console.web.deleted_vm_backups import deleted_vm_backups
+from plasmacloud.console.web.deleted_vm_backups import deleted_vm_backups, space_cells
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.forms.job_forms import selected_vms
 from plasmacloud.console.web.layout import Page
@@ -18,37 +21,33 @@ from plasmacloud.console.web.vm_backups_panel import NO_DESTINATION, backup_acti
 from plasmacloud.identity.records import EVERYWHERE
 from plasmacloud.operations.health.verdict import Level
 
+_LEVELS: Final = {"recent": Level.PASS, "failing": Level.FAIL, "damaged": Level.FAIL}
+_NEUTRAL: Final = ("excluded", "no backup yet")
+
 
 def backups_page(scene: PageContext) -> Page:
     """Render the VMs that have data, starting with those that lack a recent backup."""
-    now = scene.snapshot
-    created = {name: at_ns for name, at_ns in vms_with_disks(now.inventory).items() if scene.selects(name)}
-    sources = {f"vms/{name}": at_ns for name, at_ns in created.items()}
-    uncovered = set(find_uncovered(sources, now.backups, now.coverage.excluded, now.now_ns))
-    jobs, snapshot_jobs = jobs_in(scene.view), snapshot_jobs_in(scene.view) if scene.sees_cluster else []
-
-    def status(name: str) -> str:
-        source = f"vms/{name}"
-        if source in now.coverage.excluded:
-            return "excluded"
-        if not last_verified_ns(source, created[name], now.backups):
-            return "overdue" if jobs and source in uncovered else "no backup yet"
-        return "overdue" if source in uncovered else "recent"
+    now, is_admin = scene.snapshot, scene.may_in("cluster.admin", EVERYWHERE)
+    setup = Setup.of(scene.view, now.statuses)
+    sources = _judge(scene, setup)
+    vms = {name: each for each in sources if (name := each.source.removeprefix("vms/")) in now.inventory.vms}
+    vms = {name: each for name, each in vms.items() if each.source != name and scene.selects(name)}
+    others = [each for each in sources if not each.source.startswith("vms/")] if is_admin and setup.destinations else []
+    usages = {each.label: usage_at(scene.view, each.place) for each in setup.destinations if is_admin}
+    head = ["last verified backup", "state", *["space", "locked until"] * bool(usages)]
+    jobs, snapshot_jobs = setup.jobs, snapshot_jobs_in(scene.view) if scene.sees_cluster else []
 
     def row(name: str) -> list[Child]:
-        last_ns = last_verified_ns(f"vms/{name}", created[name], now.backups)
-        marks = {"overdue": el("b", "! overdue", class_="warn"), "recent": el("b", "✓ recent", class_="pass")}
-        return [
-            vm_tabs.tab_link(name, "backups", name),
-            components.moment(last_ns) if last_ns else "never",
-            marks.get(status(name), status(name)),
-            backup_actions(scene, name),
-        ]
+        return [vm_tabs.tab_link(name, "backups", name), *_cells(scene, vms[name], usages), backup_actions(scene, name)]
 
-    covered = sum(status(name) == "recent" for name in created)
-    said = f"{covered:,} of {len(created):,} VMs have a recent backup"
-    gaps = _gaps(scene) if scene.may_in("cluster.admin", EVERYWHERE) else []
-    summary = components.status(Level.WARN if uncovered or gaps else Level.PASS, said) if created else None
+    covered = sum(each.state == "ok" for each in vms.values())
+    said = f"{covered:,} of {len(vms):,} VMs have a recent backup"
+    gaps = _gaps(scene, setup, [*others, *vms.values()]) if is_admin else []
+    states = {each.state for each in (*others, *vms.values())} - {"ok", "excluded"}
+    is_failing = states & {"failing", "damaged"} or any(job.problem for job in jobs)
+    level = Level.FAIL if is_failing else Level.WARN if states or gaps else Level.PASS
+    said = f"Backups are failing; {said}" if is_failing else said
+    summary = components.status(level, said) if vms or is_failing else None
     restore = actions(
         button(scene, "backup destination create", name="" if "default" in scene.backup_destinations else "default"),
         button(scene, "backup job create", "Add a job") if scene.backup_destinations else None,
@@ -66,67 +65,112 @@ def backups_page(scene: PageContext) -> Page:
             "advice": el("p", advice, class_="empty") if advice else Markup(),
             "gaps": Markup("".join(el("p", components.status(Level.WARN, each)) for each in gaps)),
             "actions": restore,
-            "destinations": _destinations(scene) if scene.may_in("cluster.admin", EVERYWHERE) else Markup(),
-            "jobs": _jobs(scene, "Jobs", "backup job", jobs if scene.sees_cluster else ()),
-            "snapshot-jobs": _jobs(scene, "Snapshot jobs", "vm snapshot job", snapshot_jobs),
+            "destinations": _destinations(scene, setup) if is_admin else Markup(),
+            "jobs": _jobs(scene, "Jobs", "backup job", jobs if scene.sees_cluster else (), setup.obstacle),
+            "snapshot-jobs": _jobs(scene, "Snapshot jobs", "vm snapshot job", snapshot_jobs, lambda _: ""),
             "tools": components.panel("VMs", paging.search_box(scene, "Search VMs")),
             "backups": paging.paged_table(
                 scene,
                 "Backups",
-                ["VM", "last verified backup", "schedule", components.ACTIONS],
-                sorted(created, key=lambda name: (f"vms/{name}" not in uncovered, name)),
-                words=lambda name: (name, status(name)),
+                ["VM", *head, components.ACTIONS],
+                sorted(vms, key=lambda name: (vms[name].state in ("ok", "excluded"), name)),
+                words=lambda name: (name, _state(vms[name])),
                 row=row,
                 nothing="No VM has data to back up yet.",
             ),
-            "deleted-vms": deleted_vm_backups(scene),
+            "deleted-vms": deleted_vm_backups(scene, usages),
+            "other-sources": components.listing(
+                "Other sources", ["source", *head], [[each.source, *_cells(scene, each, usages)] for each in others]
+            ),
         },
     )
 
 
-def _gaps(scene: PageContext) -> list[str]:
-    """Say what keeps the jobs and destinations from protecting the cluster."""
-    now = scene.snapshot
-    setup = Setup.of(scene.view, now.statuses)
-    if not setup.destinations:
-        return []
-    buckets = {name: at_ns for report in now.backups for name, at_ns in report.buckets.items()}
-    sources = (
-        STORE,
-        *(f"machines/{name}" for name in backup_machines(now.statuses)),
-        *(f"images/{pool}" for pool in now.inventory.pools),
-        *sources_of(now.inventory, buckets, now.metrics.tenants),
+def backup_alarm(scene: PageContext) -> Markup:
+    """Render a line for the overview while a job has failed, or no machine can run it."""
+    setup = Setup.of(scene.view, scene.snapshot.statuses)
+    states = (
+        f"{it.name}: {it.describe(0, setup.obstacle(it))}" for it in setup.jobs if it.problem or setup.obstacle(it)
     )
-    shown = [it for it in sources if not it.startswith("vms/") or scene.selects(it.removeprefix("vms/"))]
-    gaps = (*setup.gaps(), setup.without_job(shown, now.inventory, now.coverage.excluded))
+    if not (text := scene.hidden.redact_text(next(states, ""))):
+        return Markup()
+    return el("p", components.status(Level.FAIL, el("a", "Backups are failing", href="/backups")), f" Job {text}")
+
+
+def _judge(scene: PageContext, setup: Setup) -> list[SourceCoverage]:
+    """Return the state of all sources that the user can see."""
+    now = scene.snapshot
+    buckets = {name: at_ns for report in now.backups for name, at_ns in report.buckets.items()}
+    machines = (f"machines/{name}" for name in backup_machines(now.statuses))
+    sources = dict.fromkeys(["", *machines, *(f"images/{pool}" for pool in now.inventory.pools)], 0)
+    sources |= sources_of(now.inventory, buckets, now.metrics.tenants)
+    accepted = {key.removeprefix(EXCLUDED_SSE_C) for key in scene.view if key.startswith(EXCLUDED_SSE_C)}
+    return judge_sources(sources, now.backups, now.inventory, now.coverage, setup, now.now_ns, accepted)
+
+
+def _state(source: SourceCoverage) -> str:
+    if source.state == "no recent backup":
+        return "overdue" if source.verified_ns else "no backup yet"
+    return "recent" if source.state == "ok" else source.state
+
+
+def _cells(scene: PageContext, source: SourceCoverage, usages: Mapping[str, Usage]) -> list[Child]:
+    state = _state(source)
+    mark = state if state in _NEUTRAL else components.status(_LEVELS.get(state, Level.WARN), state)
+    remark = scene.hidden.redact_text(source.error or source.warning)
+    cells: list[Child] = [
+        components.moment(source.verified_ns) if source.verified_ns else "never",
+        [mark, el("small", f" {remark}", class_="soft") if remark else None],
+    ]
+    return [*cells, *space_cells(scene, source.source, usages)] if usages else cells
+
+
+def _gaps(scene: PageContext, setup: Setup, sources: Sequence[SourceCoverage]) -> list[str]:
+    """Say what keeps the jobs and destinations from protecting the cluster."""
+    now, names = scene.snapshot, [each.source for each in sources]
+    gaps = (*setup.gaps(), setup.without_job(names, now.inventory, now.coverage.excluded)) if setup.destinations else ()
     return [scene.hidden.redact_text(f"Not protected: {gap}.") for gap in gaps if gap]
 
 
-def _destinations(scene: PageContext) -> Markup:
-    def row(each: DestinationStatus) -> list[Child]:
+def _destinations(scene: PageContext, setup: Setup) -> Markup:
+    def state(each: DestinationStatus) -> Child:
+        if each.failed_jobs:
+            return components.status(Level.FAIL, f"failed: {', '.join(each.failed_jobs)}")
+        if not each.machines:
+            return "not checked yet" if setup.machines else components.status(Level.WARN, "no machine runs backups")
         problems = "; ".join(f"{machine}: {problem}" for machine, problem in each.machines.items() if problem)
-        state = components.check(problems or f"reached by {counted(len(each.machines), 'machine')}", holds=not problems)
+        return components.check(problems or f"reached by {counted(len(each.machines), 'machine')}", holds=not problems)
+
+    def row(each: DestinationStatus) -> list[Child]:
         name = each.id if each.superseded else each.name
+        free = "" if each.free_bytes is None else f", {format_size(each.free_bytes)} free"
         return [
             each.name + " (superseded)" * each.superseded,
             each.place,
             "no" if not each.encrypted else "yes" if each.key_confirmed else "yes, but the key is not confirmed",
-            state if each.machines else "not checked yet",
+            state(each),
+            [f"{format_size(each.used_bytes)} used{free}, as of ", components.moment(each.measured_ns, now_ns)]
+            if each.measured_ns
+            else "not measured yet",
+            components.moment(each.locked_until_ns) if each.locked_until_ns > now_ns else "not locked",
             actions(
                 button(scene, "backup destination confirm-key", name=name) if each.encrypted else None,
+                button(scene, "backup destination rescan", name=name),
                 button(scene, "backup destination delete", name=name),
             ),
         ]
 
-    head = ["destination", "place", "encrypted", "state", components.ACTIONS]
-    return components.listing("Destinations", head, [row(each) for each in destination_statuses(scene.view)])
+    now_ns = scene.snapshot.now_ns
+    head = ["destination", "place", "encrypted", "state", "space", "locked until", components.ACTIONS]
+    return components.listing("Destinations", head, [row(each) for each in destination_statuses(scene.view, setup)])
 
 
-def _jobs(scene: PageContext, title: str, command: str, jobs: Sequence[Job]) -> Markup:
+def _jobs(scene: PageContext, title: str, command: str, jobs: Sequence[Job], obstacle: Callable[[Any], str]) -> Markup:
     def row(job: Job) -> dict[str, Child]:
         settings, vms = job.settings, selected_vms(scene, job)
-        level = Level.FAIL if job.problem else Level.WARN if job.selected_nothing else Level.PASS
-        state = scene.hidden.redact(job.describe(scene.snapshot.now_ns))
+        is_failing = job.problem or obstacle(job)
+        level = Level.FAIL if is_failing else Level.WARN if job.selected_nothing else Level.PASS
+        state = scene.hidden.redact(job.describe(scene.snapshot.now_ns, obstacle(job)))
         backup = settings if isinstance(settings, JobSettings) else None
         return {
             "job": job.name,
@@ -137,7 +181,7 @@ def _jobs(scene: PageContext, title: str, command: str, jobs: Sequence[Job]) -> 
             "tags": ", ".join(settings.tags) or "any",
             **({"excluded disks": ", ".join(backup.exclude_disks) or "none"} if backup else {}),
             "last run": components.moment(job.finished_ns) if job.finished_ns else "never",
-            "state": components.status(level, state) if job.finished_ns or job.problem else state,
+            "state": components.status(level, state) if job.finished_ns or is_failing else state,
         }
 
     def buttons(job: Job) -> Markup:

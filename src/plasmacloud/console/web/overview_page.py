@@ -3,6 +3,7 @@
 from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.base.units import format_elapsed
 from plasmacloud.console.web import components
+from plasmacloud.console.web.backups_page import backup_alarm
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
@@ -33,6 +34,7 @@ def overview_page(scene: PageContext) -> Page:
         said=f"{verdict.headline}. {verdict.count} VMs up",
         top={
             "verdict": components.verdict(scene, running),
+            "backups": backup_alarm(scene),
             "hosts": components.host_map(now.hosts) if verdict.is_current else _machine_table(now.machines),
         },
         columns=(

@@ -5,7 +5,7 @@ import functools
 from msgspec.structs import replace
 
 from plasmacloud.backup.coverage import Coverage
-from plasmacloud.backup.records import Report
+from plasmacloud.backup.records import Defects, Report
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.identity.actor import Actor
 from plasmacloud.identity.directory import Directory
@@ -91,7 +91,12 @@ def _is_own_vm(source: str, actor: Actor) -> bool:
 
 def _of_own_vms(report: Report, actor: Actor) -> Report:
     own = {source: at_ns for source, at_ns in report.others.items() if _is_own_vm(source, actor)}
-    return Report(machine="", folder="", others=own, every_s=report.every_s)
+    defects = {
+        source: Defects(damaged_ns=each.damaged_ns, error=each.error and "the last attempt has failed")
+        for source, each in report.defects.items()
+        if source in own
+    }
+    return Report(machine="", folder="", others=own, every_s=report.every_s, defects=defects)
 
 
 def _without_vms(overview: Overview, hidden: set[str], actor: Actor) -> Overview:

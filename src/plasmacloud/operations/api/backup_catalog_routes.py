@@ -18,6 +18,7 @@ from plasmacloud.backup.catalog.addition import (
 from plasmacloud.backup.catalog.administration import CatalogSource, DestinationStatus
 from plasmacloud.backup.catalog.index import rescan
 from plasmacloud.backup.catalog.registry import Destination, NoSuchDestination
+from plasmacloud.backup.catalog.usage import measure
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.patches import patch_type
 from plasmacloud.base.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem
@@ -83,9 +84,11 @@ class BackupCatalogRoutes(Controller):
 
     @post(f"{_ONE}/rescan", status_code=200, summary="Rescan a backup destination", responses=_REFUSALS, opt=_ADMIN)
     async def rescan_destination(self, destination: str, client: Client, backups: Backups) -> ScanResult:
-        """Rebuild its part of the catalogue from its files."""
+        """Rebuild its part of the catalogue from its files, and measure its space."""
         stored = await _find(client, destination)
-        return ScanResult(await rescan(client, (await backups.by_place(client)).get(stored.place, stored)))
+        count = await rescan(client, usable := (await backups.by_place(client)).get(stored.place, stored))
+        await measure(client, usable)
+        return ScanResult(count)
 
     @delete(_ONE, summary="Forget a backup destination", responses=_REFUSALS, opt=_ADMIN)
     async def delete_destination(self, destination: str, client: Client) -> None:

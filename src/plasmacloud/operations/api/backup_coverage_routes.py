@@ -7,10 +7,10 @@ import msgspec
 from litestar import Controller, get, patch
 
 from plasmacloud.backup import gaps
-from plasmacloud.backup.coverage import defects_of, find_uncovered, last_verified_ns, unstarted_copies
-from plasmacloud.backup.inventory import read_image_sources, read_incarnations, read_names, read_sources
+from plasmacloud.backup.inventory import read_image_sources, read_incarnations, read_sources
 from plasmacloud.backup.lost_disks import unmark_lost
-from plasmacloud.backup.records import EXCLUDED, EXCLUDED_SSE_C, LOST, Defects
+from plasmacloud.backup.records import EXCLUDED, EXCLUDED_SSE_C
+from plasmacloud.backup.source_states import SourceCoverage, judge_sources
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.problems import OUTCOME_UNKNOWN, STORE
 from plasmacloud.base.tls import TlsFiles
@@ -23,20 +23,6 @@ from plasmacloud.operations.health.snapshot_watcher import read_snapshot
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.service.tasks import read_tasks
 from plasmacloud.vmc.service.vms.reads import read_keys
-
-
-class SourceCoverage(msgspec.Struct, frozen=True, kw_only=True):
-    """A source, with the time of its newest verified backup or else 0, and the ``jobs`` that back it up."""
-
-    source: str
-    state: str
-    verified_ns: int
-    damaged: dict[str, str]
-    skipped: int
-    excluded_disks: list[str]
-    warning: str
-    error: str
-    jobs: list[str] = []
 
 
 class BackupCoverage(msgspec.Struct, frozen=True):
@@ -118,44 +104,16 @@ async def _read_coverage(client: Client, tls: TlsFiles | None) -> BackupCoverage
     setup = gaps.Setup.of(await read_keys(client, *gaps.PREFIXES), snapshot.statuses)
     machines = [f"machines/{name}" for name in gaps.backup_machines(snapshot.statuses)]
     sources = dict.fromkeys(["", *machines, *await read_image_sources(client)], 0) | await read_sources(client, tls)
-    reports, without_sse_c = snapshot.backups, await _read_sse_c_exclusions(client, sources)
-    states = dict.fromkeys(sources, "ok")
-    states |= dict.fromkeys(find_uncovered(sources, reports, (), time.time_ns()), "no recent backup")
-    verified = {name: last_verified_ns(name, created_ns, reports) for name, created_ns in sources.items()}
-    for name in sorted({name for report in reports for name in report.defects}):
-        if name in sources or not name.startswith(("vms/", "buckets/", "metrics/", "images/")):
-            defects = defects_of(name, reports)
-            is_damaged = defects.damaged_ns > verified.setdefault(name, last_verified_ns(name, 0, reports))
-            state = "damaged" if is_damaged else states.get(name, "ok")
-            states[name] = _state_with(defects, state, excludes_sse_c=name in without_sse_c)
-    states |= dict.fromkeys(unstarted_copies(snapshot.inventory), "not backed up until started")
-    states |= dict.fromkeys(await read_names(client, EXCLUDED), "excluded")
-    states |= dict.fromkeys(await read_names(client, LOST), "not restored yet")
-    rows = [
-        SourceCoverage(
-            source=name or gaps.STORE,
-            jobs=[] if state == "excluded" else setup.jobs_of(name or gaps.STORE, snapshot.inventory),
-            state=state,
-            verified_ns=verified.get(name, last_verified_ns(name, 0, reports)),
-            damaged=(defects := defects_of(name, reports)).damaged,
-            skipped=defects.skipped,
-            excluded_disks=list(defects.excluded),
-            warning=defects.warning,
-            error=defects.error,
-        )
-        for name, state in states.items()
-    ]
+    without_sse_c = await _read_sse_c_exclusions(client, sources)
+    rows = judge_sources(
+        sources, snapshot.backups, snapshot.inventory, snapshot.coverage, setup, time.time_ns(), without_sse_c
+    )
     uncovered = setup.without_job([each.source for each in rows], snapshot.inventory, snapshot.coverage.excluded)
     warnings = ["no machine runs backups"] if not setup.destinations and not setup.machines else []
     warnings += [f"{uncovered}; run: {uncovered.command}"] if uncovered else []
-    return BackupCoverage(rows, warnings, [], [f"{gap}; run: {gap.command}" for gap in setup.gaps()])
-
-
-def _state_with(defects: Defects, state: str, *, excludes_sse_c: bool = False) -> str:
-    """Return the worst state that applies. Missing SSE-C objects make a backup incomplete, unless they are excluded."""
-    if defects.error and state != "damaged":
-        return "failing"
-    return "incomplete" if defects.skipped and not excludes_sse_c and state == "ok" else state
+    return BackupCoverage(
+        rows, warnings, [], [f"{gap}; run: {gap.command}" for gap in (*setup.gaps(), *setup.failures())]
+    )
 
 
 def _checked(sources: tuple[str, ...]) -> tuple[str, ...]:

@@ -10,7 +10,8 @@ from litestar import Controller, delete, get, patch, post, put
 from litestar.types import Scope
 from msgspec.structs import asdict
 
-from plasmacloud.backup.jobs.model import BackupJob, Job, JobRules, JobSettings
+from plasmacloud.backup.gaps import read_setup
+from plasmacloud.backup.jobs.model import BackupJob, Job, JobRules, JobSettings, ListedJob
 from plasmacloud.backup.jobs.records import Confirm, NoSuchJob, find_warnings
 from plasmacloud.backup.jobs.shorter_retention import describe_lost_backups
 from plasmacloud.backup.jobs.snapshots import SNAPSHOT_JOBS, describe_lost_snapshots
@@ -57,9 +58,11 @@ class BackupJobRoutes(Controller):
     tags = ["backups"]  # noqa: RUF012 - Litestar's convention
 
     @get("/", summary="List backup jobs", **_READ)
-    async def list_jobs(self, client: Client, scope: Scope) -> list[BackupJob]:
+    async def list_jobs(self, client: Client, scope: Scope) -> list[ListedJob]:
         """Return the jobs with the results of their last runs, sorted by name, and then the job `server.toml`."""
-        return await _visible(client, scope, await BACKUP_JOBS.read_all(client))
+        setup = await read_setup(client)
+        jobs = [ListedJob(**asdict(job), obstacle=setup.obstacle(job)) for job in setup.jobs]
+        return await _visible(client, scope, jobs)
 
     @post("/{job:str}", summary="Create a backup job", **_CHANGE)
     async def create_job(self, job: str, data: JobSettings, client: Client) -> SavedJob:

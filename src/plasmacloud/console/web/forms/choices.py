@@ -4,12 +4,15 @@ import contextlib
 import re
 from collections import Counter
 
+import msgspec
+
+from plasmacloud.backup.catalog.entries import BY_FOLDER, Entry
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.console.web.forms.model import PROJECT, Values
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.guests import linux
 from plasmacloud.identity.projects import project_of, relative_name, short_name
-from plasmacloud.identity.records import DEFAULT_PROJECT, GROUP
+from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE, GROUP
 from plasmacloud.vmc.model.admission import hosts_that_count
 from plasmacloud.vmc.model.network_names import requested_network
 from plasmacloud.vmc.model.records import VmSpec
@@ -63,6 +66,21 @@ def isos(scene: PageContext, values: Values) -> list[str]:
 
 def vms(scene: PageContext, _values: Values) -> list[str]:
     return list(scene.snapshot.inventory.vms)
+
+
+def entries_of_deleted_vms(scene: PageContext) -> dict[str, list[Entry]]:
+    """Return the catalogue's entries of the VMs that no longer exist, by identity, to those who see all projects."""
+    current = {"", *(vm.spec.uuid for vm in scene.snapshot.inventory.vms.values() if vm.spec is not None)}
+    deleted: dict[str, list[Entry]] = {}
+    for key in scene.view if scene.may_in("cluster.admin", EVERYWHERE) else ():
+        if key.startswith(f"{BY_FOLDER}vms/") and (identity := key.rpartition("/")[2]) not in current:
+            deleted.setdefault(identity, []).append(msgspec.json.decode(scene.view[key].value, type=Entry))
+    return deleted
+
+
+def deleted_vms(scene: PageContext, _values: Values) -> list[str]:
+    entries = (each for group in entries_of_deleted_vms(scene).values() for each in group)
+    return sorted({each.folder.removeprefix("vms/") for each in entries})
 
 
 def destinations(scene: PageContext, _values: Values) -> list[str]:

@@ -377,6 +377,17 @@ _BACKUPS: Final = (
         done="Confirmed the key of {name}",
     ),
     Form(
+        command="backup destination rescan",
+        button="Rescan",
+        title="Rescan the backup destination {name}",
+        about="This lists all of its files, to rebuild its catalogue and to measure its space.",
+        action="cluster.admin",
+        target=Target.CLUSTER,
+        route="POST /v1/backup-destinations/{name}/rescan",
+        fields=(_PART,),
+        done="Rescanned {name}",
+    ),
+    Form(
         command="backup destination delete",
         button="Delete",
         title="Delete the backup destination {name}",
@@ -408,7 +419,14 @@ _BACKUPS: Final = (
         preview="/v1/vms/{vm}/backups/{backup}/plan"
         "?target={name}&in_place={in_place}&disk={disk}&destination={destination}&live={live}",
         fields=(
-            Field("vm", "VM that was backed up", option=ARGUMENT, required=True, in_project=True),
+            Field(
+                "vm",
+                "VM that was backed up",
+                option=ARGUMENT,
+                required=True,
+                in_project=True,
+                choices=choices.deleted_vms,
+            ),
             _BACKUP,
             Field(
                 "in_place",
