@@ -186,10 +186,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
 
     def describe(self, now_ns: int, obstacle: str = "") -> str:
         """Describe its state in a few words. ``obstacle`` says why no machine will run it."""
-        if obstacle:
-            return obstacle
-        if self.problem:
-            return f"failed: {self.problem}"
+        if self.problem or obstacle:
+            return "; ".join(filter(None, (obstacle, self.problem and f"failed: {self.problem}")))
         if self.pending_ns(now_ns):
             return "due or running"
         return "selected no VM" if self.selected_nothing else "ok" if self.finished_ns else "not run yet"
