@@ -15,6 +15,7 @@ from simulated_disk import BLOCK, KEY, Disk
 
 from plasmacloud.backup.chunks import loans, references, summaries
 from plasmacloud.backup.chunks.blobs import FolderBlobs
+from plasmacloud.backup.chunks.names import by_lender
 from plasmacloud.backup.creation import take_backup
 from plasmacloud.backup.destinations import FolderDestination
 from plasmacloud.backup.integrity import check_source, due_for_scrub, scrub_backup
@@ -34,6 +35,8 @@ SIZE, DAY_NS = 16 * BLOCK, 86400 * 10**9
 class Vm(Disk):
     """A VM from the one image, in which it has changed a block."""
 
+    may_share = True
+
     def __init__(self, client, top, name, *relatives, size_bytes=SIZE):
         super().__init__(Path(), size_bytes)
         self.client, self.below, self.place, self.relatives = client, f"vms/{name}", top.below(f"vms/{name}"), relatives
@@ -41,7 +44,7 @@ class Vm(Disk):
         self.write(1 / 16)
 
     async def family(self, client):
-        return Family("image", [Relative(name, "") for name in self.relatives])
+        return Family("image" * self.may_share, [Relative(name, "") for name in self.relatives])
 
     async def take(self, keep=1, key=KEY):
         return await take_backup(self.client, self.place, self, machine="n1", key=key, trial=True, keep=keep)
@@ -73,6 +76,36 @@ async def test_ten_vms_that_are_backed_up_at_once_store_their_image_once(tmp_pat
     assert Counter(each.layout for each in backups) == {"chunks-3": 1, "chunks-4": 9}
     assert stored_bytes(tmp_path) < SIZE + 19 * BLOCK, "each stores its own block, and the one that its lender changed"
     assert all([await each.is_restorable() for each in family])
+
+
+@asynchronous
+async def test_chains_from_before_the_upgrade_begin_to_share_without_reading_their_disks(tmp_path):
+    client, top = MemoryClient(), FolderDestination(tmp_path)
+    family = [Vm(client, top, name, *"abc".replace(name, ""), size_bytes=SIZE + 512) for name in "abc"]
+    for may_share in (False, True):
+        for each in family:
+            each.may_share = may_share
+            backup = await each.take()
+            assert (backup.proven, backup.read_bytes == 0) == (True, may_share)
+        assert all([await each.is_restorable() for each in family])
+        assert (stored_bytes(tmp_path) < SIZE + 6 * BLOCK) == may_share
+    await family[0].delete()
+    for each in family[1:]:
+        each.write(1 / 16)
+        assert (await each.take()).proven
+        assert await each.is_restorable()
+
+
+@asynchronous
+async def test_a_new_vm_with_the_name_of_a_lender_does_not_borrow_from_its_own_folder(tmp_path):
+    client, top = MemoryClient(), FolderDestination(tmp_path)
+    await (lender := Vm(client, top, "a")).take()
+    await Vm(client, top, "b", "a").take()
+    await lender.delete()
+    backup = await (successor := Vm(client, top, "a", "b")).take()
+    async with successor.place.blobs() as blobs:
+        assert "a" not in by_lender(await references.read_list(blobs, backup.name))
+    assert await successor.is_restorable()
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(range(3))))

@@ -81,10 +81,10 @@ async def take_backup(
     ``notice`` is told at the start why a disk must be read in full. ``identity`` is as for `prune`.
     """
 
-    async def borrow() -> Mapping[str, Template]:
-        if not isinstance(subject, RelatedSource):
-            return {}
-        return await find_templates(client, place, await subject.family(client), key, stack)
+    async def borrow(has_base: bool) -> Mapping[str, Template] | None:
+        if not isinstance(subject, RelatedSource) or not (family := await subject.family(client)).name:
+            return None
+        return await find_templates(client, place, family, key, stack, has_base=has_base)
 
     taken_ns = time.time_ns()
     project_ns = await project_created_ns(client, project_of(subject.below)) if subject.kind == "vm" else None
@@ -171,7 +171,7 @@ async def _save_chunks(
     draft: Path,
     key: bytes | None,
     writing: Callable[..., ChunkWriter],
-    borrow: Callable[[], Awaitable[Mapping[str, Template]]],
+    borrow: Callable[[bool], Awaitable[Mapping[str, Template] | None]],
     reserve_bytes: int,
     series: str,
     *,
@@ -183,14 +183,15 @@ async def _save_chunks(
     # Building on a backup that lacks a disk would store all of that disk again.
     earlier = [each for each in earlier if not each.excluded or each.series == series] or earlier
     base, read_all_ns = await _base(place, earlier[:_BASES], key, subject.below)
-    templates = {} if base else await borrow()
+    has_sought = base is not None and earlier[0].sought_relatives
+    templates = {} if has_sought else await borrow(base is not None)
     async with place.blobs() as blobs:
         resumed = await read_progress(blobs, subject.below, key, after=earlier[0].name if earlier else "")
         await references.remove_unfinished(blobs, committed, resumed.attempts[-1:] if resumed else ())
         await references.begin(blobs, name)
         full_read = ON_REQUEST if full else _NO_BASE if earlier and not (resumed or base) else ""
         writer = writing(blobs, name, key, resumed or base, damaged=await read_damage(blobs), full_read=full_read)
-        writer.templates, known = templates, set(writer.damaged)
+        writer.templates, known = templates or {}, set(writer.damaged)
         try:
             manifest = await subject.save_chunks(client, writer)
             await record_damage(blobs, damaged=writer.damaged.keys() - known)
@@ -212,6 +213,7 @@ async def _save_chunks(
                 "compared_bytes": writer.compared_bytes,
                 "full_read": writer.full_read,
                 "warning": _MISSED.format(format_size(writer.missed_bytes)) if writer.missed_bytes else "",
+                "sought_relatives": templates is not None,
                 "read_all_ns": 0 if full else read_all_ns,
             }
         except BaseException:

@@ -95,6 +95,8 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
 
     The regions of a volume are read in turn, and all turns up to this time have been taken.
     """
+    sought_relatives: bool = False
+    """Whether it or an earlier backup of its chain has looked for the chunks of related VMs, which happens once."""
     other_key_ns: int = 0
     """When a scrub could last verify only its checksum, because it needs another key."""
     cluster: str = ""

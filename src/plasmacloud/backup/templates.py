@@ -1,7 +1,7 @@
-"""Finds the backup of a related VM from which a VM's first backup borrows the data that both have."""
+"""Finds the backup of a related VM from which a VM borrows the data that both have."""
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from plasmacloud.backup.chunks import loans
@@ -10,6 +10,7 @@ from plasmacloud.backup.chunks.names import BESIDE, as_borrowed, by_lender, fold
 from plasmacloud.backup.chunks.template import Template
 from plasmacloud.backup.destinations import BackupDestination
 from plasmacloud.backup.reading import open_chunks
+from plasmacloud.backup.records import Backup
 from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.logging import get_logger
@@ -36,7 +37,10 @@ class Relative(NamedTuple):
 
 
 class Family(NamedTuple):
-    """The other VMs of a project that descend from one image or VM, the most similar first."""
+    """The other VMs of a project that descend from one image or VM, the most similar first.
+
+    The ``name`` is empty while chunks cannot be shared.
+    """
 
     name: str
     relatives: Sequence[Relative]
@@ -71,43 +75,58 @@ def family_of(spec: VmSpec, specs: Sequence[VmSpec]) -> Family:
 
 
 async def find_templates(
-    client: Client, place: BackupDestination, family: Family, key: bytes | None, backup: contextlib.AsyncExitStack
+    client: Client,
+    place: BackupDestination,
+    family: Family,
+    key: bytes | None,
+    backup: contextlib.AsyncExitStack,
+    *,
+    has_base: bool,
 ) -> Mapping[str, Template]:
     """Borrow the volumes of a relative's backup, and return them by name. Raises `PlasmaError`.
 
     If no relative has a backup, only one of them goes ahead, and the others wait a while for its ``backup`` to end.
+    A VM that ``has_base`` gives up chunks of its own, so it borrows only from a verified backup that will keep its own.
     """
+
+    def is_usable(each: Backup) -> bool:
+        return (each.proven and each.sought_relatives) if has_base else not each.failed
+
     if not family.relatives:
         return {}
-    if templates := await _search(place, family, key):
+    if templates := await _search(place, family, key, is_usable):
         return templates
     name = f"{str(place).rpartition('/')[0]}/{family.name}".replace("/", "|")
     async with contextlib.AsyncExitStack() as turn:
         with contextlib.suppress(LockHeld, ClientError):  # The lock only saves space.
             await turn.enter_async_context(client.lock(_FIRSTS + name, ttl_s=_FIRST_TTL_S, timeout=_FIRST_WAIT_S))
-        if not (templates := await _search(place, family, key)):
+        if not (templates := await _search(place, family, key, is_usable)):
             backup.push_async_exit(turn.pop_all())
     return templates
 
 
-async def _search(place: BackupDestination, family: Family, key: bytes | None) -> Mapping[str, Template]:
+async def _search(
+    place: BackupDestination, family: Family, key: bytes | None, is_usable: Callable[[Backup], bool]
+) -> Mapping[str, Template]:
     async with place.blobs() as blobs:
         stored = set(await blobs.names(BESIDE, folders=True))
     for relative in [each for each in family.relatives if each.name in stored][:_CANDIDATES]:
         try:
-            if templates := await _borrow(place, relative, key):
+            if templates := await _borrow(place, relative, key, is_usable):
                 return templates
         except (StorageError, ConfigError) as error:  # For example, it has another key.
             log.info("cannot share the chunks of a related VM", vm=relative.name, reason=str(error))
     return {}
 
 
-async def _borrow(place: BackupDestination, relative: Relative, key: bytes | None) -> Mapping[str, Template]:
+async def _borrow(
+    place: BackupDestination, relative: Relative, key: bytes | None, is_usable: Callable[[Backup], bool]
+) -> Mapping[str, Template]:
     lender = place.beside(relative.name)
     usable = [
         each
         for each in await lender.backups()
-        if each.layout in PAGED_LAYOUTS and not each.failed
+        if each.layout in PAGED_LAYOUTS and is_usable(each)
         if (each.identity, each.sealed) == (relative.identity, key is not None)
     ]
     if not usable:
@@ -118,8 +137,8 @@ async def _borrow(place: BackupDestination, relative: Relative, key: bytes | Non
     used = as_borrowed(manifest.used, relative.name)
     shares = by_lender(used)
     lenders = {relative.name, *sorted(shares, key=lambda each: -len(shares[each]))[: _MOST_LENDERS - 1]}
-    lent = used.stored_by({each for each in used.backups if lender_of(each) in lenders})
     async with place.blobs() as blobs:
+        lent = used.stored_by({each for each in used.backups if lender_of(each) in lenders - {blobs.name}})
         await loans.borrow(blobs, lent)
         if f"{chosen.name}.json" not in await blobs.names(folder_of(relative.name)):  # `loans` explains this check.
             return {}

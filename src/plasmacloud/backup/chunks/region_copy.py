@@ -83,6 +83,12 @@ class RegionCopy:
         return digests
 
 
+def equal_blocks(one: Page, other: Page) -> list[Range]:
+    """Return the ranges of the blocks that have the same content in both pages."""
+    offsets = (at for at, found in one.digests.items() if found != _UNKNOWN and other.digests.get(at) == found)
+    return joined((at, BLOCK_BYTES) for at in sorted(offsets))
+
+
 async def complete_digests(reader: ChunkReader, page: Page, size_bytes: int) -> dict[int, bytes]:
     """Return the digests of all blocks of a page. Those that release 0.6.0 has stored must be read back for this."""
     digests = dict(page.digests)

@@ -1,4 +1,4 @@
-"""A volume in another VM's backup, with which a volume's first backup is compared."""
+"""A volume in another VM's backup, whose chunks a volume borrows where its blocks are equal."""
 
 from typing import NamedTuple
 

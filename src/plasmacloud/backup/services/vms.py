@@ -77,7 +77,7 @@ class VmSource:
         stored = [decode_or_none(each, VmSpec) async for each in client.scan(records.VMS, prefix=True)]
         specs = {each.name: each for each in stored if each is not None}
         family = family_of(specs[self._name], [*specs.values()]) if self._name in specs else Family("", ())
-        return family if family.relatives and await allows(client, "shared-chunks") else Family("", ())
+        return family if await allows(client, "shared-chunks") else Family("", ())
 
     async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest:
         pauses_s = list(_RETRY_PAUSES_S)

@@ -76,12 +76,12 @@ class _TimedSource(VmSource):
 class _Twin(_TimedSource):
     def __init__(self, name: str) -> None:
         super().__init__()
-        self.below, self.relatives = f"vms/{name}", list[str]()
+        self.below, self.relatives, self.may_share = f"vms/{name}", list[str](), True
         self.place = FolderDestination(Path(FOLDER).with_name(name))
 
     async def family(self, client: Client) -> Family:
         uuid = (await self._settings(client)).spec.uuid
-        return Family(_VM, [Relative(name, uuid) for name in self.relatives])
+        return Family(_VM if self.may_share else "", [Relative(name, uuid) for name in self.relatives])
 
 
 class BackupCloud(DiskCloud):
@@ -240,6 +240,10 @@ class BackupCloud(DiskCloud):
                 await self._run(self._take, None)
             if rng.random() < 0.6:
                 await self._run(lambda client: delete(client, twin.place), rng.choice((None, rng)))
+            if rng.random() < 0.3:  # A chain that began before an upgrade borrows later.
+                twin.may_share = False
+                await self._run(take, None)
+                twin.may_share = True
             await self._let_guests_write(rng)
             await asyncio.gather(self._run(take, rng.choice((None, None, rng))), self._run(rival, None))
             await self._check_backups()
