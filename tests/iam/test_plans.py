@@ -4,14 +4,17 @@ import msgspec
 import pytest
 from realm import NOW_S, Installation
 
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.iam import plans
 from plasmacloud.iam.changes import check_administrators
 from plasmacloud.iam.plans import IamError, Plan
 from plasmacloud.iam.sessions import LOST_ANSWER_S, rotated
 from plasmacloud.iam.signing import KEPT_FOR_S, KNOWN_BEFORE_S, SIGNS_FOR_S, rotate, signing_now
 from plasmacloud.identity import records, secret_tokens
+from plasmacloud.identity.directory import read_directory
 from plasmacloud.identity.records import EVERYWHERE, BadName, Role, Session
 from plasmacloud.lightningstor.rules.bucket_projects import choose_project
+from plasmacloud.vmc.service.vms.checks import check_name as check_vm_name
 
 
 @pytest.fixture
@@ -127,3 +130,12 @@ def test_a_role_from_another_team_does_not_redirect_a_users_buckets(here: Instal
 def test_an_ordinary_binding_has_the_fields_of_earlier_releases(here: Installation) -> None:
     (binding,) = plans.bind(here.directory, EVERYWHERE, "ann", Role.ADMIN).values()
     assert msgspec.to_builtins(binding) == {"project": "*", "subject": "ann", "role": "admin"}
+
+
+def test_a_new_project_needs_a_name_with_which_it_can_hold_vms_and_an_old_one_stays_editable() -> None:
+    with pytest.raises(BadName, match="'team_a' is not a valid name for a project"):
+        plans.put_project(read_directory({}), "team_a", "")
+    earlier = read_directory({records.PROJECTS + "team_a": b'{"name": "team_a"}'})
+    assert plans.put_project(earlier, "team_a", "new")[records.PROJECTS + "team_a"].description == "new"
+    with pytest.raises(PlasmaError, match="the project 'team_a' cannot hold VMs"):
+        check_vm_name("web@team_a")

@@ -11,6 +11,7 @@ from plasmacloud.identity.records import DEFAULT_PROJECT, BadName
 
 PROJECT_PATTERN: Final = r"[a-z0-9](?:[a-z0-9-]{0,30}[a-z0-9])?"
 """The names of projects that can own VMs. They become part of file names and DNS names."""
+PROJECT_RULE: Final = "up to 32 lower-case letters, digits and hyphens, with a letter or digit at both ends"
 SUFFIX_PATTERN: Final = rf"(?:@{PROJECT_PATTERN})?"
 """Append this to the pattern of a plain name to match full names."""
 
@@ -54,7 +55,4 @@ def check_project(project: str) -> str:
     """Return the name of a project that can own VMs, images and networks, or raise `BadName`."""
     if re.fullmatch(PROJECT_PATTERN, project):
         return project
-    raise BadName(
-        f"{project!r} is not a valid name for a project with VMs, images or networks",
-        hint="use up to 32 lower-case letters, digits and hyphens, with a letter or digit at both ends",
-    )
+    raise BadName(f"{project!r} is not a valid name for a project", hint=f"use {PROJECT_RULE}")

@@ -9,10 +9,13 @@ import pytest
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import Client
 from plasmacloud.common.network_model import records
+from plasmacloud.common.network_model.changes import change
+from plasmacloud.common.network_model.topology import Network
 from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed
 from plasmacloud.vmc.model import records as of_vms
 from plasmacloud.vmc.model.network_names import ip_address
 from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.vms import network_checks
 from served_cluster import ServedCluster, http
 from support.cli import PLASMA
 from support.wait import DEADLINE_S, wait_until
@@ -73,8 +76,8 @@ def run_network(store, line, code=0):
 
 def test_networks_read_the_records_that_vms_write():
     assert (records.VMS, records.OWNERS) == (of_vms.VMS, of_vms.OWNERS)
-    assert {*records.VmSummary.__struct_fields__} - {"deleted"} <= {*of_vms.Owner.__struct_fields__}
-    assert "deleted" in of_vms.VmSpec.__struct_fields__
+    assert {*records.VmSummary.__struct_fields__} - {"deleted", "devices"} <= {*of_vms.Owner.__struct_fields__}
+    assert {"deleted", "devices"} <= {*of_vms.VmSpec.__struct_fields__}
 
 
 @pytest.mark.parametrize(
@@ -159,6 +162,50 @@ def test_an_undeclared_network_keeps_working(store):
     assert "the VM old already uses an implicit network named plain" in run_network(
         store, "create plain --subnet 10.1.0.0/24", code=3
     )
+
+
+def test_a_further_nic_keeps_its_network_from_being_created(store):
+    store.run("vm", "nic", "add", "web1", "back")
+    assert "web1 already uses an implicit network" in run_network(store, "create back --subnet 10.1.0.0/24", code=3)
+    assert ["back", "-", "implicit", "1", "-"] in map(str.split, run_network(store, "list").splitlines())
+
+
+def test_a_further_nic_and_its_network_are_not_created_at_the_same_time(store, monkeypatch):
+    read = network_checks.read_networks
+
+    async def read_and_lose_the_race(client):
+        monkeypatch.undo()
+        state = await read(client)
+        await change(client, lambda now: now.with_one("network", "back", Network("10.1.0.0/24")))
+        return state
+
+    monkeypatch.setattr(network_checks, "read_networks", read_and_lose_the_race)
+    assert "only the first NIC can join back" in store.run("vm", "nic", "add", "web1", "back", code=3).output
+
+
+def test_a_further_nic_of_an_earlier_release_keeps_its_network_from_being_deleted(store):
+    run_network(store, "create back --subnet 10.1.0.0/24")
+    store.run("kv", "put", of_vms.VMS + "old", '{"uuid": "1", "devices": {"nics": [{"slot": 1, "network": "back"}]}}')
+    assert "the VM old is on the network back" in run_network(store, "delete back", code=3)
+
+
+def test_a_mistyped_network_is_refused_and_a_new_one_is_announced(store):
+    for command in (("create", "ticker", "web2"), ("set", "web1")):
+        assert "did you mean lan?" in store.run("vm", *command, "--network", "lna", code=3).stderr
+    created = store.run("vm", "create", "ticker", "web2", "--network", "other", "--stopped")
+    assert "other is a new, isolated network without other VMs; the existing networks are lan" in created.stderr
+    assert "isolated" not in store.run("vm", "create", "ticker", "web3", "--network", "other", "--stopped").stderr
+
+
+def test_only_one_slip_of_the_keyboard_is_a_typo():
+    assert all(network_checks.is_typo(name, "front") for name in ("fornt", "frnt", "fronnt", "frint", "ront", "fronts"))
+    assert not any(network_checks.is_typo(name, "front1") for name in ("front1", "front2", "front", "fr", "back"))
+
+
+def test_a_blank_disk_needs_a_size_also_in_a_pool_that_lists_that_image(store):
+    store.run("kv", "put", of_vms.POOLS + "default", '{"name": "default", "address": "", "images": ["blank"]}')
+    assert "a blank disk needs a size" in store.run("vm", "create", "blank", "new", code=None).stderr
+    store.run("vm", "create", "blank", "new", "--disk", "1GiB", "--stopped")
 
 
 def test_a_change_that_blocks_ssh_stays_unless_its_trial_is_not_confirmed(store):

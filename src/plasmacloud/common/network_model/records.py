@@ -130,6 +130,18 @@ class HostStatus(msgspec.Struct, frozen=True):
     filter_problem: str = ""
 
 
+class FurtherNic(msgspec.Struct, frozen=True):
+    """A NIC other than the first, which gets no address of a subnet."""
+
+    network: str
+
+
+class VmDevices(msgspec.Struct, frozen=True):
+    """The part of a VM's devices that networks need."""
+
+    nics: tuple[FurtherNic, ...] = ()
+
+
 class VmSummary(msgspec.Struct, frozen=True):
     """The fields of PlasmaVMC's `VmSpec` and `Owner` that networks need."""
 
@@ -141,3 +153,4 @@ class VmSummary(msgspec.Struct, frozen=True):
     next_generation: int = 0
     generation: int = 0
     deleted: bool = False
+    devices: VmDevices = VmDevices()

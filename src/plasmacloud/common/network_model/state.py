@@ -150,6 +150,21 @@ class NetworkState:
         return sorted({(name, vm.segment) for name, vm in (*self.vms.items(), *self._placed.items()) if vm.segment})
 
     @cached_property
+    def unaddressed(self) -> list[tuple[str, str]]:
+        """(VM, network) pairs for the NICs that are on a VM network without an address of its subnet."""
+        further = ((name, nic.network) for name, vm in self.vms.items() if not vm.deleted for nic in vm.devices.nics)
+        return sorted({(vm, name) for vm, name in (*self.segments, *further) if name != "user" and ":" not in name})
+
+    @cached_property
+    def implicit_networks(self) -> dict[str, list[str]]:
+        """The VMs on each network that nobody has created, and that exists only because they use it."""
+        users: dict[str, list[str]] = {}
+        for vm, network in self.unaddressed:
+            if network not in self.topology.network:
+                users.setdefault(network, []).append(vm)
+        return users
+
+    @cached_property
     def members(self) -> dict[str, Member]:
         """The VMs, ports and shared addresses on all topology networks."""
         attached = {

@@ -37,6 +37,7 @@ def topology_tables(state: NetworkState) -> dict[str, Table]:
         ]
         for name, it in topology.network.items()
     )
+    implicit = ([name, "", "implicit", str(len(vms)), ""] for name, vms in state.implicit_networks.items())
     routers = (
         [
             name,
@@ -72,7 +73,7 @@ def topology_tables(state: NetworkState) -> dict[str, Table]:
         for name, it in topology.port.items()
     )
     return {
-        "network": table("Networks", "network subnet backend members router", networks),
+        "network": table("Networks", "network subnet backend members router", (*networks, *implicit)),
         "router": table("Routers", "router networks outside via gateway", routers),
         "group": table("Security groups", "group members in out", groups),
         "floating": table("Floating addresses", "floating address to", floating),

@@ -249,10 +249,14 @@ def _check_shared_addresses(before: Topology, wanted: Topology) -> None:
 
 
 def _check_vms(state: NetworkState, wanted: Topology) -> None:
+    for vm, network in state.unaddressed:
+        hint = f"first take the VM off that network (see `plasma vm nic list {vm}`) and stop it, or delete it"
+        if network in wanted.network and network not in state.topology.network:
+            raise NetworkError(f"the VM {vm} already uses an implicit network named {network}", hint=hint)
+        if network in state.topology.network and network not in wanted.network:
+            raise NetworkError(f"the VM {vm} is on the network {network}", hint=hint)
     for vm, segment in state.segments:
         hint = f"first detach the VM (`plasma vm set {vm} --network none`, then stop it) or delete it"
-        if segment in wanted.network and segment not in state.topology.network:
-            raise NetworkError(f"the VM {vm} already uses an implicit network named {segment}", hint=hint)
         if (card := parse_nic(segment)) and (before := state.topology.network.get(card.network)) is not None:
             after = wanted.network.get(card.network)
             if after is None or (after.subnet, after.backend) != (before.subnet, before.backend):

@@ -62,8 +62,9 @@ def _words(kind: str) -> str:
 
 def _resources(scene: PageContext, kind: str, table: Table) -> Markup:
     commands = [command for verb in ("set", "delete") if (command := f"{_words(kind)} {verb}") in FORMS]
+    created = scene.snapshot.networks.topology.of(kind)
     rows: list[list[Child]] = [
-        [*row, actions(*(button(scene, command, name=row[0]) for command in commands))]
+        [*row, actions(*(button(scene, command, name=row[0]) for command in commands if row[0] in created))]
         for row in table.rows
         if scene.selects(row[0])
     ]

@@ -45,6 +45,7 @@ from plasmacloud.vmc.service.snapshots.copies import attached_to
 from plasmacloud.vmc.service.vms.checks import admit, allocate_address
 from plasmacloud.vmc.service.vms.live_inventory import read_records
 from plasmacloud.vmc.service.vms.memberships import create_missing_groups, join_groups, reassociate
+from plasmacloud.vmc.service.vms.network_checks import check_joined_networks
 from plasmacloud.vmc.service.vms.reads import read_networks
 from plasmacloud.vmc.service.vms.writes import ATTEMPTS, join_transactions
 from plasmacloud.vmc.tasks.goals import record_vm_request
@@ -290,7 +291,8 @@ async def _plan(client: "Client", saved: TrashedVm, name: str, say: Say) -> tupl
         txn = Txn().when(mod_revision(record.key) == record.mod_revision).then(put(record.key, rewrite(record, spec)))
     else:
         spec, txn = move_records(view, replace(spec, name=current.name), copies, name)
-    txn = join_transactions(txn, allocation, now.transaction(spec), begin_associations(spec))
+    nics = await check_joined_networks(client, None, spec, say, is_typed=False)
+    txn = join_transactions(txn, allocation, nics, now.transaction(spec), begin_associations(spec))
     if saved.groups:
         txn = join_transactions(txn, join_groups(await read_networks(client), spec, saved.groups))
     return spec, txn.then(*await restoring_ec2_records(client, spec, saved.ec2))

@@ -36,6 +36,7 @@ from plasmacloud.vmc.service.vms.checks import (
 from plasmacloud.vmc.service.vms.errors import NotAllowedInProject, VmRuns
 from plasmacloud.vmc.service.vms.first_boot import check_without_first_boot, may_have_booted, with_first_boot
 from plasmacloud.vmc.service.vms.logins import LoginEdit, with_seed
+from plasmacloud.vmc.service.vms.network_checks import check_joined_networks
 from plasmacloud.vmc.service.vms.reads import read_allocator
 from plasmacloud.vmc.service.vms.writes import Also, join_transactions, write_spec
 
@@ -173,7 +174,8 @@ async def change(
         await admit(client, now, before, spec, warn)
         if seed is not None or spec.managed_network:
             check_cloud_init(now, before, spec, seed or await stored_seed(client, before))
-        return spec, join_transactions(txn, now.transaction(spec), also(spec) if also else Txn())
+        nics = await check_joined_networks(client, before, spec, say, is_typed=True)
+        return spec, join_transactions(txn, nics, now.transaction(spec), also(spec) if also else Txn())
 
     async with in_turn(client):
         return await write_spec(client, name, changed, dry_run=dry_run)

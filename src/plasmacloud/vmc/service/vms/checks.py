@@ -8,7 +8,7 @@ from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Txn
 from plasmacloud.common.network_model.addresses import Allocation, allocate
 from plasmacloud.common.network_model.errors import NetworkError
-from plasmacloud.identity.projects import is_full_name, project_of, qualify, short_name
+from plasmacloud.identity.projects import PROJECT_PATTERN, PROJECT_RULE, is_full_name, project_of, qualify, short_name
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import (
     bound_refusals,
@@ -23,7 +23,7 @@ from plasmacloud.vmc.model.configuration import configure
 from plasmacloud.vmc.model.guest_network import check_network_settings, network_settings
 from plasmacloud.vmc.model.hardware import NEWEST, OLDEST, VERSIONS
 from plasmacloud.vmc.model.hardware_changes import renaming_warnings
-from plasmacloud.vmc.model.network_names import StoredNetwork, is_switched, network_of, stored, uses_switch
+from plasmacloud.vmc.model.network_names import StoredNetwork, is_switched, network_of, stored
 from plasmacloud.vmc.model.network_warnings import network_warnings
 from plasmacloud.vmc.model.quotas import allowance_refusals
 from plasmacloud.vmc.model.records import MAX_FULL_NAME, CloudInit, VmSpec
@@ -59,6 +59,8 @@ def check_name(name: str) -> str:
         return name
     hint = "use up to 40 lower-case letters, digits and hyphens, with a letter or digit at both ends"
     if _NAME.fullmatch(short_name(name)):
+        if not re.fullmatch(PROJECT_PATTERN, project := project_of(name)) and "@" not in project:
+            raise BadName(f"the project {project!r} cannot hold VMs", hint=f"its name must have {PROJECT_RULE}")
         hint = f"write NAME@PROJECT in up to {MAX_FULL_NAME} characters, or only NAME in the project default"
     elif _NAME.fullmatch(label := name.lower().partition(".")[0].replace("_", "-")):
         hint += f", such as {label}"
@@ -107,18 +109,11 @@ async def admit(
         for refusal in disk_refusals(before, spec, now.inventory.pools.get(spec.pool)):
             raise VmError(refusal.problem, hint=refusal.hint)
     try:
-        joined = [
-            nic for nic in spec.devices.nics if uses_switch(nic) and (not before or nic not in before.devices.nics)
-        ]
-        managed = (await read_networks(client)).topology.network if joined else {}
-        for nic in (nic for nic in joined if nic.network in managed):
-            hint = "use it as the VM's first network"
-            raise VmError(f"{nic.name}: only the first NIC can join {nic.network}, which has a subnet", hint=hint)
         about_networks = network_warnings(before, spec, hosts_that_count(now.inventory))
         for warning in (*judge_capacity(now.placement, [spec]), *about_networks, *renaming_warnings(before, spec)):
             if warn is not None:
                 warn(warning)
-    except (NetworkError, PoolFull) as error:
+    except PoolFull as error:
         raise VmError(str(error), hint=error.hint) from error
 
 

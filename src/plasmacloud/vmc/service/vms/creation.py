@@ -57,6 +57,7 @@ from plasmacloud.vmc.service.vms.errors import (
     UnbootableImage,
 )
 from plasmacloud.vmc.service.vms.memberships import join_groups
+from plasmacloud.vmc.service.vms.network_checks import check_joined_networks
 from plasmacloud.vmc.service.vms.reads import read_allocator, read_inventory, read_networks
 from plasmacloud.vmc.service.vms.writes import ATTEMPTS, Also, join_transactions
 from plasmacloud.vmc.tasks.goals import record_vm_request
@@ -170,7 +171,7 @@ async def create_vm(
     if usual_mib and seed is not None and not nics_of(wanted):
         say(f"{name} has no NIC; to give it one, set its network")
     return await create(
-        client, wanted, seed, warn=warn, dry_run=dry_run, also=also, preferred_address=preferred_address
+        client, wanted, seed, is_typed=True, warn=warn, dry_run=dry_run, also=also, preferred_address=preferred_address
     )
 
 
@@ -225,6 +226,7 @@ async def create(
     dry_run: bool = False,
     also: Also = None,
     exempt: bool = False,
+    is_typed: bool = False,
     preferred_address: str = "",
     groups: Mapping[str, SecurityGroup] | None = None,
     site: SiteLink | None = None,
@@ -235,6 +237,7 @@ async def create(
     network, the VM keeps it if it is free. For disaster recovery, ``exempt`` lifts the project's limits
     and accepts volumes whose images are gone.
     The VM joins ``groups`` in the transaction that creates it. Without an address, it tries ``preferred_address``.
+    ``is_typed`` says that the user has named its networks, which are then checked for typing errors.
     Its role between two sites is ``site``, because a clone or a restored VM must not inherit its original's.
     """
     name, card = check_name(spec.name), parse_nic(spec.segment)
@@ -265,7 +268,8 @@ async def create(
             await admit(client, now, None, wanted, warnings.append, exempt=exempt)
             if not exempt:
                 check_cloud_init(now, None, wanted, cloud_init)
-            txn = join_transactions(txn, now.transaction(wanted), also(wanted) if also else Txn())
+            nics = await check_joined_networks(client, None, wanted, warnings.append, is_typed=is_typed)
+            txn = join_transactions(txn, nics, now.transaction(wanted), also(wanted) if also else Txn())
             if groups:
                 txn = join_transactions(txn, join_groups(await read_networks(client), wanted, groups))
             txn = txn.when(missing(key), missing(owner)).then(put(key, rewrite(None, wanted)))
@@ -300,7 +304,7 @@ def _check_image(inventory: Inventory, image: str, pool: str, disk_bytes: int, p
         hint = f"online pools: {', '.join(pools)}" if pools else "start one with `plasma pool serve`"
         raise NoSuchPool(f"the pool {pool!r} is offline or does not exist", hint=hint)
     record = pools[pool]
-    if image == BLANK and image not in record.images:
+    if image == BLANK and image not in record.image_bytes:  # An uploaded image of that name has a size.
         if not disk_bytes:
             raise NoSuchImage("a blank disk needs a size", hint="give one, such as 20GiB")
     elif (record.images and image not in record.images) or not usable_from(image, project):

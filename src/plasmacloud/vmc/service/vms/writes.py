@@ -30,7 +30,10 @@ Also = Callable[[VmSpec], Txn] | None
 
 
 def join_transactions(*parts: Txn) -> Txn:
-    return Txn(tuple(it for part in parts for it in part.compares), tuple(it for part in parts for it in part.success))
+    """Combine transactions. The store refuses a second write of a key, so identical operations are merged."""
+    operations = [it for part in parts for it in part.success]
+    unique = tuple(it for at, it in enumerate(operations) if it not in operations[:at])
+    return Txn(tuple(it for part in parts for it in part.compares), unique)
 
 
 async def update_spec(
