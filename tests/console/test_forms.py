@@ -17,6 +17,7 @@ from project_scenes import seen_by, two_projects
 
 from plasmacloud.backup.jobs.model import JOBS, SNAPSHOT_JOBS_PREFIX, BackupJob, Job, JobRules, JobSettings
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.validation import describe
 from plasmacloud.cli.main import cli
 from plasmacloud.common.http_api.access import make_access
 from plasmacloud.console.web.forms.catalog import FORMS
@@ -192,3 +193,19 @@ def test_the_command_for_a_list_that_is_replaced_names_all_its_items() -> None:
         entry = Entry(FORMS["vm set"], SCENE, opened | {"dns": servers}, opened)
         assert entry.command() == f"plasma vm set web@shop {options}"
         assert json.loads(entry.request().body) == {"dns": servers.split()}
+
+
+def test_a_list_accepts_the_commas_with_which_pages_show_it_but_an_ssh_key_keeps_its_own() -> None:
+    key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI" + "A" * 43 + " Ann, at work"
+    entry = Entry(FORMS["vm create"], SCENE, {"image": "ticker", "name": "a", "tags": "db, eu\nold", "ssh_keys": key})
+    body = json.loads(entry.request().body)
+    assert (body["tags"], body["cloud_init"]["ssh_keys"]) == (["db", "eu", "old"], [key])
+
+
+def test_no_route_explains_a_constraint_with_a_regular_expression(apis: dict[str, Litestar]) -> None:
+    for api in apis.values():
+        for regex in re.findall(
+            r'"pattern":("(?:[^"\\]|\\.)*")', msgspec.json.encode(api.openapi_schema.to_schema()).decode()
+        ):
+            allowed = describe(msgspec.inspect.StrType(pattern=json.loads(regex)))
+            assert "matches" not in allowed, "declare it with `plasmacloud.base.validation.pattern`"

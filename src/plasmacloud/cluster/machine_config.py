@@ -26,12 +26,12 @@ from plasmacloud.base.files.machine_roster import roster_file
 from plasmacloud.base.files.toml_file import read_toml
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.units import parse_duration, parse_size
+from plasmacloud.base.validation import InvalidValue, convert
 from plasmacloud.cluster.links.model import Network, address_mistakes, addresses_by_network
 
 DEFAULT_FILE: Final = Path("/etc/plasma/server.toml")
 DEFAULT_DATA: Final = "/var/lib/plasma"
 _NAME: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
-_AT: Final = re.compile(r"(.*) - at `\$\.?([\w-]*).*`", re.DOTALL)
 
 
 class MachineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename="kebab"):
@@ -110,11 +110,12 @@ def read_machine(file: Path, check: Callable[[Roles], Iterable[str]]) -> tuple[M
     mistakes = []
     while True:  # drop one invalid key at a time, to collect all mistakes
         try:
-            machine = msgspec.convert(facts, MachineConfig)
+            machine = convert(facts, MachineConfig)
             break
-        except msgspec.ValidationError as error:
-            key, what = _explain(str(error))
-            mistakes.append(what)
+        except InvalidValue as error:
+            key, known = error.field.partition(".")[0], list(MachineConfig.__struct_encode_fields__)
+            key = error.field if error.field in facts else key  # A quoted key may contain a dot.
+            mistakes.append(str(error) if key in known else unknown(error.field, known))
             del facts[key]
     mistakes += [*_check(machine, facts), *check(roles)]
     if mistakes:
@@ -128,15 +129,6 @@ def unknown(key: str, known: list[str]) -> str:
     close = difflib.get_close_matches(key, known, n=1)
     advice = f"did you mean {close[0]!r}?" if close else f"the keys allowed there are {', '.join(sorted(known))}"
     return f"unknown key {key!r}; {advice}"
-
-
-def _explain(error: str) -> tuple[str, str]:
-    """Extract the key and a readable reason from a msgspec validation error."""
-    if found := re.search(r"unknown field `(.*)`", error):
-        return found[1], unknown(found[1], [field.encode_name for field in msgspec.structs.fields(MachineConfig)])
-    found = _AT.fullmatch(error)
-    assert found is not None, error
-    return found[2], f"{found[2]}: {found[1][:1].lower()}{found[1][1:]}"
 
 
 def _check(machine: MachineConfig, given: Mapping[str, Any]) -> list[str]:

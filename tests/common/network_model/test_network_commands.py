@@ -90,7 +90,7 @@ def test_networks_read_the_records_that_vms_write():
         ("create two --subnet 10.1.0.0/30", "prefix length from /8 to /29"),
         ("create two --subnet 127.1.0.0/24", "overlaps a reserved address range"),
         ("create two --subnet 10.1.0.0/24 --dns 192.0.2.53", "need OVN"),
-        ("create two --subnet 10.1.0.0/24 --mtu 9", "--mtu: Expected `int` >= 576"),
+        ("create two --subnet 10.1.0.0/24 --mtu 9", "--mtu must be a whole number from 576 to"),
         ("create user --subnet 10.1.0.0/24", "this name is reserved"),
         ('create a"b --subnet 10.1.0.0/24', "is not a valid name"),
         ("create lan --subnet 10.1.0.0/24", "network lan already exists"),
@@ -131,9 +131,9 @@ def test_a_topology_file_round_trips_however_it_was_saved(store, tmp_path, encod
 @pytest.mark.parametrize(
     ("right", "wrong", "message"),
     [
-        ("allow =", "alow =", "[group.web]: Object contains unknown field `alow`"),
+        ("allow =", "alow =", "[group.web]: alow is not a known field"),
         ("[router.", "[ruoter.", "'ruoter' is not expected"),
-        ('= "web1"', "= 1", "[floating.www]: Expected `str`"),
+        ('= "web1"', "= 1", "[floating.www]: to must be text"),
     ],
 )
 def test_a_typo_is_reported_with_its_table(store, tmp_path, right, wrong, message):

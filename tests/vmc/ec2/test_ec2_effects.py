@@ -203,7 +203,7 @@ def test_a_mistake_in_a_setting_is_refused_with_its_reason(cloud, project, ec2):
     db = run(ec2, "db")
     for key, value, code, reason in (
         ("priorty", "1", "InvalidParameterValue", "did you mean plasma:priority"),
-        ("priority", "high", "InvalidParameterValue", "plasma:priority: expected `int`"),
+        ("priority", "high", "InvalidParameterValue", "plasma:priority: must be a whole number"),
         ("priority", "5", "OperationNotPermitted", "--max-priority 5"),
         ("stop-timeout", "soon", "InvalidParameterValue", "soon"),
         ("nics", "{nic1: ", "InvalidParameterValue", "plasma:nics"),

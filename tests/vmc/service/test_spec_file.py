@@ -44,9 +44,9 @@ vm:
 @pytest.mark.parametrize(
     ("text", "said", "hint"),
     [
-        ('[vm.a]\nimage = "x"\nmemroy = "1GiB"\n', "f.toml: a: unknown key 'memroy'", "did you mean 'memory'?"),
-        ('[vm.a]\nimage = "x"\n\ncpus = "2"\n', "f.toml: a: cpus: expected `int`, got `str`", None),
-        ("[vm.a]\ncpus = 2\n", "f.toml: a: 'image' is missing", None),
+        ('[vm.a]\nimage = "x"\nmemroy = "1GiB"\n', "f.toml: a: memroy is not a known field", "did you mean 'memory'?"),
+        ('[vm.a]\nimage = "x"\n\ncpus = "2"\n', "f.toml: a: cpus must be a whole number", None),
+        ("[vm.a]\ncpus = 2\n", "f.toml: a: image is missing", None),
         ('[vm.a]\nimage = "x"\nmemory = "much"\n', "f.toml: a: memory: 'much' is not a size", "write a number"),
         ('[vm.a]\nimage = "x"\nmemory = "3kB"\n', "f.toml: a: memory: memory must be at least 1MiB", None),
         ('[vm.A]\nimage = "x"\n', "f.toml: 'A' is not a valid VM name", "use up to 40 lower-case letters"),

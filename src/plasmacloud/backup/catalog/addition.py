@@ -23,13 +23,16 @@ from plasmacloud.backup.records import CONFIRMED_KEYS
 from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.files.identity import MARKER
 from plasmacloud.base.patches import AlreadyExists, patched
+from plasmacloud.base.validation import pattern
 from plasmacloud.client import Client, Txn, create_revision, put
 from plasmacloud.common.http_api.http_client import parse_url
 from plasmacloud.common.s3_protocol.accounts import S3Account, is_s3
 from plasmacloud.control.cluster_level import require
 from plasmacloud.control.record_rewrite import swap_record
 
-_Text = Annotated[str, msgspec.Meta(max_length=1024, pattern=r"^[^\x00-\x1f]*$")]
+_Text = Annotated[
+    str, msgspec.Meta(max_length=1024, pattern=pattern(r"^[^\x00-\x1f]*$", "text without control characters"))
+]
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
 _LOGIN: Final = ("endpoint", "region", "access_key", "secret_key")
 

@@ -20,6 +20,7 @@ from plasmacloud.base.units import parse_duration, parse_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.auditing import run_audited
 from plasmacloud.cli.common.command_flags import read_config
+from plasmacloud.cli.common.field_names import name_option_in
 from plasmacloud.cli.common.options import FILE, Command, option, options
 from plasmacloud.cli.common.param_type import ParamType
 
@@ -289,6 +290,7 @@ def cluster_command(command: Command, *, own_timeout: bool = False) -> Command:
         try:
             return run_audited(settings, click.get_current_context(), lambda: command(settings, *args, **kwargs))
         except PlasmaError as error:
+            name_option_in(error)
             if _is_unreachable(error):
                 from plasmacloud.cli.common.cloud.choice import machine_only_hint
 

@@ -124,6 +124,8 @@ KINDS: Final = {
 def _edited(topology: "Topology", kind: str, name: str, given: dict[str, Any], *, new: bool) -> "Topology":
     import msgspec
 
+    from plasmacloud.base.validation import InvalidValue, convert
+    from plasmacloud.cli.common.field_names import name_option_in
     from plasmacloud.common.network_model import topology as described
     from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError
     from plasmacloud.common.network_model.rules import normalized
@@ -150,10 +152,10 @@ def _edited(topology: "Topology", kind: str, name: str, given: dict[str, Any], *
                 each for each in dict.fromkeys((*there, *map(plain, given[option]))) if each not in removed
             ]
     try:
-        return topology.with_one(kind, name, msgspec.convert(values, described.KINDS[kind], strict=False))
-    except msgspec.ValidationError as error:
-        what, _, where = str(error).partition(" - at `$.")
-        raise InvalidNetwork(f"--{where.rstrip('`')}: {what}", hint="see --help") from None
+        return topology.with_one(kind, name, convert(values, described.KINDS[kind], strict=False))
+    except InvalidValue as error:
+        name_option_in(error)
+        raise InvalidNetwork(str(error)) from None
 
 
 def _entered(kind: str) -> str:

@@ -5,13 +5,17 @@ from typing import Annotated, Final
 
 import msgspec
 
+from plasmacloud.base.validation import pattern
+
 ROUTES: Final = "/v1/acceptance"
 FLUSH_ROUTE: Final = f"{ROUTES}/flush-probe"
 MAX_FAULT_S: Final = 600.0
 LOCK_PURPOSE: Final = "acceptance test"
 """The purpose for which the test holds the maintenance lock."""
 
-Identifier = Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9-]{1,64}\Z")]
+Identifier = Annotated[
+    str, msgspec.Meta(pattern=pattern(r"^[a-z0-9-]{1,64}\Z", "1 to 64 lower-case letters, digits and hyphens"))
+]
 Port = Annotated[int, msgspec.Meta(ge=1, le=65535)]
 
 

@@ -13,6 +13,7 @@ from plasmacloud.base.address import Address
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.release_levels import release_of
 from plasmacloud.base.units import format_duration
+from plasmacloud.base.validation import pattern
 from plasmacloud.base.zones import crowding
 from plasmacloud.cluster.links.model import addresses_by_network
 from plasmacloud.cluster.records import MachineRecord, TokenRecord
@@ -39,7 +40,7 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A machine's request to join. An empty ``roles`` means the default roles."""
 
     protocol: int
-    secret: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
+    secret: Annotated[str, msgspec.Meta(pattern=pattern("^[0-9a-f]{32}$", "32 hexadecimal digits"))]
     name: str
     address: str
     ports: tuple[int, ...]  # its servers' ports, where it answers the call-back with `proof`

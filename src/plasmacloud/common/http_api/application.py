@@ -12,8 +12,9 @@ from litestar.types import ControllerRouterHandler, Guard, Method
 
 from plasmacloud import __version__
 from plasmacloud.base.problems import Problem
+from plasmacloud.base.validation import InvalidValue
 from plasmacloud.common.http_api.openapi import ExactJson, ExactYaml
-from plasmacloud.common.http_api.problems import answer_defect, answer_http_exception, answer_problem
+from plasmacloud.common.http_api.problems import answer_defect, answer_http_exception, answer_problem, invalid_problem
 
 
 def make_application(
@@ -55,6 +56,7 @@ def make_application(
         },
         exception_handlers={
             Problem: answer_problem,
+            InvalidValue: lambda request, error: answer_problem(request, invalid_problem(error)),
             HTTPException: answer_http_exception,
             Exception: answer_defect,
             **(refusals or {}),

@@ -4,6 +4,7 @@
 have been executed. ``request_id`` identifies the request in the log and in the audit table.
 """
 
+import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -30,6 +31,7 @@ from plasmacloud.base.problems import (
     ProblemOutcome,
 )
 from plasmacloud.base.units import format_size
+from plasmacloud.base.validation import InvalidValue, explain
 
 MEDIA_TYPE = "application/problem+json"
 _PROBLEM = "plasma.problem"
@@ -41,7 +43,10 @@ _BY_STATUS = {kind.status: kind for kind in (INVALID, UNAUTHENTICATED, FORBIDDEN
 
 
 class ProblemDocument(msgspec.Struct, frozen=True):
-    """An error response. Some types have additional members, such as ``leader_url``."""
+    """An error response. Some types have additional members, such as ``leader_url``.
+
+    If one value is invalid, ``field`` names it, and ``rule`` says what is allowed, with units for people.
+    """
 
     type: str
     title: str
@@ -50,6 +55,8 @@ class ProblemDocument(msgspec.Struct, frozen=True):
     outcome: ProblemOutcome
     request_id: str
     hint: str | None = None
+    field: str | None = None
+    rule: str | None = None
 
 
 def refusals(*kinds: ProblemKind) -> dict[int, ResponseSpec]:
@@ -110,8 +117,36 @@ def answer_http_exception(request: "Request[Any, Any, Any]", error: HTTPExceptio
     """Turn a framework error, such as an unknown path or an undecodable body, into a problem document."""
     if error.status_code >= 500:
         return answer_defect(request, error)
+    if isinstance(cause := error.__cause__, msgspec.ValidationError) and not _lacks_body(request):
+        return answer_problem(request, invalid_problem(_invalid_parameter(str(cause), request)))
     kind = _BY_STATUS.get(error.status_code) or ProblemKind("invalid-request", error.status_code, INVALID.title)
     return answer_problem(request, Problem(kind, _explain(error, request)))
+
+
+def invalid_problem(error: InvalidValue) -> Problem:
+    """Return the problem with which a client can name the field in its own terms."""
+    return Problem(INVALID, str(error), hint=error.hint, field=error.field, rule=error.rule)
+
+
+def _invalid_parameter(error: str, request: "Request[Any, Any, Any]") -> InvalidValue:
+    """Explain an error in a handler's arguments, whose path begins with the argument. ``data`` is the body."""
+    found = re.search(r" - at (?:`key` in )?`\$(\.(\w+))", error)
+    if found is None:
+        return explain(error, Any)
+    handler, name = request.route_handler, found[2]
+    annotation = handler.signature_model.__annotations__.get(name, Any)
+    parameter = handler.parsed_fn_signature.parameters.get(name)
+    key = "" if name == "data" else getattr(parameter and parameter.kwarg_definition, "name", None) or name
+    invalid = explain(error[: found.start(1)] + error[found.end(1) :], annotation, key)
+    if invalid.field:
+        return invalid
+    is_object = not error.startswith("Expected `object")
+    return InvalidValue("", f"the request {invalid.rule if is_object else 'needs a JSON object as its body'}")
+
+
+def _lacks_body(request: "Request[Any, Any, Any]") -> bool:
+    takes_body = "route_handler" in request.scope and "data" in request.route_handler.parsed_fn_signature.parameters
+    return takes_body and request.headers.get("content-length", "0") == "0"
 
 
 def _explain(error: HTTPException, request: "Request[Any, Any, Any]") -> str:
@@ -121,11 +156,9 @@ def _explain(error: HTTPException, request: "Request[Any, Any, Any]") -> str:
         return f"{request.method} is not allowed at {request.url.path}"
     if error.status_code == 413 and (limit_bytes := request.route_handler.resolve_request_max_body_size()):
         return f"the request body is larger than the limit of {format_size(limit_bytes)}"
-    if request.method in ("POST", "PUT") and request.headers.get("content-length", "0") == "0":
+    if _lacks_body(request):
         return "the request needs a JSON object as its body"
-    extra = error.extra if isinstance(error.extra, list) else []
-    said = [" ".join(str(part) for part in (item.get("key"), item.get("message")) if part) for item in extra]
-    return "; ".join(said) or error.detail
+    return error.detail
 
 
 def answer_defect(request: "Request[Any, Any, Any]", error: Exception) -> "Response[dict[str, Any]]":

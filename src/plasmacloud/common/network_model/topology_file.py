@@ -6,6 +6,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.toml_file import format_table, read_toml
+from plasmacloud.base.validation import InvalidValue, convert
 from plasmacloud.common.network_model.changes import MAX_BYTES
 from plasmacloud.common.network_model.errors import InvalidNetwork
 from plasmacloud.common.network_model.topology import KINDS, Topology
@@ -25,12 +26,9 @@ def read_topology(file: Path) -> Topology:
             raise InvalidNetwork(f"{file}: {kind!r} is not expected here", hint=hint)
         for name, values in named.items():
             try:
-                topology.of(kind)[name] = msgspec.convert(values, KINDS[kind])
+                topology.of(kind)[name] = convert(values, KINDS[kind])
                 check_one(kind, name, topology.of(kind)[name])
-            except msgspec.ValidationError as error:
-                hint = f"a table [{kind}.NAME] has {', '.join(KINDS[kind].__struct_encode_fields__)}; no other keys"
-                raise InvalidNetwork(f"{file}: [{kind}.{name}]: {error}", hint=hint) from None
-            except InvalidNetwork as error:
+            except (InvalidValue, InvalidNetwork) as error:
                 raise InvalidNetwork(f"{file}: [{kind}.{name}]: {error}", hint=error.hint) from None
     return topology
 

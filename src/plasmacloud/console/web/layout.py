@@ -83,7 +83,7 @@ def _html(
         el("link", rel="stylesheet", href=asset_url("console.css")),
         *(el("link", rel="stylesheet", href=asset_url(name)) for name in assets if name.endswith(".css")),
         *(el("script", src=asset_url(name), defer=True) for name in ("session.js", "console.js", "forms.js")),
-        el("script", src=asset_url("search.js"), defer=True),
+        *(el("script", src=asset_url(name), defer=True) for name in ("field_errors.js", "search.js")),
         *(el("script", src=asset_url(name), type="module") for name in assets if name.endswith(".js")),
     ]
     live = "yes" if level is not None else None

@@ -123,7 +123,7 @@ class NewApiToken(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
     user: str = ""
     description: str = ""
-    lifetime_s: Annotated[float, msgspec.Meta(le=100 * 366 * 86_400)] | None = None
+    lifetime_s: Annotated[float, msgspec.Meta(ge=0, le=100 * 366 * 86_400)] | None = None
 
 
 class ApiTokenAnswer(msgspec.Struct, frozen=True, kw_only=True):

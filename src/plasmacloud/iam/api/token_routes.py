@@ -7,7 +7,7 @@ from litestar import Request, Response, delete, get, post
 from litestar.types import Scope
 
 from plasmacloud.base.files.machine_roster import roster_of
-from plasmacloud.base.problems import CONFLICT, FORBIDDEN, INVALID, NOT_FOUND, STORE, UNAUTHENTICATED, Problem
+from plasmacloud.base.problems import CONFLICT, FORBIDDEN, NOT_FOUND, STORE, UNAUTHENTICATED, Problem
 from plasmacloud.client import Client
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.authentication import client_certificate
@@ -175,8 +175,6 @@ async def make_api_token(
     if not caller.by_api_token:
         require_lasting(scope)
     lifetime_s = _DEFAULT_LIFETIME_S if data.lifetime_s is None else data.lifetime_s
-    if lifetime_s < 0:
-        raise Problem(INVALID, "lifetime_s must not be negative")
     made = secret_tokens.make_token(secret_tokens.API)
     now_s = time.time()
     expires_s = now_s + lifetime_s if lifetime_s else 0.0

@@ -15,9 +15,11 @@ from litestar import Controller, Request, Response
 from litestar.handlers import HTTPRouteHandler
 from litestar.params import QueryParameter
 
-from plasmacloud.base.problems import INVALID, NOT_FOUND, Problem
+from plasmacloud.base.problems import NOT_FOUND, Problem
+from plasmacloud.base.validation import InvalidValue, convert
 from plasmacloud.client import Client
 from plasmacloud.common.http_api.guard import requirement_of, resource_of
+from plasmacloud.common.http_api.problems import invalid_problem
 from plasmacloud.common.http_api.route_loading import load_routes
 from plasmacloud.identity.request_notes import format_check, note_check
 from plasmacloud.operations.api.follower import SCOPE_KEY, Follower
@@ -107,9 +109,9 @@ def _converted(
         key = next((extra.name for extra in extras if isinstance(extra, QueryParameter)), None) or name
         if (value := body if name == "data" else query.get(key)) is not None:
             try:
-                arguments[name] = msgspec.convert(value, parameter.annotation)
-            except msgspec.ValidationError as error:
-                raise Problem(INVALID, str(error)) from None
+                arguments[name] = convert(value, parameter.annotation, "" if name == "data" else key)
+            except InvalidValue as error:
+                raise invalid_problem(error) from None
     return arguments
 
 

@@ -11,6 +11,7 @@ from litestar.params import QueryParameter
 from litestar.types import Scope
 
 from plasmacloud.base.problems import CONFLICT, INVALID, NOT_FOUND, STORE, Problem
+from plasmacloud.base.validation import pattern
 from plasmacloud.client import Client
 from plasmacloud.common.http_api.guard import actor_of, lists, needs, require
 from plasmacloud.common.http_api.problems import refusals
@@ -32,7 +33,12 @@ Project = Annotated[str, QueryParameter(name="project", description="List only w
 _Pool = Annotated[str, QueryParameter(name="pool", min_length=1, description="The storage pool.")]
 _AnyPool = Annotated[str, QueryParameter(name="pool", description="List only this pool.")]
 _Sha256 = Annotated[
-    str, QueryParameter(name="sha256", pattern="^([0-9A-Fa-f]{64})?$", description="The expected checksum of the body.")
+    str,
+    QueryParameter(
+        name="sha256",
+        pattern=pattern("^([0-9A-Fa-f]{64})?$", "64 hexadecimal digits"),
+        description="The expected checksum of the body.",
+    ),
 ]
 _Replace = Annotated[bool, QueryParameter(name="replace", description="Replace an image of the same name.")]
 _DataDisk = Annotated[bool, QueryParameter(name="data_disk", description="Accept an image that cannot boot.")]

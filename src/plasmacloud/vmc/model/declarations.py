@@ -10,6 +10,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import parse_duration, parse_size
+from plasmacloud.base.validation import InvalidValue, convert
 
 _MIB: Final = 1 << 20
 _SECTOR: Final = 512
@@ -140,11 +141,10 @@ class DeclaredSetting:
     def validate(self, value: Any) -> Any:
         """Return the normalised value. Raises `ConfigError`."""
         try:
-            value = msgspec.convert(value, self.annotation)
-        except msgspec.ValidationError as error:
-            if self.unit and (highest := self.bounds[1]):
-                raise ConfigError(f"{self.key} must be from 0 to {self.unit.to_text(highest)}") from error
-            raise ConfigError(f"{self.key}: {str(error)[:1].lower()}{str(error)[1:]}") from error
+            value = convert(value, self.annotation, self.name)
+        except InvalidValue as error:
+            field = self.key + error.field.removeprefix(self.name)
+            raise InvalidValue(field, error.rule, hint=error.hint) from None
         return value if value is None or self.about.check is None else self.about.check(value)
 
 

@@ -13,6 +13,7 @@ from typing import Annotated, Final, Literal, Protocol
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.validation import pattern
 from plasmacloud.common.network_model.nics import is_on_ovn, mac_address, parse_nic, vm_interface
 from plasmacloud.identity.projects import SUFFIX_PATTERN
 from plasmacloud.vmc.model.devices import Devices, Nic
@@ -23,11 +24,12 @@ BRIDGE: Final = "bridge:"
 _PATTERN: Final = (
     r"^(bridge:[A-Za-z0-9_][A-Za-z0-9_.-]{0,14}|[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?" + SUFFIX_PATTERN + ")$"
 )
+_ALLOWED: Final = "none, user, bridge:NAME, or a name of up to 32 lower-case letters, digits and hyphens"
 
 NetworkName = Annotated[
     str,
     msgspec.Meta(
-        pattern=_PATTERN,
+        pattern=pattern(_PATTERN, _ALLOWED),
         description="none, user (NAT through the host), bridge:NAME (a host bridge), or a VM network's name.",
     ),
 ]
@@ -57,7 +59,7 @@ def stored(network: str) -> StoredNetwork:
     if re.fullmatch(_PATTERN, network) is None or network.startswith(("none@", "user@")):
         raise ConfigError(
             f"{network!r} is not a valid network name",
-            hint="use none, user, bridge:NAME, or a name of up to 32 lower-case letters, digits and hyphens",
+            hint=f"use {_ALLOWED}",
         )
     match network:
         case "none" | "user":

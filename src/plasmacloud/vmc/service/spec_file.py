@@ -14,9 +14,7 @@ A syntax error names its line, and any other error names the VM and the key.
 """
 
 import contextlib
-import difflib
 import functools
-import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, get_args, get_origin
@@ -26,6 +24,7 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.documents import load_yaml
 from plasmacloud.base.files.toml_file import parse_toml
+from plasmacloud.base.validation import InvalidValue, convert
 from plasmacloud.vmc.model.cloud_init import check_size, read_seed, read_ssh_keys
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_options
 from plasmacloud.vmc.model.declarations import DeclaredSetting, Unit, unwrap
@@ -37,7 +36,6 @@ from plasmacloud.vmc.model.spec import WantedVm, default_value
 from plasmacloud.vmc.service.vms import BadName, check_name
 
 _YAML_BOOLEANS: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
-_PLACE: Final = re.compile(r"(.*) - at `\$(.*)`", re.DOTALL)
 
 
 class DescribedDisk(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -115,9 +113,9 @@ def read_descriptions(text: str, file: str) -> Descriptions:
     wanted = {}
     for name, table in vms.items():
         try:
-            described = msgspec.convert(_from_text(table, DescribedVm) if _is_yaml(file) else table, DescribedVm)
-        except msgspec.ValidationError as error:
-            raise _explained(error, name, file) from error
+            described = convert(_from_text(table, DescribedVm) if _is_yaml(file) else table, DescribedVm)
+        except InvalidValue as error:
+            raise ConfigError(f"{file}: {name}: {error}", hint=error.hint) from None
         wanted[name] = _wanted(name, described, file)
     return Descriptions(_in_order(wanted, file), vms)
 
@@ -132,11 +130,8 @@ def read_setting(setting: DeclaredSetting, text: str) -> Any:
         value = _parse(text, "value.yaml")
     elif setting.kind is tuple:
         value = [item.strip() for item in text.split(",") if item.strip()]
-    try:
-        annotation = _field_types(DescribedVm)[setting.key]
-        value = msgspec.convert(_from_text(value, annotation), annotation)
-    except msgspec.ValidationError as error:
-        raise ConfigError(f"{str(error)[:1].lower()}{str(error)[1:]}") from error
+    annotation = _field_types(DescribedVm)[setting.key]
+    value = convert(_from_text(value, annotation), annotation)
     return setting.validate(setting.parse(value, setting.key) if setting.unit else value)
 
 
@@ -209,24 +204,6 @@ def _parse(text: str, file: str) -> Any:
             where = f":{mark.line + 1}" if mark is not None else ""
             raise ConfigError(f"{file}{where}: {getattr(error, 'problem', None) or error}") from error
     return parse_toml(text, file)
-
-
-def _explained(error: msgspec.ValidationError, name: str, file: str) -> ConfigError:
-    """Convert a validation error into one that names the key and suggests a spelling."""
-    found = _PLACE.fullmatch(str(error))
-    what, path = (found[1], found[2]) if found else (str(error), "")
-    keys = [name, *re.findall(r"\.([\w-]+)", path)]
-    hint = None
-    if unknown := re.search(r"unknown field `(.*)`", what):
-        known = list(_field_types(_TABLES.get(keys[-1], DescribedVm)))
-        close = difflib.get_close_matches(unknown[1], known, n=1)
-        hint = f"did you mean {close[0]!r}?" if close else f"the only keys known are {', '.join(known)}"
-        what = f"unknown key {unknown[1]!r}"
-    elif missing := re.search(r"missing required field `(.*)`", what):
-        what = f"{missing[1]!r} is missing"
-    else:
-        what = f"{what[:1].lower()}{what[1:]}" if len(keys) > 1 else f"not a table: {what.lower()}"
-    return ConfigError(": ".join((file, *keys, what)), hint=hint)
 
 
 def _wanted(name: str, described: msgspec.Struct, file: str) -> WantedVm:

@@ -42,6 +42,8 @@ class _Problem(msgspec.Struct):
     outcome: str = ""
     hint: str | None = None
     exit_code: ExitCode | None = None
+    field: str = ""
+    rule: str = ""
 
 
 def _refusal(server: Url, status: int, body: bytes) -> Exception:
@@ -59,7 +61,7 @@ def _refusal(server: Url, status: int, body: bytes) -> Exception:
     kind, hint = problem.type.rpartition(":")[2], problem.hint
     if problem.detail.startswith("there is no resource at") or kind == "method-not-allowed":
         hint = f"{server.netloc} may run an older release than this command"
-    return ApiRefused(problem.detail, kind, hint)
+    return ApiRefused(problem.detail, kind, hint, problem.field, problem.rule)
 
 
 async def _read_answer(

@@ -54,8 +54,10 @@ class LocalTransport(Transport):
                 self._client, pools, method, path, query or {}, body, options.get("follower")
             )
         except Problem as problem:
-            refused = ApiRefused(str(problem), problem.kind.name, problem.hint)
-            if isinstance(problem.__context__, PlasmaError):  # The service's error is more precise than its status.
+            field, rule = (str(problem.more.get(each, "")) for each in ("field", "rule"))
+            refused = ApiRefused(str(problem), problem.kind.name, problem.hint, field, rule)
+            # The service's error is more precise than its status.
+            if isinstance(problem.__context__, PlasmaError) and not field:
                 refused.exit_code = problem.__context__.exit_code
             raise refused from None
         return msgspec.json.decode(response, type=kind)

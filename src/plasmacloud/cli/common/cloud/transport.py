@@ -20,11 +20,14 @@ _EXIT_CODES: Final = {"not-found": ExitCode.FAILED, "invalid-request": ExitCode.
 
 
 class ApiRefused(VmError):
-    """The API has refused a request, and nothing has changed. ``kind`` is the last part of the problem's type."""
+    """The API has refused a request, and nothing has changed. ``kind`` is the last part of the problem's type.
 
-    def __init__(self, message: str, kind: str, hint: str | None) -> None:
+    ``field`` and ``rule`` are set if one value is invalid, as in `plasmacloud.base.validation.InvalidValue`.
+    """
+
+    def __init__(self, message: str, kind: str, hint: str | None, field: str = "", rule: str = "") -> None:
         super().__init__(message, hint=hint)
-        self.kind = kind
+        self.kind, self.field, self.rule = kind, field, rule
         self.exit_code = _EXIT_CODES.get(kind, ExitCode.NOT_EXECUTED)
 
 

@@ -16,6 +16,7 @@ from litestar.params import PathParameter, QueryParameter
 from litestar.response import Stream
 
 from plasmacloud.base.problems import INVALID, Problem
+from plasmacloud.base.validation import pattern
 from plasmacloud.common.audit.requests import describe
 from plasmacloud.common.http_api.guard import caller_of, lists
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
@@ -34,7 +35,9 @@ _INERT: Final = {
     "Cache-Control": "no-store",
 }
 
-_Bucket = Annotated[str, PathParameter(pattern=r"^[a-z0-9][a-z0-9.-]*$")]
+_Bucket = Annotated[
+    str, PathParameter(pattern=pattern(r"^[a-z0-9][a-z0-9.-]*$", "lower-case letters, digits, dots and hyphens"))
+]
 _Key = Annotated[str, QueryParameter(min_length=1, max_length=1024)]
 
 
@@ -56,7 +59,9 @@ class BucketListing(msgspec.Struct, frozen=True):
 class S3AccessKey(msgspec.Struct, frozen=True):
     """An access key, which a console without IAM asks for."""
 
-    access_key: Annotated[str, msgspec.Meta(pattern=r"^[!-~]{0,128}\Z")]
+    access_key: Annotated[
+        str, msgspec.Meta(pattern=pattern(r"^[!-~]{0,128}\Z", "up to 128 ASCII characters without spaces"))
+    ]
     secret_key: Annotated[str, msgspec.Meta(max_length=256)]
 
 

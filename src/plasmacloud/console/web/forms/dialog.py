@@ -79,6 +79,7 @@ def _field(each: Field, entry: Entry, values: Values) -> Child:
     key = f"field-{each.name}"
     described = f"{key}-help" if each.help else None
     common = {"id": key, "name": each.name, "required": each.required, "aria_describedby": described}
+    common |= {"data_api": each.body or each.query or None, "data_option": each.option or None}
     common["data_suggested"] = each.suggest(entry.scene, values) if each.suggest else None
     label, hint = el("label", each.label, for_=key), el("small", each.help, id=described) if each.help else None
     if each.kind is Kind.CHECKBOX:

@@ -20,7 +20,15 @@ LOGIN_FORMS: Final = (
         title="Add SSH keys to {vm}",
         fields=(
             _VM,
-            Field("keys", "Public keys, one on each line", Kind.LIST, ARGUMENT, body="add_ssh_keys", required=True),
+            Field(
+                "keys",
+                "Public keys, one on each line",
+                Kind.LIST,
+                ARGUMENT,
+                body="add_ssh_keys",
+                required=True,
+                has_commas=True,
+            ),
         ),
         done="Saved the keys of {vm}",
     ),

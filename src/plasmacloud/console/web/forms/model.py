@@ -87,6 +87,8 @@ class Field:
     """How many segments of the route's path the value fills."""
     replaces: bool = False
     """Whether the options of a list replace all its items. The value ``none`` then empties it."""
+    has_commas: bool = False
+    """Whether an item of a list may contain commas, which otherwise separate items like line breaks."""
     advanced: bool = False
     """Whether the field is folded away, under the heading ``group``."""
     group: str = ""
@@ -259,7 +261,7 @@ class Entry:
                 case Kind.BYTES:
                     return parse_size(value)
                 case Kind.MEBIBYTES:
-                    return parse_size(value) >> 20
+                    return -(-parse_size(value) >> 20)  # rounded up, as in the CLI
                 case Kind.SECONDS:
                     return parse_duration(value)
                 case Kind.CHECKBOX:
@@ -284,7 +286,8 @@ def _clean(each: Field, value: str) -> str:
     if each.kind in _QUANTITIES and value.strip() == each.empty:
         return ""
     if each.kind is Kind.LIST:
-        return "\n".join(filter(None, map(str.strip, value.splitlines())))
+        items = value if each.has_commas else value.replace(",", "\n")  # Pages show lists with commas.
+        return "\n".join(filter(None, map(str.strip, items.splitlines())))
     if each.kind is Kind.PARAGRAPHS:
         return value.replace("\r\n", "\n").strip()
     return value if each.kind in (Kind.PASSWORD, Kind.DOCUMENT) else value.strip()

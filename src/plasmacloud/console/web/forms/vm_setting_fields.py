@@ -39,6 +39,7 @@ _ATTRIBUTES: Final[Mapping[str, Mapping[str, Any]]] = {
         "help": "bridge:NAME, a VM network, user or none.",
     },
     "tags": {"undo": "--untag"},
+    "ssh_keys": {"has_commas": True},
     "notes": {"kind": Kind.PARAGRAPHS},
     "cloud_init": {"name": "user_data", "help": ""},
 }

@@ -8,6 +8,7 @@ class Refusal extends Error {
   constructor(status, problem) {
     const hint = problem?.hint && problem.hint.replace(/^(?!plasma)./, (first) => first.toUpperCase());
     super([problem?.detail ?? `The server answered with status ${status}`, hint].filter(Boolean).map(sentence).join(" "));
+    this.problem = problem;
     this.loss = problem?.type?.endsWith(":confirmation-required") ? sentence(problem.detail.replace(/^./, (first) => first.toUpperCase())) : "";
   }
 }
@@ -197,7 +198,7 @@ function showDialog(html) {
     } catch (error) {
       if (!form.isConnected || !dialog.open) say(error.loss ? `Nothing was changed. ${error.loss}` : error.message, true);
       else if (error.loss) askToConfirm(error.loss);
-      else problem.textContent = error.message;
+      else showRefusal(form, error);
     } finally {
       [submit.disabled, meter.hidden, status.textContent, window.onbeforeunload] = [false, true, "", null];
     }

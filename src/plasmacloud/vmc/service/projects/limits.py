@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from plasmacloud.base.errors import ConfigError, reported_as
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.validation import convert
 from plasmacloud.client import OutcomeUnknown, put, still_unknown
 from plasmacloud.client.mirror import read_prefixes
 from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off
@@ -160,8 +161,7 @@ def normalized_uplink_range(text: str) -> str:
 
 
 def _normalized(limits: ProjectLimits) -> ProjectLimits:
-    with reported_as(ConfigError, "the limits are not valid", msgspec.ValidationError):
-        limits = msgspec.convert(msgspec.to_builtins(limits), ProjectLimits)
+    limits = convert(msgspec.to_builtins(limits), ProjectLimits)
     networks = tuple(sorted(set(map(normalized_network, limits.networks))))
     ranges = tuple(sorted(set(map(normalized_uplink_range, limits.uplink_addresses))))
     if max(len(networks), len(ranges)) > _MAX_ALLOWANCES:
