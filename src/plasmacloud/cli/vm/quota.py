@@ -120,7 +120,7 @@ def set_limits(settings: CloudSettings, name: str, **flags: Any) -> None:
     from plasmacloud.vmc.service.projects.limits import LimitsChange, ProjectQuota
 
     if isinstance(flags["memory"], int):
-        flags["memory"] >>= 20
+        flags["memory"] = -(-flags["memory"] >> 20)  # rounded up, like the memory of a VM
     given = {_FIELDS.get(flag, flag): value for flag, value in flags.items() if value is not None}
     values: dict[str, Any] = {field: None if value == _UNLIMITED else value for field, value in given.items()}
     change = LimitsChange(**values)

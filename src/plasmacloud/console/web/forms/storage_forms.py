@@ -347,6 +347,7 @@ _BACKUPS: Final = (
                 "key",
                 "Encryption key",
                 Kind.DOCUMENT,
+                "--key-file",
                 body="key",
                 required=True,
                 suggest=lambda _scene, _values: secrets.token_hex(32),
@@ -371,7 +372,13 @@ _BACKUPS: Final = (
         fields=(
             _PART,
             Field(
-                "key", "Your copy", Kind.PASSWORD, body="key", required=True, help="Paste it from where you saved it."
+                "key",
+                "Your copy",
+                Kind.PASSWORD,
+                "--key-file",
+                body="key",
+                required=True,
+                help="Paste it from where you saved it.",
             ),
         ),
         done="Confirmed the key of {name}",
