@@ -7,7 +7,7 @@ import pytest
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.sim.cloud.search.campaign import Campaign, reduce
-from plasmacloud.sim.cloud.search.coverage import Coverage, functions
+from plasmacloud.sim.cloud.search.coverage import Coverage, functions, instrumented
 from plasmacloud.sim.cloud.search.known_failures import KNOWN_FAILURES, KnownFailure, known_failure
 from plasmacloud.sim.cloud.search.plan import PROFILES, Plan, Step, plan_of_seed, read_plan
 from plasmacloud.sim.cloud.search.run import Outcome
@@ -50,6 +50,17 @@ def test_coverage_names_the_functions_that_no_run_has_entered():
     assert coverage.add({file: entered.lines[:1]}) == []
     assert coverage.unreached("VM backups")[file] == [function.name for function in others]
     assert 0 < coverage.share("VM backups") < 0.01
+
+
+def test_a_term_that_decides_a_condition_for_the_first_time_counts_as_new_coverage():
+    scope = {}
+    code, flags = instrumented(b"def choose(a, b, c):\n    return a or (b and c)\n", "a.py", scope)
+    exec(code, scope)
+    seen = set()
+    for arguments, result in (((1, 0, 0), 1), ((0, 0, 3), 0), ((0, 2, 3), 3), ((0, 2, ""), "")):
+        assert scope["choose"](*arguments) == result
+        assert bytes(flags) not in seen
+        seen.add(bytes(flags))
 
 
 def test_reduction_keeps_the_steps_of_a_new_failure_and_does_not_drift_to_a_known_one():

@@ -55,6 +55,7 @@ def test_a_seed_has_no_new_failure(run, profile, seed):
                 "restore-as-new": "restored-as-new",
             },
         ),
+        ("disks", {"change-image": "image-imported"}),
         ("backups", {"share-chunks": "borrowed-chunks-read", "prune": "borrowed-chunks-read"}),
         ("backups", {"copy-backups": "copied-backup-read", "delete-backup": "backup-deleted"}),
         ("restores", {"recover": "live-restore-finished"}),
@@ -72,7 +73,9 @@ def test_commands_succeed_in_a_healthy_cloud(run, profile, effects):
     """Any command may be refused, so the seeds would also pass if all of them were."""
     # With seed 0, the hold comes late, and may rightly lose its race against a prune.
     pauses_s = {"promote": 30.0}  # The first round after the switchover may need retries on the unreliable link.
-    steps = tuple(Step(kind, pauses_s.get(kind, 12.0), int(kind == "hold-backup")) for kind in effects)
+    steps = tuple(
+        Step(kind, pauses_s.get(kind, 12.0), int(kind in ("hold-backup", "change-image"))) for kind in effects
+    )
     outcome = run(Plan(profile, 1, steps))
     assert not outcome.rule, report(outcome)
     assert set(effects.values()) <= outcome.states.keys(), report(outcome)

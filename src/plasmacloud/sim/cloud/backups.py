@@ -9,7 +9,7 @@ Twins are further names for the same disk, whose backups borrow chunks while the
 import asyncio
 import functools
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import ClassVar, NamedTuple
 
@@ -42,6 +42,7 @@ from plasmacloud.sim.cloud.disks import DiskCloud
 from plasmacloud.sim.cloud.oracle import AREAS, locate
 from plasmacloud.sim.cloud.scripted_vm import ScriptedVm
 from plasmacloud.sim.cloud.storage_steps import duration_s, hang_in_sync
+from plasmacloud.sim.cloud.store_client import RequestDelay
 from plasmacloud.sim.kernel import current_process
 from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.model.records import VMS
@@ -99,13 +100,13 @@ class BackupCloud(DiskCloud):
 
     # Commands and their check
 
-    async def _run(self, command: _Command, rng: random.Random | None) -> bool:
+    async def _run(self, command: _Command, rng: random.Random | None, delay: RequestDelay | None = None) -> bool:
         """Run a command, which ``rng`` may interrupt at a sync of any machine. Return whether it succeeded."""
         ended, succeeded = asyncio.Event(), list[bool]()
 
         async def main() -> None:
             try:
-                async with self.connect() as client:
+                async with self.connect_command() if rng else self.connect(delay) as client:
                     await command(client)
                 succeeded.append(True)
             except (PlasmaError, ClientError) as error:
@@ -127,6 +128,17 @@ class BackupCloud(DiskCloud):
                 self._machine.power_on()
             process.kill()
         return bool(succeeded)
+
+    async def _race(self, commands: Sequence[_Command], rng: random.Random) -> None:
+        """Run two commands. Either of them is delayed at its Nth request to the store, and the other begins then."""
+        (first, second), delay, begun = rng.sample(commands, 2), RequestDelay(rng), asyncio.Event()
+        delay.on_begin = lambda: self._loop.call_soon_threadsafe(begun.set)
+        running = asyncio.create_task(self._run(first, None, delay))
+        running.add_done_callback(lambda _: begun.set())
+        await begun.wait()
+        if not running.done():
+            self.note("rival-between-requests")
+        await asyncio.gather(running, self._run(second, None))
 
     async def _check_backups(self) -> None:
         async def read_all(_client: Client) -> None:
@@ -305,25 +317,27 @@ class BackupCloud(DiskCloud):
         self._in_turn(run)
 
     async def _hold(self, rng: random.Random) -> None:
-        """Hold a backup while another command takes one and prunes, or release the previous hold."""
+        """Hold a backup while another command prunes, or release the previous hold."""
 
         async def hold(client: Client, backup: Backup) -> None:
-            await asyncio.sleep(delay_s)
             await hold_backup(client, self._place, backup, "", 0)
             self._held["operator"] = backup
             self.note("backup-held")
+
+        async def prune(client: Client) -> None:
+            await prune_source(client, self._place, {BY_COMMAND: Retention(last=1)})
 
         async def run() -> None:
             if released := self._held.pop("operator", None):
                 await self._run(lambda client: release_backup(client, released), None)
             if self._restorable:
                 oldest = self._restorable[-1].backup
-                await asyncio.gather(self._run(lambda client: hold(client, oldest), None), self._run(self._take, None))
+                rival = rng.choice((self._take, prune)) if len(self._restorable) > 1 else self._take
+                await self._race((lambda client: hold(client, oldest), rival), rng)
                 await self._check_backups()
             if self._restorable and "operator" not in self._held:  # The prune may have come first.
                 await self._run(lambda client: hold(client, self._restorable[-1].backup), None)
 
-        delay_s = rng.choice((0.0, rng.uniform(0, 0.5)))
         self._in_turn(run)
 
     async def _verify(self, rng: random.Random) -> None:

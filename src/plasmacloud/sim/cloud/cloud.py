@@ -10,7 +10,7 @@ from plasmacloud.base.release_levels import LEVEL
 from plasmacloud.client import Client, put
 from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.sim.cloud.store import MemoryStore
-from plasmacloud.sim.cloud.store_client import Route, StoreClient
+from plasmacloud.sim.cloud.store_client import RequestDelay, Route, StoreClient
 from plasmacloud.sim.kernel import Kernel, current_process
 from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.model.records import Record, decode_record
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from plasmacloud.sim.cloud.oracle import DiskOracle
     from plasmacloud.sim.cloud.storage import StorageServer
 
+_DELAYED_COMMANDS = 0.3
 
 Action = Callable[[Any, random.Random], Awaitable[str | None]]
 """Takes one step in a cloud, with random numbers of its own. It may return a description of what it chose."""
@@ -48,6 +49,9 @@ class Cloud(ABC):
         """The longest time that a message takes to or from the store."""
         self.store_losses: dict[str, float] = {}
         """The share of messages that need a retransmission, for each process or under "" for all."""
+        self.has_old_records = False
+        """Whether the store has been restored or put back."""
+        self._delays = kernel.rng_for(f"{prefix}request delays")
         self.tasks: list[asyncio.Task[object]] = []
         self.link_faults: list[asyncio.Task[object]] = []
 
@@ -62,7 +66,7 @@ class Cloud(ABC):
     def _observe_change(self, method: str, body: bytes) -> None:
         self.kernel.trace.received("store", method, body)
 
-    def connect(self) -> Client:
+    def connect(self, request_delay: RequestDelay | None = None) -> Client:
         """Return a new store client for the calling process."""
         name, machine, kernel = str(current_process()), current_process().machine, self.kernel
 
@@ -70,7 +74,12 @@ class Cloud(ABC):
             is_lost = (share := self.store_losses.get(name, self.store_losses.get(""))) and kernel.rng.random() < share
             return kernel.rng.uniform(0.1, 1.0) * (0.8 if is_lost else self.store_delay_s)
 
-        return StoreClient(self.store, Route(lambda: not kernel.network.is_cut(machine, self.store_machine), delay_s))
+        route = Route(lambda: not kernel.network.is_cut(machine, self.store_machine), delay_s, request_delay)
+        return StoreClient(self.store, route)
+
+    def connect_command(self) -> Client:
+        """Return a new store client for an operator's command. Some commands are delayed at their Nth request."""
+        return self.connect(RequestDelay(self._delays) if self._delays.random() < _DELAYED_COMMANDS else None)
 
     def records(self, prefix: str, kind: type[Record]) -> dict[str, Record]:
         """Return the store's records by the rest of their keys, whatever faults are in effect."""

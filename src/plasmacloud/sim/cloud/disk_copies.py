@@ -41,7 +41,7 @@ def _start(cloud: Cloud, rng: random.Random, job: _Job) -> str:
 
     async def run(oracle: DiskOracle) -> None:
         with contextlib.suppress(PlasmaError, ClientError):
-            async with cloud.connect() as client:
+            async with cloud.connect_command() as client:
                 await job(cloud, client, spec, oracle, rng)
 
     cloud.in_background(run(cloud.oracles[spec.name]))

@@ -202,7 +202,7 @@ class DiskCloud(ServerCloud):
             await self._expect("outdated-replica-usable", lambda: "the disk is unavailable" * (not vm.is_fenced))
             successor = next(servers[0] for name, _, servers in replicas(self) if name == disk)
             oracle.check_copy("the promoted replica", areas := successor.contents(disk, oracle.areas), since_s, lost_s)
-            oracle.flush(oracle.begin_overwrite(areas))
+            oracle.adopt(areas, has_crashed=successor.crashed_s >= since_s)
             operator.cancel()
             try:
                 oracle.check_copy("the promoted replica", areas, lost_s, lost_s)

@@ -1,4 +1,4 @@
-"""Scales the product's limits down, so that the tiny disks of a short run overflow its pages, lists and periods.
+"""Scales the product's limits down, so that the tiny disks of a short run overflow its pages, lists and queues.
 
 Each seed draws its own values, because a small limit can also hide the path that a larger one takes.
 """
@@ -29,11 +29,18 @@ _CHOICES: dict[str, tuple[float | None, ...]] = {
     f"{_STORAGE}.drives.move._SYNC_BYTES": (64 * _KIB,),
     f"{_STORAGE}.sites.sender._CHECKPOINT_S": (15.0, _UNCHANGED),
     f"{_STORAGE}.sites.journal._APPLY_STEP_BYTES": (64 * _KIB, _UNCHANGED),
+    f"{_STORAGE}.images.server._COPIES_AT_ONCE": (1, _UNCHANGED),
+    f"{_STORAGE}.snapshots.follower._FETCHES_AT_ONCE": (1, _UNCHANGED),
+    "vmc.storage.shared.disks.copy_schedule.REPAIRS_AT_ONCE": (1, 1, _UNCHANGED),
+    "vmc.storage.shared.disks.copy_schedule._MOVES_AT_ONCE": (1, _UNCHANGED),
     "vmc.storage.shared.chunks.RUN_CHUNKS": (1, 2, _UNCHANGED),
     "vmc.storage.shared.images.rounds.PAGE_CHUNKS": (2, 4),
     "vmc.storage.shared.images.session._EXTENTS_PER_ANSWER": (2, _UNCHANGED),
     "vmc.storage.shared.images.volume_io.SYNC_BYTES": (16 * _KIB, 64 * _KIB),
     "backup.services.feeder._AHEAD_BYTES": (4 * _KIB, 4 * _KIB, 32 * _KIB, _UNCHANGED),
+    "backup.services.feeder._WANTED_AT_ONCE": (1, 2, _UNCHANGED),
+    "backup.chunks.references._DELETES_AT_ONCE": (1, _UNCHANGED),
+    "backup.chunks.volume_writer._REGIONS_AT_ONCE": (1, _UNCHANGED),
     "backup.chunks.manifest.CHUNK_BYTES": (32 * _KIB, 128 * _KIB),
     "backup.chunks.codec.FRAME_BYTES": (4 * _KIB, 16 * _KIB),
     "backup.chunks.pages.SMALLEST_REGION_BYTES": (64 * _KIB, 64 * _KIB, _UNCHANGED),

@@ -112,6 +112,22 @@ class DiskOracle:
             first = max(at for at, (each, _) in enumerate(history) if each.flushed_s <= since_s)
             history += [(write, data) for _, data in history[first:-1]]
 
+    def adopt(self, areas: Mapping[int, bytes], *, has_crashed: bool) -> None:
+        """Make the contents of a promoted replica firm.
+
+        If it ``has_crashed``, it may still settle a sector from another replica, as long as no write to it was flushed.
+        """
+        unsettled = {}
+        for sector, part in (each for area in areas.items() for each in _split(*area)) if has_crashed else ():
+            writes = [each for at, each in enumerate(self._history[sector]) if each[0].extent[1] or not at]
+            first = max(at for at, (write, _) in enumerate(writes) if write.flushed_s < math.inf)
+            if part in (contents := [data for _, data in writes[first:]]):
+                unsettled[sector] = [data for data in contents if data != part]
+        self.flush(self.begin_overwrite(areas))
+        write = Write(None, self.world.now_s)
+        for sector, contents in unsettled.items():
+            self._history[sector] += [(write, data) for data in contents]
+
     def abandon_damage(self) -> None:
         """Stop judging the damaged blocks, because it is no longer known which of their copies count."""
         self.abandoned |= self.damaged

@@ -15,6 +15,7 @@ from plasmacloud.sim.cloud import storage_steps
 from plasmacloud.sim.cloud.cloud import Action, Cloud
 from plasmacloud.sim.cloud.damage import BAD_SECTOR, FLIPPED_BIT, Damage
 from plasmacloud.sim.cloud.guest import Guest
+from plasmacloud.sim.cloud.images import Images
 from plasmacloud.sim.cloud.storage import StorageServer
 from plasmacloud.sim.cloud.storage_steps import choose_server, duration_s
 from plasmacloud.sim.kernel import Kernel, Machine, Process
@@ -23,7 +24,7 @@ from plasmacloud.vmc.service.requests.pool_requests import scrub_pool
 from plasmacloud.vmc.storage.builtin.settings import DriveSetting, PoolSettings
 
 RECOVERY_S = 180.0
-_OPERATION_S = 20.0
+_OPERATION_S, _DEGRADING_S, _RELAPSE_S = 20.0, 8.0, 5.0
 OUTAGES = ("off", "stopped", "killed", "frozen", "cut off", "cut off from its peers", "hung", "full", "failing")
 _RATES = (256 << 10, 2 << 20, 100 << 20)
 """Low rates stretch a resync or a scrub of these small disks, so that writes and faults fall into it."""
@@ -48,6 +49,7 @@ class ServerCloud(Cloud):
         self._replicas = 2
         self._hosts: list[Machine] = []
         self._loop, self._logged, self._damage = asyncio.get_running_loop(), asyncio.Event(), Damage(self)
+        self._images = Images(self)
         self._down_until_s: dict[StorageServer, float] = {}
         self._committed = asyncio.Event()  # is set when a disk's record changes
         self._armed_until_s = 0.0  # A fault may still wait for its sync until then.
@@ -87,6 +89,7 @@ class ServerCloud(Cloud):
             for guest in self.guests():
                 guest.hurry(10)
         self._damage.observe()
+        self._loop.call_soon_threadsafe(self._images.check_recipients)
         self._loop.call_soon_threadsafe(self._logged.set)
 
     def _observe_change(self, method: str, body: bytes) -> None:
@@ -98,16 +101,67 @@ class ServerCloud(Cloud):
     async def _aim(self, rng: random.Random) -> None:
         """Wait for a moment at which a fault matters: while a server changes its state, or requests are in flight."""
         if rng.random() < 0.4:
-            for _ in range(rng.randint(1, 4)):
-                self._logged.clear()
-                await wait_for_event(self._logged, 4.0)
-                if not self._logged.is_set():
-                    break
+            await self._await_events(rng.randint(1, 4))
         if rng.random() < 0.7:
             await self._burst(rng)
         await asyncio.sleep(rng.uniform(0, 0.02))
 
+    async def _await_events(self, count: int) -> None:
+        """Wait until the product has logged this many events, or has become silent."""
+        for _ in range(count):
+            self._logged.clear()
+            await wait_for_event(self._logged, 4.0)
+            if not self._logged.is_set():
+                break
+
+    async def _aim_at_recovery(self, server: StorageServer, rng: random.Random) -> None:
+        """Wait for a moment in the recovery of a server: its Nth sync, the Nth logged event, or any early time."""
+        if (choice := rng.random()) < 0.4:
+            sync = storage_steps.hang_in_sync([server.machine], int(50 ** rng.random() ** 0.7), rng.choice((0.2, 2.0)))
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(sync, _RELAPSE_S)
+        elif choice < 0.8:
+            await self._await_events(rng.randint(1, 8))
+        else:
+            await asyncio.sleep(rng.uniform(0, _RELAPSE_S))
+
+    async def degrade(self, rng: random.Random) -> str:
+        """Often take one replica of redundant disks out, so that what follows meets its absence or its resync."""
+        if rng.random() < 0.4 or self._replicas < 2 or storage_steps.missing_redundancy(self, self._replicas):
+            return ""
+        server, how = choose_server(self, rng), rng.choice(("stopped", "killed"))
+        outage = self._take_out(server, how, rng.choice((_DEGRADING_S, 20.0, 100.0)), rng)
+        for _ in range(4):
+            for guest in self.guests():
+                guest.scatter()
+            await asyncio.sleep(_DEGRADING_S / 4)
+        self.note("operation-while-degraded")
+        return f", after {outage}"
+
     # Steps
+
+    async def _relapse(self, rng: random.Random) -> str:
+        """Let an outage return during its recovery, or strike another server then. Operations begin in both phases."""
+        world, server, how, events = self.kernel.world, choose_server(self, rng), rng.choice(OUTAGES), list[str]()
+        kinds = rng.choices(self.operations, k=2)
+
+        async def operate() -> None:
+            await self._burst(rng)
+            if rng.random() < 0.5:
+                kind = rng.choice(kinds)
+                events.append(f"{kind} {await self.steps[kind][1](self, rng) or ''}".strip())
+
+        for _ in range(rng.choice((1, 1, 2, 3))):
+            until_s = world.now_s + (lasts_s := duration_s(rng))
+            events.append(self._take_out(server, how, lasts_s, rng))
+            await asyncio.sleep(rng.uniform(0, lasts_s))
+            await operate()
+            await asyncio.sleep(until_s - world.now_s)
+            await self._aim_at_recovery(server, rng)
+            await operate()
+            server, how = rng.choice((server, choose_server(self, rng))), rng.choice((how, rng.choice(OUTAGES)))
+        self.note("fault-during-recovery")
+        return "; ".join([*events, self._take_out(server, how, duration_s(rng), rng)])
 
     async def _burst(self, rng: random.Random) -> None:
         for guest in self.guests():
@@ -308,9 +362,10 @@ class ServerCloud(Cloud):
         if self._damage.unrepaired():
             self.in_background(self._keep_scrubbing())
             await self._expect("damage-repaired", self._damage.unrepaired)
+        await self._expect("image-kept", self._images.differing_server)
         self._check_replicas()
 
-    operations: ClassVar[tuple[str, ...]] = ("stop-server", "kill-server", "snapshot")
+    operations: ClassVar[tuple[str, ...]] = ("stop-server", "kill-server", "snapshot", "change-image")
     """The steps that begin work with many syncs. The first two lead to a resync."""
     steps: ClassVar[Mapping[str, tuple[float, Action]]] = {
         "burst": (2, _burst),
@@ -325,6 +380,8 @@ class ServerCloud(Cloud):
         "freeze-server": (1, _freeze_server),
         "partition": (3, _partition),
         "fail-link": (4, _fail_link),
+        "relapse": (4, _relapse),
+        "change-image": (1.5, lambda cloud, rng: cloud._images.change(rng)),
         "long-outage": (0.3, _long_outage),
         "recover": (2, lambda cloud, _: cloud._recover()),
         "flip-bit": (2, lambda cloud, rng: cloud._inflict(FLIPPED_BIT, rng)),

@@ -24,11 +24,26 @@ from plasmacloud.sim.cloud.store import MemoryStore
 _RETRANSMIT_S = 0.2
 
 
+class RequestDelay:
+    """Holds back the Nth request of a client for a few seconds, so that rivals and faults fall between two requests."""
+
+    def __init__(self, rng: random.Random) -> None:
+        self._count, self._lasts_s = int(40 ** rng.random() ** 0.7), rng.uniform(0.5, 3.0)
+        self.on_begin: Callable[[], object] = lambda: None
+
+    async def before_request(self) -> None:
+        self._count -= 1
+        if not self._count:
+            self.on_begin()
+            await asyncio.sleep(self._lasts_s)
+
+
 class Route(NamedTuple):
     """The path between one client and the store. Without a delay, a call returns without yielding to the loop."""
 
     is_open: Callable[[], bool] = lambda: True
     delay_s: Callable[[], float] = float
+    request_delay: RequestDelay | None = None
 
 
 class StoreClient(Client):
@@ -80,6 +95,8 @@ class _Channel:
         return _WatchStream(self)
 
     async def unary(self, path: str, body: bytes, *, timeout: float, metadata: Metadata = ()) -> bytes:
+        if self.route.request_delay is not None:
+            await self.route.request_delay.before_request()
         loop, boot = asyncio.get_running_loop(), self._boot
         outcome: asyncio.Future[bytes | RpcError] = loop.create_future()
 

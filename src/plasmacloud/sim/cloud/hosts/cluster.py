@@ -57,8 +57,6 @@ class HostCloud(ServerCloud):
         self._backups: list[Backup] = []
         self._frozen: list[Process] = []
         self._is_aimed = False
-        self.has_old_records = False
-        """Whether the store has been restored or put back."""
         # Most faults end within the default delay, and would never race with a restart. A step changes the delay.
         self.store.execute("Put", put(RESTART_DELAY_KEY, RestartDelay(delay_s=0).record).message().SerializeToString())
 
@@ -116,7 +114,8 @@ class HostCloud(ServerCloud):
 
         async def run() -> None:
             try:
-                await asyncio.wait_for(request(self._client), _COMMAND_S)
+                async with self.connect_command() as client:
+                    await asyncio.wait_for(request(client), _COMMAND_S)
             except (PlasmaError, TimeoutError) as error:
                 self.kernel.trace.note("operator", f"the command has failed: {error}")
 
@@ -352,11 +351,12 @@ class HostCloud(ServerCloud):
         self._end_faults()
         self._down_until_s.clear()
 
-    async def _recover(self) -> None:
+    async def _recover(self, *, only_guests: bool = False) -> None:
         self.end_faults_and_power_on()
         tidying = asyncio.create_task(operators.keep_undoing(self))
         await self._expect("vm-runs", lambda: self.stopped_vm(self.oracles) or self._unregistered())
-        await super()._recover()
+        if not only_guests:
+            await super()._recover()
         tidying.cancel()
 
     def _waiting_guest(self) -> str:

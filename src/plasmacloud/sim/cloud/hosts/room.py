@@ -21,7 +21,9 @@ _DELAYS_S: Final = (15, 15, 15, 30)
 _SETTLE_S: Final = 30.0
 """Earlier steps have had their effect by then, and so has the fault under test."""
 _RESUME_S: Final = 10.0
+_COMMANDS_END_S: Final = 10.0
 _SECOND_CABLE_S: Final = 2.0
+_BRIEF_S: Final = 6.0
 _LATE_PORTS_S: Final = (0.0, 0.0, 2.0, 33.0, 50.0)
 
 _Fault = Callable[["HostCloud", random.Random, int], Awaitable[str]]
@@ -33,11 +35,12 @@ def _harmless(fault: _Fault) -> Action:
     async def step(cloud: "HostCloud", rng: random.Random) -> str:
         client = StoreClient(cloud.store)
         cloud.end_faults_and_power_on()
+        await asyncio.sleep(_COMMANDS_END_S)
         if not (delay_s := (await failover.read_settings(client)).restart_delay_s):
             await failover.set_restart_delay(client, delay_s := rng.choice(_DELAYS_S))
-        await asyncio.sleep(_SETTLE_S)
-        before = _undisturbed_guests(cloud)
-        choice = await fault(cloud, rng, delay_s)
+        await asyncio.sleep(_SETTLE_S - _COMMANDS_END_S)
+        degraded, before = await cloud.degrade(rng), _undisturbed_guests(cloud)
+        choice = await fault(cloud, rng, delay_s) + degraded
 
         def problem() -> str:
             for name, guest in before.items():
@@ -89,18 +92,26 @@ async def _replug_cable(cloud: "HostCloud", rng: random.Random, delay_s: int) ->
 
 
 async def _reboot_switch(cloud: "HostCloud", rng: random.Random, _delay_s: int) -> str:
-    """Cut all links, however many each host has. Some ports then forward late, as under spanning tree."""
+    """Cut all links, however many each host has. Some ports then forward late, as under spanning tree.
+
+    A late port may first forward for a moment, and be blocked again while the switches agree on a topology.
+    """
     lasts_s, connected = rng.choice((8, 30, 120)), {cloud.store_machine}
-    ports = sorted((rng.choice(_LATE_PORTS_S), number) for number in range(len(cloud.hosts)))
+    ports = [(rng.choice(_LATE_PORTS_S), number) for number in range(len(cloud.hosts))]
+    brief = [number for late_s, number in ports if late_s > _BRIEF_S and rng.random() < 0.5]
+    toggles = sorted([*ports, *((at_s, it) for it in brief for at_s in (0.0, rng.uniform(1, _BRIEF_S)))])
     _connect(cloud, set())
     cloud.store.stop()  # Its members have lost each other.
     await asyncio.sleep(lasts_s)
     cloud.store.start()
-    for (earlier_s, _), (late_s, number) in itertools.pairwise([(0.0, -1), *ports]):
+    for (earlier_s, _), (late_s, number) in itertools.pairwise([(0.0, -1), *toggles]):
         await asyncio.sleep(late_s - earlier_s)
-        connected.add(cloud.hosts[number].machine)
+        connected ^= {cloud.hosts[number].machine}
         _connect(cloud, connected)
-    return f"for {lasts_s} s, with " + ", ".join(f"{cloud.hosts[it].name} {late_s:g} s late" for late_s, it in ports)
+    late = (
+        f"{cloud.hosts[it].name} {late_s:g} s late{' after a brief return' * (it in brief)}" for late_s, it in ports
+    )
+    return f"for {lasts_s} s, with {', '.join(late)}"
 
 
 async def _set_restart_delay(cloud: "HostCloud", rng: random.Random) -> str:

@@ -47,11 +47,12 @@ _LOCAL_STEPS = (
     *("burst", "power-cut", "power-cut-all", "kill-server", "stop-server", "partition", "slow-drive", "hang-drive"),
     *("fill-drive", "isolate-host", "stop-store", "migrate", "restart-vm", "start-vm", "cut-at-sync"),
     *("fail-at-sync", "fail-drive", "flip-bit", "bad-sector", "hot-plug", "lose-store-packets", "slow-store"),
+    "relapse",
 )
 
 
 class _Site(HostCloud):
-    operations = tuple(kind for kind in HostCloud.operations if kind not in ("snapshot", "drain"))
+    operations = tuple(kind for kind in HostCloud.operations if kind not in ("snapshot", "drain", "change-image"))
 
     def __init__(self, kernel: Kernel, prefix: str, qemus: Guests) -> None:
         super().__init__(kernel, prefix, qemus)

@@ -117,7 +117,9 @@ class UpsCloud(HostCloud):
         roles.needed = EVERYTHING
         machine.spawn("supervisor", lambda: self._follow_peers(name, intent))
         stopping = asyncio.create_task(self._stop_roles(machine, roles))
-        await self.eventually("stop-ends", lambda: "" if stopping.done() else f"{name} is still stopping", _STOP_S)
+        now_s = self.kernel.world.now_s  # A reboot also waits for a storage server that is out.
+        within_s = _STOP_S + max([0.0, *(it - now_s for it in self._down_until_s.values() if it < math.inf)])
+        await self.eventually("stop-ends", lambda: "" if stopping.done() else f"{name} is still stopping", within_s)
         stopping.result()
         self.kernel.trace.note(name, "is off")
         machine.power_off(rng)
@@ -149,9 +151,14 @@ class UpsCloud(HostCloud):
 
     # Steps
 
+    async def _prepare(self, rng: random.Random) -> str:
+        """Wait until the guests run. Their disks may still be recovering from the previous step, or lose a replica."""
+        await self._recover(only_guests=rng.random() < 0.4)
+        return await self.degrade(rng)
+
     async def _power_off_all(self, rng: random.Random, *, is_dark: bool) -> str:
         """Check that every guest that can still write shuts down, and that all run again after the boot."""
-        await self._recover()
+        before = await self._prepare(rng)
         names, interval_s = rng.sample(list(self._machines), len(self._machines)), rng.choice(_INTERVALS_S)
         delays_s = list(itertools.accumulate(rng.choice((0.0, interval_s, interval_s)) for _ in names))
         doomed = self._guests_with_remote_primary() if is_dark else []
@@ -177,8 +184,7 @@ class UpsCloud(HostCloud):
         await asyncio.gather(*(self._boot_machine(name, rng.choice((0.0, 1.0, _BOOT_S))) for name in names))
         await asyncio.sleep(3.0)
         await self._client.delete(REPLICA_HOLD)
-        await self._recover()
-        return ", ".join(f"{name} at {at_s:g} s" for name, at_s in zip(names, delays_s, strict=True))
+        return ", ".join(f"{name} at {at_s:g} s" for name, at_s in zip(names, delays_s, strict=True)) + before
 
     def _guests_with_remote_primary(self) -> list[object]:
         primaries = {oracle.name: servers[0].machine for _, oracle, servers in storage_steps.replicas(self)}
@@ -186,20 +192,19 @@ class UpsCloud(HostCloud):
 
     async def _stop_unplugged_machine(self, rng: random.Random) -> str:
         """Stop a host whose VMs restart elsewhere. Its cable may return in the middle of the isolated shutdowns."""
-        await self._recover()
+        before = await self._prepare(rng)
         name, unplugged_s = self.choose_host(rng).name, rng.uniform(20, 45)
         for other in (self.store_machine, *self._machines.values()):
             self.kernel.network.cut(self._machines[name], other)
         self._loop.call_later(unplugged_s, self.kernel.network.heal_all)
         await self._stop_machine(name, Intent.POWER_OFF, rng.choice((0, 4, 15)), rng)
         await self._boot_machine(name, _BOOT_S)
-        await self._recover()
-        return f"{name}, unplugged for {unplugged_s:.1f} s"
+        return f"{name}, unplugged for {unplugged_s:.1f} s{before}"
 
     async def _reboot_machines(self, rng: random.Random) -> str:
         """Reboot one or two machines without looking at the status. No guest that can migrate may restart."""
-        await self._recover()
-        names, before = rng.sample(list(self._machines), rng.choice((1, 2, 2))), self.guests()
+        before = await self._prepare(rng)
+        names, guests = rng.sample(list(self._machines), rng.choice((1, 2, 2))), self.guests()
 
         async def reboot(name: str) -> None:
             await self._stop_machine(name, Intent.REBOOT, rng.choice((0, 4, 15)), rng)
@@ -209,11 +214,11 @@ class UpsCloud(HostCloud):
         await self._recover()
         if self._policy is HostStop.MIGRATE:
             self.note("overlapping-reboots" if len(names) > 1 else "single-reboot")
-            if self.guests() != before:
+            if self.guests() != guests:
                 raise Violation(
                     "no-needless-restart", f"a guest has restarted during the reboot of {' and '.join(names)}"
                 )
-        return ", ".join(names)
+        return ", ".join(names) + before
 
     step_counts = (2, 3)
     essential = ("ups",)

@@ -1,7 +1,10 @@
-"""Records which statements of the product a run reaches, and sums that up for a campaign.
+"""Records which statements and conditions of the product a run reaches, and sums that up for a campaign.
 
 A tracer would double the cost of a run. Instead, a worker compiles these modules with one assignment before each
 statement of a function, which changes neither their line numbers nor a run's trace hash.
+
+A statement counts as reached even if one of its terms has never decided anything. So each term of a condition also has
+two flags, for being true and for being false. They are numbered after the lines of their file, and steer as lines do.
 """
 
 import ast
@@ -17,19 +20,25 @@ from typing import Any, NamedTuple
 import plasmacloud
 
 COMPONENTS = {
-    "storage": ("vmc/storage/builtin/",),
+    "storage": ("vmc/storage/builtin/", "vmc/storage/shared/disks/"),
     "controller": ("vmc/controller/",),
     "host": ("vmc/host/",),
     "sites": ("vmc/sites/",),
+    "machine stops": (
+        *("cluster/supervisor/peer_wait", "cluster/supervisor/policy", "cluster/supervisor/stop_"),
+        "vmc/model/last_replicas",
+    ),
     "VM backups": (
         *("backup/chunks/", "backup/creation", "backup/folder", "backup/integrity", "backup/pruning"),
         *("backup/reading", "backup/retention", "backup/services/d", "backup/services/restore", "backup/services/v"),
+        *("backup/holds", "backup/services/feeder", "backup/services/live_restore"),
+        *("backup/management/copy", "backup/management/deletion"),
     ),
 }
 """The beginnings of the paths of each component's modules."""
 _PACKAGE = Path(plasmacloud.__file__).parent
 _PREFIXES = tuple(f"{_PACKAGE}/{prefix}" for prefixes in COMPONENTS.values() for prefix in prefixes)
-_FLAGS = "__reached__"
+_FLAGS, _TERM = "__reached__", "__term__"
 _flags: dict[str, bytearray] = {}  # by file and line: whether a statement that begins there was reached
 
 Line = tuple[str, int]
@@ -64,17 +73,45 @@ def _flag(statement: ast.stmt) -> ast.stmt:
     return ast.Assign([target], ast.Constant(1, **at), **at)
 
 
-class _Loader(importlib.machinery.SourceFileLoader):
-    def get_code(self, fullname: str) -> CodeType:
-        tree = ast.parse(self.get_data(self.path))
-        for _, block in _blocks(tree):
-            block[:] = [new for old in block for new in ((_flag(old), old) if _counts(old) else (old,))]
-        return compile(tree, self.path, "exec", dont_inherit=True)
+def _flag_terms(tree: ast.Module, count: int) -> int:
+    """Number the terms of ``and``, ``or`` and conditional expressions from ``count`` on, and return the new count."""
 
+    def flagged(term: ast.expr) -> ast.expr:
+        nonlocal count
+        if isinstance(term, ast.BoolOp):
+            return term
+        at: dict[str, Any] = {"lineno": term.lineno, "col_offset": 0}
+        count += 2
+        return ast.Call(ast.Name(_TERM, ast.Load(), **at), [ast.Constant(count - 2, **at), term], [], **at)
+
+    for node in list(ast.walk(tree)):
+        if isinstance(node, ast.BoolOp):
+            node.values = list(map(flagged, node.values))
+        elif isinstance(node, ast.IfExp):
+            node.test = flagged(node.test)
+    return count
+
+
+def instrumented(source: bytes, path: str, scope: dict[str, Any]) -> tuple[CodeType, bytearray]:
+    """Return a module's code and the flags that it sets. The code must run in ``scope``."""
+    tree = ast.parse(source)
+    flags = bytearray(_flag_terms(tree, source.count(b"\n") + 2))
+    for _, block in _blocks(tree):
+        block[:] = [new for old in block for new in ((_flag(old), old) if _counts(old) else (old,))]
+
+    def note_term(number: int, value: object) -> object:
+        flags[number + 1 if value else number] = 1
+        return value
+
+    scope.update({_FLAGS: flags, _TERM: note_term})
+    return compile(tree, path, "exec", dont_inherit=True), flags
+
+
+class _Loader(importlib.machinery.SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
-        flags = bytearray(self.get_data(self.path).count(b"\n") + 2)
-        vars(module)[_FLAGS] = _flags[str(Path(self.path).relative_to(_PACKAGE))] = flags
-        super().exec_module(module)
+        code, flags = instrumented(self.get_data(self.path), self.path, vars(module))
+        _flags[str(Path(self.path).relative_to(_PACKAGE))] = flags
+        exec(code, vars(module))
 
 
 class _Finder:
@@ -93,7 +130,7 @@ def instrument() -> None:
 
 
 def reached_lines() -> dict[str, list[int]]:
-    """Return the lines that this process has reached, by file."""
+    """Return the lines and the outcomes of terms that this process has reached, by file."""
     return {file: [line for line, flag in enumerate(flags) if flag] for file, flags in _flags.items() if any(flags)}
 
 
