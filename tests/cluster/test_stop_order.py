@@ -15,8 +15,8 @@ from plasmacloud.cluster.supervisor.machine_state import MachineState, RoleRepor
 from plasmacloud.cluster.supervisor.policy import RoleState, Start, Stop, Supervision
 from plasmacloud.cluster.supervisor.stop_rule import is_cluster_stop, needed_roles
 from plasmacloud.operations.maintenance.machine import ResyncWatch
-from plasmacloud.operations.maintenance.shutdown import start_order
 from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.start_order import start_waves
 from plasmacloud.vmc.model.storage_records import DiskServer, ResyncProgress
 
 ROLES = ("store", "cluster", "pool", "host")
@@ -70,7 +70,7 @@ def test_a_halt_does_not_outlive_its_supervisor(tmp_path: Path) -> None:
 def test_dependencies_come_before_priorities_and_cycles_do_not_block() -> None:
     vms = {"web": (9, "db"), "db": (0, "gone"), "dns": (5, ""), "x": (0, "y"), "y": (0, "x")}
     specs = [VmSpec(name=name, uuid="", image="", priority=p, after=(first,)) for name, (p, first) in vms.items()]
-    assert start_order(specs) == [["dns"], ["db"], ["web"], ["x", "y"]]
+    assert [[spec.name for spec in wave] for wave in start_waves(specs)] == [["dns"], ["db"], ["web"], ["x", "y"]]
 
 
 def test_a_resync_that_starts_over_makes_no_progress() -> None:

@@ -1,8 +1,13 @@
 """Start dependencies, priorities and spread groups."""
 
+import pytest
+from msgspec.structs import replace
 from vm_cluster import Cluster
 
 from plasmacloud.vmc.controller.next_step import Rules
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.devices import GuestStatus
+from plasmacloud.vmc.model.start_order import DEPENDENCY_WAIT_S
 
 
 def order_of_starts(cluster: Cluster, look_s: float = 0.3) -> list[str]:
@@ -168,3 +173,60 @@ def test_reducing_memory_frees_capacity_only_after_a_restart() -> None:
     cluster.order("web", restarts=1)
     cluster.settle()
     assert cluster.where() == {"db": "running h1", "web": "running h1"}
+
+
+def report_health(cluster: Cluster, name: str, health: str) -> None:
+    cluster.put(records.REPORTS + name, replace(cluster.vm(name).report, guest=GuestStatus(health=health)))
+
+
+def booting_database(**settings) -> Cluster:
+    cluster = Cluster(hosts=1)
+    cluster.launch("db", health_check="agent", **settings)
+    cluster.launch("app", after=("db",))
+    cluster.settle()
+    return cluster
+
+
+def test_a_vm_waits_for_the_health_check_of_its_dependency_also_in_a_failover() -> None:
+    cluster = booting_database()
+    for host in ("h1", "h2"):
+        assert cluster.reason("app").endswith("db must pass its health check first")
+        report_health(cluster, "db", "starting")
+        cluster.settle(after_s=DEPENDENCY_WAIT_S - 10)
+        assert cluster.where()["db"] == f"running {host}" != cluster.where()["app"]
+        report_health(cluster, "db", "healthy")
+        cluster.settle()
+        assert cluster.where()["app"] == f"running {host}"
+        cluster.boot("h2")
+        cluster.lose("h1")
+        cluster.settle(after_s=70)
+
+
+def test_a_health_check_that_never_passes_delays_a_vm_for_a_limited_time() -> None:
+    cluster = booting_database()
+    assert cluster.controller.decide(cluster.store.view, cluster.now_s).again_in_s <= DEPENDENCY_WAIT_S
+    cluster.settle(after_s=DEPENDENCY_WAIT_S)
+    cluster.launch("later", after=("db",))
+    cluster.settle()
+    assert cluster.where() == dict.fromkeys(("app", "db", "later"), "running h1")
+
+
+@pytest.mark.parametrize("change", [{"paused": True}, {"running": False}, {"health_check": ""}])
+def test_a_dependency_that_cannot_pass_its_check_any_more_releases_a_vm(change) -> None:
+    cluster = booting_database()
+    cluster.order("db", **change)
+    cluster.settle()
+    assert cluster.where()["app"] == "running h1"
+
+
+def test_a_vm_waits_for_a_dependency_that_restarts() -> None:
+    cluster = Cluster(hosts=1)
+    cluster.launch("db")
+    cluster.settle()
+    cluster.order("db", restarts=1)
+    cluster.decide()
+    cluster.launch("app", after=("db",))
+    cluster.decide()
+    assert cluster.reason("app") == "db must restart first"
+    cluster.settle()
+    assert cluster.where()["app"] == "running h1"

@@ -18,13 +18,13 @@ from plasmacloud.vmc.model.network_names import ip_address, network_of, nics_of,
 from plasmacloud.vmc.model.records import Owner, Phase, VmSpec, Volume
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.model.site_roles import Role, SiteLink, after_report, with_survivors
+from plasmacloud.vmc.model.start_order import in_start_order
 from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.service.visibility import _visible_value
 from plasmacloud.vmc.service.vms import VmError
 from plasmacloud.vmc.sites import operations, records, rehearsal, standbys
 from plasmacloud.vmc.sites.capacity import unplaceable
 from plasmacloud.vmc.sites.peer import SiteAddress
-from plasmacloud.vmc.sites.promotion import in_start_order
 from plasmacloud.vmc.sites.status import site_status
 from plasmacloud.vmc.sites.transfer import Throttle
 from plasmacloud.vmc.storage.builtin.decisions.site_steps import may_start

@@ -61,6 +61,7 @@ class Selection(NamedTuple):
 
     def resolve(self, settings: CloudSettings, inventory: "Inventory", *, only_running: bool) -> list[str]:
         """Return the full names in start order. Raises `NoSuchVm`. A tag never selects another project's VMs."""
+        from plasmacloud.vmc.model.start_order import in_start_order
         from plasmacloud.vmc.service.vms import NoSuchVm, no_such_vm
 
         specs = {
@@ -78,11 +79,7 @@ class Selection(NamedTuple):
             )
         for unknown in (name for name in names if name not in specs):
             raise no_such_vm(unknown, specs)
-        pending, ordered = sorted(dict.fromkeys(names), key=lambda name: -specs[name].priority), []
-        while pending:
-            ordered.append(next((name for name in pending if set(specs[name].after).isdisjoint(pending)), pending[0]))
-            pending.remove(ordered[-1])
-        return ordered
+        return [spec.name for spec in in_start_order(specs[name] for name in names)]
 
 
 class Batch:

@@ -28,6 +28,7 @@ from plasmacloud.vmc.model.records import (
     Phase,
     VmSpec,
 )
+from plasmacloud.vmc.model.start_order import DEPENDENCY_WAIT_S, start_waves
 from plasmacloud.vmc.model.storage_records import REPLICA_HOLD
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.vms.errors import NotPrimary
@@ -42,17 +43,6 @@ class Incomplete(PlasmaError):
     """The shutdown or start is partly done."""
 
     exit_code = ExitCode.INCOMPLETE
-
-
-def start_order(specs: Iterable[VmSpec]) -> list[list[str]]:
-    """Group VMs into waves: each VM comes after its dependencies, and otherwise after those of a higher priority."""
-    waiting, waves = {spec.name: spec for spec in specs}, []
-    while waiting:
-        free = [spec for spec in waiting.values() if not waiting.keys() & spec.after] or list(waiting.values())
-        highest = max(spec.priority for spec in free)
-        waves.append(sorted(spec.name for spec in free if spec.priority == highest))
-        waiting = {name: spec for name, spec in waiting.items() if name not in waves[-1]}
-    return waves
 
 
 class ClusterPower:
@@ -97,21 +87,25 @@ class ClusterPower:
         if problem:  # otherwise the machines release it themselves
             await self._client.delete(REPLICA_HOLD)
         vms = (await vm_service.read_inventory(self._client)).vms
-        waves = start_order(spec for name in names if name in vms and (spec := vms[name].spec) and not spec.deleted)
+        waves = start_waves(spec for name in names if name in vms and (spec := vms[name].spec) and not spec.deleted)
         late = []
         async with recording(self._client, "startup", "cluster", "cluster") as task:
+            for wave in waves:  # The controller makes each VM wait for its dependencies, as after a power cut.
+                task.tee(self._say)(f"starting {', '.join(_names(wave))}")
+                for spec in (spec for spec in wave if not spec.running):
+                    # A guest that is still shutting down gets only its usual timeout, and then counts as running.
+                    await vm_service.stop(self._client, spec.name, force=spec.force)
+                    with contextlib.suppress(NotPrimary):
+                        await vm_service.start(self._client, spec.name)
             for wave in waves:
-                task.tee(self._say)(f"starting {', '.join(wave)}")
-                for name in wave:
-                    if (spec := vms[name].spec) is not None and not spec.running:
-                        # A guest that is still shutting down gets only its usual timeout, and then counts as running.
-                        await vm_service.stop(self._client, name, force=spec.force)
-                        with contextlib.suppress(NotPrimary):
-                            await vm_service.start(self._client, name)
-                stopping = [it for name in wave if (it := vms[name].spec) and _phase(vms[name]) is Phase.STOPPING]
+                if checked := _checked_dependencies(wave, vms):
+                    self._say(f"waiting for the health check of {', '.join(checked)}")
+                stopping = [spec for spec in wave if _phase(vms[spec.name]) is Phase.STOPPING]
                 shutdown_s = max((spec.guest_timeout_s(DEFAULT_STOP_TIMEOUT_S) for spec in stopping), default=0.0)
                 late += await self._wait_for_vms(
-                    wave, lambda vm: _phase(vm) is Phase.RUNNING or _is_taken_over(vm), within_s + shutdown_s
+                    _names(wave),
+                    lambda vm: _phase(vm) is Phase.RUNNING or _is_taken_over(vm),
+                    within_s + shutdown_s + (DEPENDENCY_WAIT_S if checked else 0.0),
                 )
             task.result = "started the VMs"
             if late:
@@ -122,7 +116,7 @@ class ClusterPower:
         vms = (await vm_service.read_inventory(self._client)).vms
         if taken_over := [name for name in names if name in vms and _is_taken_over(vms[name])]:
             self._say(f"the other site has taken over {', '.join(taken_over)}; see `plasma site status`")
-        return [name for wave in waves for name in wave if name not in taken_over]
+        return [name for wave in waves for name in _names(wave) if name not in taken_over]
 
     async def _find_machines(self, *, force: bool) -> dict[str, str]:
         listed = await list_machines(self._client)
@@ -149,7 +143,7 @@ class ClusterPower:
             if vm.spec is not None and not vm.spec.deleted
             if vm.name in earlier or (vm.spec.running and not _has_ended(vm))
         ]
-        waves = start_order(specs)
+        waves = [_names(wave) for wave in start_waves(specs)]
         await self._client.put(SHUTDOWN, msgspec.json.encode([name for wave in waves for name in wave]))
         for wave in reversed(waves):
             self._say(f"stopping {', '.join(wave)}")
@@ -208,6 +202,16 @@ class ClusterPower:
 
         accepted = await asyncio.gather(*map(accepts, machines.values()))
         return [name for name, done in zip(machines, accepted, strict=True) if not done]
+
+
+def _names(wave: Iterable[VmSpec]) -> list[str]:
+    return sorted(spec.name for spec in wave)
+
+
+def _checked_dependencies(wave: Iterable[VmSpec], vms: Mapping[str, Vm]) -> list[str]:
+    """Return the dependencies of these VMs that have a health check."""
+    specs = (vms[name].spec for name in {first for spec in wave for first in spec.after} & vms.keys())
+    return _names(spec for spec in specs if spec is not None and spec.health_check)
 
 
 def _phase(vm: Vm) -> Phase:

@@ -24,7 +24,7 @@ from plasmacloud.vmc.controller.observed_times import Moment, ObservedDurations
 from plasmacloud.vmc.controller.ownership import OwnerEditor
 from plasmacloud.vmc.controller.placement import Choice, HostCapacity, place
 from plasmacloud.vmc.controller.replica_gate import hosts_with_disk
-from plasmacloud.vmc.controller.start_order import held_back
+from plasmacloud.vmc.controller.start_gate import StartGate
 from plasmacloud.vmc.model.failover_settings import FailoverSettings
 from plasmacloud.vmc.model.host_health import AGENT, affecting
 from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
@@ -41,8 +41,9 @@ _IDLE_TICK_S: Final = 5.0
 class Evacuations:
     """Decides the next step of all evacuations. Call `observe` first in every round of the controller."""
 
-    def __init__(self, rules: Rules) -> None:
+    def __init__(self, rules: Rules, starts: StartGate) -> None:
         self._rules = rules
+        self._starts = starts
         self._durations: ObservedDurations[tuple[str, str, str, int]] = ObservedDurations(2 * _TICK_S)
         self._ages_s: dict[tuple[str, str, str], float] = {}
         self._resumes: ObservedDurations[str] = ObservedDurations(2 * _TICK_S)
@@ -138,7 +139,7 @@ class Evacuations:
         among = hosts_with_disk(inventory, vm)
         choices = place([replace(demand, among=among) for demand in demands(inventory, {vm.name: ""})], targets)
         choice = choices.get(vm.name)
-        if choice is None or not choice.host or held_back(inventory, choices, self._rules.starts_at_once):
+        if choice is None or not choice.host or self._starts.held_back(inventory, choices):
             return None
         return choice
 

@@ -485,7 +485,12 @@ class VmSettings(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     ] = 0
     after: Annotated[
         tuple[str, ...],
-        Setting("Start after", "VMs to start first if they also need starting.", Group.AVAILABILITY, metavar="NAME"),
+        Setting(
+            "Start after",
+            "VMs that must be up first, if they are starting too. Their health checks get up to five minutes to pass.",
+            Group.AVAILABILITY,
+            metavar="NAME",
+        ),
     ] = ()
     spread: Annotated[
         str,

@@ -17,6 +17,7 @@ from plasmacloud.vmc.model.invariants import Grounds
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
 from plasmacloud.vmc.model.records import ALIVE, OWNERS, REPORTS, VMS, VmSpec
 from plasmacloud.vmc.model.site_roles import ACTIVE, FORMER, PASSIVE, SOURCES, TOMBSTONES, Event, Role, SiteLink
+from plasmacloud.vmc.model.start_order import in_start_order
 from plasmacloud.vmc.model.store_identity import (
     read_store_id,
 )
@@ -27,7 +28,6 @@ from plasmacloud.vmc.sites import records, standbys
 from plasmacloud.vmc.sites.capacity import unplaceable
 from plasmacloud.vmc.sites.pairing import PeerRecord, change_settings
 from plasmacloud.vmc.sites.peer import Peer
-from plasmacloud.vmc.sites.promotion import in_start_order
 from plasmacloud.vmc.sites.records import (
     Replicated,
     ReportedVm,

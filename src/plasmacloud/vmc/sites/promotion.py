@@ -2,7 +2,6 @@
 
 import asyncio
 import time
-from collections.abc import Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -12,6 +11,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.waiting import wait_until
 from plasmacloud.vmc.model.records import DEFAULT_STOP_TIMEOUT_S, VmSpec
 from plasmacloud.vmc.model.site_roles import Event, Role, after
+from plasmacloud.vmc.model.start_order import in_start_order
 from plasmacloud.vmc.sites import standbys
 from plasmacloud.vmc.sites.follower import Site
 from plasmacloud.vmc.sites.local_disk import open_disk_channel
@@ -74,7 +74,7 @@ async def _wait_for_turn(site: Site, spec: VmSpec) -> None:
         links = (site.specs[uuid].site for uuid in earlier.keys() & site.specs.keys())
         return not any(link is not None and link.role is Role.PROMOTING for link in links)
 
-    order = in_start_order(list((site.specs | {spec.uuid: spec}).values()))
+    order = in_start_order((site.specs | {spec.uuid: spec}).values())
     earlier, names, priority = dict[str, VmSpec](), set(spec.after), spec.priority
     for each in reversed(order[: order.index(spec)]):
         if each.name in names or each.priority > priority:  # What it waits for delays this VM too.
@@ -93,16 +93,3 @@ def _as_primary(spec: VmSpec) -> VmSpec:
     assert spec.site is not None
     link = after(spec.site, Event.SEALED, has_run=True, saves_unsent=False, comparison="")
     return replace(standbys.with_link(spec, link), last_rollback=f"0:{link.promotions[-1]}")
-
-
-def in_start_order(specs: Sequence[VmSpec]) -> list[VmSpec]:
-    """Return the VMs by priority, each after its dependencies."""
-    left = {spec.name: spec for spec in sorted(specs, key=lambda spec: -spec.priority)}
-
-    def visit(name: str) -> Iterator[VmSpec]:
-        if (spec := left.pop(name, None)) is not None:
-            for first in spec.after:
-                yield from visit(first)
-            yield spec
-
-    return [spec for name in list(left) for spec in visit(name)]
