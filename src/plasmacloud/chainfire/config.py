@@ -8,6 +8,7 @@ import msgspec
 
 from plasmacloud.base.address import Address, is_loopback, parse_address
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.moved_hosts import parse_moves
 from plasmacloud.base.units import format_duration
 from plasmacloud.chainfire.auth.token_options import AuthOptions
 from plasmacloud.chainfire.client_limits import ClientLimits
@@ -83,6 +84,8 @@ class ServerConfig(msgspec.Struct, frozen=True):
     """Client addresses besides ``listen_client``, each with whether it uses TLS."""
     listen_metrics: tuple[tuple[Address, bool], ...] = ()
     """Addresses that serve only metrics and health checks, each with whether it uses TLS."""
+    moves: dict[str, str] = {}
+    """The new hosts of members that may still be registered at their old ones."""
     needs_users_on: Address | None = None
     """A client address that other machines reach without a certificate. The member starts only if users are enabled."""
 
@@ -134,6 +137,7 @@ def make_config(
     wal_dir: Path | None = None,
     more_clients: Sequence[tuple[Address, bool]] = (),
     listen_metrics: Sequence[tuple[Address, bool]] = (),
+    moved: Sequence[str] = (),
 ) -> ServerConfig:
     """Validate the settings and return the configuration.
 
@@ -205,6 +209,7 @@ def make_config(
         more_clients=tuple(more_clients),
         needs_users_on=public[0] if public and not (insecure or security.client_auth) else None,
         listen_metrics=tuple(listen_metrics),
+        moves=parse_moves(moved),
     )
 
 

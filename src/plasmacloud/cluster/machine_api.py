@@ -32,6 +32,7 @@ from plasmacloud.cluster.member_routes import MEMBER_ROUTES, MEMBERS_ONLY, LazyA
 from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.registration import (
     Machine,
+    keep_address,
     keep_certificate,
     keep_endpoints,
     keep_leader_off_witness,
@@ -232,6 +233,7 @@ async def serve(client: Client, machine: Machine, access: Access, *, insecure: b
             asyncio.create_task(keep_registered(client, machine)),
             asyncio.create_task(MachineChecks(client, machine).run()),
             asyncio.create_task(keep_endpoints(client, machine)),
+            asyncio.create_task(keep_address(client, machine)),
             asyncio.create_task(keep_leader_off_witness(client, machine)),
             asyncio.create_task(keep_link_peers(client, machine)),
             asyncio.create_task(keep_release_level(client)),

@@ -24,6 +24,7 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.machine_roster import roster_file
 from plasmacloud.base.files.toml_file import read_toml
+from plasmacloud.base.moved_hosts import parse_moves
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.units import parse_duration, parse_size
 from plasmacloud.base.validation import InvalidValue, convert
@@ -51,6 +52,8 @@ class MachineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The directory with ``ca.crt``, ``NAME.crt`` and ``NAME.key``. If set, all servers use TLS."""
     endpoints: tuple[str, ...] = ()
     """The initial store endpoints."""
+    moved: tuple[str, ...] = ()
+    """The ``OLD=NEW`` addresses of a cluster that has moved. They matter only while the store has an old one."""
     insecure: bool = False
     """Whether the network is trusted to carry unencrypted traffic."""
     logs: Literal["auto", "journal", "files"] = "auto"
@@ -145,6 +148,10 @@ def _check(machine: MachineConfig, given: Mapping[str, Any]) -> list[str]:
     for key, value in (("data-dir", machine.data_dir), ("pki", machine.pki)):
         if key in given and not Path(value).is_absolute():
             mistakes.append(f"{key}: {value!r} must be an absolute path")
+    try:
+        parse_moves(machine.moved)
+    except ConfigError as error:
+        mistakes.append(f"moved: {error}")
     for key, parse, value in (
         ("log-size", parse_size, machine.log_size),
         ("min-failure-timeout", parse_duration, machine.min_failure_timeout or "0s"),

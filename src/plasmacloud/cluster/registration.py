@@ -15,6 +15,7 @@ import msgspec
 
 from plasmacloud import __version__
 from plasmacloud.base import pki
+from plasmacloud.base.address import parse_address
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
@@ -29,6 +30,7 @@ from plasmacloud.cluster.closing import SIGN_IN_ROLES, follow_roster
 from plasmacloud.cluster.links.service import LinkService
 from plasmacloud.cluster.membership.assignments import adjust_members
 from plasmacloud.cluster.membership.local_member import follow_assignment
+from plasmacloud.cluster.own_address import record_move
 from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.cluster.replica_hold import release_when_back
 from plasmacloud.cluster.store_discovery import StoreDiscovery
@@ -54,6 +56,8 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
     run_dir: Path
     pki: Path | None
     links: LinkService | None = None
+    moves: dict[str, str] = {}
+    """The new addresses of a cluster that has moved, by the old ones."""
     encrypted: dict[str, bool] = {}
     """`MachineChecks` keeps this up to date, because a failing drive must not delay the status."""
     drive_conditions: list[Condition] = []
@@ -145,8 +149,18 @@ async def _tell(client: Client, machine: Machine, lease: Lease) -> None:
 
 async def keep_endpoints(client: Client, machine: Machine) -> None:
     """Rewrite the endpoints file whenever the store's membership changes, until cancelled."""
-    discovery = StoreDiscovery(machine.run_dir, machine.tls)
+    discovery = StoreDiscovery(machine.run_dir, machine.tls, machine.moves)
     await _persist("cannot list the members of the store", lambda: discovery.follow(client), _AGAIN_S)
+
+
+async def keep_address(client: Client, machine: Machine) -> None:
+    """Record the address of a machine that has moved, also after a restore of the store, until cancelled."""
+    if (address := parse_address(machine.url).host) in machine.moves.values():
+        await _persist(
+            "cannot record this machine's new address",
+            lambda: record_move(client, machine.name, address, machine.moves),
+            _LOOK_S,
+        )
 
 
 async def keep_release_level(client: Client) -> None:

@@ -70,6 +70,10 @@ def _sign_in(machine: MachineConfig) -> Flags:
     return {"iam": True} if machine.closed else {}
 
 
+def _moved(machine: MachineConfig) -> Flags:
+    return {"moved": list(machine.moved)} if machine.moved else {}
+
+
 def _store(machine: MachineConfig, _given: Flags) -> Flags:
     secure = {"tls": machine.pki, "client-auth": True} if machine.pki else {"insecure": machine.insecure}
     return {
@@ -77,6 +81,7 @@ def _store(machine: MachineConfig, _given: Flags) -> Flags:
         "data-dir": machine.directory / "store",
         "listen-client": address_of(machine, STORE_PORT),
         "listen-peer": address_of(machine, PEER_PORT),
+        **_moved(machine),
         **secure,
     }
 
@@ -88,6 +93,7 @@ def _cluster(machine: MachineConfig, _given: Flags) -> Flags:
         "listen": address_of(machine, CLUSTER_PORT),
         **({"second-address": machine.second_address} if machine.second_address else {}),
         **({"storage-address": machine.storage_address} if machine.storage_address else {}),
+        **_moved(machine),
         "insecure": machine.insecure,
         **({"pki": machine.pki} if machine.pki else {}),
         **_as_client(machine),

@@ -7,13 +7,14 @@ any majority includes a contact. When the endpoints fail, the contacts are asked
 
 import asyncio
 import contextlib
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.moved_hosts import moved
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client, ClientError, KeyValue, Member
 from plasmacloud.cluster import records
@@ -43,9 +44,13 @@ def contacts_of(members: Sequence[Member], machines: Iterable[records.MachineRec
 
 
 class StoreDiscovery:
-    """Maintains the files of endpoints and contacts in a supervisor's ``run_dir``."""
+    """Maintains the files of endpoints and contacts in a supervisor's ``run_dir``.
 
-    def __init__(self, run_dir: Path, tls: TlsFiles | None) -> None:
+    ``moves`` has the new addresses of a cluster that has moved, whose members may still be listed at the old ones.
+    """
+
+    def __init__(self, run_dir: Path, tls: TlsFiles | None, moves: Mapping[str, str] | None = None) -> None:
+        self._moves = moves or {}
         self._run_dir = run_dir
         self._tls = tls
         self._endpoints, self._contacts = run_dir / "endpoints", run_dir / CONTACTS_FILE
@@ -60,8 +65,9 @@ class StoreDiscovery:
                     await machines.changed(revision, _POLL_S)
         except ClientError:
             known = set(read_endpoints(self._endpoints))
-            others = {*read_endpoints(self._contacts), *self._own_member()} - known
-            await asyncio.gather(*(self._ask(contact, known) for contact in others))
+            relocated = {moved(each, self._moves) for each in known if self._moves}
+            others = {*read_endpoints(self._contacts), *self._own_member(), *relocated} - known
+            await asyncio.gather(*(self._ask(contact, known | relocated) for contact in others))
             raise
 
     def _own_member(self) -> list[str]:

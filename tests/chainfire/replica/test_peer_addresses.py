@@ -147,3 +147,19 @@ def test_a_new_member_dials_its_contacts_first() -> None:
     )
     PeerAddresses(joined, transport).follow(ClusterState(5))  # type: ignore[arg-type]
     assert transport.addresses.keys() == {member.id for member in joined.contacts if member.id != config.member.id}
+
+
+def test_members_that_have_all_moved_are_dialled_at_the_given_and_recorded_hosts_in_turn() -> None:
+    config, transport = msgspec.structs.replace(member_n1(), moves={"127.0.0.1": "127.0.0.7"}), FakeTransport()
+    cluster, peer_addresses = ClusterState.founded(config.cluster), PeerAddresses(config, transport)
+    peer_addresses.follow(cluster)
+    n2, seen = config.cluster.member("n2").id, []
+    for now in range(10, 30):
+        peer_addresses.poll(cluster, float(now))
+        seen.append(transport.addresses[n2])
+    assert set(seen[:10]) == set(seen[10:]) == {"127.0.0.1:12", "127.0.0.7:12"}
+    cluster.apply(CommandKind.MEMBER_UPDATE, encode_member_command(UpdateMember(n2, (Address("127.0.0.8", 12),))), 9)
+    peer_addresses.follow(cluster)
+    for now in range(30, 40):
+        peer_addresses.poll(cluster, float(now))
+        assert transport.addresses[n2] == "127.0.0.8:12"

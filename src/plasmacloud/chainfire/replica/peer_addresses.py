@@ -8,7 +8,8 @@ was removed.
 
 A member may be started at a different address than the cluster has registered. It can then reach the others but cannot
 be reached, so it sends them its real address (`frames.ADDRESS`). A member that gets its connection but no answer at the
-registered address tries both in turn, until `plasma chainfire member update` corrects the registration.
+registered address tries both in turn, until `plasma chainfire member update` corrects the registration. If all members
+have moved, none reaches another to send its address, so the operator gives the addresses to try (`ServerConfig.moves`).
 """
 
 from plasmacloud.base.address import Address, parse_address
@@ -20,6 +21,7 @@ from plasmacloud.chainfire.state.cluster_state import ClusterState
 from plasmacloud.chainfire.state.cluster_version import LEASES
 from plasmacloud.chainfire.state.members import format_id
 from plasmacloud.rpc.peer.interface import Transport
+from plasmacloud.rpc.peer.options import PeerState
 
 _LOOK_S = 1.0
 _TRY_S = 3.0  # an address gets so long before the other one is tried
@@ -37,9 +39,10 @@ class PeerAddresses:
         self._transport = transport
         self._guests: dict[int, Address] = {}
         self._listens = config.listen_peer
+        self._moves = config.moves
         self._reported: dict[int, Address] = {}  # addresses reported by members that have moved
         self._moved: dict[int, tuple[Address, Address]] = {}  # (registered address, dialled address)
-        self._missed: dict[int, float] = {}  # members that connect to us but are unreachable, and since when
+        self._missed: dict[int, float] = {}  # unreachable members that have another address, and since when
         self._looked_at = 0.0
 
     def follow(self, cluster: ClusterState) -> None:
@@ -100,19 +103,23 @@ class PeerAddresses:
             )
 
     def poll(self, cluster: ClusterState, now: float) -> None:
-        """Try the other address of members that connect to us but are unreachable. Call this periodically."""
-        if not self._reported or now - self._looked_at < _LOOK_S:
+        """Try the other address of members that are unreachable. Call this periodically."""
+        if not (self._reported or self._moves) or now - self._looked_at < _LOOK_S:
             return
         self._looked_at = now
-        missed = {peer.member_id for peer in self._transport.peers() if peer.incoming and not peer.connected}
-        self._missed = {member: self._missed.get(member, now) for member in missed if member in self._reported}
+        others = {
+            peer.member_id: other
+            for peer in self._transport.peers()
+            if not peer.connected and (other := self._other_address(peer, cluster)) is not None
+        }
+        self._missed = {member: self._missed.get(member, now) for member in others}
         for member_id, since in list(self._missed.items()):
             member = cluster.get(member_id)
             if member is None or now - since < _TRY_S:
                 continue
             del self._missed[member_id]
             if self._moved.pop(member_id, None) is None:
-                found = self._reported[member_id]
+                found = others[member_id]
                 self._moved[member_id] = (member.peer, found)
                 log.warning(
                     "member is unreachable at its registered address; trying the address it reported",
@@ -122,6 +129,14 @@ class PeerAddresses:
                     hint=f"if it has moved: plasma chainfire member update {member.name} {found}",
                 )
             self.follow(cluster)
+
+    def _other_address(self, peer: PeerState, cluster: ClusterState) -> Address | None:
+        if peer.incoming and peer.member_id in self._reported:
+            return self._reported[peer.member_id]
+        member = cluster.get(peer.member_id)
+        if member is None or member.peer.host not in self._moves:
+            return None
+        return Address(self._moves[member.peer.host], member.peer.port)
 
 
 def own_address(config: ServerConfig, cluster: ClusterState) -> Address:

@@ -289,6 +289,12 @@ def _load_config(ctx: click.Context, _param: click.Parameter, path: Path | None)
     help="Address at which the other members reach this one, if it is not --listen-peer.",
 )
 @option(
+    "--moved",
+    multiple=True,
+    metavar="OLD=NEW",
+    help="Also try the host NEW for a member that is registered at the host OLD. May be repeated.",
+)
+@option(
     "--election-timeout",
     type=Timer(),
     default="300ms",
@@ -386,6 +392,7 @@ def serve(**given: Any) -> None:
         ),
         retention=_retention(flags.auto_compaction_mode, flags.auto_compaction_retention.strip()),
         wal_dir=flags.wal_dir,
+        moved=flags.moved,
         more_clients=clients[1:],
         listen_metrics=etcd_flags.listen_urls("--listen-metrics-urls", flags.listen_metrics_urls, has_tls=client_tls),
     )

@@ -16,6 +16,7 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
 @address_option("--advertise", help="Address for other machines, if it differs from --listen.")
 @option("--second-address", default="", metavar="IP", help="Address on the second cluster link.")
 @option("--storage-address", default="", metavar="IP", help="Address on the storage network.")
+@option("--moved", multiple=True, metavar="OLD=NEW", help="A machine's former and current address. May be repeated.")
 @option("--pki", type=FOLDER, help="Certificate directory. If it has the CA key, this machine accepts joins.")
 @option("--insecure", is_flag=True, help="Treat the network between the machines as trusted.")
 @log_options
@@ -33,10 +34,12 @@ def serve(
     advertise: str | None = None,
     second_address: str = "",
     storage_address: str = "",
+    moved: tuple[str, ...] = (),
 ) -> None:
     """Serve this machine's /readyz and /metrics, accept joins, and keep the machine registered in the cluster."""
     from plasmacloud.base.address import is_loopback, parse_address
     from plasmacloud.base.logging import configure_logging
+    from plasmacloud.base.moved_hosts import parse_moves
     from plasmacloud.base.tls import TlsFiles
     from plasmacloud.cluster import machine_api
     from plasmacloud.cluster.links.service import LinkService
@@ -55,7 +58,12 @@ def serve(
         name, run_dir, (access.listen if is_forwarded else address).host, second_address, storage_address
     )
     machine = Machine(
-        name=name, url=address.url_with("https" if pki else "http"), run_dir=run_dir, pki=pki, links=links
+        name=name,
+        url=address.url_with("https" if pki else "http"),
+        run_dir=run_dir,
+        pki=pki,
+        links=links,
+        moves=parse_moves(moved),
     )
     settings.run(
         lambda client: with_migrations(client, machine_api.serve(client, machine, access, insecure=insecure)),

@@ -32,6 +32,7 @@ data-dir = "/var/lib/plasma"    # all persistent data
 pki = "/etc/plasma/pki"         # ca.crt, n1.crt and n1.key: enables TLS on all servers
 insecure = false                # true: disk and guest traffic is unencrypted; trusted networks only
 endpoints = ["10.0.0.1:2379"]   # initial store members; the others are discovered
+moved = []                      # written by `plasma cluster set-address --moved`
 logs = "auto"                   # "journal", "files", or "auto": the journal if available
 log-size = "50MiB"              # size limit for each role's log files
 min-failure-timeout = ""        # optional: "10s" lengthens the leases of storage servers and controllers

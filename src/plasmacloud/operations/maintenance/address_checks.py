@@ -4,7 +4,9 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final
 
+from plasmacloud.base.address import parse_address
 from plasmacloud.cluster import records
+from plasmacloud.cluster.endpoint_list import read_endpoints
 from plasmacloud.cluster.join.admission import STORE, check_unused
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.members import ListedMachine, list_machines
@@ -38,6 +40,16 @@ async def check_change(site: Site, old: MachineConfig, new: MachineConfig, *, fo
         if risk.machine == site.name and risk.kind in (Kind.STORE, Kind.DISKS):
             raise NotNow(f"{site.name} cannot restart now: {risk.why}", hint="to accept an interruption, add --force")
     await _check_reachable(old, new, [each for each in others if each.status is not None])
+
+
+async def check_store_is_in_reach(old: MachineConfig, new: MachineConfig) -> None:
+    """Check, without the store, that the machine would find another member. Otherwise it could never finish."""
+    others = {parse_address(each).host for each in read_endpoints(old.endpoints_file)} - {old.address, new.address}
+    if others and not any(await asyncio.gather(*(_answers(new.address, host) for host in others))):
+        raise NotNow(
+            f"the store has no quorum, and {join_names(sorted(others))} cannot be reached from {new.address}",
+            hint="if the whole cluster has moved, give every machine's addresses with --moved OLD=NEW",
+        )
 
 
 def check_no_guests(site: Site) -> None:

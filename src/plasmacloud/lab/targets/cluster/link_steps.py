@@ -1,4 +1,4 @@
-"""The steps of ``cluster-links``: faults of each of three networks under running guests, and a change of address."""
+"""The steps of ``cluster-links``: faults of each of three networks under running guests, and changes of address."""
 
 import asyncio
 import re
@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from plasmacloud.base.errors import ExitCode
 from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
 from plasmacloud.lab.targets.cluster.workloads import check_ticks, until_ticking
 from plasmacloud.sandbox.network.extra_links import ExtraLinks
@@ -53,6 +54,7 @@ async def drive_links(rig: ClusterRig) -> None:
         links.drop(link, src="h1", dst="h2")
     await _until_named(rig, "h1 cannot reach h2, although each is running")
     await _repair(rig, links)
+    await _move_cluster(rig, links)
     await check_ticks(rig, _VMS)
 
 
@@ -146,6 +148,29 @@ async def _change_address(rig: ClusterRig) -> None:
     host = (await rig.ask("h1", "vm", "show", "web"))["host"]
     rig.observe("address-changed", f"without the old addresses, web has migrated to {host}", ok=host == "h1")
     rig.observe("no-restart", f"{len(_VMS)} guests have booted {_boots(rig)} times", ok=_boots(rig) == len(_VMS))
+
+
+async def _move_cluster(rig: ClusterRig, links: ExtraLinks) -> None:
+    """Renumber all networks of the stopped cluster. h3 has no CA key, so it needs the machines that have moved."""
+    await rig.plasma("h1", "cluster", "shutdown", "--yes")
+    await rig.terminate_all()
+    await rig.power_cycle()
+    rig.config("h3").with_name("pki").joinpath("ca.key").unlink()
+    renumbered, moves = {("h1", _CLUSTER): _NEW_ADDRESSES[0], ("h1", _STORAGE): _NEW_ADDRESSES[1]}, {}
+    for number, host in enumerate(NAMES, 1):
+        for link in (_CLUSTER, _SECOND, _STORAGE):
+            new = moves[renumbered.get((host, link), links.address(host, link))] = f"10.78.{link}.{number}"
+            rig.machines.run_in_network(host, f"ip address flush dev eth{link}; ip address add {new}/24 dev eth{link}")
+        rig.server(host).start()
+    status, _ = await rig.run("h1", "cluster", "set-address", "--address", moves[_NEW_ADDRESSES[0]])
+    rig.observe("cluster-moved", f"set-address for one machine exits with {status}", ok=status == ExitCode.NOT_EXECUTED)
+    for host in NAMES:
+        await rig.plasma(host, "cluster", "set-address", *(f"--moved={old}={new}" for old, new in moves.items()))
+    await rig.plasma("h2", "cluster", "start")
+    await rig.until_protected()
+    listed = await rig.plasma("h3", "chainfire", "members") + await rig.plasma("h3", "cluster", "members")
+    left = sorted(set(re.findall(r"10\.77\.[\d.]+", listed)))
+    rig.observe("cluster-moved", f"the store lists {', '.join(left) or 'none'} of the old addresses", ok=not left)
 
 
 def _boots(rig: ClusterRig) -> int:

@@ -175,7 +175,7 @@ class ClusterLinks(_ClusterSuite):
         "with a second link and a storage network, no fault of one network restarts a guest, the status names each "
         "fault within 15 s, and a store member can change its address"
     )
-    checks = ("no-restart", "fault-named", "storage-network", "address-changed", "data")
+    checks = ("no-restart", "fault-named", "storage-network", "address-changed", "cluster-moved", "data")
     steps = staticmethod(drive_links)
 
 
