@@ -15,7 +15,7 @@ from plasmacloud.lab.registry.suites import SUITES
 PARTS = {
     "versions": "the lowest allowed versions of the dependencies, and the newest Python",
     "compiled": "the mypyc build, which the servers of all other steps run",
-    "mutation": "tests notice each removed sync and permission check, and the simulator finds planted storage bugs",
+    "mutation": "tests notice each removed sync, permission check and term, and the simulator finds planted bugs",
     "scenarios": "the end-to-end tests and model searches that do not fit into CI",
     "third-party": "long runs with other systems, OpenTofu and Ansible",
     "nested-kvm": "KVM, VFIO, LUKS, vhost-net, VLANs and OVN's kernel datapath, in an emulated machine",

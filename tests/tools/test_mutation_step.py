@@ -1,10 +1,13 @@
 """The mutation step tells the calls that a test needs from those that none needs."""
 
+import sys
 import tomllib
+from types import SimpleNamespace
 
 import pytest
 from tools.long_command import ROOT
 from tools.mutation.__main__ import copy_with_switches, problems, try_mutants
+from tools.mutation.conditions import instrument_conditions
 from tools.mutation.sites import KINDS, instrument
 
 PRODUCT = """
@@ -60,6 +63,25 @@ def test_only_a_failure_that_the_removal_causes_counts_as_a_detection(tmp_path, 
 )
 def test_permission_checks_are_told_from_other_calls_of_the_same_name(file, statement, is_check):
     assert bool(instrument(file, f"async def handle(): {statement}", 0)[1]) == is_check
+
+
+def test_each_term_of_a_condition_can_be_dropped_on_its_own(monkeypatch):
+    source = "def pick(a, b, c): assert a or b or True; return [a and (b or c), 1 if a else 2, [a for _ in 'x' if c]]"
+    instrumented, sites = instrument_conditions("a.py", source, 0)
+    exec(instrumented, scope := {})
+    results = {}
+    for site in sites:
+        monkeypatch.setitem(sys.modules, "mutation_switch", SimpleNamespace(is_removed=site.number.__eq__))
+        results[site.name.removeprefix("a.py::pick::")] = scope["pick"]("a", "b", ""), scope["pick"]("", "", "c")[0]
+    assert results == {
+        "a = True": (["b", 1, []], "c"),
+        "b = False": (["", 1, []], ""),
+        "c = False": (["b", 1, []], ""),
+        "b or c = True": ([True, 1, []], ""),
+        "a = True#2": (["b", 1, []], ""),
+        "a = False": (["b", 2, []], ""),
+        "c = True": (["b", 1, ["a"]], ""),
+    }
 
 
 @pytest.mark.parametrize("kind", KINDS)

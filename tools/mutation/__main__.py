@@ -1,9 +1,9 @@
-"""Remove each sync call and each permission check in turn, and expect one of the nearest tests to fail.
+"""Remove each sync call, permission check or term of a condition in turn, and expect one of the nearest tests to fail.
 
 The mutations are made in a temporary copy of the sources. tests/mutation/KIND.toml names the nearest tests, and lists
-the calls that may survive, each with its reason.
+the removals that may survive, each with its reason. Conditions are mutated only in the sources that it names.
 
-Exit status: 0 if exactly the listed calls survive, 1 otherwise.
+Exit status: 0 if exactly the listed removals survive, 1 otherwise.
 """
 
 import argparse
@@ -17,6 +17,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from tools.long_command import ROOT, interrupt_on_signals, run
+from tools.mutation.conditions import instrument_conditions
 from tools.mutation.sites import KINDS, Site, instrument
 
 _TEST_EQUIPMENT = ("acceptance/", "lab/", "local_cluster/", "sandbox/", "sim/", "verify/")
@@ -25,14 +26,15 @@ Verdicts = dict[Site, str | None]
 """For each site that a test reached: the test that failed without it, or None."""
 
 
-def copy_with_switches(package: Path, target: Path, prefixes: Sequence[str] = ("",)) -> list[Site]:
+def copy_with_switches(package: Path, target: Path, kind: str = "", prefixes: Sequence[str] = ("",)) -> list[Site]:
     """Copy a package into ``target``, instrument the files with one of these prefixes, and return their sites."""
     copy = shutil.copytree(package, target / package.name)
+    add_switches = instrument_conditions if kind == "condition" else instrument
     sites: list[Site] = []
     for path in sorted(copy.rglob("*.py")):
         file = str(path.relative_to(copy))
         if file.startswith(tuple(prefixes)) and not file.startswith(_TEST_EQUIPMENT):
-            source, found = instrument(file, path.read_text(), len(sites))
+            source, found = add_switches(file, path.read_text(), len(sites))
             if found:
                 path.write_text(source)
                 sites += found
@@ -72,17 +74,19 @@ def main() -> int:
     parser.add_argument("kind", choices=KINDS)
     parser.add_argument("files", nargs="*", metavar="FILE", help="files or folders below src/plasmacloud")
     parser.add_argument("--tests", nargs="+", metavar="PATH", help="run these tests instead of the nearest ones")
-    parser.add_argument("--list", action="store_true", help="show the calls, and run nothing")
+    parser.add_argument("--list", action="store_true", help="show the sites, and run nothing")
     given = parser.parse_args()
     settings = tomllib.loads((ROOT / "tests" / "mutation" / f"{given.kind}.toml").read_text())
-    prefixes = tuple(file.removeprefix("src/plasmacloud/") for file in given.files) or ("",)
+    named = {source for sources in settings["tests"].values() for source in sources}
+    prefixes = tuple(file.removeprefix("src/plasmacloud/") for file in given.files)
+    prefixes = prefixes or (tuple(named) if given.kind == "condition" else ("",))
     nearest = {path: [""] for path in given.tests} if given.tests else settings["tests"]
     interrupt_on_signals()
     verdicts: Verdicts = {}
     with tempfile.TemporaryDirectory() as copy:
-        sites = copy_with_switches(ROOT / "src" / "plasmacloud", Path(copy), prefixes)
+        sites = copy_with_switches(ROOT / "src" / "plasmacloud", Path(copy), given.kind, prefixes)
         if not (sites := [site for site in sites if site.kind == given.kind]):
-            parser.error(f"these files have no {given.kind} calls")
+            parser.error(f"these files have no sites of the kind {given.kind}")
         if given.list:
             print("\n".join(f"{site.name} (line {site.line})" for site in sites))
             return 0

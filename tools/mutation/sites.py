@@ -5,7 +5,7 @@ import re
 from collections import Counter
 from dataclasses import dataclass
 
-KINDS = ("sync", "permission")
+KINDS = ("sync", "permission", "condition")
 
 _NOTHING = "lambda *_, **__: None"
 _SYNCS = {
@@ -52,7 +52,7 @@ _KEYWORDS = re.compile(
 
 @dataclass(frozen=True)
 class Site:
-    """A call that can be removed. Its name, ``FILE::FUNCTION::CALLEE``, has ``#2`` and so on for repeated callees."""
+    """A call or term that can be removed. Its name, ``FILE::FUNCTION::TEXT``, has ``#2`` and so on for repetitions."""
 
     number: int
     kind: str
@@ -65,26 +65,39 @@ def instrument(file: str, source: str, first_number: int) -> tuple[str, list[Sit
     """Return the source with its switches, and its sites, which are numbered from ``first_number``."""
     if not _KEYWORDS.search(source):
         return source, []
-    switches = _Switches(file, first_number)
+    switches = _CallSwitches(file, first_number)
     tree = switches.visit(ast.parse(source))
     return ast.unparse(tree) if switches.sites else source, switches.sites
 
 
-class _Switches(ast.NodeTransformer):
+class Switches(ast.NodeTransformer):
+    """The base of the transformers, which names and numbers the sites."""
+
     def __init__(self, file: str, first_number: int) -> None:
         self.sites: list[Site] = []
         self._file, self._first_number = file, first_number
-        self._scope: list[str] = []
+        self.scope: list[str] = []
         self._seen: Counter[str] = Counter()
 
-    def _visit_scope(self, node: ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef) -> ast.AST:
-        self._scope.append(node.name)
+    def visit_scope(self, node: ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef) -> ast.AST:
+        self.scope.append(node.name)
         self.generic_visit(node)
-        self._scope.pop()
+        self.scope.pop()
         return node
 
-    visit_FunctionDef = visit_AsyncFunctionDef = visit_ClassDef = _visit_scope
+    visit_FunctionDef = visit_AsyncFunctionDef = visit_ClassDef = visit_scope
 
+    def switch(self, kind: str, text: str, line: int, mutant: ast.expr, original: ast.expr) -> ast.expr:
+        """Add a site, and return the expression that chooses between its two forms."""
+        name, number = f"{self._file}::{'.'.join(self.scope)}::{text}", self._first_number + len(self.sites)
+        self._seen[name] += 1
+        suffix = f"#{self._seen[name]}" if self._seen[name] > 1 else ""
+        self.sites.append(Site(number, kind, self._file, line, name + suffix))
+        is_removed = ast.parse(f"__import__('mutation_switch').is_removed({number})", mode="eval").body
+        return ast.IfExp(is_removed, mutant, original)
+
+
+class _CallSwitches(Switches):
     def visit_Expr(self, node: ast.Expr) -> ast.AST:
         self.generic_visit(node)
         if isinstance(node.value, ast.Call):
@@ -109,9 +122,4 @@ class _Switches(ast.NodeTransformer):
         replacement = next((new for pattern, new in replacements.items() if self._matches(pattern, callee)), None)
         if replacement is None:
             return node
-        name, number = f"{self._file}::{'.'.join(self._scope)}::{callee}", self._first_number + len(self.sites)
-        self._seen[name] += 1
-        suffix = f"#{self._seen[name]}" if self._seen[name] > 1 else ""
-        self.sites.append(Site(number, kind, self._file, node.lineno, name + suffix))
-        switch = f"({replacement}) if __import__('mutation_switch').is_removed({number}) else {callee}"
-        return ast.parse(switch, mode="eval").body
+        return self.switch(kind, callee, node.lineno, ast.parse(replacement, mode="eval").body, node)
