@@ -8,6 +8,7 @@ from plasmacloud.vmc.controller.next_step import Rules
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import GuestStatus
 from plasmacloud.vmc.model.start_order import DEPENDENCY_WAIT_S
+from plasmacloud.vmc.model.storage_records import PoolRecord
 
 
 def order_of_starts(cluster: Cluster, look_s: float = 0.3) -> list[str]:
@@ -211,12 +212,23 @@ def test_a_health_check_that_never_passes_delays_a_vm_for_a_limited_time() -> No
     assert cluster.where() == dict.fromkeys(("app", "db", "later"), "running h1")
 
 
-@pytest.mark.parametrize("change", [{"paused": True}, {"running": False}, {"health_check": ""}])
+@pytest.mark.parametrize("change", [{"paused": True}, {"running": False}, {"deleted": True}, {"health_check": ""}])
 def test_a_dependency_that_cannot_pass_its_check_any_more_releases_a_vm(change) -> None:
     cluster = booting_database()
     cluster.order("db", **change)
-    cluster.settle()
-    assert cluster.where()["app"] == "running h1"
+    cluster.decide()
+    assert cluster.where()["app"] == "fencing h1"
+
+
+def test_a_dependency_with_a_health_check_blocks_nothing_while_its_pool_is_offline() -> None:
+    cluster = Cluster(hosts=1)
+    cluster.put(records.POOLS + "other", PoolRecord(name="other", address="storage:10810"))
+    cluster.launch("db", health_check="agent", pool="other")
+    cluster.decide()
+    cluster.store.delete(records.POOLS + "other")
+    cluster.launch("app", after=("db",))
+    cluster.decide()
+    assert cluster.where()["app"] == "fencing h1"
 
 
 def test_a_vm_waits_for_a_dependency_that_restarts() -> None:

@@ -298,3 +298,16 @@ def test_only_the_project_default_can_make_an_image_public(cloud, project, ec2):
         ec2.modify_image_attribute(ImageId="ticker", **public)
     with refused("InvalidParameterCombination"):
         ec2.modify_image_attribute(ImageId="ticker", Description={"Value": "x"}, **public)
+
+
+def test_editing_a_tag_keeps_the_tags_whose_keys_begin_with_its_key(cloud, ec2, project):
+    expected = {"a": "1", "ab": "2", "a-b": "3"}
+    instance = run_tagged(ec2, expected)
+    for key, value in (("a", "4"), ("a", None), ("a", "5"), ("ab", None)):
+        if value is None:
+            ec2.delete_tags(Resources=[instance], Tags=[{"Key": key}])
+            del expected[key]
+        else:
+            set_tags(ec2, instance, {key: value})
+            expected[key] = value
+        assert sorted(specs(cloud, project)["db"].tags) == sorted(map("=".join, expected.items()))

@@ -17,6 +17,7 @@ from plasmacloud.vmc.ec2.view import read_view
 from plasmacloud.vmc.model.devices import Devices, Disk
 from plasmacloud.vmc.model.ec2_keys import instance_id, prefix_of
 from plasmacloud.vmc.model.records import VMS, VmSpec
+from plasmacloud.vmc.model.trash import is_trashed
 from plasmacloud.vmc.service.vms.checks import check_name
 from support.virtual_time import in_virtual_time
 
@@ -60,6 +61,17 @@ async def test_a_restored_store_completes_no_termination_since_it_may_have_been_
     end_guest(cloud)
     await complete(cloud, "web")
     assert (cloud.spec is None, cloud.keys(TERMINATIONS)) == (not is_restored, [])
+
+
+@in_virtual_time
+async def test_a_volume_that_is_detached_during_the_shutdown_outlives_its_instance():
+    cloud = VirtualCloud(attach, run_guest)
+    await terminate(cloud)
+    edit(SPEC_KEY, devices=Devices())(cloud)
+    end_guest(cloud)
+    await complete(cloud, "web")
+    kept = [cloud.read(key, VmSpec) for key in cloud.keys(VMS) if not is_trashed(key.removeprefix(VMS))]
+    assert [[volume.deleted for volume in spec.volumes] for spec in kept if not spec.deleted] == [[False]]
 
 
 @pytest.mark.parametrize("is_tagged", [False, True])
