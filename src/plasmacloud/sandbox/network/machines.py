@@ -26,6 +26,7 @@ from plasmacloud.base.process import ProcessError
 from plasmacloud.base.process_info import (
     all_stopped,
     child_of,
+    command_line,
     none_runs,
     pid_namespace,
     processes_of,
@@ -161,6 +162,10 @@ class Machines(NamespaceNetwork):
 
     def running(self, host: str) -> bool:
         return host in self._first and self._first[host].running
+
+    def processes(self, host: str, words: str) -> list[int]:
+        """Return the outside PIDs of a host's processes whose command line contains ``words``."""
+        return [pid for pid in processes_of(pid_namespace(self.pid(host))) if words in " ".join(command_line(pid))]
 
     def inside(self, host: str, *, refuses_root: bool = False) -> tuple[str, ...]:
         """Return the wrapper arguments that run a command on the host.

@@ -1,6 +1,6 @@
 """Faults of a whole host: power cut, freeze and network partition.
 
-Faults of individual processes are in `guest_faults` and `keeper_faults`.
+Faults of individual processes are in `process_faults`.
 """
 
 import time

@@ -18,6 +18,7 @@ from plasmacloud.base.process_tree import send
 from plasmacloud.base.system_tools import environment
 from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.status_poller import WaitTimeout
+from plasmacloud.lab.faults.machine_processes import AGENT
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.etcd_role import etcd_wrapper
 from plasmacloud.lab.targets.vmc.layout import HOST, HTTP_PORTS, POOL, STORE, Layout
@@ -38,7 +39,6 @@ _SMALL_DISK: Final = "2g"
 _FILLED_DISK: Final = "256m"
 """A small disk shrinks to this size before it is filled, to save memory."""
 _FILLER: Final = "filler"
-_AGENT: Final = " host agent"
 _GUEST: Final = re.compile(r"guest=([^, ]+)")
 _REFUSALS: Final = (ExitCode.USAGE, ExitCode.CONFIG, ExitCode.STORAGE)
 """The exit statuses after which a supervisor waits a minute for an operator."""
@@ -251,12 +251,7 @@ class Hosts:
 
     def agents(self, host: str) -> tuple[int, ...]:
         """Return the PIDs of a host's agent."""
-        return self.running(host, _AGENT)
-
-    def running(self, host: str, words: str) -> tuple[int, ...]:
-        """Return the PIDs of the processes on a machine whose command line contains ``words``."""
-        there = processes_of(pid_namespace(self.machines.pid(host)))
-        return tuple(pid for pid in there if words in " ".join(command_line(pid)))
+        return tuple(self.machines.processes(host, AGENT))
 
     def command(self, machine: str, *arguments: str) -> tuple[list[str], dict[str, str]]:
         """Return the command line and the environment that run `plasma` on a machine, with full rights."""

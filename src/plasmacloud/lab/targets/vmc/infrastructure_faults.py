@@ -3,8 +3,8 @@
 import asyncio
 from typing import Final
 
+from plasmacloud.lab.faults.machine_processes import kill
 from plasmacloud.lab.targets.vmc import names
-from plasmacloud.lab.targets.vmc.guest_faults import kill_processes
 from plasmacloud.lab.targets.vmc.host_faults import HostFault, cut_power, restore_power
 from plasmacloud.lab.targets.vmc.layout import STORE
 from plasmacloud.lab.targets.vmc.observations import ClusterState
@@ -76,7 +76,7 @@ class RestartControlPlane(HostFault):
         agents = [pid for each in names.HOSTS for pid in rig.hosts.agents(each)]
         members = rig.hosts.mark_for_kill(STORE, names.HOSTS)
         at_ns = rig.record_fault(self.name, *names.HOSTS)
-        gone, _ = await kill_processes(rig, [*members, *agents])
+        gone, _ = await kill([*members, *agents])
         text = f"killed the agents {', '.join(map(str, agents))} and the members {', '.join(map(str, members))}"
         landed = gone and len(agents) == len(members) == len(names.HOSTS)
         rig.record_proof(self.name, landed, text)

@@ -5,12 +5,12 @@ killed, the target loses power, the source's QEMU is killed, and the storage ser
 """
 
 import asyncio
-import os
 import random
 import signal
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+from plasmacloud.base.process_tree import send
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.host_faults import HostFault
 from plasmacloud.lab.targets.vmc.infrastructure_faults import all_in_sync, serving
@@ -169,11 +169,7 @@ class MigrateAndFail(HostFault):
 
 
 def _kill(what: str, pids: Sequence[int]) -> str:
-    for pid in pids:
-        try:
-            os.kill(pid, signal.SIGKILL)
-        except ProcessLookupError:
-            continue  # already exited
+    send(signal.SIGKILL, pids)
     return f"killed the {what}: {', '.join(map(str, pids)) or 'none found'}"
 
 

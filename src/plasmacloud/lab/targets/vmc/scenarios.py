@@ -40,12 +40,11 @@ from plasmacloud.lab.targets.vmc.checks import (
     tick_gaps_ms,
 )
 from plasmacloud.lab.targets.vmc.failovers import PARTS, Evidence, acknowledged_ticks, failovers, load
-from plasmacloud.lab.targets.vmc.guest_faults import KillAgent, KillGuests
 from plasmacloud.lab.targets.vmc.headline import headline
 from plasmacloud.lab.targets.vmc.host_faults import CutOff, Freeze, Isolate, NewFault, PowerCut
 from plasmacloud.lab.targets.vmc.hosts import Hosts
-from plasmacloud.lab.targets.vmc.keeper_faults import FreezeKeeper, KillKeeper
 from plasmacloud.lab.targets.vmc.layout import Layout
+from plasmacloud.lab.targets.vmc.process_faults import FreezeKeeper, KillAgent, KillGuests, KillKeeper
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.steps import SECOND_COPY, drive
 from plasmacloud.sandbox.cloud.plan import DEFAULT_RESTART_DELAY_S

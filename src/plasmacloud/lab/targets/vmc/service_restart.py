@@ -12,8 +12,8 @@ import msgspec
 from plasmacloud.common.http_api.http_client import Answer, client_tls, fetch, parse_url
 from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.lab.engine.status_poller import WaitTimeout
+from plasmacloud.lab.faults.machine_processes import kill
 from plasmacloud.lab.targets.vmc import names
-from plasmacloud.lab.targets.vmc.guest_faults import kill_processes
 from plasmacloud.lab.targets.vmc.host_faults import HostFault
 from plasmacloud.lab.targets.vmc.hosts import Hosts
 from plasmacloud.lab.targets.vmc.infrastructure_faults import all_tick
@@ -42,7 +42,7 @@ class RestartServices(HostFault):
         else:
             pids = rig.hosts.mark_for_kill(component, rig.hosts.layout.servers)
         at_ns = rig.record_fault(self.name, component)
-        landed, text = await kill_processes(rig, pids)
+        landed, text = await kill(pids)
         rig.record_proof(self.name, landed, f"{component}: {text}")
         return at_ns
 

@@ -12,7 +12,6 @@ from typing import Final
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.process import free_ports
-from plasmacloud.base.process_info import command_line, pid_namespace, processes_of
 from plasmacloud.sandbox.ceph import LocalCeph
 from plasmacloud.sandbox.cloud.local_cloud import CloudError, LocalCloud
 from plasmacloud.sandbox.cloud.plan import (
@@ -285,8 +284,7 @@ class Deployment:
 
     def processes(self, name: str, words: str) -> list[int]:
         """Return the PIDs of a machine's processes whose command line contains ``words``."""
-        pids = processes_of(pid_namespace(self.machines.pid(name)))
-        return [pid for pid in pids if words in " ".join(command_line(pid))]
+        return self.machines.processes(name, words)
 
     def restart_exited_supervisor(self, name: str) -> None:
         """Do what systemd does if a fault has made `plasma server` exit."""

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from plasmacloud.base.waiting import Polling
+from plasmacloud.lab.faults.machine_processes import GUEST
 from plasmacloud.lab.targets.cluster.storm.faults import FAULTS
-from plasmacloud.lab.targets.cluster.storm.faults.processes import GUEST
 from plasmacloud.lab.targets.cluster.storm.inventory import RUNNING
 from plasmacloud.lab.targets.cluster.storm.model import diagnosis
 from plasmacloud.lab.targets.cluster.storm.schedule import Step

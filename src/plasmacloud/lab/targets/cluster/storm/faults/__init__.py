@@ -28,9 +28,9 @@ from functools import partial, reduce
 from operator import or_
 from typing import Final, NamedTuple
 
+from plasmacloud.lab.faults.machine_processes import AGENT, GUEST, KEEPER, POOL, STORE
 from plasmacloud.lab.targets.cluster.storm.deployment import SYSTEM_DISK_MACHINE, Equipment, unavailable_equipment
 from plasmacloud.lab.targets.cluster.storm.faults import disks, hosts, links, machines, processes
-from plasmacloud.lab.targets.cluster.storm.faults.processes import AGENT, GUEST, KEEPER, POOL, STORE
 from plasmacloud.lab.targets.cluster.storm.model.causes import Harm
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm

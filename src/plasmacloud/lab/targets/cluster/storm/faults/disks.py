@@ -12,7 +12,8 @@ from typing import Final
 
 from plasmacloud.base.process_tree import send
 from plasmacloud.guests.scribe import SECTOR_BYTES
-from plasmacloud.lab.targets.cluster.storm.faults.processes import POOL, freeze
+from plasmacloud.lab.faults.machine_processes import POOL
+from plasmacloud.lab.targets.cluster.storm.faults.processes import freeze
 from plasmacloud.lab.targets.cluster.storm.inventory import Replicas, read_replicas
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm

@@ -9,11 +9,12 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.lab.faults.machine_processes import AGENT, GUEST
 from plasmacloud.lab.targets.cluster.storm.deployment import (
     BRIDGE,
     UPLINK_PEER,
 )
-from plasmacloud.lab.targets.cluster.storm.faults.processes import AGENT, GUEST, kill_all
+from plasmacloud.lab.targets.cluster.storm.faults.processes import kill_all
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
 

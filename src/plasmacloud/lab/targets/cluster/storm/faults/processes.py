@@ -8,14 +8,16 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.process_tree import send
+from plasmacloud.lab.faults import machine_processes
+from plasmacloud.lab.faults.machine_processes import AGENT, GUEST, KEEPER, POOL
 from plasmacloud.lab.targets.cluster.storm.faults.repetition import repeating
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
 
-POOL, STORE, KEEPER, AGENT, GUEST = " pool serve", " chainfire serve", " host run", " host agent", "guest="
-"""The words by which processes are found in a machine's command lines."""
 _FIRMWARE: Final = "firmware.state_process"
 _KEEPER_CRASHES: Final = 3
+_PROOF_S: Final = 0.2
+"""A process that another fault blocks in the kernel reacts late, and waiting for it would lengthen this fault."""
 
 
 def _victims(storm: Storm, step: Step, machine: str, commands: Sequence[str]) -> tuple[str, list[int]]:
@@ -32,8 +34,11 @@ async def kill(commands: Sequence[str], storm: Storm, step: Step, machine: str) 
     # QEMU treats SIGTERM as a request to power off, after which a VM rightly stays off.
     number = signal.SIGKILL if name == GUEST else step.pick(signal.SIGKILL, signal.SIGTERM)
     server.prevent_restarts()
-    send(number, pids)
-    yield f"{number.name} was sent to {len(pids)} processes of `{name}`"
+    if number is signal.SIGKILL:
+        yield f"`{name}`: {(await machine_processes.kill(pids, _PROOF_S)).text}"
+    else:
+        send(number, pids)
+        yield f"{number.name} was sent to {len(pids)} processes of `{name}`"
     server.allow_restarts()
 
     async def problem() -> str:
@@ -69,11 +74,10 @@ async def kill_supervisor(storm: Storm, step: Step, machine: str) -> AsyncIterat
 @asynccontextmanager
 async def freeze(commands: Sequence[str], storm: Storm, step: Step, machine: str) -> AsyncIterator[str]:
     name, pids = _victims(storm, step, machine, commands)
-    send(signal.SIGSTOP, pids)
     # The keeper writes the console logs.
     with storm.consoles.following_replicas() if KEEPER in commands else contextlib.nullcontext():
-        yield f"SIGSTOP was sent to {len(pids)} processes of `{name}`"
-    send(signal.SIGCONT, [pid for pid in storm.deployment.processes(machine, name) if pid in pids])
+        yield f"`{name}`: {(await machine_processes.freeze(pids, _PROOF_S)).text}"
+    machine_processes.thaw([pid for pid in storm.deployment.processes(machine, name) if pid in pids])
 
 
 def _storage_workers(storm: Storm, machine: str) -> list[int]:

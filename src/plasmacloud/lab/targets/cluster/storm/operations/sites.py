@@ -7,11 +7,11 @@ from typing import Final
 
 from plasmacloud.base import process_tree
 from plasmacloud.base.tasks import run_all
+from plasmacloud.lab.faults.machine_processes import POOL, STORE
 from plasmacloud.lab.targets.cluster.storm.audit import audit_contents, download, judge_content
 from plasmacloud.lab.targets.cluster.storm.consoles import RIVAL
 from plasmacloud.lab.targets.cluster.storm.deployment import SECOND_SITE
 from plasmacloud.lab.targets.cluster.storm.faults.links import cut
-from plasmacloud.lab.targets.cluster.storm.faults.processes import POOL, STORE
 from plasmacloud.lab.targets.cluster.storm.healing import BOOT_S, heal
 from plasmacloud.lab.targets.cluster.storm.inventory import STOPPED
 from plasmacloud.lab.targets.cluster.storm.model.disks import Capture, Disk, Volume, between
