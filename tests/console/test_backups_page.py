@@ -64,7 +64,7 @@ def test_a_failed_run_shows_wherever_the_backups_do(cluster):
     cluster.job(problem="read-only", finished_ns=cluster.now_ns)
     failure = {"problem": "read-only", "aborted_ns": cluster.now_ns + 1}
     cluster.put(REPORTS + "job/nightly", Report(machine="job/nightly", folder=NAS, others={WEB: 1}, **failure))
-    assert "Backups are failing Job nightly: failed: read-only" in cluster.text("backups", path="/")
+    assert "Backups are failing . Job nightly: failed: read-only" in cluster.text("backups", path="/")
     assert "Backups are failing" in cluster.text("verdict")
     assert "failed: nightly" in cluster.text("destinations")
     assert "failing read-only" in cluster.text("backups", row="web@shop")

@@ -21,6 +21,7 @@ from plasmacloud.backup.creation import take_backup
 from plasmacloud.backup.destinations import FolderDestination, open_destination
 from plasmacloud.backup.management.deletion import BackupInUse, Selected, delete_backups
 from plasmacloud.backup.services.buckets import BucketSource
+from plasmacloud.base.errors import ExitCode
 from plasmacloud.client import Client
 from plasmacloud.common.s3_protocol.access_keys import AccessKey
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
@@ -254,7 +255,9 @@ def test_objects_whose_keys_are_unavailable_are_reported(s3, bucket, call, back_
     assert keys(s3, "readable") == ["plain"]
 
 
-def test_an_unencrypted_destination_gets_sse_s3_objects_only_as_ciphertext(s3, bucket, back_up, restore, tmp_path):
+def test_an_unencrypted_destination_gets_sse_s3_objects_only_as_ciphertext(
+    objects, s3, bucket, back_up, restore, tmp_path
+):
     def in_clear():
         return [b"salary" in zstandard.decompress(it.read_bytes()) for it in tmp_path.glob("buckets/*/chunks/*/*")]
 
@@ -270,6 +273,8 @@ def test_an_unencrypted_destination_gets_sse_s3_objects_only_as_ciphertext(s3, b
     for reads in (True, False):
         backup = back_up(bucket, kind=lambda *arguments: BucketSource(*arguments).without_secrets(), keep=1)
         assert (backup.proven, bool(backup.read_bytes), set(in_clear())) == (True, reads, {False})
+    item = ("--of", f"buckets/{bucket}", "--item", "whole", "--to", tmp_path / "fetched")
+    assert "only the ciphertext" in objects.run("backup", "fetch", tmp_path, *item, code=ExitCode.CONFIG).stderr
     assert restore(bucket, "--as", "from-ciphertext")["restored"] == 4
     assert describe(s3, "from-ciphertext") == describe(s3, bucket)
 

@@ -29,6 +29,9 @@ async def export_item(reader: ChunkReader, item: str, output: BinaryIO) -> None:
         known = name_sources([name or ROOT_DISK for name in files if "\0" not in name]) or "nothing"
         known += f", and {SETTINGS_ITEM}" if is_vm else ""
         raise ConfigError(f"the backup has no item {item!r}", hint=f"choose one with --item; it has {known}")
+    if files[item].encrypted_parts:
+        hint = "restore its bucket with `plasma backup restore-bucket`, and download it from there"
+        raise ConfigError(f"the backup holds only the ciphertext of {item!r}", hint=hint)
     if not is_vm:
         await _write_sparse(reader, item, output)
         return

@@ -89,7 +89,7 @@ async def redact_store(client: Client) -> list[str]:
     for secret in _SECRETS:
         for stored in [each async for each in client.scan(secret.prefix, prefix=True, page=50)]:
             if (value := redact_record(stored.key, stored.value)) != stored.value:
-                await (client.delete(stored.key) if value is None else client.put(stored.key, value))
+                await (client.put(stored.key, value) if value and not stored.lease else client.delete(stored.key))
                 labels.append(secret.label)
     await client.compact((await client.put(store_keys.BACKUP + "redacted")).header.revision, physical=True)
     return list(filter(None, dict.fromkeys(labels)))

@@ -94,7 +94,7 @@ def backup_alarm(scene: PageContext) -> Markup:
     )
     if not (text := scene.hidden.redact_text(next(states, ""))):
         return Markup()
-    return el("p", components.status(Level.FAIL, el("a", "Backups are failing", href="/backups")), f" Job {text}")
+    return el("p", components.status(Level.FAIL, el("a", "Backups are failing", href="/backups")), f". Job {text}")
 
 
 def _judge(scene: PageContext, setup: Setup) -> list[SourceCoverage]:
