@@ -8,9 +8,10 @@ import pytest
 from plasmacloud.backup.catalog.index import note_listing
 from plasmacloud.backup.inventory import read_coverage
 from plasmacloud.backup.records import Backup, Defects, Trial
+from plasmacloud.backup.source_states import _state_with
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.lightningstor import records
-from plasmacloud.operations.api.backup_coverage_routes import Exclusion, _change_exclusions, _read_coverage, _state_with
+from plasmacloud.operations.api.backup_coverage_routes import Exclusion, _change_exclusions, _read_coverage
 from support.memory_store import VirtualClient
 from support.virtual_time import in_virtual_time
 

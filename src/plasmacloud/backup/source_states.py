@@ -62,7 +62,7 @@ def judge_sources(
     ]
 
 
-def _state_with(defects: Defects, state: str, *, excludes_sse_c: bool) -> str:
+def _state_with(defects: Defects, state: str, *, excludes_sse_c: bool = False) -> str:
     """Return the worst state that applies. Missing SSE-C objects make a backup incomplete, unless they are excluded."""
     if defects.error and state != "damaged":
         return "failing"
