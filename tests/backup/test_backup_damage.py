@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import errno
 import random
 import tempfile
 from pathlib import Path
@@ -156,6 +157,61 @@ def test_damage_that_a_restore_finds_marks_all_backups_and_the_next_one_repairs_
         assert [await vm.restores(each) for each in await vm.good()] == [True] * 3
 
     asyncio.run(main(Vm(tmp_path)))
+
+
+@contextlib.contextmanager
+def read_errors(files):
+    """Let reads of these files fail as on a bad sector or a soft NFS mount, until a file is replaced."""
+    bad = {file: file.stat().st_ino for file in files}
+
+    def failing(path, *mode, original=Path.open, **options):
+        if path in bad and path.stat().st_ino == bad[path]:
+            raise OSError(errno.EIO, "Input/output error")
+        return original(path, *mode, **options)
+
+    with mock.patch.object(Path, "open", failing):
+        yield
+
+
+@pytest.mark.parametrize("files", ["chunks/*/*", "*.backup"])
+def test_read_errors_of_one_machine_condemn_no_backup_and_cost_the_next_one_nothing(tmp_path, files):
+    async def main(vm):
+        backups = [await vm.back_up(), await vm.back_up()][::-1]
+        with read_errors(tmp_path.glob(files)):
+            assert not await vm.restores(backups[0])
+            assert all(problem.startswith("not checked") for problem in await vm.verify())
+            for trial in (backups[0].trial, None):
+                with pytest.raises(StorageError, match=r"could not be verified.*Input/output error"):
+                    await verify_backup(vm.place, vm, replace(backups[0], trial=trial, read_all_ns=0), KEY)
+        assert await vm.good() == backups
+        assert (await vm.back_up()).read_bytes == 0
+        assert not list(tmp_path.glob("damage/*"))
+
+    asyncio.run(main(Vm(tmp_path)))
+
+
+def test_next_backup_rewrites_a_chunk_that_stays_unreadable(tmp_path):
+    async def main(vm):
+        first = await vm.back_up()
+        with read_errors([min(tmp_path.glob("chunks/*/*"))]):
+            assert not await vm.restores(first)
+            assert await vm.restores(await vm.back_up())
+            assert await vm.restores(first)
+
+    asyncio.run(main(Vm(tmp_path)))
+
+
+def test_destination_that_is_unmounted_for_a_moment_has_lost_no_chunk(tmp_path):
+    async def main(vm):
+        backup = await vm.back_up()
+        async with open_chunks(vm.place, backup, KEY, vm.below) as reader:
+            vm.folder.rename(tmp_path / "away")
+            with pytest.raises(StorageError, match="are gone"):
+                await anext(reader.read(""))
+            (tmp_path / "away").rename(vm.folder)
+        assert await vm.good() == [backup]
+
+    asyncio.run(main(Vm(tmp_path / "nas")))
 
 
 def test_manual_backups_do_not_displace_scheduled_ones(tmp_path):

@@ -18,7 +18,7 @@ from plasmacloud import __version__
 from plasmacloud.backup.chunks import references
 from plasmacloud.backup.chunks.blobs import DeleteRefused
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
-from plasmacloud.backup.chunks.damage import read_damage, record_damage
+from plasmacloud.backup.chunks.damage import find_unusable, record_damage
 from plasmacloud.backup.chunks.loans import LoansUnknown
 from plasmacloud.backup.chunks.manifest import BORROWING_LAYOUT, CHUNK_BYTES, PAGED_LAYOUTS, Manifest, encode_manifest
 from plasmacloud.backup.chunks.names import by_lender
@@ -190,11 +190,12 @@ async def _save_chunks(
         await references.remove_unfinished(blobs, committed, resumed.attempts[-1:] if resumed else ())
         await references.begin(blobs, name)
         full_read = ON_REQUEST if full else _NO_BASE if earlier and not (resumed or base) else ""
-        writer = writing(blobs, name, key, resumed or base, damaged=await read_damage(blobs), full_read=full_read)
-        writer.templates, known = templates or {}, set(writer.damaged)
+        known = await find_unusable(blobs)
+        writer = writing(blobs, name, key, resumed or base, damaged=known, full_read=full_read)
+        writer.templates, unreadable = templates or {}, writer.reader.unreadable
         try:
             manifest = await subject.save_chunks(client, writer)
-            await record_damage(blobs, damaged=writer.damaged.keys() - known)
+            await record_damage(blobs, damaged=writer.damaged.keys() - known, unreadable=unreadable)
             await references.record(blobs, name, manifest)
             stored = await _write_draft(io.BytesIO(await asyncio.to_thread(encode_manifest, manifest)), draft, key)
             await _check_reserve(place, reserve_bytes)
@@ -223,7 +224,7 @@ async def _save_chunks(
                     has_space = free_bytes is None or free_bytes > reserve_bytes + CHUNK_BYTES * CHUNKS_AT_ONCE
                     resumable = state.attempts[-1:] if has_space and state.layout == UNFINISHED_LAYOUT else ()
                     await references.remove_unfinished(blobs, committed, resumable)
-                    await record_damage(blobs, damaged=writer.damaged.keys() - known)
+                    await record_damage(blobs, damaged=writer.damaged.keys() - known, unreadable=unreadable)
             raise
         return facts, writer.written - manifest.used
 

@@ -8,12 +8,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from plasmacloud.backup.chunks import loans, references
+from plasmacloud.backup.chunks.blobs import is_read_error
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
-from plasmacloud.backup.chunks.damage import read_damage, record_damage
+from plasmacloud.backup.chunks.damage import read_doubts, record_damage
 from plasmacloud.backup.chunks.manifest import PAGED_LAYOUTS, VERIFY_EVERY_NS
 from plasmacloud.backup.chunks.names import as_borrowed, by_lender
 from plasmacloud.backup.chunks.pages import has_turn
-from plasmacloud.backup.chunks.reader import ChunkReader
+from plasmacloud.backup.chunks.reader import ChunkReader, ChunkUnreadable
 from plasmacloud.backup.destinations import BackupDestination
 from plasmacloud.backup.encryption import OtherKey
 from plasmacloud.backup.reading import (
@@ -50,7 +51,7 @@ async def verify_backup(
     Chunks that an incremental backup shares with earlier ones are read again only once a week, or once a month at a
     metered destination. There, a check that ``is_routine`` also leaves out what was read for other backups within the
     month. If a repeated check fails without finding damage, for example in an outage, the earlier result stays, so
-    that it is not pruned.
+    that it is not pruned. A read error is never recorded as a result.
     """
     began_s, problem, read_all_ns = time.monotonic(), "", 0
     try:
@@ -77,6 +78,9 @@ async def verify_backup(
                 await subject.try_restore(backup, file)
     except (PlasmaError, OSError) as error:
         problem = str(error) or repr(error)
+        if isinstance(error, ChunkUnreadable) or is_read_error(error):
+            hint = "the backup may be intact; check this machine's mount, or verify it on another machine"
+            raise StorageError(f"{backup.name} could not be verified: {problem}", hint=hint) from error
         is_repeated = backup.trial is not None and (backup.layout or not backup.trial.problem)
         if is_repeated and not read_all_ns and not isinstance(error, BackupDamaged):
             raise StorageError(f"{backup.name} could not be verified again: {problem}") from error
@@ -230,9 +234,11 @@ async def _check_chunks(
     fresh: Set[str] = frozenset(),
 ) -> Backup:
     async with place.blobs() as blobs:
-        damaged = await read_damage(blobs)
-        await reader.verify(trusted - damaged, is_due, fresh - damaged)
-        await record_damage(blobs, damaged=reader.damaged.keys(), cleared=reader.intact)
+        doubtful = await read_doubts(blobs)
+        await reader.verify(trusted - doubtful, is_due, fresh - doubtful)
+        await record_damage(blobs, damaged=reader.damaged.keys(), unreadable=reader.unreadable, cleared=reader.intact)
+        if reader.unreadable:
+            raise ChunkUnreadable(reader.damaged[min(reader.unreadable)])
         if await references.read_list(blobs, backup.name) is None and await blobs.read(f"{backup.name}.json"):
             await references.record(blobs, backup.name, reader.manifest)
     return replace(backup, damaged_chunks=len(reader.damaged), volumes=reader.manifest.volumes)

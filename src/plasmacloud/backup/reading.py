@@ -67,7 +67,7 @@ async def open_chunks(
         finally:
             if reader.damaged:
                 with suppress(PlasmaError):  # A restore needs no write access.
-                    await record_damage(blobs, damaged=reader.damaged.keys())
+                    await record_damage(blobs, damaged=reader.damaged.keys(), unreadable=reader.unreadable)
 
 
 async def update_metadata(place: BackupDestination, backup: Backup) -> bool:

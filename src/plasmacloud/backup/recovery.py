@@ -13,7 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from plasmacloud.backup.chunks.reader import ChunkDamaged
+from plasmacloud.backup.chunks.reader import ChunkDamaged, ChunkUnreadable
 from plasmacloud.backup.destinations import BackupDestination, stored_sources
 from plasmacloud.backup.holds import holding
 from plasmacloud.backup.inventory import object_metadata, read_incarnations, read_names
@@ -163,6 +163,8 @@ class Recovery:
             try:
                 async with holding(self._client, self._place.below(folders[backup]), backup, "disaster recovery"):
                     await self._restore_from(source, lost, folders[backup], backup)
+            except ChunkUnreadable:  # An older backup would lose data that may be intact.
+                raise
             except (BackupDamaged, ChunkDamaged) as error:
                 self._say(f"{source}: {(problem := str(error))}")
             else:

@@ -12,6 +12,7 @@ import msgspec
 from plasmacloud.backup.catalog.index import note_listing
 from plasmacloud.backup.catalog.registry import read_destinations
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
+from plasmacloud.backup.chunks.reader import ChunkUnreadable
 from plasmacloud.backup.cleartext import Cleartext, without_secrets
 from plasmacloud.backup.creation import take_recorded_backup
 from plasmacloud.backup.destinations import BackupDestination
@@ -290,12 +291,17 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     async def _scrub(self, client: Client, source: str, run: _Run) -> None:
         top, intact = await self._open(client, run), ChunkSet()
         readable = [it for it in await self._list(client, top, source, run) if it.sealed == (self.key is not None)]
+        read_errors = []
         for backup in due_for_scrub(readable, time.time_ns()):
             try:
                 await scrub_backup(top.below(source), source, backup, self.key, intact)
+            except ChunkUnreadable as error:  # One bad sector must not keep the other backups from being read.
+                read_errors.append(f"{backup.name} could not be read back: {error}")
             except OtherKey:  # The key has been changed since. The checksum was right.
                 await update_metadata(top.below(source), msgspec.structs.replace(backup, other_key_ns=time.time_ns()))
         await self._list(client, top, source, run)
+        if read_errors:
+            raise StorageError(read_errors[0])
 
     async def _take(self, client: Client, top: BackupDestination, subject: Source, run: _Run) -> Backup:
         def progress(read_bytes: int) -> None:

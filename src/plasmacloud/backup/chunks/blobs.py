@@ -20,8 +20,17 @@ from plasmacloud.vmc.storage.shared.chunks import Range
 
 _METADATA_BYTES = 64 << 10
 """Smaller files may use the floor of a full file system, so that backups can still be pruned."""
+_READ_ERRORS = (errno.EIO, errno.EBADMSG, errno.EUCLEAN)
 
 T = TypeVar("T")
+
+
+def is_read_error(error: BaseException) -> bool:
+    """Return whether a file system has failed a request for one file.
+
+    The cause may be a bad sector, but a soft NFS mount reports its timeouts in the same way.
+    """
+    return getattr(error.__cause__, "errno", None) in _READ_ERRORS
 
 
 class DeleteRefused(StorageError):

@@ -4,14 +4,13 @@ import asyncio
 import bisect
 import collections
 import contextlib
-import errno
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable, Iterator, Set
 from typing import Any, Final
 
 import msgspec
 
-from plasmacloud.backup.chunks.blobs import Blobs
+from plasmacloud.backup.chunks.blobs import Blobs, is_read_error
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
 from plasmacloud.backup.chunks.codec import FRAME_BYTES, read_frames, unpack
 from plasmacloud.backup.chunks.extents import Extent
@@ -30,7 +29,6 @@ _MOST_FRAMES: Final = 4
 """A chunk of which more frames are needed is fetched whole."""
 _MOST_FOLDERS: Final = 16
 _MOST_LISTED: Final = 1 << 16
-_MEDIA_ERRORS: Final = (errno.EIO, errno.EBADMSG, errno.EUCLEAN)
 
 Selector = Callable[[int, int], Iterable[Range]]
 """Returns the wanted parts of the range at an offset and with a length."""
@@ -42,6 +40,13 @@ class ChunkDamaged(StorageError):
     """A chunk is missing or corrupt."""
 
 
+class ChunkUnreadable(ChunkDamaged):
+    """This machine gets a read error for a chunk, which may be intact and readable for other machines."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(problem, hint="the backup may be intact; check this machine's mount, or use another machine")
+
+
 def everything(offset: int, length: int) -> Iterable[Range]:
     return [(offset, length)]
 
@@ -50,6 +55,7 @@ class ChunkReader:
     """An opened incremental backup. Methods raise `PlasmaError`.
 
     ``intact`` names the chunks that were read successfully, and ``damaged`` has the problem of each of the others.
+    Those that are also ``unreadable`` have only had a read error, which proves nothing about the backup.
     """
 
     def __init__(self, blobs: Blobs, manifest: Manifest, key: bytes | None) -> None:
@@ -57,7 +63,13 @@ class ChunkReader:
         self._blobs, self._key = blobs, key
         self.intact = ChunkSet()
         self.damaged: dict[str, str] = {}
+        self.unreadable: set[str] = set()
         self._cache: dict[str, bytes] = {}
+
+    def retry_unreadable(self) -> None:
+        """Forget the read errors, so that these chunks are requested again."""
+        while self.unreadable:
+            self.damaged.pop(self.unreadable.pop(), None)
 
     def accept_bad_ranges(self) -> dict[str, list[Range]]:
         """Read the bad blocks of the backed-up disks as zeros from now on, and return them."""
@@ -222,22 +234,29 @@ class ChunkReader:
                 return data
             except ChunkDamaged as error:
                 self.damaged[chunk.name] = str(error)
+                if isinstance(error, ChunkUnreadable):
+                    self.unreadable.add(chunk.name)
         self.intact.discard(chunk.name)
         return None
 
     async def _fetch(self, chunk: Chunk) -> bytes:
         try:
-            packed = await self._blobs.read(f"chunks/{chunk.name}")
+            if (packed := await self._blobs.read(f"chunks/{chunk.name}")) is None:
+                if not await self._blobs.names(""):
+                    raise StorageError(f"the backups of {self.manifest.source} are gone", hint="check the mount")
+                packed = await self._blobs.read(f"chunks/{chunk.name}")  # The mount may just have returned.
         except StorageError as error:
-            if getattr(error.__cause__, "errno", None) not in _MEDIA_ERRORS:
-                raise
-            packed = b""
+            if is_read_error(error):
+                raise ChunkUnreadable(str(error)) from error
+            raise
         if packed is None or (data := await asyncio.to_thread(unpack, chunk, packed, self._key)) is None:
             raise ChunkDamaged(f"the chunk {chunk.name} is {'missing' if packed is None else 'corrupt'}")
         return data
 
     async def _chunk(self, chunk: Chunk) -> bytes:
         if (data := await self.try_chunk(chunk)) is None:
+            if chunk.name in self.unreadable:
+                raise ChunkUnreadable(self.damaged[chunk.name])
             raise ChunkDamaged(self.damaged[chunk.name], hint="choose another backup from `plasma backup list`")
         return data
 

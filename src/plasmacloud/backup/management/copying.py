@@ -17,7 +17,7 @@ import msgspec
 from plasmacloud.backup.chunks import references
 from plasmacloud.backup.chunks.blobs import Blobs, DeleteRefused
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
-from plasmacloud.backup.chunks.damage import read_damage
+from plasmacloud.backup.chunks.damage import read_doubts
 from plasmacloud.backup.chunks.manifest import LAYOUT, VERSIONS_LAYOUT
 from plasmacloud.backup.destinations import BackupDestination, BucketDestination, open_destination, stored_sources
 from plasmacloud.backup.folder import private
@@ -171,7 +171,7 @@ class _SourceCopy:
             committed = {each.name for each in await self._place.backups() if each.layout}
             await references.remove_unfinished(blobs, committed, failed)
             if repair and backups:
-                await self._fetch(blobs, sorted(await read_damage(blobs)), sealed=backups[0].sealed)
+                await self._fetch(blobs, sorted(await read_doubts(blobs)), sealed=backups[0].sealed)
 
     async def _expire(self, arrivals: dict[str, int], rules: CopyRetention) -> None:
         expired = find_expired_copies(await self._place.backups(), arrivals, rules, time.time_ns())
