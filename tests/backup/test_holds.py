@@ -1,6 +1,7 @@
 """Holds against prunes, and the recovery of a full destination."""
 
 import asyncio
+import contextlib
 import errno
 import os
 import time
@@ -18,12 +19,16 @@ from plasmacloud.backup.inventory import Incarnation
 from plasmacloud.backup.pruning import prune_source
 from plasmacloud.backup.records import BY_COMMAND
 from plasmacloud.backup.schedule import Schedule
+from plasmacloud.backup.services.live_restore import hold_for_disk
 from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.client import put
 from plasmacloud.vmc.model.live_restores import ARRIVALS
 from plasmacloud.vmc.model.records import COPIES, VMS, VmSpec, encode_record
 from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.service.vms.errors import VmRuns
 from support.memory_store import MemoryClient, asynchronous
+from support.races import each_race
+from support.virtual_time import in_virtual_time
 
 
 class Noise:
@@ -130,6 +135,55 @@ async def test_hold_that_comes_too_late_for_a_prune_is_refused(vm):
     with pytest.raises(StorageError, match="has just been pruned"):
         await late
     assert not await read_holds(vm.client)
+
+
+async def hold_as_operator(vm, backup):
+    await hold_backup(vm.client, vm.place, backup, "audit", 0)
+
+
+async def hold_as_reader(vm, backup):
+    with contextlib.suppress(InterruptedError):
+        async with holding(vm.client, vm.place, backup, "restore of a", resumable=True):
+            raise InterruptedError  # The hold stays.
+
+
+async def hold_for_live_restore(vm, backup):
+    """The reader's hold ends once that of the live restore has been committed with the VM."""
+    spec = VmSpec(name="a", uuid="u", image="", rollback="1:backup:b:a:::nas")
+    async with holding(vm.client, vm.place, backup, "restore of a"):
+        await vm.client.txn(hold_for_disk(backup, spec.disk, "a").then(put(VMS + "a", encode_record(spec))))
+
+
+@pytest.mark.parametrize("hold", [hold_as_operator, hold_as_reader, hold_for_live_restore])
+@pytest.mark.parametrize("interrupted", ["prune", "hold"])
+@in_virtual_time
+async def test_hold_and_prune_never_both_succeed_whichever_request_the_other_precedes(tmp_path, hold, interrupted):
+    async def is_granted(vm, backup):
+        try:
+            await hold(vm, backup)
+        except StorageError:
+            return False
+        return True
+
+    async def run(race):
+        async def rival():
+            """Let the other side run until it ends, or waits for this one."""
+            tasks[other] = asyncio.create_task(work[other]())
+            await asyncio.wait([tasks[other]], timeout=5)
+
+        vm = Vm(tmp_path / str(race.step))
+        old, _ = await vm.back_up(), await vm.back_up()
+        work, tasks = {"prune": vm.prune, "hold": lambda: is_granted(vm, old)}, {}
+        (other,) = work.keys() - {interrupted}
+        with race.against(vm.client, rival):
+            results = {interrupted: await work[interrupted]()}
+        results[other] = await (tasks.get(other) or work[other]())
+        exists = old in await vm.place.backups()
+        assert exists == (not results["prune"])
+        assert exists == results["hold"] == bool(await read_holds(vm.client))
+        return exists
+
+    assert {await run(race) for race in each_race()} == {True, False}
 
 
 @asynchronous
