@@ -26,6 +26,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     StepDown,
 )
 from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
+from plasmacloud.vmc.storage.builtin.decisions.volume_steps import clear_finished_rollback
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Make, Note, Open, Remove, Vm, Write
 from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec, MakeVolume, RemoveVolume, Restore
@@ -389,3 +390,9 @@ def test_a_primary_with_the_writes_of_an_isolated_guest_drops_its_secondary_and_
     vm, step = settle(stored, stored, owner=owner, server=server, ahead=True, **state)
     assert (vm.copies.complete, step) == (("s1",), Share(shared=True))
     assert not includes(stored.history, vm.copies.history[-1])
+
+
+@pytest.mark.parametrize(("rollback", "is_cleared"), [("", False), ("6:s", True), ("7:s", True), ("8:s", False)])
+def test_only_a_finished_rollback_is_removed_from_the_spec(rollback, is_cleared):
+    step = clear_finished_rollback(replace(SPEC, rollback=rollback), replace(LATER, restored="7:s"))
+    assert step == (AmendSpec(SPEC) if is_cleared else None)

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
-from virtual_cloud import COPIES_KEY, SIZES, SNAPSHOT, SPEC, SPEC_KEY, Guarded, VirtualCloud, edit, write
+from virtual_cloud import COPIES_KEY, SIZES, SNAPSHOT, SPEC, Guarded, VirtualCloud, edit, write
 
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.files.directory import PoolDirectory
@@ -58,19 +58,6 @@ async def test_files_without_a_record_are_deleted_only_without_any_reason_to_kee
         cloud.write(SNAPSHOT.key, b"?")
     await follow(cloud, files, has_replica=reason == "replica", is_in_use=reason == "reader")
     assert bool(files.stored()) == bool(reason)
-
-
-@pytest.mark.parametrize("rollback", ["finished", "pending", "replaced meanwhile"])
-@in_virtual_time
-async def test_only_a_finished_rollback_is_removed_from_the_spec(files, rollback):
-    cloud = VirtualCloud(
-        edit(SPEC_KEY, rollback="2:s" if rollback == "pending" else "1:s"), edit(COPIES_KEY, restored="1:s")
-    )
-    cloud.write(SNAPSHOT.key, replace(SNAPSHOT, servers=SNAPSHOT.holders))
-    if rollback == "replaced meanwhile":
-        before_first(cloud, lambda txn: not txn.read_only, edit(SPEC_KEY, rollback="2:s"))
-    await follow(cloud, files)
-    assert cloud.spec.rollback == ("" if rollback == "finished" else "2:s")
 
 
 @in_virtual_time

@@ -91,6 +91,13 @@ def needs_rollback(spec: VmSpec | None, copies: Copies) -> bool:
     return bool(_wanted_rollback(spec, copies))
 
 
+def clear_finished_rollback(spec: VmSpec | None, copies: Copies) -> AmendSpec | None:
+    """Return the step that removes a finished request, which would keep its snapshot or backup from being deleted."""
+    if spec is None or not spec.rollback or is_rollback_pending(spec.rollback, copies.restored):
+        return None
+    return AmendSpec(replace(spec, rollback=""))
+
+
 def _wanted_rollback(spec: VmSpec | None, copies: Copies) -> str:
     is_requested = spec is not None and is_rollback_pending(spec.rollback, copies.restored)
     return max(spec.rollback, copies.restoring, key=rollback_number) if spec and is_requested else copies.restoring

@@ -34,6 +34,7 @@ from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.builtin.decisions.primary_steps import hand_over_unloaded
 from plasmacloud.vmc.storage.builtin.decisions.state import Commit, Condition, PoolView, Step, StepDown
 from plasmacloud.vmc.storage.builtin.decisions.steps import is_surplus, judged, next_step
+from plasmacloud.vmc.storage.builtin.decisions.volume_steps import clear_finished_rollback
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle, read_states
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
@@ -482,8 +483,8 @@ class PoolServer:
         if not (copies and serves and is_short and (step.copies if isinstance(step, Commit) else copies).joining):
             self._repairs.withdraw(disk.name)
         elif not self._repairs.admits(copies, priority_of(self._placement, copies), time.monotonic()):
-            return next_step(vm, state, replica, msgspec.structs.replace(view, copying=True))
-        return step
+            step = next_step(vm, state, replica, msgspec.structs.replace(view, copying=True))
+        return clear_finished_rollback(vm.current_spec, copies) if step is None and copies and serves else step
 
     def _is_needed(self, disk: DiskHandle, copies: Copies) -> bool:
         """Return whether an outdated replica may repair the disk, or save a full copy if the disk moves here."""

@@ -9,15 +9,13 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.client import Client, ClientError, KeyValue
 from plasmacloud.control.record_rewrite import swap_record
 from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, VmSpec
-from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, is_rollback_pending
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
 from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.engine.pacing import Pacer, RateLimit
 from plasmacloud.vmc.storage.builtin.files.links import data_path
@@ -138,7 +136,7 @@ class SnapshotFollower:
                 self._users.cleanup_due.clear()
                 releases = self._users.releases
                 is_due = changes.is_due() or idle_with is None or time.monotonic() >= foreign_due_at
-                if is_new := changes.has_changed and is_due:
+                if changes.has_changed and is_due:
                     changes.has_changed = changes.is_urgent = False
                     view, idle_with, foreign_due_at = mirror.view, None, time.monotonic() + _FOREIGN_S
                     snapshots = decode_snapshots(kv for key, kv in view.items() if key.startswith(SNAPSHOTS))
@@ -159,8 +157,6 @@ class SnapshotFollower:
                             continue
                         is_idle = self._look(view, [each for each in snapshots if each.pool == self._pool], stored)
                         idle_with = stored if is_idle else None
-                if is_new:
-                    await self._clear_rollbacks(view)
                 await delete_abandoned(self._client, temporary)
                 await asyncio.sleep(_PAUSE_S)
                 changes.wants_all = not while_any or idle_with is None or self._awaits_clones
@@ -216,14 +212,6 @@ class SnapshotFollower:
                 self._start(snapshot.id, Fetch(), snapshot, None)
                 if snapshot.id in self._users:
                     busy.add(snapshot.disk)
-
-    async def _clear_rollbacks(self, view: Mapping[str, KeyValue]) -> None:
-        """Remove finished rollback requests from the VMs' specs."""
-        done = {each.disk: each.restored for each in _records(view, COPIES, Copies) if each.server == self._server}
-        for spec in _records(view, VMS, VmSpec):
-            is_done = spec.rollback and not is_rollback_pending(spec.rollback, done.get(spec.disk, ""))
-            if is_done and (stored := view.get(key := VMS + spec.name)):
-                await swap_record(self._client, key, stored, msgspec.structs.replace(spec, rollback=""))
 
     def _start(self, snapshot_id: str, step: Step, snapshot: Snapshot | None, stored: KeyValue | None) -> None:
         if snapshot_id not in self._users and time.monotonic() >= self._retry_at.get(snapshot_id, 0.0):
