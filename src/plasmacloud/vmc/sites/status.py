@@ -189,9 +189,9 @@ def _role_problem(own: SiteLink, other: SiteLink | None) -> str:
     """Describe a pair of roles between which nothing is replicated."""
     if own.role is Role.PROMOTING:
         return ""
+    remedy = "lift any deletion protection of the standby, and name it in `plasma site demote` at its site"
     if Role.RETIRED in (roles := {own.role, other.role if other else own.role}):
         is_back = not roles.isdisjoint(SOURCES)
-        remedy = "lift any deletion protection of the standby, and name it in `plasma site demote` at its site"
         return f"its standby is retired; to overwrite that, {remedy}" * is_back
     if own.role is Role.STANDBY and other is not None and other.role is Role.DETACHED:
         return "the other site no longer replicates it; run `plasma site replicate` there, or delete the standby"
@@ -200,7 +200,7 @@ def _role_problem(own: SiteLink, other: SiteLink | None) -> str:
     if other is not None and other.role is Role.FENCED:
         return "it is not replicated, because it is fenced at the other site; see `plasma site status` there"
     if other is not None and other.role not in FORMER and not knows(own, other) and not knows(other, own):
-        return "its standby is from an earlier source; to overwrite the standby, run `plasma site demote` at its site"
+        return f"its standby is from an earlier source; to overwrite that, {remedy}"
     return ""
 
 
