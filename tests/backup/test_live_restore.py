@@ -1,6 +1,7 @@
 """A live restore as its operator sees it. The simulator's profile ``restores`` covers the faults."""
 
 import asyncio
+import contextlib
 import os
 import time
 from unittest.mock import Mock
@@ -19,13 +20,17 @@ from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.release_levels import encode_registration
 from plasmacloud.guests import ticker
 from plasmacloud.sandbox.cloud.plan import roles
-from plasmacloud.vmc.model.live_restores import ARRIVALS, LiveRestore
-from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, VmSpec, encode_record
+from plasmacloud.vmc.model.drives import FileSystemUsage
+from plasmacloud.vmc.model.live_restores import ARRIVALS, LiveRestore, RestoreProgress
+from plasmacloud.vmc.model.records import COPIES, POOLS, SERVERS, VMS, VmSpec, decode_record, encode_record
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
-from plasmacloud.vmc.model.storage_records import Copies, DiskServer
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, PoolRecord
+from plasmacloud.vmc.service.pool_capacity import POOL_ALLOCATIONS, PoolFull, check_upload, judge_capacity
+from plasmacloud.vmc.service.vms import read_allocator
 from plasmacloud.vmc.storage.builtin.decisions.state import ReplicaState
 from plasmacloud.vmc.storage.builtin.engine.arrivals import LOADING
 from plasmacloud.vmc.storage.builtin.server.feeder_sessions import FeederSessions
+from plasmacloud.vmc.storage.builtin.snapshots.importing import UploadPromises
 from plasmacloud.vmc.storage.shared.images import feeding
 from support.cloud import Cloud, cloud_timeout
 from support.memory_store import MemoryClient, asynchronous
@@ -58,6 +63,109 @@ async def test_restore_that_cannot_finish_is_refused(server, offer, manifest, pr
     source = LiveSource(client, Mock(sha256="0" * 64), "nas")
     with pytest.raises(PlasmaError, match=problem):
         await source.for_new_vm(VmSpec(name="db", uuid="u", image="ticker", replicas=1), manifest)
+
+
+class Pool:
+    """Two servers with ``free`` MiB each, and requests for live restores."""
+
+    def __init__(self, *free):
+        self.client, self.free = MemoryClient(), dict(zip(("s1", "s2"), free, strict=True))
+        self.source = LiveSource(self.client, Mock(sha256="0" * 64), "nas")
+
+    async def publish(self, held=0, **of_primary):
+        await self.client.put(DESTINATIONS + "n1", '["nas"]')
+        await self.client.put(POOLS + "default", encode_record(PoolRecord(name="default", address="s1:1")))
+        for name, free in self.free.items():
+            sizes = {"free_bytes": free * MIB, "total_bytes": 1000 * MIB}
+            usage = FileSystemUsage(mount="/", margins={}, replicas={SPEC.disk: held * MIB}, **sizes)
+            server = replace(SERVER, name=name, host=name, address=f"{name}:1", file_systems=(usage,), **sizes)
+            server = replace(server, images=("blank",), **(of_primary if name == "s1" else {}))
+            await self.client.put(f"{SERVERS}default/{name}", encode_registration(server))
+
+    @staticmethod
+    def manifest(mib):
+        return Manifest(source="vms/db", files={"": StoredFile(200 * MIB, [(0, mib * MIB, 0, 0)])})
+
+    async def plan(self, name, mib, replicas=2):
+        spec = VmSpec(name=name, uuid=name, image="", replicas=replicas)
+        return (await self.source.for_new_vm(spec, self.manifest(mib)))[0]
+
+    async def restore(self, name, mib, replicas=2):
+        await self.client.put(VMS + name, encode_record(spec := await self.plan(name, mib, replicas)))
+        return spec
+
+    async def placement(self):
+        return (await read_allocator(self.client, "default")).placement
+
+
+@asynchronous
+async def test_restores_count_what_earlier_ones_have_yet_to_write_on_every_replica():
+    await (pool := Pool(900, 250)).publish()
+    first, _ = await pool.restore("a", 100), await pool.restore("b", 100)
+    refusal = r"needs 100.0 MiB, but the storage server s2 has only 250.0 MiB free, of which 200.0 MiB is promised"
+    with pytest.raises(PoolFull, match=refusal):
+        await pool.plan("c", 100)
+    with pytest.raises(PoolFull, match=refusal):
+        check_upload(await pool.placement(), "default", ["s1", "s2"], 100 * MIB)
+
+    copies = replace(DURING, vm="a", uuid="a", replica="s2", in_sync=True, restored=first.rollback)
+    await pool.client.put(COPIES + first.disk, encode_record(copies))
+    await pool.client.put(VMS + "a", encode_record(replace(first, rollback="")))
+    pool.free["s2"] -= 60
+    progress = RestoreProgress(rollback=first.rollback, done_bytes=60 * MIB, total_bytes=100 * MIB)
+    await pool.publish(restores={first.disk: progress})
+    await pool.plan("c", 50)
+    with pytest.raises(PoolFull, match=r"140.0 MiB is promised"):
+        await pool.plan("c", 51)
+    await pool.client.put(COPIES + first.disk, encode_record(replace(copies, volumes={})))
+    await pool.plan("c", 90)
+
+
+@asynchronous
+async def test_restore_goes_to_a_server_whose_space_is_not_promised():
+    await (pool := Pool(250, 250)).publish()
+    await pool.restore("a", 200, replicas=1)
+    await pool.restore("b", 200, replicas=1)
+    placement = await pool.placement()
+    assert {placement.order(name)[0] for name in "ab"} == {"s1", "s2"}
+
+
+@asynchronous
+async def test_restore_is_checked_again_when_its_vm_is_created_and_counts_running_uploads():
+    await (pool := Pool(150, 150)).publish()
+    judge_capacity(await pool.placement(), [planned := await pool.plan("a", 100)])
+    await pool.publish(uploading_bytes=60 * MIB)
+    with pytest.raises(PoolFull, match=r"60.0 MiB is promised"):
+        judge_capacity(await pool.placement(), [planned])
+
+
+@pytest.mark.parametrize(("held", "has_rival", "fits"), [(100, False, True), (40, False, False), (100, True, False)])
+@asynchronous
+async def test_restore_in_place_needs_room_for_its_growth_before_it_gives_up_the_old_data(held, has_rival, fits):
+    async def rival():
+        await pool.restore("other", 30)
+        await pool.client.put(POOL_ALLOCATIONS + "default", "")
+
+    await (pool := Pool(900, 60)).publish(held)
+    await pool.client.put(VMS + "db", encode_record(spec := replace(SPEC, running=False, replicas=2)))
+    copies = replace(DURING, size_bytes=200 * MIB, volumes={}, restored="", replica="s2", in_sync=True)
+    await pool.client.put(COPIES + spec.disk, encode_record(copies))
+    pool.client.before_write(rival if has_rival else None)
+    with contextlib.nullcontext() if fits else pytest.raises(PoolFull, match=r"s2 has only 60.0 MiB"):
+        await pool.source.overwrite(spec, pool.manifest(150), [""], undo=False)
+    stored = decode_record((await pool.client.get(VMS + "db")).first.value, VmSpec)
+    assert (bool(stored.rollback), stored.restore_bytes) == (fits, (("", 50 * MIB),) * fits)
+
+
+def test_running_uploads_count_on_their_own_drives_until_their_data_is_written():
+    promises = UploadPromises()
+    with promises.granted("a", 100) as first, promises.granted("b", 50) as second:
+        first |= {1: 70, 2: 30}
+        second |= {1: 50}
+        assert [promises.on_device(device, besides="b") for device in (1, 2, 3)] == [70, 30, 0]
+        promises.note_written("a", 60)
+        assert (promises.on_device(1, besides="b"), promises.total_bytes) == (40, 90)
+    assert promises.total_bytes == 0
 
 
 @asynchronous
@@ -202,8 +310,7 @@ class Primary:
 
 
 def transfer(primary, reader):
-    backup = Mock(sha256="0" * 64)
-    return feeder._Transfer(primary, reader, ("",), Mock(backups=lambda: asyncio.sleep(0, [backup])), backup).run()
+    return feeder._Transfer(primary, reader, ("",), feeder._Attempts()).run()
 
 
 @in_virtual_time

@@ -33,7 +33,7 @@ from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.replication import resync, staged_resync
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
-from plasmacloud.vmc.storage.builtin.snapshots.importing import find_upload, receive_snapshot
+from plasmacloud.vmc.storage.builtin.snapshots.importing import UploadPromises, find_upload, receive_snapshot
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES
 from plasmacloud.vmc.storage.shared.images import protocol
 from plasmacloud.vmc.storage.shared.images.connection import Connection, ConnectionLost, ImageEndpoint, open_volumes
@@ -208,7 +208,7 @@ class RestoreInPlace(FirstBackup):
             if isinstance(request, protocol.FindUpload):
                 await session.respond(protocol.Answer(upload=await find_upload(follower, snapshots, request.token)))
             else:
-                await receive_snapshot(follower, snapshots, request, session)
+                await receive_snapshot(follower, snapshots, request, session, UploadPromises())
 
         follower = SnapshotFollower(None, "default", "a", snapshots, None, bool)
         spec = SimpleNamespace(uuid="", disk=DISK, pool="default", drive_classes={})

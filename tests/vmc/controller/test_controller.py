@@ -279,6 +279,29 @@ def test_a_vm_moves_to_another_host_if_its_start_is_never_reported() -> None:
     assert cluster.moves("web")[-1].cause == "could not be started"
 
 
+def test_a_start_that_waits_for_its_backup_says_so_and_gets_its_whole_time_afterwards() -> None:
+    def set_awaits_backup(awaits: bool) -> None:
+        export = InventoryReader().read(cluster.store.view).vms["web"].export
+        cluster.put(records.EXPORTS + "web", msgspec.structs.replace(export, awaits_backup=awaits))
+        cluster.decide()
+
+    def state_after(seconds: float) -> tuple[str, int]:
+        cluster.now_s += seconds
+        cluster.decide()
+        return cluster.state("web"), cluster.owner("web").generation
+
+    cluster = Cluster()
+    cluster.launch("web")
+    cluster.dead.add("h1")  # QEMU does not get as far as a report.
+    cluster.settle()
+    set_awaits_backup(True)
+    assert state_after(3600) == ("starting", 1)
+    assert cluster.reason("web").startswith("it is waiting for blocks from its backup")
+    set_awaits_backup(False)
+    assert state_after(59) == ("starting", 1)
+    assert state_after(2) == ("fencing", 2)
+
+
 def test_while_a_disk_cannot_be_opened_the_vm_says_why_and_waits_for_the_pool() -> None:
     cluster = Cluster()
     cluster.launch("web")

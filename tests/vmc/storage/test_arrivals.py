@@ -1,5 +1,6 @@
 """The map of a live restore on real files, and the decisions that keep it with its disk."""
 
+import queue
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -88,6 +89,22 @@ def test_guest_cannot_open_the_map(tmp_path):
     assert export.find("") is not None
     assert export.find(ARRIVALS) is None
     assert list(guest_volumes([export])) == ["db.g1"]
+
+
+def test_request_that_waits_for_long_is_announced_until_its_block_arrives(tmp_path, monkeypatch):
+    monkeypatch.setattr(f"{Arrivals.__module__}._OVERDUE_S", 0.0)
+    monkeypatch.setattr(f"{Arrivals.__module__}._CHECK_S", 0.01)
+    (disk := Disk(tmp_path, MIB)).begin()
+    announced = queue.SimpleQueue()
+    (arrivals := Arrivals(disk.group, lambda: announced.put(arrivals.keeps_guest_waiting))).load()
+    assert not announced.get_nowait()
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(arrivals.wait_for, "", 0, 512, bool)
+        try:
+            assert announced.get(timeout=DEADLINE_S)
+        finally:
+            arrivals.fill("", [(0, 4 * KIB)], b"b" * 4 * KIB)
+        assert not announced.get(timeout=DEADLINE_S)
 
 
 def test_write_to_part_of_a_missing_block_waits_for_it(tmp_path):

@@ -1,5 +1,6 @@
 """The records of backup jobs, and the destinations that they may use. All functions raise `PlasmaError`."""
 
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -11,10 +12,19 @@ from plasmacloud.backup.jobs.records import JobRecords
 from plasmacloud.backup.records import REPORTS
 from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.client import Client
+from plasmacloud.client import Client, KeyValue
 
 DESTINATIONS: Final = store_keys.BACKUP + "destinations/"
 """The key prefix of the names of the destinations that each machine offers to jobs; the machine's name follows."""
+
+
+def machines_with_access(offers: Iterable[KeyValue], label: str) -> tuple[str, ...]:
+    """Return the machines whose records in `DESTINATIONS` offer a destination, including those that are down."""
+    return tuple(
+        each.key.decode().removeprefix(DESTINATIONS)
+        for each in offers
+        if label in (name or "default" for name in msgspec.json.decode(each.value, type=list[str]))
+    )
 
 
 async def _with_known_destination(client: Client, settings: JobSettings) -> JobSettings:

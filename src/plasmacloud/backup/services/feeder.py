@@ -2,6 +2,9 @@
 
 Every backup scheduler watches the storage servers' records for such disks, and tries each one that has no feeder. Only
 the disk knows what is missing, so any machine can continue another's work, and a running feeder needs no store.
+
+A restore belongs to the machine that delivers blocks. A feeder whose reads fail or hang resigns, and then lets the
+machines that have not failed go first.
 """
 
 import asyncio
@@ -9,15 +12,18 @@ import contextlib
 import functools
 import time
 from collections.abc import AsyncGenerator, Iterator, Mapping
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import msgspec
 
 from plasmacloud.backup.catalog.registry import Destination, Destinations, existing_home
+from plasmacloud.backup.chunks.extents import without
 from plasmacloud.backup.chunks.manifest import StoredFile
 from plasmacloud.backup.chunks.reader import ChunkReader
 from plasmacloud.backup.destinations import BackupDestination
 from plasmacloud.backup.holds import hold_id
+from plasmacloud.backup.jobs.store import DESTINATIONS, machines_with_access
 from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.records import Backup
 from plasmacloud.backup.services.live_restore import hold_for_disk
@@ -52,7 +58,14 @@ _QUIET_S: Final = 0.2
 _MOST_YIELDED: Final = 3
 """It waits at most this many times as long as it has worked, so that a busy guest cannot keep it from finishing."""
 _RETRY_S: Final = 2.0
+_MOST_HANDICAPS: Final = 2
+_FIRST_TIMEOUT_S: Final = 10.0
+"""The time for one read. It doubles whenever it runs out, because the destination may be slow for every machine."""
 _STALLED_S: Final = 120.0
+_TURN_S: Final = 30.0
+"""While only unreadable ranges are missing, the machines take turns at this interval, as any may be repaired."""
+
+_Piece = tuple[list[Range], bytes | None]
 
 log = get_logger("backup")
 
@@ -64,6 +77,41 @@ class _Target(NamedTuple):
     request: FeedDisk
 
 
+@dataclass
+class _Attempts:
+    """What a machine remembers of its earlier turns at one restore."""
+
+    readers: tuple[str, ...] = ()
+    failures: int = 0  # since it last delivered data
+    timeout_s: float = _FIRST_TIMEOUT_S
+    slow_at_s: float = 0.0  # when a read last took long
+    lost: dict[str, list[Range]] = field(default_factory=dict)
+    cause: str = ""  # of the latest addition to ``lost``
+    declined: set[feeding.Wanted] = field(default_factory=set)  # the wanted spans for which it has resigned
+    next_turn_s: float = 0.0
+
+    @property
+    def has_others(self) -> bool:
+        """Whether another machine could try what this one has failed on."""
+        return len(self.readers) > 1
+
+    @property
+    def problem(self) -> str:
+        lost_bytes = sum(length for ranges in self.lost.values() for _, length in ranges)
+        return f"cannot read {format_size(lost_bytes)} of the backup: {self.cause}" if lost_bytes else ""
+
+    def poll(self, problem: str = "", *, resigns: bool = False) -> feeding.Poll:
+        return feeding.Poll(problem=problem or self.problem, lost=self.lost, readers=self.readers, resigns=resigns)
+
+
+def _update_readers(attempts: Mapping[FeedDisk, _Attempts], view: Mapping[str, KeyValue]) -> None:
+    for request, each in attempts.items():
+        if source := parse_live_restore(request.rollback):
+            offers = (stored for key, stored in view.items() if key.startswith(DESTINATIONS))
+            if (readers := machines_with_access(offers, source.destination)) != each.readers:
+                each.readers, each.timeout_s = readers, _FIRST_TIMEOUT_S
+
+
 class Feeder:
     """The feeder of one ``machine``."""
 
@@ -73,52 +121,59 @@ class Feeder:
     async def run(self) -> None:
         """Feed disks until cancelled."""
         tasks: dict[_Target, asyncio.Task[None]] = {}
+        attempts: dict[FeedDisk, _Attempts] = {}
         try:
             while True:
                 with contextlib.suppress(PlasmaError):
-                    async with self._client.mirror([SERVERS]) as mirror:
+                    async with self._client.mirror([SERVERS, DESTINATIONS]) as mirror:
                         while True:
-                            revision, targets = mirror.revision, set(self._targets(mirror.view))
+                            revision, feeders = mirror.revision, dict(self._targets(mirror.view))
+                            attempts = {it.request: attempts.get(it.request, _Attempts()) for it in feeders}
+                            _update_readers(attempts, mirror.view)
+                            targets = {each for each, feeder in feeders.items() if feeder in ("", self._machine)}
                             await cancel_all(*[tasks.pop(each) for each in list(tasks) if each not in targets])
                             for target in sorted(targets - tasks.keys(), key=repr):
-                                tasks[target] = asyncio.create_task(self._persist(target))
+                                tasks[target] = asyncio.create_task(self._persist(target, attempts[target.request]))
                             await mirror.changed(revision, _STALLED_S)
                 await asyncio.sleep(_RETRY_S)
         finally:
             await cancel_all(*tasks.values())
 
-    def _targets(self, view: Mapping[str, KeyValue]) -> Iterator[_Target]:
-        for stored in (each for each in view.values() if b'"rollback"' in each.value):  # Others need no decoding.
+    def _targets(self, view: Mapping[str, KeyValue]) -> Iterator[tuple[_Target, str]]:
+        """Yield each restore with its feeder."""
+        servers = (each for key, each in view.items() if key.startswith(SERVERS))
+        for stored in (each for each in servers if b'"rollback"' in each.value):  # Others need no decoding.
             server = decode_record(stored.value, DiskServer)
             for disk, progress in server.restores.items():
-                if progress.feeder in ("", self._machine):
-                    request = FeedDisk(disk=disk, rollback=progress.rollback, feeder=self._machine)
-                    yield _Target(server.pool, server.name, stored.lease, request)
+                request = FeedDisk(disk=disk, rollback=progress.rollback, feeder=self._machine)
+                yield _Target(server.pool, server.name, stored.lease, request), progress.feeder
 
-    async def _persist(self, target: _Target) -> None:
+    async def _persist(self, target: _Target, attempts: _Attempts) -> None:
         logged = ""
         while source := parse_live_restore(target.request.rollback):
+            if attempts.has_others:
+                await asyncio.sleep(_RETRY_S * min(attempts.failures, _MOST_HANDICAPS))
             async with contextlib.AsyncExitStack() as stack:
                 primary = None
                 try:
                     endpoints = (await image_servers(self._client, target.pool, self._tls))[target.pool]
                     for endpoint in (each for each in endpoints if each.server == target.server):
                         primary = await stack.enter_async_context(_Primary(endpoint, target.request))
-                        await self._feed(primary, source, target.request.disk)
+                        await self._feed(primary, source, target.request.disk, attempts)
                 except FeederNotNeeded:
                     pass
                 except Exception as error:
-                    problem = str(error) or f"the destination has not answered for {_STALLED_S:g} s"
+                    problem, attempts.failures = str(error) or "timeout", attempts.failures + 1
                     if problem != logged:
                         is_bug = not isinstance(error, PlasmaError | OSError)
                         facts = {"disk": target.request.disk, "problem": (logged := problem)}
                         log.warning("cannot continue a live restore; retrying", **facts, exc_info=is_bug)
                     if primary is not None:
                         with contextlib.suppress(PlasmaError):
-                            await primary.call(feeding.Poll(problem=problem, resigns=True))
+                            await primary.call(attempts.poll(problem, resigns=True))
             await asyncio.sleep(_RETRY_S)
 
-    async def _feed(self, primary: "_Primary", source: LiveRestore, disk: str) -> None:
+    async def _feed(self, primary: "_Primary", source: LiveRestore, disk: str, attempts: _Attempts) -> None:
         folder, problem = f"vms/{source.taken_as}", StorageError(f"there is no destination {source.destination!r}")
 
         async def find(destination: Destination) -> tuple[BackupDestination, Backup]:
@@ -139,7 +194,7 @@ class Feeder:
         with contextlib.suppress(PlasmaError):  # A restored store may have forgotten the hold.
             await self._client.txn(hold_for_disk(backup, disk))
         async with open_chunks(place, backup, each.read_key(), folder) as reader:
-            await _Transfer(primary, reader, source.volumes, place, backup).run()
+            await _Transfer(primary, reader, source.volumes, attempts).run()
 
 
 class _Primary(contextlib.AsyncExitStack):
@@ -165,19 +220,19 @@ class _Primary(contextlib.AsyncExitStack):
 class _Transfer:
     """Sends an opened backup: first what guests wait for, and meanwhile all the rest."""
 
-    def __init__(
-        self, primary: _Primary, reader: ChunkReader, volumes: tuple[str, ...], place: BackupDestination, backup: Backup
-    ) -> None:
-        self._primary, self._reader, self._place, self._backup = primary, reader, place, backup
+    def __init__(self, primary: _Primary, reader: ChunkReader, volumes: tuple[str, ...], attempts: _Attempts) -> None:
+        self._primary, self._reader, self._attempts = primary, reader, attempts
         self._files = {volume: reader.manifest.files[volume] for volume in volumes}
         self._fetching: dict[feeding.Wanted, asyncio.Task[None]] = {}
         self._turns = asyncio.Semaphore(_WANTED_AT_ONCE)
         self._wanted_at, self._resumed_at = 0.0, time.monotonic()
         self._done_bytes, self._total_bytes = 0, sum(file.data_bytes for file in self._files.values())
-        self._lost: dict[str, list[Range]] = {}
 
     async def run(self) -> None:
-        """Send until cancelled, or until the primary refuses because nothing is missing. Raises `PlasmaError`."""
+        """Send until cancelled, or until the primary refuses because nothing is missing.
+
+        Raises `PlasmaError`, also to let another machine try the ranges that this one cannot read.
+        """
         await self._poll()
         try:
             await run_until_first_ends(self._serve_guests(), self._copy_all())
@@ -185,14 +240,11 @@ class _Transfer:
             await cancel_all(*self._fetching.values())
 
     async def _poll(self) -> list[feeding.Wanted]:
-        lost_bytes = sum(length for ranges in self._lost.values() for _, length in ranges)
-        problem = f"{format_size(lost_bytes)} of the backup are damaged; see `plasma pool bad-blocks`"
-        poll = feeding.Poll(
+        poll = msgspec.structs.replace(
+            self._attempts.poll(),
             known=tuple(each for each, task in self._fetching.items() if not task.done()),
             done_bytes=self._done_bytes,
             total_bytes=self._total_bytes,
-            problem=problem if lost_bytes else "",
-            lost=self._lost,
         )
         return (await self._primary.call(poll)).wanted
 
@@ -207,43 +259,65 @@ class _Transfer:
     async def _fetch(self, volume: str, offset: int, length: int) -> None:
         start, end = offset - offset % _AHEAD_BYTES, offset + length + -(offset + length) % _AHEAD_BYTES
         async with self._turns:
-            lost = await self._copy(volume, start, end, is_wanted=True)
+            lost_bytes = await self._copy(volume, start, end, is_wanted=True)
         self._wanted_at = time.monotonic()
-        await asyncio.sleep(_RETRY_S if lost else 0)
+        if lost_bytes:
+            if self._attempts.has_others and (span := (volume, start, end - start)) not in self._attempts.declined:
+                self._attempts.declined.add(span)
+                raise StorageError(self._attempts.problem)
+            await asyncio.sleep(_RETRY_S)
+            self._reader.retry_unreadable()
 
     async def _copy_all(self) -> None:
+        attempts = self._attempts
         while True:
             spans = [(volume, *span) for volume, file in self._files.items() for span in _spans(file)]
-            self._done_bytes, lost = 0, dict[str, list[Range]]()
+            self._done_bytes = 0
             for volume, start, end, data_bytes in sorted(spans, key=lambda each: each[3] > 0):
                 done_bytes = self._done_bytes + data_bytes
-                damaged = await self._copy(volume, start, end, is_empty=not data_bytes)
-                lost.setdefault(volume, []).extend(damaged)
-                self._done_bytes = done_bytes - min(data_bytes, sum(length for _, length in damaged))
-            self._lost = lost
+                lost_bytes = await self._copy(volume, start, end, is_empty=not data_bytes)
+                self._done_bytes = done_bytes - min(data_bytes, lost_bytes)
+            if attempts.problem and attempts.has_others and time.monotonic() >= attempts.next_turn_s:
+                attempts.next_turn_s = time.monotonic() + _TURN_S * len(attempts.readers)
+                raise StorageError(attempts.problem)
             await asyncio.sleep(10 * _RETRY_S)
+            self._reader.retry_unreadable()
             self._reader.damaged.clear()  # A later backup or the operator may have repaired the chunks.
 
-    async def _copy(
-        self, volume: str, offset: int, end: int, *, is_empty: bool = False, is_wanted: bool = False
-    ) -> list[Range]:
-        """Send the missing blocks of a span, and return the ranges that are damaged in the backup."""
-        lost: list[Range] = []
+    async def _copy(self, volume: str, start: int, end: int, *, is_empty: bool = False, is_wanted: bool = False) -> int:
+        """Send the missing blocks of a span. Note the ranges that cannot be read, and return their size."""
+        attempts, offset, lost = self._attempts, start, list[Range]()
         while offset < end:
             listed = await self._primary.call(feeding.ListMissing(volume, offset, end, is_empty))
             async with contextlib.aclosing(_blocks(self._reader, volume, listed.missing, lost)) as stream:
-                while piece := await asyncio.wait_for(anext(stream, None), _STALLED_S):
+                while piece := await self._next(stream):
                     await self._primary.call(feeding.Fill(volume, *piece, is_wanted))
+                    attempts.failures = 0 if piece[1] else attempts.failures
                     if not is_wanted:
                         self._done_bytes += len(piece[1] or b"")
                         await self._yield_to_guests()
             offset = listed.end
         if lost:
-            if hold_id(self._backup) not in map(hold_id, await asyncio.wait_for(self._place.backups(), _STALLED_S)):
-                self._reader.damaged.clear()  # The chunks of an unmounted destination must not be recorded as damaged.
-                raise StorageError(f"{self._place} no longer has the backup {self._backup.name}")
-            self._lost[volume] = joined(sorted([*self._lost.get(volume, ()), *lost]))
-        return joined(sorted(lost))
+            attempts.cause = next(reversed(self._reader.damaged.values()), attempts.cause)
+        if (lost := joined(sorted(lost))) or attempts.lost.get(volume):
+            elsewhere = without(attempts.lost.get(volume, ()), [(start, end - start)])
+            attempts.lost[volume] = joined(sorted([*elsewhere, *lost]))
+        return sum(length for _, length in lost)
+
+    async def _next(self, stream: AsyncGenerator[_Piece, None]) -> _Piece | None:
+        """Return the next piece. Raises `StorageError` if the destination hangs."""
+        attempts, began_s, reading = self._attempts, time.monotonic(), asyncio.ensure_future(anext(stream, None))
+        try:
+            while not (await asyncio.wait([reading], timeout=_RETRY_S))[0]:
+                attempts.slow_at_s = time.monotonic()
+                if attempts.slow_at_s >= began_s + (timeout_s := attempts.timeout_s):
+                    attempts.timeout_s = min(2 * timeout_s, _STALLED_S)
+                    raise StorageError(f"the destination has delivered nothing for {timeout_s:g} s")
+        finally:
+            await cancel_all(*[reading] * (not reading.done()))
+        if time.monotonic() > attempts.slow_at_s + _STALLED_S:
+            attempts.timeout_s = _FIRST_TIMEOUT_S
+        return reading.result()
 
     async def _yield_to_guests(self) -> None:
         async for _ in Polling(min(_RETRY_S, _MOST_YIELDED * (time.monotonic() - self._resumed_at)), _QUIET_S / 20):
@@ -265,7 +339,7 @@ def _spans(file: StoredFile) -> Iterator[tuple[int, int, int]]:
 
 async def _blocks(
     reader: ChunkReader, volume: str, missing: list[Range], lost: list[Range]
-) -> AsyncGenerator[tuple[list[Range], bytes | None], None]:
+) -> AsyncGenerator[_Piece, None]:
     """Yield the content of the ``missing`` blocks, except for those that touch a range which is added to ``lost``.
 
     Zeros come last, because only then is it certain that the backup has no data for them.

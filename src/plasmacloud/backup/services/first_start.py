@@ -7,6 +7,7 @@ from typing import Final
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Client
 from plasmacloud.client.errors import after_commit
+from plasmacloud.vmc.model.live_restores import AWAITS_BACKUP
 from plasmacloud.vmc.model.records import EXPORTS, OWNERS, Owner, Phase, VmSpec
 from plasmacloud.vmc.model.storage_records import Export
 from plasmacloud.vmc.service.convergence import NotConverging
@@ -36,6 +37,7 @@ async def await_start(client: Client, spec: VmSpec, say: Callable[[str], None], 
                         status = owner.reason
                         break
                     status = (export.problem if export else "") or owner.reason
+                    status = AWAITS_BACKUP if export and export.awaits_backup else status
                 if time.monotonic() > deadline:
                     break
                 if (step := _step_of(status)) not in told:

@@ -1,32 +1,31 @@
 """Requests live restores. One write to the VM's spec does that; the pool and the `feeder` do the rest."""
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
-import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.backup.chunks.manifest import Manifest
 from plasmacloud.backup.holds import Hold, hold_id
-from plasmacloud.backup.jobs.store import DESTINATIONS
+from plasmacloud.backup.jobs.store import DESTINATIONS, machines_with_access
 from plasmacloud.backup.records import Backup
 from plasmacloud.backup.services.vms import checkpoint_of
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.base.units import format_size
 from plasmacloud.client import Client, Txn
+from plasmacloud.vmc.model.admission import BLANK
 from plasmacloud.vmc.model.devices import ROOT_DISK
-from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.live_restores import ARRIVALS, STILL_RESTORING, LiveRestore, parse_live_restore
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.snapshots import next_rollback
+from plasmacloud.vmc.model.space_ledger import SpaceLedger
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service.disk_reader import find_copies
-from plasmacloud.vmc.service.pool_capacity import PoolFull
+from plasmacloud.vmc.service.pool_capacity import check_live_restore
 from plasmacloud.vmc.service.snapshots.rollback import request_live_restore
 from plasmacloud.vmc.service.snapshots.upload import created_from
 from plasmacloud.vmc.service.vms import read_allocator
-from plasmacloud.vmc.storage.shared.disks.placement import Placement
+from plasmacloud.vmc.service.vms.writes import join_transactions
 
 
 def hold_for_disk(backup: Backup, disk: str, vm: str = "") -> Txn:
@@ -50,8 +49,8 @@ class LiveSource:
         if any(server.backend for server in servers.values()):
             problem = f"the pool {spec.pool!r} keeps its disks in Ceph, which cannot restore them live"
             raise ConfigError(problem, hint="restore without --live, or into a built-in pool")
-        offers = [msgspec.json.decode(each.value) for each in await self._client.get(DESTINATIONS, prefix=True)]
-        if not (feeders := sum(self._destination in (name or "default" for name in offer) for offer in offers)):
+        offers = await self._client.get(DESTINATIONS, prefix=True)
+        if not (feeders := len(machines_with_access(offers, self._destination))):
             problem = f"no backup scheduler can read the destination {self._destination!r}, as a live restore needs"
             raise ConfigError(problem, hint="see `plasma backup destination list`, or restore without --live")
         if manifest.bad_ranges:
@@ -66,11 +65,13 @@ class LiveSource:
         """Return ``spec`` with blank volumes and the request, and the transaction to commit with the new VM."""
         files = manifest.files
         spec = created_from(spec, "", {name: file.size_bytes for name, file in files.items()})
+        spec = replace(spec, image=BLANK)  # Every server has this image, so the one with room can become the primary.
         names = [ROOT, *(volume.name for volume in spec.volumes if volume.name in files)]
         source, hold = await self._prepare(spec, manifest, names)
         rollback = next_rollback("", str(source), time.time_ns() // 10**6)
-        spec = replace(spec, rollback=rollback, last_rollback=rollback)
-        await self._check_space(spec, sum(files[name].data_bytes for name in names))
+        promised = tuple((name, files[name].data_bytes) for name in names if files[name].data_bytes)
+        spec = replace(spec, rollback=rollback, last_rollback=rollback, restore_bytes=promised)
+        check_live_restore((await read_allocator(self._client, spec.project)).placement, spec)
         return spec, hold
 
     async def overwrite(
@@ -93,17 +94,26 @@ class LiveSource:
                 problem = f"the disk {name or ROOT_DISK} of {spec.name} {STILL_RESTORING}"
                 raise ConfigError(problem, hint="wait for that to finish, or restore that disk too")
         source, hold = await self._prepare(spec, manifest, names, checkpoint_of(manifest, spec))
-        return await request_live_restore(self._client, spec, source, hold, tls, undo=undo, say=self._say)
 
-    async def _check_space(self, spec: VmSpec, data_bytes: int) -> None:
-        now = (await read_allocator(self._client, spec.project)).placement
-        then = Placement(
-            replace(now.inventory, vms={**now.inventory.vms, spec.name: Vm(name=spec.name, spec=spec)}), now.places
-        )
-        for name in then.order(spec.name)[: then.wanted(spec.name)] or now.places.active(spec.pool):
-            if (server := now.places.servers[name]).total_bytes and server.free_bytes < data_bytes:
-                raise PoolFull(
-                    f"the backup has {format_size(data_bytes)} of data, but the storage server {name} has only "
-                    f"{format_size(server.free_bytes)} free",
-                    hint="free some space, or choose another pool",
-                )
+        async def admit(wanted: VmSpec) -> tuple[VmSpec, Txn]:
+            now = await read_allocator(self._client, spec.project)
+            growth = _growth(manifest, names, sizes, SpaceLedger(now.placement.places.servers).size(copies))
+            wanted = replace(wanted, restore_bytes=tuple(each for each in growth.items() if each[1]))
+            check_live_restore(now.placement, wanted)
+            return wanted, join_transactions(now.transaction(wanted), hold)
+
+        await admit(replace(spec, rollback=next_rollback("", str(source), 0)))  # Refuse before the snapshot.
+        return await request_live_restore(self._client, spec, source, admit, tls, undo=undo, say=self._say)
+
+
+def _growth(manifest: Manifest, names: Sequence[str], sizes: Mapping[str, int], held_bytes: int) -> dict[str, int]:
+    """Return the space by volume that a restore in place adds to a replica which now takes ``held_bytes``.
+
+    Servers report only the total of a disk, so the volumes that stay are taken to have as much data as in the backup.
+    """
+    files, growth = manifest.files, {}
+    kept = sum(files[it].data_bytes if it in files else sizes[it] for it in sizes.keys() - {ARRIVALS, *names})
+    reusable = max(0, held_bytes - kept)
+    for name in names:
+        growth[name], reusable = max(0, files[name].data_bytes - reusable), max(0, reusable - files[name].data_bytes)
+    return growth

@@ -230,10 +230,9 @@ def _groups_in(saved: SavedVm, project: str) -> dict[str, SecurityGroup]:
 def _fresh(old: VmSpec, name: str, *, running: bool) -> VmSpec:
     """Return the settings without the requests that were addressed to the old VM."""
     requests = {"force": False, "paused": False, "starts": 0, "restarts": 0, "migrations": 0, "migrate_to": ""}
+    old = replace(old, rollback="", restore_bytes=())
     identity = {"name": name, "instance_id": old.instance_id or old.uuid, "created_ns": time.time_ns()}
-    return replace(
-        old, running=running, deleted=False, original_name="", rollback="", local_disk=False, **requests, **identity
-    )
+    return replace(old, running=running, deleted=False, original_name="", local_disk=False, **requests, **identity)
 
 
 def isolated(old: VmSpec, name: str) -> VmSpec:

@@ -32,7 +32,7 @@ from plasmacloud.vmc.model.live_restores import ARRIVALS
 from plasmacloud.vmc.model.records import COPIES
 from plasmacloud.vmc.model.storage_records import Copies
 
-_TOP = "/backups"
+_TOP, _FEEDERS = "/backups", ("feeder1", "feeder2")
 _HEADER_BYTES, _REGION_BYTES = 64 << 10, 64 << 20
 
 
@@ -44,7 +44,8 @@ class RestoreCloud(BackupCloud, DriveCloud):
         self.kernel.patch(feeder._Transfer, "_yield_to_guests", lambda _: asyncio.sleep(self._pause_s))
         await super().start()
         await self._run(lambda client: claim_home(client, FolderDestination(Path(_TOP)), "backup"), None)
-        await self._client.put(DESTINATIONS + "backup", '[""]')
+        for name in _FEEDERS:
+            await self._client.put(DESTINATIONS + name, '[""]')
         self.in_background(self._keep_feeding())
         await self._burst(self._choice)
         await asyncio.sleep(2.0)
@@ -86,7 +87,7 @@ class RestoreCloud(BackupCloud, DriveCloud):
                 await feeder.Feeder(client, name, None, destinations).run()
 
         while True:
-            for name in ("feeder1", "feeder2"):
+            for name in _FEEDERS:
                 if self._machine.is_on and not (name in self._feeders and self._feeders[name].is_alive):
                     self._feeders[name] = self._machine.spawn(name, functools.partial(feed, name))
             await asyncio.sleep(4.0)

@@ -56,7 +56,8 @@ class StartGate:
         held = {vm.name: reason for vm in vms if (reason := shutdown_reason(vm, inventory))}
         placed = {name: choice.host for name, choice in choices.items() if choice.host and name not in held}
         coming_up = self._coming_up | dict.fromkeys(placed, _Progress.STARTING)
-        starting = Counter(vm.owner.host for vm in inventory.vms.values() if vm.owner and _is_starting(vm, inventory))
+        busy = (vm for vm in inventory.vms.values() if _is_starting(vm, inventory) and not vm.awaits_backup)
+        starting = Counter(vm.owner.host for vm in busy if vm.owner)
         for name in sorted(placed, key=lambda name: (-_priority(inventory.vms[name]), name)):
             if first := _waits_for(name, inventory, coming_up):
                 held[name] = f"{first} {coming_up[first].value}"

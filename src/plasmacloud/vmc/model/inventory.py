@@ -173,6 +173,11 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
         return "" if export is None or export.name else export.problem
 
     @property
+    def awaits_backup(self) -> bool:
+        """Whether the guest or its starting QEMU is held up by a live restore, as it would be on any host."""
+        return self.current_export is not None and self.current_export.awaits_backup
+
+    @property
     def matches_spec(self) -> bool:
         """Whether the guest is running, or is paused at its user's request rather than by a failure."""
         state = self.run_state

@@ -7,6 +7,7 @@ import msgspec
 ARRIVALS: Final = "0-arrivals"
 """The hidden volume that lists the blocks which have arrived. A disk depends on its backup while it has this volume."""
 STILL_RESTORING: Final = "is still being restored from a backup"
+AWAITS_BACKUP: Final = "it is waiting for blocks from its backup"
 _KIND: Final = "backup"
 
 

@@ -1,6 +1,7 @@
 """The location and replication status of disks."""
 
 import functools
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
@@ -151,6 +152,23 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
         progress = primary.restores.get(copies.disk) or RestoreProgress(rollback="")
         rollback = progress.rollback if parse_live_restore(progress.rollback) else copies.restoring or copies.restored
         return msgspec.structs.replace(progress, rollback=rollback)
+
+    def awaited_bytes(self, spec: VmSpec) -> Counter[str]:
+        """Return the space that a VM's live restore still needs on each replica, by drive class.
+
+        As in a `SpaceLedger`, the empty class stands for all drives.
+        """
+        awaited, copies = Counter[str](), self.copies.get(spec.disk)
+        if not spec.restore_bytes or spec.deleted:
+            return awaited
+        progress = self.restore(copies) if copies else None
+        if progress is None and not parse_live_restore(spec.rollback):
+            return awaited
+        for volume, size_bytes in spec.restore_bytes:
+            awaited.update(dict.fromkeys({"", spec.drive_classes.get(volume, "")}, size_bytes))
+        if progress is not None and progress.total_bytes and spec.rollback in ("", progress.rollback):
+            awaited &= Counter(dict.fromkeys(awaited, progress.total_bytes - progress.done_bytes))
+        return awaited
 
     def describe_restore(self, copies: Copies) -> str:
         """Describe the disk's live restore, or return an empty string."""

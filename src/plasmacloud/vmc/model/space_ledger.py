@@ -44,7 +44,11 @@ class SpaceLedger:
         return all(size <= self.room(server, name) for name, size in self._missing(server, copies, promised).items())
 
     def add(self, server: str, copies: Copies, promised: Mapping[str, int]) -> None:
-        for name, size in self._missing(server, copies, promised).items():
+        self.reserve(server, self._missing(server, copies, promised))
+
+    def reserve(self, server: str, sizes: Mapping[str, int]) -> None:
+        """Set aside the space, by drive class, that a replica or a restore will take."""
+        for name, size in sizes.items():
             self._room[server, name] = max(0, self.room(server, name) - size)
 
     def _missing(self, server: str, copies: Copies, promised: Mapping[str, int]) -> dict[str, int]:

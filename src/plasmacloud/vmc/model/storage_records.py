@@ -83,6 +83,7 @@ class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
     resyncs: dict[str, ResyncProgress] = {}  # by disk: the resyncs that it is sending
     resync_errors: dict[str, str] = {}  # by disk: why its last resync failed, until one succeeds
     restores: dict[str, RestoreProgress] = {}  # by disk: the live restores whose data it awaits
+    uploading_bytes: int = 0  # the data that the running uploads of restores and imports have yet to send
     images: tuple[str, ...] = ()  # the images that it has
     scrub: ScrubStatus | None = None
     links: dict[str, str] = {}  # by probed server: a `storage_links.LinkState`; empty while all its links work
@@ -225,6 +226,7 @@ class Export(msgspec.Struct, frozen=True, kw_only=True):
     disk_removed: bool = False  # the VM was deleted, and its disk is fully removed
     volumes: dict[str, int] = {}  # by open volume, `ROOT` included: its size in bytes
     volume_problem: str = ""  # why a volume cannot be created or grown
+    awaits_backup: bool = False  # a request has waited for seconds for a block of a live restore
     rbd: RbdAccess | None = None  # if set, no I/O goes to ``address``
     proof: str = "export"  # how ``closed`` was fenced; see `Move.proof`
 

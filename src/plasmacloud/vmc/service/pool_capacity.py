@@ -1,7 +1,7 @@
-"""The overcommit check for new and growing disks, and rebalance requests."""
+"""The overcommit check for new and growing disks, the space check for restores, and rebalance requests."""
 
 import itertools
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -15,6 +15,7 @@ from plasmacloud.vmc.model.quotas import with_image_sizes
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaMove
 from plasmacloud.vmc.model.snapshots import is_copy
+from plasmacloud.vmc.model.space_ledger import SpaceLedger
 from plasmacloud.vmc.storage.shared.disks.drive_classes import can_store, class_capacity, offered_classes
 from plasmacloud.vmc.storage.shared.disks.placement import Placement, promised_by_class, promised_bytes
 from plasmacloud.vmc.storage.shared.disks.placement_rebalance import read_placement
@@ -46,6 +47,8 @@ def judge_capacity(now: Placement, specs: Iterable[VmSpec]) -> list[str]:
     changed = list(specs)
     needy = [spec for spec in changed if needs_capacity(now, spec) and now.places.active(spec.pool)]
     then = _with_specs(now, changed) if needy else now
+    for spec in (each for each in needy if _begins_restore(now, each)):
+        _judge_restore(then, spec)
     warnings = (warning for spec in needy for warning in (*_judge(then, spec), *_judge_classes(now, then, spec)))
     return list(dict.fromkeys(warnings))
 
@@ -60,7 +63,53 @@ def needs_capacity(now: Placement, spec: VmSpec) -> bool:
     more_replicas = spec.replicas != old.spec.replicas and _with_specs(now, [spec]).wanted(spec.name) > now.wanted(
         spec.name
     )
-    return after > before or more_replicas or bool(spec.drive_classes.items() - old.spec.drive_classes.items())
+    has_new_class = bool(spec.drive_classes.items() - old.spec.drive_classes.items())
+    return after > before or more_replicas or has_new_class or _begins_restore(now, spec)
+
+
+def _begins_restore(now: Placement, spec: VmSpec) -> bool:
+    """Return whether writing the spec would request a live restore that needs space."""
+    old = now.inventory.vms.get(spec.name)
+    is_known = old is not None and old.spec is not None and old.spec.last_rollback == spec.last_rollback
+    return not is_known and bool(spec.rollback and now.places.awaited_bytes(spec))
+
+
+def check_live_restore(now: Placement, spec: VmSpec) -> None:
+    """Raise `PoolFull` unless the live restore that a spec requests fits on every replica."""
+    _judge_restore(_with_specs(now, [spec]), spec)
+
+
+def _judge_restore(then: Placement, spec: VmSpec) -> None:
+    own, awaited = then.places.awaited_bytes(spec), then.loads(spec.pool).awaited
+    copies = then.copies_of(spec.name)
+    holders = {*then.order(spec.name)[: then.wanted(spec.name)], *(copies.complete if copies else ())}
+    for server in sorted(holders & then.places.servers.keys() or then.places.active(spec.pool)):
+        others = {name: max(0, awaited[server, name] - size) for name, size in own.items()}
+        _check_room(then, server, own, others)
+
+
+def check_upload(now: Placement, pool: str, servers: Iterable[str], size_bytes: int) -> None:
+    """Raise `PoolFull` if an upload would take space that these servers have promised to other restores."""
+    for server in servers:
+        if promised_size := now.loads(pool).awaited[server, ""]:
+            _check_room(now, server, {"": size_bytes}, {"": promised_size})
+
+
+def _check_room(placement: Placement, name: str, needed: Mapping[str, int], promised: Mapping[str, int]) -> None:
+    server, space = placement.places.servers[name], SpaceLedger(placement.places.servers)
+    for drive_class, size_bytes in sorted(needed.items()):
+        if drive_class and not any(drive_class in usage.classes for usage in server.file_systems):
+            continue  # The disk uses other drives.
+        room = space.room(name, drive_class) if server.file_systems else server.free_bytes
+        if server.total_bytes and 0 < size_bytes > room - promised[drive_class]:
+            taken = f", of which {format_size(min(room, promised[drive_class]))} is promised to other restores"
+            raise PoolFull(
+                f"the restore needs {format_size(size_bytes)}, but the storage server {name} has only "
+                f"{format_size(room)} free{drive_class and f' on {drive_class} drives'}"
+                + taken
+                * bool(promised[drive_class]),
+                hint="free some space, or choose another pool",
+            )
 
 
 def _with_specs(now: Placement, specs: Iterable[VmSpec]) -> Placement:

@@ -9,6 +9,7 @@ from plasmacloud.vmc.controller.placement import format_cpus
 from plasmacloud.vmc.model.admission import host_refusals
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause
+from plasmacloud.vmc.model.live_restores import AWAITS_BACKUP
 from plasmacloud.vmc.model.records import DISK_STALL, GUEST_SHUTDOWN, POWER_CUT, QEMU_STALL, Phase, RunState
 from plasmacloud.vmc.model.shutdowns import NOT_SHUT_DOWN
 
@@ -87,6 +88,8 @@ def reason_of(vm: Vm, inventory: Inventory) -> str:
         return f"pool {vm.spec.pool}: {problem}"
     if needs_disk and vm.pool_says:
         return f"pool {vm.spec.pool}: {vm.pool_says}"
+    if needs_disk and vm.awaits_backup:
+        return f"{AWAITS_BACKUP}; see `plasma status`"
     if vm.owner.phase is Phase.RUNNING and not vm.owner.reason and (stall := _stall(vm)):
         return stall
     host = inventory.hosts.get(vm.owner.host)

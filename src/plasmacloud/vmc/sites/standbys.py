@@ -49,7 +49,7 @@ _OF_THIS_SITE: Final = (
     *("name", "uuid", "original_name", "created_ns", "site", "former_site", "deleted", "staging"),
     *("image", "origin", "disk_bytes", "pool", "former_pools", "replicas", "disk_class", "local_disk"),
     *("running", "force", "paused", "shutdown_timeout_s", "starts", "restarts", "migrations", "migrate_to"),
-    *("power_off_late", "repeated_stops", "hosts", "prefer_hosts", "rollback", "last_rollback"),
+    *("power_off_late", "repeated_stops", "hosts", "prefer_hosts", "rollback", "last_rollback", "restore_bytes"),
 )
 """The fields of `VmSpec` that are not replicated, because they describe this cluster or requests to it."""
 _VOLUMES_S: Final = 60.0

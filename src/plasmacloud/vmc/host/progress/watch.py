@@ -19,7 +19,7 @@ from plasmacloud.vmc.host.progress.virtio_queues import busy_queues
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError
 from plasmacloud.vmc.model.devices import Nic
-from plasmacloud.vmc.model.live_restores import ARRIVALS
+from plasmacloud.vmc.model.live_restores import ARRIVALS, AWAITS_BACKUP
 from plasmacloud.vmc.model.network_names import bridge_of, tap_name
 from plasmacloud.vmc.model.records import DISK_STALL, QEMU_STALL
 from plasmacloud.vmc.model.storage_records import Export
@@ -108,11 +108,10 @@ class ProgressWatch:
         if tracker.stall == DISK_STALL:
             storage = "Ceph" if running.export.rbd else f"the storage server {running.export.address}"
             message = f"gets no reply from {storage}, so {guest.vm} is stalled"
-            if ARRIVALS in running.export.volumes:
-                message += "; it may be waiting for data from its backup"
-            return Condition(
-                kind="guest-stalled", subject=guest.vm, message=message, down=True, command="plasma pool list"
-            )
+            command = "plasma pool list"
+            if running.export.awaits_backup:
+                message, command = f"runs {guest.vm}, which is stalled: {AWAITS_BACKUP}", f"plasma vm show {guest.vm}"
+            return Condition(kind="guest-stalled", subject=guest.vm, message=message, down=True, command=command)
         return None
 
 

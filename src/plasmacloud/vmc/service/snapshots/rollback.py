@@ -7,7 +7,7 @@ snapshot of its last state, which can be taken only once its guest has ended.
 
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -39,6 +39,9 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 _STOP_S: Final = 60.0
+
+Admit = Callable[[VmSpec], Awaitable[tuple[VmSpec, Txn]]]
+"""Checks a spec that is about to be written, and returns its final form with the transaction that must go with it."""
 
 
 class RollbackPending(PlasmaError):
@@ -103,15 +106,15 @@ async def request_live_restore(
     client: "Client",
     spec: VmSpec,
     source: LiveRestore,
-    also: Txn,
+    admit: Admit,
     tls: "TlsFiles | None" = None,
     *,
     undo: bool = True,
     say: Callable[[str], None] = lambda _: None,
 ) -> VmSpec:
-    """Request a stopped VM's rollback to a backup and its start, together with ``also``. Raises `PlasmaError`."""
+    """Request a stopped VM's rollback to a backup and its start. Raises `PlasmaError`."""
     async with _keeping_state(client, spec, "a live restore in place", tls, say, undo=undo) as is_kept:
-        return await _request_once_stopped(client, spec, source, start=True, is_kept=is_kept, also=also)
+        return await _request_once_stopped(client, spec, source, start=True, is_kept=is_kept, admit=admit)
 
 
 @contextlib.asynccontextmanager
@@ -149,7 +152,7 @@ async def _request_once_stopped(
     *,
     start: bool,
     is_kept: bool,
-    also: Txn | None = None,
+    admit: Admit | None = None,
 ) -> VmSpec:
     vm, snapshot = spec.name, source if isinstance(source, Snapshot) else None
     name, source_id = (source.name, source.id) if isinstance(source, Snapshot) else (source.backup_name, str(source))
@@ -174,12 +177,9 @@ async def _request_once_stopped(
                     )
                 if snapshot is not None:
                     await find_snapshot(client, spec, name)
+                wanted, txn = await admit(wanted) if admit else (wanted, Txn())
                 stored = (await client.get(VMS + vm)).first
-                txn = (
-                    (also or Txn())
-                    .when(mod_revision(VMS + vm) == revision)
-                    .then(put(VMS + vm, rewrite(stored, wanted)))
-                )
+                txn = txn.when(mod_revision(VMS + vm) == revision).then(put(VMS + vm, rewrite(stored, wanted)))
                 if (await client.txn(txn)).succeeded:
                     return await record_vm_request(client, "rollback", wanted, f"rollback to {name} requested")
             await changed()

@@ -18,7 +18,7 @@ from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import VmSpec, Volume
 from plasmacloud.vmc.model.snapshots import Snapshot, imported_snapshot_id, snapshot_image
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.service.pool_capacity import judge_capacity
+from plasmacloud.vmc.service.pool_capacity import check_upload, judge_capacity
 from plasmacloud.vmc.service.vms import read_allocator
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint, ask
@@ -58,6 +58,10 @@ async def upload_for_new_vm(
     primary = await _future_primary(client, planned, servers, content.data_bytes, warn)
     started = await asyncio.gather(*(_find_upload(each, content) for each in servers))
     primary = next((server for server, upload in zip(servers, started, strict=True) if upload), primary)
+    if not any(started):
+        check_upload(
+            (await read_allocator(client, spec.project)).placement, spec.pool, [primary.server], content.data_bytes
+        )
     async with upload_snapshot(primary, spec, content) as snapshot:
         record = put(snapshot.key, msgspec.json.encode(replace(snapshot, deleted=True)))
         yield created_from(spec, snapshot.id, content.sizes), Txn().then(record)
@@ -112,7 +116,8 @@ async def _future_primary(
     vms = {**current.inventory.vms, spec.name: Vm(name=spec.name, spec=spec)}
     placement = Placement(replace(current.inventory, vms=vms), current.places)
     ranked = [server for name in placement.order(spec.name) for server in servers if server.server == name]
-    free = {name: it.free_bytes for name, it in current.places.active(spec.pool).items()}
+    awaited = current.loads(spec.pool).awaited
+    free = {name: it.free_bytes - awaited[name, ""] for name, it in current.places.active(spec.pool).items()}
     fitting = [server for server in ranked if server.shared or free.get(server.server, 0) >= data_bytes]
     if 0 < len(fitting) < min(len(ranked), placement.wanted(spec.name)):
         warn(f"warning: only {len(fitting)} of the replicas of {spec.name} will fit; see `plasma pool list`")

@@ -72,6 +72,7 @@ _NOT_COPIED: Final = (
         "instance_id",
         "rollback",
         "last_rollback",
+        "restore_bytes",
         "original_name",
         "created_ns",
         "local_disk",

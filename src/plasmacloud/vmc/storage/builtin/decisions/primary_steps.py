@@ -179,6 +179,7 @@ def _export_step(now: Situation, *, hands_over: bool) -> Step | None:
         moving=hands_over and (not server.guest_is_idle or (published is not None and published.moving)),
         volumes=now.copies.sizes | {ROOT: now.copies.size_bytes or now.replica.sizes.get(ROOT, 0)},
         volume_problem=now.replica.task_problem,
+        awaits_backup=now.replica.awaits_backup,
     )
 
 

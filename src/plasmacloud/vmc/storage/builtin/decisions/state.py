@@ -66,6 +66,8 @@ class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
     """The rollback that this server has carried out since it became the primary."""
     live_restore: str | None = None
     """None until `OpenArrivals`. It is then empty if no block is missing; see `Arrivals.state`."""
+    awaits_backup: bool = False
+    """See `Arrivals.keeps_guest_waiting`."""
     incoming: frozenset[int] = frozenset()
     """The epochs whose export for the primary's writes is open."""
     epoch: int = 0

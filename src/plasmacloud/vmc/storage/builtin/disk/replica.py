@@ -93,13 +93,14 @@ class Replica:
     def state(self) -> ReplicaState:
         """Return the state on which `steps.next_step` decides, without the fields that `VolumeTasks` adds."""
         metadata, now = self.files.metadata, time.monotonic()
-        mirrors, failures = self.mirrors.copy(), self._failures.copy()  # Any thread may ask.
+        mirrors, failures, arrivals = self.mirrors.copy(), self._failures.copy(), self.arrivals  # Any thread may ask.
         if any(volume.checksums.has_failed_sync for volume in self.files.group.volumes.values()):
             metadata = replace(metadata, crcs="lost")
         return ReplicaState(
             sizes=self.files.sizes,
             has_unavailable_volumes=bool(self.files.unavailable),
-            live_restore=None if self.arrivals is None else self.arrivals.state,
+            live_restore=None if arrivals is None else arrivals.state,
+            awaits_backup=arrivals is not None and arrivals.keeps_guest_waiting,
             incoming=frozenset(self._incoming),
             epoch=metadata.epoch,
             was_secondary=metadata.copied,

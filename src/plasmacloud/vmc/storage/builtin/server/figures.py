@@ -27,6 +27,7 @@ def _without_figures(server: DiskServer) -> object:
             free_bytes=0,
             resyncs={},
             restores={},
+            uploading_bytes=0,
             resync_errors={},
             moving=None,
             scrub=None,
@@ -47,6 +48,7 @@ def _sizes(server: DiskServer) -> Iterator[tuple[int, int]]:
     """Yield each size in the record, with the free space from which its tolerance is computed."""
     for free_bytes in (server.free_bytes, *(drive.free_bytes for drive in server.drives)):
         yield free_bytes, free_bytes
+    yield server.uploading_bytes, server.free_bytes
     for usage in server.file_systems:
         yield usage.free_bytes, usage.free_bytes
         for sizes in (usage.replicas, usage.snapshots):

@@ -235,6 +235,7 @@ class PoolServer:
             resyncs={disk: mirror.progress for disk, mirror in mirrors if mirror.progress is not None},
             resync_errors={name: it for name, disk in self.disks.items() if (it := disk.file_status().resync_error)},
             restores=self.feeders.describe(),
+            uploading_bytes=self.snapshots.promises.total_bytes,
             scrub=self.scrubber.status(),
             links=self._monitor.peers.report(),
             file_systems=self._usage.report(),

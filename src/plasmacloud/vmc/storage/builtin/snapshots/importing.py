@@ -5,7 +5,9 @@ the connection and the server's process for a while, so that the client can cont
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+import contextlib
+import functools
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
 from plasmacloud.base.files.free_space import Fullness, measure
@@ -22,6 +24,34 @@ from plasmacloud.vmc.storage.shared.images.session import Session
 from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES, check_space
 
 
+class UploadPromises:
+    """The space that a server's running uploads have yet to fill, so that it is not granted twice."""
+
+    def __init__(self) -> None:
+        self._needed: dict[str, dict[int, int]] = {}  # by upload and device
+        self._left: dict[str, int] = {}  # by upload
+
+    @property
+    def total_bytes(self) -> int:
+        return sum(self._left.values())
+
+    def on_device(self, device: int, *, besides: str) -> int:
+        others = (name for name in self._left if name != besides)
+        return sum(min(self._needed[name].get(device, 0), self._left[name]) for name in others)
+
+    @contextlib.contextmanager
+    def granted(self, upload: str, left_bytes: int) -> Iterator[dict[int, int]]:
+        """Yield the upload's needs by device, which count from the moment at which the block adds them."""
+        self._needed[upload], self._left[upload] = {}, max(0, left_bytes)
+        try:
+            yield self._needed[upload]
+        finally:
+            del self._needed[upload], self._left[upload]
+
+    def note_written(self, upload: str, size_bytes: int) -> None:
+        self._left[upload] = max(0, self._left[upload] - size_bytes)
+
+
 async def find_upload(follower: SnapshotFollower, files: SnapshotFiles, token: str) -> str:
     """Return the ID of the longest interrupted upload with this token, or an empty string."""
     uploads = await asyncio.to_thread(files.uploads)
@@ -30,7 +60,11 @@ async def find_upload(follower: SnapshotFollower, files: SnapshotFiles, token: s
 
 
 async def receive_snapshot(
-    follower: SnapshotFollower, files: SnapshotFiles, request: ImportSnapshot, session: Session
+    follower: SnapshotFollower,
+    files: SnapshotFiles,
+    request: ImportSnapshot,
+    session: Session,
+    promises: UploadPromises,
 ) -> None:
     """Store the files, and protect them until the client disconnects. Raises `PlasmaError` and `OSError`."""
 
@@ -53,28 +87,31 @@ async def receive_snapshot(
                 paths = await asyncio.to_thread(
                     files.allocate, request.id, "", request.sizes, {}, request.drive_classes
                 )
-            for directory, size_bytes in await asyncio.to_thread(_needed_space, request, paths):
-                await _make_space(follower, files, directory, size_bytes, uploads)
-            try:
-                await _receive_volumes(paths, request.sizes, session, done_bytes, record)
-            except ImageRefused:  # It does not fit.
-                await asyncio.to_thread(files.discard, request.id)
-                raise
+            with promises.granted(request.id, request.data_bytes - done_bytes) as needs:
+                for device, directory, size_bytes in await asyncio.to_thread(_needed_space, request, paths):
+                    needs[device], promised_bytes = size_bytes, promises.on_device(device, besides=request.id)
+                    await _make_space(follower, files, directory, size_bytes, promised_bytes, uploads)
+                try:
+                    note_written = functools.partial(promises.note_written, request.id)
+                    await _receive_volumes(paths, request.sizes, session, done_bytes, record, note_written)
+                except ImageRefused:  # It does not fit.
+                    await asyncio.to_thread(files.discard, request.id)
+                    raise
         await session.respond(Answer())
         await session.receive(WriteExtents, UPLOAD_IDLE_S)
 
 
-def _needed_space(request: ImportSnapshot, paths: Mapping[str, Path]) -> Iterable[tuple[Path, int]]:
-    """Return a directory on each drive of an upload, with the least space that it still needs there."""
+def _needed_space(request: ImportSnapshot, paths: Mapping[str, Path]) -> Iterable[tuple[int, Path, int]]:
+    """Return each device of an upload, with a directory on it and the least space that it still needs there."""
     drives: dict[int, list[str]] = {}
     for volume, path in paths.items():
         drives.setdefault(path.parent.stat().st_dev, []).append(volume)
     needs, bounds = [], request.sizes | request.volume_bytes
-    for volumes in drives.values():
+    for device, volumes in drives.items():
         data_bytes = request.data_bytes - sum(bounds[it] for it in paths.keys() - volumes)
         written_bytes = sum(paths[it].stat().st_blocks * 512 for it in volumes if paths[it].exists())
         crc_bytes = 2 * CRC_BYTES * (data_bytes // BLOCK_BYTES)  # The volume gets a copy of them.
-        needs.append((paths[volumes[0]].parent, data_bytes + crc_bytes - written_bytes))
+        needs.append((device, paths[volumes[0]].parent, data_bytes + crc_bytes - written_bytes))
     return needs
 
 
@@ -83,11 +120,14 @@ async def _make_space(
     files: SnapshotFiles,
     directory: Path,
     size_bytes: int,
+    promised_bytes: int,
     uploads: Mapping[str, UploadState],
 ) -> None:
     """Raise `ImageRefused` unless the data fits. Interrupted ``uploads`` are deleted if that frees enough."""
+    subject = "together with the other running uploads, the upload" if promised_bytes else "the upload"
+    size_bytes += promised_bytes
     try:
-        check_space(directory, size_bytes, "the upload")
+        check_space(directory, size_bytes, subject)
     except ImageRefused:
         idle_bytes = sum(state.done_bytes for name, state in uploads.items() if not follower.is_in_use(name))
         if size_bytes > idle_bytes + measure(directory).until(Fullness.BACKFILLFULL):
@@ -95,7 +135,7 @@ async def _make_space(
         for name in (each for each in uploads if not follower.is_in_use(each)):
             with follower.in_use(name):
                 await asyncio.to_thread(files.discard, name)
-        check_space(directory, size_bytes, "the upload")
+        check_space(directory, size_bytes, subject)
 
 
 async def _receive_volumes(
@@ -104,6 +144,7 @@ async def _receive_volumes(
     session: Session,
     done_bytes: int = 0,
     record: Callable[[int], None] = lambda _: None,
+    note_written: Callable[[int], None] = lambda _: None,
 ) -> None:
     def sync(written_bytes: int) -> None:
         for copy in copies.values():
@@ -122,6 +163,7 @@ async def _receive_volumes(
             check_space(paths[volume].parent, size_bytes)
             writing = asyncio.create_task(asyncio.to_thread(_write, copies[volume], parts))
             done_bytes += size_bytes
+            note_written(size_bytes)
     finally:
         await asyncio.gather(writing, syncing, return_exceptions=True)
     await asyncio.gather(writing, syncing)

@@ -28,7 +28,7 @@ from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.images.peers import Peers
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
-from plasmacloud.vmc.storage.builtin.snapshots.importing import find_upload, receive_snapshot
+from plasmacloud.vmc.storage.builtin.snapshots.importing import UploadPromises, find_upload, receive_snapshot
 from plasmacloud.vmc.storage.builtin.snapshots.space import rollback_bytes, whole_chunks
 from plasmacloud.vmc.storage.shared.chunks import intersection
 from plasmacloud.vmc.storage.shared.images.protocol import (
@@ -64,6 +64,7 @@ class SnapshotManager:
         peers = Peers(client, name, server, pool.tls)
         self.follower = SnapshotFollower(client, name, server, self._files, peers, self._has_replica, pool.limit)
         self._naming = asyncio.Lock()
+        self.promises = UploadPromises()
 
     def keep(self, disk: str, label: str, source: MomentSource) -> None:
         """Save, in the background, the view that this secondary has captured for the snapshot with the ID ``label``."""
@@ -94,7 +95,7 @@ class SnapshotManager:
                 with self.follower.in_use(request.id):
                     await self._take(request, session)
             case ImportSnapshot():
-                await receive_snapshot(self.follower, self._files, request, session)
+                await receive_snapshot(self.follower, self._files, request, session, self.promises)
             case FindUpload():
                 await session.respond(Answer(upload=await find_upload(self.follower, self._files, request.token)))
             case ReadSnapshot():

@@ -60,6 +60,7 @@ class Loads:
         self.overcommit = overcommit
         self.promised = Counter[str]()
         self.promised_in_class = Counter[tuple[str, str]]()  # by server and drive class
+        self.awaited = Counter[tuple[str, str]]()  # by server and drive class: the data that restores have yet to write
         self.replicas = Counter[str]()
         self.primaries = Counter[str]()
         self.pairs = Counter[tuple[str, str]]()  # the disks that two servers share
@@ -351,6 +352,8 @@ class Placement:
             return self._pools[pool]
         record, servers = self.inventory.pools.get(pool), self.places.active(pool)
         loads, orders, lacking = Loads(record.overcommit if record else DEFAULT_OVERCOMMIT), {}, []
+        for server in servers.values():
+            self._await_data(loads, [server.name], {"": server.uploading_bytes})
         for vm in self.inventory.vms.values():
             if vm.spec is not None and vm.spec.pool == pool:
                 copies = self.copies_of(vm.name)
@@ -358,6 +361,7 @@ class Placement:
                 held = [name for name, server in servers.items() if server.backend] or held  # They share one capacity.
                 size, by_class = promised_bytes(vm.spec, copies), promised_by_class(vm.spec, copies)
                 loads.add(held, size, by_class)
+                self._await_data(loads, held, self.places.awaited_bytes(vm.spec))
                 self._take_space(vm.name, [copies.joining] if copies and copies.joining else [], by_class)
                 if len(held) < self.wanted(vm.name) and not vm.spec.deleted:
                     rank = is_trashed(vm.name), copies is None, vm.spec.created_ns  # Live VMs get the space first.
@@ -367,10 +371,17 @@ class Placement:
             added = [server for server in orders[name] if server not in held][: self.wanted(name) - len(held)]
             loads.add(added, size, by_class)
             self._take_space(name, added, by_class)
+            if spec := self.inventory.vms[name].spec:
+                self._await_data(loads, added, self.places.awaited_bytes(spec))
             if held and added:
                 loads.primaries[added[0]] -= 1
         self._pools[pool] = servers, loads, orders
         return self._pools[pool]
+
+    def _await_data(self, loads: Loads, servers: Iterable[str], by_class: Mapping[str, int]) -> None:
+        for server in servers if any(by_class.values()) else ():
+            loads.awaited.update({(server, name): size for name, size in by_class.items()})
+            self._space.reserve(server, by_class)
 
     def _take_space(self, vm_name: str, servers: Iterable[str], by_class: Mapping[str, int]) -> None:
         for server in servers:
@@ -386,13 +397,16 @@ class Placement:
         def exceeds_limit(server: DiskServer) -> bool:
             return loads.exceeds_limit(server, size) or loads.exceeds_class_limit(server, by_class)
 
+        def lacks_space(server: DiskServer) -> bool:
+            return server.free_bytes - loads.awaited[server.name, ""] < size
+
         def preference(name: str, beside: str) -> tuple[object, ...]:
             server, machine = servers[name], self.machines[name]
             return (
                 machine in self._closed,
                 name in unsuitable,
                 exceeds_limit(server),
-                server.free_bytes < size,
+                lacks_space(server),
                 copies is None or name not in copies.holders,  # An old replica needs only the changes.
                 bool(beside) and not self.are_partners(beside, name),
                 machine != host,
@@ -404,7 +418,7 @@ class Placement:
         staying = next((name for name in held if not self.is_drained(name) and name not in unsuitable), "")
         free = [name for name in servers if name not in held and self.accepts(servers[name], spec)]
         free.sort(key=lambda name: preference(name, staying))
-        short_of_space = {name for name in free if exceeds_limit(servers[name]) or servers[name].free_bytes < size}
+        short_of_space = {name for name in free if exceeds_limit(servers[name]) or lacks_space(servers[name])}
         if copies is None:
             ranked = self._with_creator_first(vm, free, servers, loads)
             ranked[1:] = sorted(ranked[1:], key=lambda name: preference(name, ranked[0]))

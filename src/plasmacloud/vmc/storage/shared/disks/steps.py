@@ -142,6 +142,7 @@ def next_step(
     moving: bool = False,
     volumes: Mapping[str, int] | None = None,
     volume_problem: str = "",
+    awaits_backup: bool = False,
 ) -> Step | None:
     """Return the next step, or None if there is nothing to do.
 
@@ -179,7 +180,7 @@ def next_step(
     if not disk.open:
         return Open(owner.generation)
     export = _open_export(vm, disk, address, sizes, tls=tls)
-    return _write(vm, replace(export, moving=moving, volume_problem=volume_problem))
+    return _write(vm, replace(export, moving=moving, volume_problem=volume_problem, awaits_backup=awaits_backup))
 
 
 def _overtaken(vm: Vm, owner: Owner, disk: DiskState, address: str, sizes: dict[str, int], *, tls: bool) -> Step | None:
@@ -224,5 +225,5 @@ def _write(vm: Vm, export: Export) -> Write | None:
 
 
 def _substance(export: Export) -> tuple[object, ...]:
-    where = export.name, export.address, export.tls, export.moving, export.volumes
+    where = export.name, export.address, export.tls, export.moving, export.volumes, export.awaits_backup
     return (export.uuid, export.generation, *where, export.volume_problem, export.problem, export.disk_removed)

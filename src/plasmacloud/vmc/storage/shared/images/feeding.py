@@ -19,7 +19,8 @@ Wanted = tuple[str, int, int]
 class Poll(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Report progress, and wait a moment for `Reply.wanted` ranges other than the ``known`` ones.
 
-    ``lost`` has the ranges whose data in the backup is damaged. A feeder that ``resigns`` lets another one continue.
+    ``lost`` has the sorted ranges that this machine has failed to read, and ``readers`` names all machines with access
+    to the destination. A feeder that ``resigns`` lets another one continue.
     """
 
     known: tuple[Wanted, ...] = ()
@@ -27,6 +28,7 @@ class Poll(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     total_bytes: int = 0
     problem: str = ""
     lost: dict[str, list[Extent]] = {}
+    readers: tuple[str, ...] = ()
     resigns: bool = False
 
 
