@@ -32,10 +32,6 @@ EXEMPT_ROUTES: Final = {
         "The storm's model does not cover the administration of S3 and FlareDB.",
     ),
     **dict.fromkeys(
-        [f"{method} /v1/vms/{{name}}/backups/{{backup}}/hold" for method in ("PUT", "DELETE")],
-        "The simulator's profile `backups` holds and releases backups beside prunes.",
-    ),
-    **dict.fromkeys(
         ["DELETE /v1/backup-catalog/{identity}", "DELETE /v1/backup-destinations/{destination}/backups"],
         "They only select backups, and delete them like the route of a single backup, which the storm uses.",
     ),

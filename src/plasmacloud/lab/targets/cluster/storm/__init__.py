@@ -23,7 +23,8 @@ leases, blamed machines and full copies until the next audit. `--untimed` always
 The operations that switch machines off, and those for recovery, first wait for the current faults to end. After
 `restore-store`, settings may be older but data may not. Deleting everything must then also free the disks, snapshots
 and images that are newer than the backup, and the next round gets a new cluster. The machines run no OVN and the guests
-send no packets, so the network operations test only the records. The EC2 API and the console are not used.
+send no packets, so the network operations test only the records. The console is not used, and the EC2 API only
+terminates instances.
 
 A round with one of the `operations.sites` has a second site of one machine. All its VMs are replicated, and each audit
 requires that the `standbys` catch up. Those operations also crash the second site, and promote it beside running

@@ -90,10 +90,12 @@ class Api:
         role: str = "api",
         timeout_s: float = _READ_S,
         to: str = "",
+        headers: Mapping[str, str] | None = None,
     ) -> Response:
         """Send a request to the machine ``to``, or else to the first one with the role that accepts a connection."""
         data = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
-        headers = {"content-type": "application/octet-stream" if data is body else "application/json"} if data else {}
+        content_type = "application/octet-stream" if data is body else "application/json"
+        headers = headers or ({"content-type": content_type} if data else {})
         session = self._reads if method == "GET" or role == "store" else self._changes
         for machine in [to] if to else self._deployment.with_role(role):
             attempt = Attempt(self.url(machine, role).partition("://")[2])

@@ -13,6 +13,8 @@ from plasmacloud.lab.targets.cluster.storm.state import RoundFailed, Storm
 _REMEDY: Final = re.compile(r"`(plasma (?:pool (?!list)|vm start|vm stop|disk replaced)[^`]*)`")
 _REMEDY_AFTER_S: Final = 20.0
 """How long the cluster must keep naming a command before the storm runs it."""
+_ARRIVALS: Final = "0-arrivals"
+"""The hidden volume that a disk has during a live restore."""
 BOOT_S: Final = 240.0
 """Booting a machine takes far more CPU time than any repair, so it has a deadline of its own."""
 
@@ -93,6 +95,8 @@ class _Healing:
             return None
         if record.get("rollback"):
             return "healing/rollback", f"has an unfinished rollback{reason}"
+        if _ARRIVALS in replicas.sizes:
+            return "healing/live-restore", f"still depends on its backup{reason}"
         wanted = spec["replicas"] or (1 if spec["pool"] == DEFAULT_POOL else 2)  # Only a storm on Ceph sets none.
         if len(replicas.machines) != wanted or replicas.is_resyncing:
             return "healing/replicas", f"has {len(replicas.machines)} of {wanted} replicas in sync{reason}"

@@ -2,6 +2,7 @@
 
 import sys
 from pathlib import Path
+from typing import Final
 
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
@@ -19,6 +20,14 @@ from plasmacloud.lab.targets.cluster.storm.report import write_reports
 from plasmacloud.lab.targets.cluster.storm.rounds import Round
 from plasmacloud.lab.targets.cluster.storm.service_load import ServiceLoad
 from plasmacloud.sandbox.cloud.local_cloud import CloudError
+
+_NEED_SCHEDULER: Final = (
+    "run-backup-job",
+    "rebuild-backup-catalog",
+    "prune-backups",
+    "restore-live",
+    "stall-live-restore",
+)
 
 
 class StormRig(DeploymentRig):
@@ -62,7 +71,7 @@ class StormRig(DeploymentRig):
     def _new_deployment(self, python: str) -> Deployment:
         steps = self._schedule.kinds_in(self._schedule.faults)
         unused_roles = [] if self._schedule.header.data_services else ["objects", "metrics"]
-        if steps.isdisjoint(("run-backup-job", "rebuild-backup-catalog", "prune-backups")):
+        if steps.isdisjoint(_NEED_SCHEDULER):
             unused_roles.append("backup")
         directory = self._data / f"round-{self._journal.round}"
         equipment = equipment_for(steps) | (Equipment.CEPH if self._schedule.header.ceph else Equipment.NONE)

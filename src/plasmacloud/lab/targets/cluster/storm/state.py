@@ -6,7 +6,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from plasmacloud.guests.scribe import BOOT_SECTOR
 from plasmacloud.lab.engine.plan import ScenarioPlan
@@ -54,6 +54,12 @@ class Backup:
     is_from_job: bool = False
 
 
+class AccessKey(NamedTuple):
+    user: str
+    id: str
+    secret: str
+
+
 @dataclass
 class Storm:
     """Everything that the operations, faults and audits of a round share."""
@@ -78,6 +84,7 @@ class Storm:
     store_backup: dict[str, Value] | None = None
     """The `facts_by_uuid` at the time of the store's latest backup."""
     store_was_restored: bool = False
+    ec2_key: AccessKey | None = None
     boot_sector: bytes = BOOT_SECTOR
     is_switch_rebooting: bool = False
     """Whether the switch is away. That may outlast any deadline, so the time does not count."""

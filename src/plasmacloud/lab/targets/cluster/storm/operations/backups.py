@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 import zstandard
 
+from plasmacloud.lab.targets.cluster.storm.api import Response
 from plasmacloud.lab.targets.cluster.storm.healing import heal, machines_return
 from plasmacloud.lab.targets.cluster.storm.inventory import (
     RUNNING,
@@ -53,13 +54,15 @@ async def _choose(storm: Storm, step: Step) -> Backup:
     return step.pick(*(backup for backup in storm.backups if backup.vm == step.vm), digit=1)
 
 
-async def restore_backup(storm: Storm, backup: Backup, vm: str) -> None:
+async def restore_backup(storm: Storm, backup: Backup, vm: str, *, live: bool = False) -> None:
     """Replace ``vm`` by a new VM from a backup."""
     await delete_vm(storm, vm)
     if may_be_fenced := storm.is_replicated and vm == backup.vm:
         await heal(storm)  # After an unknown outcome, the cluster would not heal without the promotion.
     request = f"POST /v1/vms/{backup.vm}/backups/{backup.name}/restore"
-    await change(storm, request, {"name": vm, "start": True}, copy_effects(backup.facts, vm, RUNNING))
+    await change(
+        storm, request, {"name": vm, "live" if live else "start": True}, copy_effects(backup.facts, vm, RUNNING)
+    )
     backup.was_restored = True
     if may_be_fenced and (await site_item(storm, vm))["role"] == "fenced":
         await demand(storm, "POST /v1/site/promote", {"vms": [vm]})
@@ -91,6 +94,27 @@ async def restore_in_place(storm: Storm, step: Step) -> None:
         backup.was_restored = not (await storm.plasma(*command))[0]
     disk.roll_back(backup.capture, acknowledged=backup.was_restored)
     await ensure_running(storm, step.vm)
+
+
+@operation(*(f"{method} /v1/vms/{{name}}/backups/{{backup}}/hold" for method in ("PUT", "DELETE")))
+async def hold_backup(storm: Storm, step: Step) -> None:
+    """Hold a backup and delete it at about the same time. If the hold is granted, the backup must stay restorable."""
+
+    async def after(delay_s: float, request: str, body: object = None) -> Response:
+        await asyncio.sleep(delay_s)
+        return await send(storm, request, body)
+
+    await back_up(storm, step)
+    backup, lead_s = storm.backups.pop(), step.pick(0, 0.02, 0.1, 1, -0.02)
+    path = f"/v1/vms/{step.vm}/backups/{backup.name}"
+    hold, deletion = await asyncio.gather(after(-lead_s, f"PUT {path}/hold", {}), after(lead_s, f"DELETE {path}"))
+    if hold.is_complete:
+        await heal(storm)
+        listed = {it["name"]: it["holds"] for it in await storm.get(f"/v1/vms/{step.vm}/backups")}
+        is_kept = listed.get(backup.name) and not deletion.is_complete
+        storm.journal.check("data/held-backup", "" if is_kept else f"the held {path} or its hold is gone: {deletion}")
+        storm.backups += [backup] if is_kept else []
+    await insist(storm, f"DELETE {path}/hold")
 
 
 def _listed_chunks(file: Path) -> list[str]:
@@ -216,7 +240,10 @@ async def rebuild_backup_catalog(storm: Storm, step: Step) -> None:
     staged=True,
 )
 async def prune_backups(storm: Storm, step: Step) -> None:
-    """Run the job three times, once without the VM, and prune to the newest backup, which must stay restorable."""
+    """Run the job three times, once without the VM, and prune to the newest backup, which must stay restorable.
+
+    In some variants, the oldest backup is held, and must stay too.
+    """
 
     async def unpruned() -> str:
         response = await send(storm, f"POST {_DESTINATION}/prune")
@@ -234,6 +261,9 @@ async def prune_backups(storm: Storm, step: Step) -> None:
         wrong = f"the job {'backed up the excluded' if excluded else 'left out'} {step.vm}: {problem or 'no error'}"
         storm.journal.check("truth/backup-exclusion", wrong if (len(storm.backups) > count) == excluded else "")
     made = [backup.name for backup in storm.backups[known:]]
+    held = made[:-1][: step.pick(0, 1)]
+    for name in held:
+        await demand(storm, f"PUT /v1/vms/{step.vm}/backups/{name}/hold", {})
     await define_job(storm, keep=1, vms=[step.vm])
     await storm.release_faults()
     await eventually(storm, "healing/prune", unpruned)
@@ -241,7 +271,9 @@ async def prune_backups(storm: Storm, step: Step) -> None:
     await insist(storm, f"DELETE {_JOB}")
     listed = {each["name"] for each in await storm.get(f"{_DESTINATION}/backups?of={source}")}
     kept = [name for name in made if name in listed]
-    storm.journal.check("truth/prune", "" if kept == made[-1:] else f"of the backups {made}, {kept} remain")
+    storm.journal.check("truth/prune", "" if kept == held + made[-1:] else f"of the backups {made}, {kept} remain")
+    for name in held:
+        await insist(storm, f"DELETE /v1/vms/{step.vm}/backups/{name}/hold")
     storm.backups = [it for it in storm.backups if not it.is_from_job or (it.vm == step.vm and it.name in kept)]
 
 

@@ -45,7 +45,7 @@ async def move_to_trash(storm: Storm, vm: str) -> None:
 
 async def restore_from_trash(storm: Storm, vm: str, disk: str | None = None) -> None:
     """Restore a VM or a disk, and repeat the request until it has left the trash. Raises `RoundFailed`."""
-    entry = await _find(storm, vm, disk)
+    entry = await find_in_trash(storm, vm, disk)
     storm.journal.check("data/trash", "" if entry else f"the trash lacks {vm} {disk or ''}")
 
     async def still_in_trash() -> str:
@@ -56,7 +56,7 @@ async def restore_from_trash(storm: Storm, vm: str, disk: str | None = None) -> 
         await eventually(storm, "healing/trash", still_in_trash)
 
 
-async def _find(storm: Storm, vm: str, disk: str | None) -> Any:
+async def find_in_trash(storm: Storm, vm: str, disk: str | None) -> Any:
     entries = await storm.get("/v1/trash")
     return next((it for it in reversed(entries) if (it["uuid"], it["disk"]) == (storm.disks[vm].uuid, disk)), None)
 
@@ -74,7 +74,7 @@ async def undelete_disk(storm: Storm, step: Step) -> None:
     await change(storm, f"DELETE /v1/vms/{step.vm}/disks/{DATA}", None, storm.facts.removal(key))
     if step.pick(False, False, True):
         disk.delete_volume(DATA)
-        if entry := await _find(storm, step.vm, DATA):
+        if entry := await find_in_trash(storm, step.vm, DATA):
             await insist(storm, f"DELETE /v1/trash/{entry['id']}")
         return
     await restore_from_trash(storm, step.vm, DATA)
