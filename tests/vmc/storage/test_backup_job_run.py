@@ -10,6 +10,7 @@ from pool_rig import guest, replicated
 from plasmacloud.backup.destinations import FolderDestination
 from plasmacloud.backup.jobs.runner import JobRunner
 from plasmacloud.backup.jobs.store import BACKUP_JOBS, list_jobs
+from plasmacloud.backup.records import RUNNERS
 from plasmacloud.backup.schedule import Schedule
 from plasmacloud.backup.sources import StoreSource
 from plasmacloud.base.process import free_ports
@@ -41,6 +42,8 @@ def test_a_job_runs_once_without_its_excluded_disk(store, tmp_path, monkeypatch)
             assert "no machine has" in job.fails(*put, "--destination", tmp_path)
             job.ok(*put, "--destination", "nas")
             job.ok("run", "nightly")
+            assert job.ok("list").rstrip().endswith("no machine runs backups")
+            await pool.client.put(RUNNERS + "n1")  # as `JobRunner.run` does
             await asyncio.gather(*(runner.step() for runner in runners))
             assert job.ok("list").split()[-1] == "ok"
             assert tasks == ["backup/nightly"]
