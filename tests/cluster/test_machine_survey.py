@@ -1,15 +1,17 @@
 """What a machine finds out about itself and its peers without the store."""
 
 import asyncio
+import itertools
 import os
 import threading
 from datetime import UTC, datetime, timedelta
+from unittest.mock import AsyncMock
 
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
-from plasmacloud.base import pki
+from plasmacloud.base import pki, reachability
 from plasmacloud.base.files.machine_roster import write_roster
 from plasmacloud.base.network_links import Link
 from plasmacloud.base.process import free_ports
@@ -22,7 +24,9 @@ from plasmacloud.cluster.machine_api import make_app
 from plasmacloud.cluster.registration import Machine
 from plasmacloud.cluster.supervisor.machine_state import MachineState, write_state
 from plasmacloud.common.http_api.access import make_access
+from plasmacloud.common.http_api.http_session import ConnectionRefused
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
+from support.virtual_time import in_virtual_time
 
 pytestmark = pytest.mark.filterwarnings("ignore::litestar.exceptions.LitestarDeprecationWarning")
 BRIDGE, TAP = Link(1, "vmbr0", "bridge"), Link(2, "tap0", "tun", master=1)
@@ -58,6 +62,22 @@ def test_a_drive_is_slow_only_while_its_syncs_are_repeatedly_late(tmp_path, monk
     assert poll(60) == []
 
 
+@pytest.mark.parametrize(("lost_attempts", "contact"), [(2, Contact.REFUSES), (99, Contact.SILENT)])
+@in_virtual_time
+async def test_a_survey_gives_up_on_a_dead_machine_within_half_a_second(monkeypatch, lost_attempts, contact):
+    attempts = itertools.count()
+
+    async def answers(_address):
+        await asyncio.sleep(127 if next(attempts) < lost_attempts else 0.05)
+        return True
+
+    monkeypatch.setattr(reachability, "_answers", answers)
+    monkeypatch.setattr(survey, "read_clock", AsyncMock(side_effect=ConnectionRefused("refused", sent=False)))
+    began_s = asyncio.get_running_loop().time()
+    assert (await survey._ask("n2", "127.0.0.2", None)).contact is contact
+    assert asyncio.get_running_loop().time() - began_s < 0.5
+
+
 def expire(file, authority_key):
     old, now = x509.load_pem_x509_certificate(file.read_bytes()), datetime.now(UTC)
     dates = now - timedelta(days=9), now - timedelta(days=1)
@@ -78,6 +98,7 @@ def test_a_survey_needs_no_store_and_tells_the_ways_of_failing_apart(tmp_path, m
     write_roster(certificates / "n2.machines", {pki.key_digest(certificates / "n1.crt"): "n1"})
     monkeypatch.setattr(survey, "CLUSTER_PORT", port)
     monkeypatch.setattr(survey, "_ANSWER_S", 60)
+    monkeypatch.setattr(reachability, "_WAITS_S", (60,))
     monkeypatch.setattr(
         survey, "read_addresses", lambda _: {f"n{it}": {"cluster": f"127.0.0.{it}"} for it in (1, 2, 3)}
     )

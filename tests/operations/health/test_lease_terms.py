@@ -14,8 +14,9 @@ from plasmacloud.operations.health import snapshot_watcher
 from plasmacloud.operations.health.snapshot_watcher import follow, read_snapshot
 from plasmacloud.vmc.host.config import StoreConfig
 from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
+from plasmacloud.vmc.model import lease_terms
 from plasmacloud.vmc.model.lease_terms import LEASE_TERMS, Term, record_term, unrenewed_hosts
-from plasmacloud.vmc.model.records import ALIVE, HostLease, encode_record
+from plasmacloud.vmc.model.records import ALIVE, HOSTS, HostLease, HostRecord, encode_record
 from support.memory_store import VirtualClient
 from support.store import ChainFire, Etcd
 from support.virtual_time import in_virtual_time
@@ -45,6 +46,21 @@ async def test_a_watcher_bridges_an_election_but_not_a_power_cut(without_leader_
         watcher.note_term(Term(7, 6))
         assert ALIVE + "h1" not in watcher.view
         assert await watcher.changed(1) is counts
+
+
+@pytest.mark.parametrize(("offline", "waits"), [({"h1"}, False), (set(), True), ({"h1", "h2", "h3"}, True)])
+@in_virtual_time
+async def test_after_an_election_a_host_that_is_off_the_network_is_not_awaited(monkeypatch, offline, waits):
+    async def is_reachable(address):
+        return address.host not in offline
+
+    monkeypatch.setattr(lease_terms, "is_reachable", is_reachable)
+    monkeypatch.setattr(lease_terms, "unrenewed_hosts", lambda *_: {"h1"})
+    same = {"incarnation": "1", "boot_id": "", "accelerator": "tcg", "qemu": "7.2", "cpus": 1, "memory_mib": 1}
+    client = VirtualClient({HOSTS + it: HostRecord(name=it, console=f"{it}:7390", **same) for it in ("h1", "h2", "h3")})
+    began_s = asyncio.get_running_loop().time()
+    assert (await lease_terms.wait_for_renewals(client))[1] == {"h1"}
+    assert asyncio.get_running_loop().time() - began_s == pytest.approx(3 * waits, abs=0.2)
 
 
 @pytest.mark.slow

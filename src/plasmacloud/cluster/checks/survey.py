@@ -10,6 +10,7 @@ import msgspec
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.failure_timeouts import failure_timeout_s
+from plasmacloud.base.reachability import is_reachable
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.cluster.checks.self_report import ROUTE, SelfReport, report_on_self
@@ -64,6 +65,8 @@ async def survey_machines(client: Client, tls: TlsFiles | None) -> Survey:
 
 
 async def _ask(name: str, address: str, tls: TlsFiles | None) -> SurveyedMachine:
+    if not await is_reachable(Address(address, CLUSTER_PORT)):  # Only a machine that is there gets time to answer.
+        return SurveyedMachine(name=name, contact=Contact.SILENT)
     url = Address(address, CLUSTER_PORT).url_with("https" if tls else "http")
     timeout_s, contact, report = failure_timeout_s(_ANSWER_S), Contact.ANSWERS, None
     try:

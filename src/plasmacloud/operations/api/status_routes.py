@@ -34,7 +34,7 @@ async def get_status(client: Client, pools: PoolAccess, scope: Scope) -> StatusR
     if store is not None and store.spare < 0:
         snapshot = await read_last(client, store)
     elif sees_cluster(actor) or (await wait_for_renewals(client, within_s=0))[1]:
-        snapshot = await read_snapshot(client)
+        snapshot = await read_snapshot(client, store)
     else:
         now = await read_protections(client)
         own = visible_inventory(now.inventory, actor)

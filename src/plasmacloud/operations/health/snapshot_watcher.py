@@ -138,12 +138,13 @@ async def follow(client: "Client", also: tuple[str, ...] = (), *, polls: bool = 
             await cancel_all(*asking)
 
 
-async def read_snapshot(client: "Client") -> Snapshot:
+async def read_snapshot(client: "Client", store: StoreHealth | None = None) -> Snapshot:
     """Take a single snapshot. Raises `ClientError`.
 
     This also works without quorum: nothing can have changed since it was lost, so any member's state will do.
+    A caller that has just read the ``store``'s health passes it, because a dead member delays each reading.
     """
-    store = await read_store_health(client)
+    store = store or await read_store_health(client)
     if store is not None and store.spare < 0:
         return await read_last(client, store)
     async with follow(client) as follower:

@@ -5,6 +5,7 @@ exist again. The controller must respect them, but they are no evidence that any
 whether a lease has been renewed, so each keeper writes that at ``lease-terms/HOST``, once per term and on its lease.
 """
 
+import asyncio
 import contextlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -12,10 +13,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from plasmacloud.base import store_keys
+from plasmacloud.base.address import parse_address
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.reachability import is_reachable
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import KeyValue, RequestRefused, Txn, mod_revision, put
 from plasmacloud.vmc.model.inventory import View
-from plasmacloud.vmc.model.records import ALIVE
+from plasmacloud.vmc.model.records import ALIVE, HOSTS, HostRecord, decode_record
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -67,11 +71,29 @@ def without_unrenewed(view: View, term: Term) -> View:
 
 
 async def wait_for_renewals(client: "Client", within_s: float = RENEWED_WITHIN_S) -> tuple[Term, set[str]]:
-    """Give live hosts time to renew after an election. Return the term and the other hosts. Raises `ClientError`."""
-    term, hosts = Term(), set[str]()
+    """Give live hosts time to renew after an election. Return the term and the other hosts. Raises `ClientError`.
+
+    The death of a machine is the usual reason for an election, so hosts that are off the network are not awaited.
+    """
+    term, hosts, offline = Term(), set[str](), None
     async for _ in Polling(within_s, 0.1):
         stored = await client.get(LEASE_TERMS, prefix=True)
         term = Term(stored.header.cluster_id, stored.header.raft_term)
-        if not (hosts := unrenewed_hosts(stored, term)):
+        hosts = unrenewed_hosts(stored, term)
+        if hosts and within_s and offline is None:
+            offline = await _offline_hosts(client)
+        if hosts <= (offline or set()):
             break
     return term, hosts
+
+
+async def _offline_hosts(client: "Client") -> set[str]:
+    """Return the hosts whose machines do not answer. If most do not, the caller may just have no route to them."""
+    addresses = {}
+    for kv in await client.get(HOSTS, prefix=True):
+        with contextlib.suppress(msgspec.MsgspecError, ConfigError):
+            record = decode_record(kv.value, HostRecord)
+            addresses[record.name] = parse_address(record.console)
+    answers = await asyncio.gather(*map(is_reachable, addresses.values()))
+    offline = {name for name, answered in zip(addresses, answers, strict=True) if not answered}
+    return offline if 2 * len(offline) <= len(addresses) else set()
