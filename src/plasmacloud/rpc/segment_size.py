@@ -1,6 +1,6 @@
-"""Keeps control traffic out of jumbo frames.
+"""Keeps control traffic out of large frames.
 
-If a switch port loses its large MTU, small lease renewals still pass while every larger message blocks its connection.
+If the MTU of a switch port is too small, lease renewals still pass while every larger message blocks its connection.
 The machine would then count as alive, but could not report its problem.
 """
 
@@ -10,8 +10,8 @@ from typing import Final
 
 from plasmacloud.base.address import is_loopback
 
-MAX_SEGMENT_BYTES: Final = 1440
-"""This fits an MTU of 1500 with IPv6 as well."""
+MAX_SEGMENT_BYTES: Final = 1140
+"""This fits an MTU of 1200, with IPv6 as well, and so also a path through a tunnel that nobody has accounted for."""
 
 
 def avoid_jumbo_frames(listeners: Iterable[socket.socket]) -> None:
