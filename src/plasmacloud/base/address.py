@@ -46,6 +46,14 @@ def parse_address(text: str, *, what: str = "address") -> Address:
     return Address(host, port)
 
 
+def host_of(address: str) -> str:
+    """Return the host of ``host:port``, or an empty string if that is not an address."""
+    try:
+        return parse_address(address).host
+    except ConfigError:
+        return ""
+
+
 def parse_ip(text: str, *, what: str = "address") -> str:
     """Return the canonical form of a unicast IP address. Raises `ConfigError`; its message calls the value ``what``."""
     with contextlib.suppress(ValueError):

@@ -3,6 +3,7 @@
 import os
 import socket
 import struct
+from collections.abc import Iterator
 from typing import Final
 
 _HEADER: Final = struct.Struct("=IHHII")  # struct nlmsghdr
@@ -21,16 +22,21 @@ def request(protocol: int, kind: int, body: bytes, *, dump: bool = False, flags:
         kernel.settimeout(_TIMEOUT_S)
         kernel.send(_HEADER.pack(_HEADER.size + len(body), kind, flags, 1, 0) + body)
         while True:
-            data, offset = kernel.recv(1 << 16), 0
-            while offset < len(data):
-                length, reply_kind, *_ = _HEADER.unpack_from(data, offset)
-                reply = data[offset + _HEADER.size : offset + length]
+            for reply_kind, reply in messages(kernel.recv(1 << 16)):
                 if reply_kind in (_ERROR, _DONE):
                     if code := -struct.unpack_from("=i", reply)[0]:
                         raise OSError(code, os.strerror(code))
                     return replies
                 replies.append(reply)
-                offset += length + -length % 4
+
+
+def messages(data: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and the body of each message in a datagram."""
+    offset = 0
+    while offset < len(data):
+        length, kind, *_ = _HEADER.unpack_from(data, offset)
+        yield kind, data[offset + _HEADER.size : offset + length]
+        offset += length + -length % 4
 
 
 def attribute(kind: int, value: bytes) -> bytes:

@@ -10,10 +10,16 @@ from vm_cluster import Cluster
 
 from plasmacloud.vmc.controller.next_step import Rules
 from plasmacloud.vmc.controller.reconciler import Controller
-from plasmacloud.vmc.controller.restart.absences import Observer, Outage
-from plasmacloud.vmc.controller.restart.rule import Absence, Reason, Reply, restart_time
+from plasmacloud.vmc.controller.restart.absences import LastBeacon, Observer, Outage
+from plasmacloud.vmc.controller.restart.rule import Absence, Beacon, Reason, Reply, restart_time
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.failover_settings import RESTART_DELAY_KEY, FailoverSettings, RestartDelay, Suspension
+from plasmacloud.vmc.model.failover_settings import (
+    RESTART_DELAY_KEY,
+    SUSPENSION_KEY,
+    FailoverSettings,
+    RestartDelay,
+    Suspension,
+)
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import HostLinks, HostRecord, Phase
 from plasmacloud.vmc.service.what_if import outlook
@@ -31,7 +37,14 @@ DARK = {"had_redundant_links": True, "reply": Reply.SILENT_ALONE}
         ({"reply": Reply.REFUSES}, 0.2, Reason.KEEPER_GONE, 0.2),
         ({"reply": Reply.REFUSES, "shared_outage_s": 0}, 0.2, Reason.KEEPER_GONE, 0.2),
         ({"reply": Reply.REFUSES, "shared_outage_s": 0, "observer_started_s": -2}, 60, Reason.SHARED_OUTAGE, 60),
+        ({"reply": Reply.REFUSES, "beacon": Beacon.DISTRESS}, 15, Reason.DELAY, 0.2),
+        ({"reply": Reply.REFUSES, "beacon": Beacon.UNHEARD}, 15, Reason.DELAY, 0.2),
+        ({"spent_s": 9}, 6, Reason.DELAY, 0.2),
+        ({"spent_s": 15}, 0.2, Reason.DELAY, 0.2),
+        ({"spent_s": 15, "shared_outage_s": 0}, 60, Reason.SHARED_OUTAGE, 60),
         (DARK, 0.2, Reason.LINKS_SILENT, 0.2),
+        (DARK | {"beacon": Beacon.DISTRESS}, 15, Reason.DELAY, 0.2),
+        (DARK | {"beacon": Beacon.UNHEARD}, 15, Reason.DELAY, 0.2),
         (DARK | {"reply": Reply.ANSWERS}, 15, Reason.DELAY, 0.2),
         (DARK | {"reply": Reply.SILENT}, 15, Reason.DELAY, 0.2),
         (DARK | {"is_alone": False}, 15, Reason.DELAY, 0.2),
@@ -41,7 +54,7 @@ DARK = {"had_redundant_links": True, "reply": Reply.SILENT_ALONE}
     ],
 )
 def test_the_time_of_a_restart_with_the_default_delay_and_with_none(facts, default_s, reason, prompt_s):
-    absence = Absence(since_s=0, **facts)
+    absence = Absence(since_s=0, **{"beacon": Beacon.CEASED} | facts)
     assert restart_time(absence, DEFAULT, Rules()) == (default_s, reason)
     assert restart_time(absence, PROMPT, Rules()).at_s == prompt_s
 
@@ -54,6 +67,8 @@ ABSENCES = st.builds(
     had_redundant_links=st.booleans(),
     is_alone=st.booleans(),
     reply=st.sampled_from(Reply),
+    beacon=st.sampled_from(Beacon),
+    spent_s=st.floats(0, 100),
     reachable_again_s=_PAST,
     shared_outage_s=_PAST,
     observer_rejoined_s=_PAST,
@@ -67,25 +82,31 @@ def test_only_evidence_shortens_the_delay_and_only_a_suspension_waits_forever(ab
     at_s, _ = restart_time(absence, settings, Rules())
     is_dark = absence.had_redundant_links and absence.is_alone and absence.reply is Reply.SILENT_ALONE
     assert 0 < at_s <= 100 + max(60, delay_s)
-    assert at_s >= delay_s or absence.reply is Reply.REFUSES or is_dark
-    assert at_s >= absence.shared_outage_s + 60 or absence.reply is Reply.REFUSES
+    has_ceased = absence.beacon is Beacon.CEASED
+    assert at_s >= delay_s - absence.spent_s or (has_ceased and (absence.reply is Reply.REFUSES or is_dark))
+    assert at_s >= absence.shared_outage_s + 60 or (has_ceased and absence.reply is Reply.REFUSES)
     assert restart_time(absence, replace(settings, suspension=Suspension()), Rules()).at_s == math.inf
 
 
 class Room(Cluster):
-    """A new cluster with the VM web on h1, and the controller on h2. Its probes get ``reply``."""
+    """A new cluster with the VM web on h1, and the controller on h2. It gets ``reply`` and ``beacon``."""
 
     def __init__(self, hosts=3, *, delay_s=None, nics=("eno1",)):
         self.reply, self.outage = Reply.SILENT_ALONE, None
+        self.beacon = LastBeacon(ago_s=4.0, links=len(nics), is_distress=False)
         super().__init__(hosts, alike=True)
         self.store.delete(RESTART_DELAY_KEY)
         if delay_s is not None:
             self.put(RESTART_DELAY_KEY, RestartDelay(delay_s=delay_s))
-        record = records.decode_record(self.store.view[records.HOSTS + "h1"].value, HostRecord)
-        self.put(records.HOSTS + "h1", replace(record, links=HostLinks(nics)))
+        for host in self.lives:
+            self.set_links(host, HostLinks(nics, segment="1" if len(nics) > 1 else ""))
         self.launch("web")
         self.settle()
         self.generation = self.owner("web").generation
+
+    def set_links(self, host, links):
+        record = records.decode_record(self.store.view[records.HOSTS + host].value, HostRecord)
+        self.put(records.HOSTS + host, replace(record, links=links))
 
     def new_controller(self):
         self.controller = Controller("h2", observer=self._observer, probe=self._probe)
@@ -93,7 +114,8 @@ class Room(Cluster):
 
     def _observer(self):
         ago_s = self.now_s - self.outage[1] if self.outage else math.inf
-        return Observer(rejoined_ago_s=ago_s, outage=self.outage and Outage(self.outage[0], ago_s))
+        outage = self.outage and Outage(self.outage[0], ago_s)
+        return Observer(rejoined_ago_s=ago_s, outage=outage, last_beacon=lambda _: self.beacon)
 
     def _probe(self, absent, _others):
         return dict.fromkeys(absent, self.reply)
@@ -113,16 +135,79 @@ class Room(Cluster):
         return not self.has_restarted(wait_s - 0.15) and self.has_restarted(0.2)
 
 
-def test_a_host_that_returns_within_the_delay_keeps_its_guest_each_time():
+def test_a_host_that_returns_within_the_delay_has_all_of_it_again_after_ten_times_as_long():
     room = Room()
     for _ in range(5):
         room.lose("h1")
         assert not room.has_restarted(14.9)
         room.lease("h1")
-        assert not room.has_restarted(1)
+        assert not room.has_restarted(150)
     assert room.where() == {"web": "running h1"}
     room.lose("h1")
     assert room.restarts_after(15)
+
+
+def test_the_absences_of_a_host_whose_link_flaps_add_up():
+    room = Room()
+    room.lose("h1")
+    assert not room.has_restarted(8)
+    room.lease("h1")
+    assert not room.has_restarted(10)
+    room.lose("h1")
+    assert room.restarts_after(15 - 8 + 1)
+
+
+def test_the_absences_of_one_host_do_not_count_against_another():
+    room = Room()
+    room.launch("db")
+    room.settle()
+    room.lose(other := room.owner("db").host)
+    room.settle(14)
+    room.lease(other)
+    room.lose("h1")
+    assert room.restarts_after(15)
+
+
+@pytest.mark.parametrize("excuse", ["suspension", "switch reboot"])
+def test_an_absence_that_is_not_the_hosts_fault_leaves_it_the_whole_delay(excuse):
+    room = Room()
+    if excuse == "suspension":
+        room.put(SUSPENSION_KEY, Suspension())
+    else:
+        room.reboot_switch("h2", "h3")
+    room.lose("h1")
+    assert not room.has_restarted(40)
+    room.lease("h1")
+    room.store.delete(SUSPENSION_KEY)
+    room.settle(25)
+    room.lose("h1")
+    assert room.restarts_after(15)
+
+
+@pytest.mark.parametrize("reply", [Reply.REFUSES, Reply.SILENT_ALONE])
+@pytest.mark.parametrize("beacon", [None, LastBeacon(0.1, 2, is_distress=True), LastBeacon(60, 2, is_distress=False)])
+def test_probes_are_no_evidence_unless_routine_beacons_ended_with_the_lease(reply, beacon):
+    room = Room(nics=("a", "b"))
+    room.reply, room.beacon = reply, beacon
+    room.lose("h1")
+    assert room.restarts_after(15)
+
+
+@pytest.mark.parametrize(("nics", "heard"), [(("a", "b"), 1), (("a",), 2)])
+def test_silence_is_no_evidence_unless_two_links_worked_and_carried_beacons(nics, heard):
+    room = Room(nics=nics)
+    room.beacon = room.beacon._replace(links=heard)
+    room.lose("h1")
+    assert room.restarts_after(15)
+
+
+def test_a_machine_whose_firewall_stops_rejecting_at_the_last_moment_gets_time_for_its_lease():
+    room = Room()
+    room.reply, room.beacon = Reply.REFUSES, LastBeacon(0.1, 1, is_distress=True)
+    room.lose("h1")
+    room.settle(14)
+    room.reply = Reply.ANSWERS
+    assert room.restarts_after(5)
 
 
 @pytest.mark.parametrize(
@@ -192,6 +277,14 @@ def test_a_host_that_has_returned_from_a_shared_outage_gets_only_the_delay(delay
     assert room.restarts_after(wait_s)
 
 
+def test_a_port_that_forwards_only_for_a_moment_after_a_switch_reboot_has_not_returned():
+    room = Room()
+    room.reboot_switch("h1", "h2", "h3")
+    room.settle(5)
+    room.lose("h1")
+    assert room.restarts_after(54.9)
+
+
 def test_a_host_that_was_already_absent_gets_its_time_after_a_switch_reboot():
     room = Room()
     room.lose("h1")
@@ -247,3 +340,11 @@ def test_the_forecast_is_what_the_controller_does(delay_s, nics, wait_s, clause)
     assert forecast.restart.clause == f"would restart {clause}"
     room.lose("h1")
     assert room.restarts_after(wait_s)
+
+
+@pytest.mark.parametrize("other", [HostLinks(("a",)), HostLinks(("a", "b")), HostLinks(("a", "b"), segment="2")])
+def test_the_forecast_promises_no_evidence_that_a_possible_controller_would_not_hear(other):
+    room = Room(nics=("a", "b"))
+    room.set_links("h3", other)
+    (forecast,) = outlook(InventoryReader().read(room.store.view), ["h1"], None).hosts
+    assert forecast.restart.clause == "would restart about 19 s after a power cut"

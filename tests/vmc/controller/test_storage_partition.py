@@ -42,6 +42,16 @@ def test_a_confirmed_outage_restarts_the_vm_once_a_handover_has_had_its_time():
     assert (move.to_host, move.cause, move.proof) == ("h3", "cut off from its disk", "export")
 
 
+def test_a_brief_contact_with_the_disk_does_not_restart_the_wait():
+    cluster = running()
+    for h1, lasts_s in ((False, 8), (True, 2), (False, 4)):
+        reach(cluster, h1=h1, h3=True)
+        cluster.settle(lasts_s)
+    assert cluster.owner("web").generation == 1
+    cluster.settle(0.4)
+    assert cluster.owner("web").cause == "cut off from its disk"
+
+
 def test_a_storage_server_outage_and_recovery_restarts_no_vm():
     cluster = running()
     for h1, h2, lasts_s in ((False, True, 8), (False, False, 600), (False, True, 8), (True, True, 600)):

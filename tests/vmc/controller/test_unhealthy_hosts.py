@@ -70,14 +70,22 @@ class Hosts(Cluster):
 
 def test_a_lasting_condition_migrates_vms_and_a_brief_one_does_not():
     cluster = Hosts(require_live_migration=True)
-    for conditions in ([QEMU], [], [QEMU]):
+    for conditions, lasts_s in (([QEMU], 4), ([], 40), ([QEMU], 4)):
         cluster.report("h1", *conditions)
-        cluster.run_for(4)
+        cluster.run_for(lasts_s)
     assert cluster.owner("web").generation == 1
     cluster.run_for(2)
     assert cluster.last_move() == ("host unhealthy", "h2", "live")
     assert cluster.overview.verdict.headline == "h1 cannot start QEMU: status 1"
     assert cluster.overview.hosts[0].status.state == "unhealthy"
+
+
+def test_the_episodes_of_a_condition_that_comes_and_goes_add_up():
+    cluster = Hosts(require_live_migration=True)
+    for conditions in ([QEMU], [], [QEMU]):
+        cluster.report("h1", *conditions)
+        cluster.run_for(4)
+    assert cluster.last_move() == ("host unhealthy", "h2", "live")
 
 
 @pytest.mark.parametrize(

@@ -13,9 +13,9 @@ A, B = Link(1, "a"), Link(2, "b")
 BRIDGED = [Link(9, "vmbr0", "bridge"), Link(8, "tap0", "tun", 9), Link(7, "container", "veth", 9)]
 
 
-def bond(settings=MIIMON, *, carrier=True):
-    members = [Link(1, "a", master=3), Link(2, "b", master=3, carrier=carrier)]
-    return [*members, Link(3, "bond0", "bond", 9, settings=settings), *BRIDGED]
+def bond():
+    members = [Link(1, "a", master=3), Link(2, "b", master=3)]
+    return [*members, Link(3, "bond0", "bond", 9, settings=MIIMON), *BRIDGED]
 
 
 @pytest.mark.parametrize(
@@ -29,9 +29,9 @@ def bond(settings=MIIMON, *, carrier=True):
         ([A, Link(4, "wg0", "wireguard")], (1, 4), ("a",)),
         ([A._replace(master=9), B, *BRIDGED], (9, 2), ("a", "b")),
         ([A._replace(master=9), B._replace(master=9), *BRIDGED], (9,), ("vmbr0",)),
-        (bond(), (9,), ("a", "b")),
-        (bond(carrier=False), (9,), ("a",)),
-        (bond(b""), (9,), ("bond0",)),
+        (bond(), (9,), ("bond0",)),
+        ([*bond(), Link(4, "bond0.4", "vlan", parent=3)], (9, 4), ("bond0",)),
+        ([*bond(), Link(4, "c")], (9, 4), ("bond0", "c")),
     ],
 )
 def test_each_nic_with_a_carrier_counts_once(links, interfaces, nics):

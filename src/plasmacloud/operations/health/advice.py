@@ -411,8 +411,8 @@ def _of_hosts(snapshot: Snapshot, incidents: list[Incident]) -> Iterator[Advice]
             )
         elif (delay_s := snapshot.inventory.failover_times.restart_delay_s) and _is_awaited(host.name, snapshot):
             says = (
-                f"does not respond, and keeps its VMs for the restart delay of {delay_s} s, or longer after a shared "
-                "outage. They then restart elsewhere"
+                f"does not respond, and keeps its VMs until its absences add up to the restart delay of {delay_s} s, "
+                "or longer after a shared outage. They then restart elsewhere"
             )
             command = "plasma status --watch"
             yield Advice(subject=host.name, says=says, command=command, down=True, runbook="plasmahostlost")

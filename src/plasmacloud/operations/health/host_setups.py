@@ -27,8 +27,7 @@ def check_hosts(
         if host.ready and host.record and (setup := host.record.setup):
             yield from _of_memory(host.record, setup, guests[name])
             if name not in redundant:
-                delay_s = 0 if host.record.links.are_redundant else inventory.failover_times.restart_delay_s
-                yield from _of_links(name, setup, lease_s or setup.lease_s, delay_s)
+                yield from _of_links(name, setup, lease_s or setup.lease_s, inventory.failover_times.restart_delay_s)
             if stops_migrate and guests[name] and not host.closed:
                 yield from _of_reboot(inventory, name, setup, guests[name])
 

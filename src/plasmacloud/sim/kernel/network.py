@@ -22,6 +22,10 @@ class Network:
         self.stalled: list[Flow] = []
         self.losses: dict[Machine, float] = {}
         """The share of each machine's packets that need a retransmission."""
+        self.mtus: dict[Machine, int] = {}
+        """The size above which a machine's switch port drops packets, which blocks their connections."""
+        self.rejecting: set[Machine] = set()
+        """The machines whose firewalls refuse all new connections with other machines."""
         self._cuts: set[tuple[Machine, Machine]] = set()
         self._flows: dict[tuple[str, Machine], Flow] = {}
 
@@ -59,10 +63,10 @@ class Flow:
     def __init__(self, network: Network, source: "Machine", target: "Machine") -> None:
         self._network, self._source, self._target = network, source, target
         self._boot_id = source.boot_id
-        self._packets: deque[tuple[int, Callable[[], object]]] = deque()
+        self._packets: deque[tuple[int, Callable[[], object], int]] = deque()
         self.sent = self.lost = 0
 
-    def send(self, arrive: Callable[[], object]) -> None:
+    def send(self, arrive: Callable[[], object], size: int = 0) -> None:
         network, losses = self._network, self._network.losses
         delay_ns = 0 if self._source is self._target else int(network.latency_ns * (0.5 + network.rng.random()))
         self.sent += 1
@@ -70,7 +74,7 @@ class Flow:
             self.lost, delay_ns = self.lost + 1, delay_ns + _RETRANSMIT_NS // 2
         if not self._packets:
             network.world.after(delay_ns, self.deliver)
-        self._packets.append((network.world.now_ns + delay_ns, arrive))
+        self._packets.append((network.world.now_ns + delay_ns, arrive, size))
 
     def deliver(self) -> None:
         network, packets = self._network, self._packets
@@ -80,7 +84,14 @@ class Flow:
             network.stalled.append(self)
         else:
             while packets and packets[0][0] <= network.world.now_ns:
+                if network.mtus and self._is_too_large(packets[0][2]):
+                    network.stalled.append(self)
+                    return
                 packets[0][1]()
                 packets.popleft()
             if packets:
                 network.world.at(packets[0][0], None, self.deliver)
+
+    def _is_too_large(self, size: int) -> bool:
+        ends = () if self._source is self._target else (self._source, self._target)
+        return any(size > self._network.mtus.get(each, size) for each in ends)

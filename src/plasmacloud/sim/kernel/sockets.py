@@ -138,6 +138,8 @@ class Socket(Descriptor):
             target = self._machine if is_local else self.process.kernel.machines.get(address[0])
             if target is None:
                 raise os_error(errno.EHOSTUNREACH)
+            if target is not self._machine and self._network.rejecting & {target, self._machine}:
+                raise os_error(errno.ECONNREFUSED)
             Flow(self._network, self._machine, target).send(lambda: self._request_arrived(target, address[1]))
             self._network.world.after(_CONNECT_NS, lambda: None if self._peer else self._fail(errno.ETIMEDOUT))
         self._wait_for(self.is_writable)
@@ -225,7 +227,7 @@ class Socket(Descriptor):
 
     def _transmit(self, data: bytes) -> None:
         if self._flow is not None and self._peer is not None:
-            self._flow.send(functools.partial(self._peer._arrived, data))
+            self._flow.send(functools.partial(self._peer._arrived, data), len(data))
 
     def _arrived(self, data: bytes) -> None:
         if data and self._is_at_end:

@@ -20,7 +20,7 @@ from plasmacloud.vmc.controller.migration import (
     was_booted,
 )
 from plasmacloud.vmc.controller.next_step import Change, NeedHost, Rules
-from plasmacloud.vmc.controller.observed_times import Moment, ObservedDurations
+from plasmacloud.vmc.controller.observed_times import Budget, FirstSeen, Moment, ObservedDurations
 from plasmacloud.vmc.controller.ownership import OwnerEditor
 from plasmacloud.vmc.controller.placement import Choice, HostCapacity, place
 from plasmacloud.vmc.controller.replica_gate import hosts_with_disk
@@ -45,6 +45,8 @@ class Evacuations:
         self._rules = rules
         self._starts = starts
         self._durations: ObservedDurations[tuple[str, str, str, int]] = ObservedDurations(2 * _TICK_S)
+        self._episodes: FirstSeen[tuple[str, str, str, int]] = FirstSeen()
+        self._budget: Budget[tuple[str, str, str]] = Budget(2 * _TICK_S)
         self._ages_s: dict[tuple[str, str, str], float] = {}
         self._resumes: ObservedDurations[str] = ObservedDurations(2 * _TICK_S)
         self._resuming_s: dict[str, float] = {}
@@ -54,7 +56,8 @@ class Evacuations:
         """Measure how long each condition has lasted, and return the delays after which to look again.
 
         An interruption as long as the cluster's lease silences an agent, but moves nothing. No guest is restarted for a
-        condition that is younger than the restart delay.
+        condition that is younger than the restart delay. The episodes of a condition that comes and goes add up, except
+        for a silent agent: its guests may be well, and between the episodes it reports those that are not.
         """
         self._restart_delay_s = settings.restart_delay_s
         present = [
@@ -63,9 +66,11 @@ class Evacuations:
             for each in host.conditions
             if each.effect.includes(Effect.MIGRATE)
         ]
+        ages = self._durations.look(() if paused else present, now.s)
+        episodes = {key[:3]: since.s for key, since in self._episodes.look(ages, now).items()}
+        spent_s = self._budget.look(episodes, now.s, max(self._rules.restart_after_s, self._restart_delay_s))
         self._ages_s = {
-            (name, kind, subject): age_s - (settings.lease_s if kind == AGENT else 0)
-            for (name, kind, subject, _), age_s in self._durations.look(() if paused else present, now.s).items()
+            key[:3]: age_s + (-settings.lease_s if key[1] == AGENT else spent_s[key[:3]]) for key, age_s in ages.items()
         }
         resuming = [name for name, vm in inventory.vms.items() if vm.is_resuming] if present else []
         self._resuming_s = self._resumes.look(resuming, now.s)

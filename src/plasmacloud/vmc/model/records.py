@@ -161,10 +161,11 @@ class HostSetup(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HostLinks(msgspec.Struct, frozen=True):
-    """The NICs over which a host can keep its lease now, and its addresses on them."""
+    """The NICs over which a host can keep its lease now, and its addresses on them. A bond is one NIC."""
 
     nics: tuple[str, ...] = ()
     addresses: tuple[str, ...] = ()
+    segment: str = ""  # Hosts that hear each other's beacons on two links have the same value.
 
     @property
     def are_redundant(self) -> bool:

@@ -41,13 +41,15 @@ def restart_outlook(inventory: Inventory, name: str) -> RestartOutlook | None:
         return None
     lease_s = settings.lease_s or (host.record.setup.lease_s if host.record.setup else _DEFAULT_LEASE_S)
     is_alone = not unexplained_absences(inventory)
+    links = host.record.links
+    # Any other host may be the controller's, and it needs this host's beacons as its second witness.
+    segments = {each.record.links.segment for each in inventory.hosts.values() if each.ready and each.record}
+    is_witnessed = links.are_redundant and segments == {links.segment} != {""} and not host.agent_is_silent
     now_s, best_s = (
         math.ceil(lease_s + power_cut_wait_s(settings, has_redundant_links=each, is_alone=is_alone) + _START_S)
-        for each in (host.record.links.are_redundant, True)
+        for each in (is_witnessed, is_witnessed or not links.are_redundant)
     )
-    return RestartOutlook(
-        after_s=now_s, links=host.record.links.nics, with_second_link_s=best_s if best_s < now_s else None
-    )
+    return RestartOutlook(after_s=now_s, links=links.nics, with_second_link_s=best_s if best_s < now_s else None)
 
 
 def describe_restarts(outlooks: Mapping[str, RestartOutlook | None]) -> list[str]:

@@ -152,6 +152,14 @@ def test_an_outage_of_the_network_within_the_restart_delay_justifies_no_restart(
     assert causes.justify_restart("uuid", ["h1"], "host lost") is restart
 
 
+@pytest.mark.parametrize(("quiet_s", "restart"), [(1, True), (60, False)])
+def test_a_recent_absence_shortens_the_outage_that_justifies_a_restart(quiet_s, restart):
+    spent_s = Causes([(CABLE, ["h1"], 12)], restart_delay_s=15).spent_after(20)
+    spent_s = Causes(restart_delay_s=15, spent_s=spent_s).spent_after(quiet_s)
+    causes = Causes([(CABLE, ["h1"], 10)], restart_delay_s=15, spent_s=spent_s)
+    assert causes.justify_restart("uuid", ["h1"], "host lost") is restart
+
+
 def test_starvation_does_not_excuse_a_crash():
     assert not Causes(starved=True).justify_restart("uuid", ["h1"], "ended by itself")
 

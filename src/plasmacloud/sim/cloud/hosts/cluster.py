@@ -15,7 +15,8 @@ from plasmacloud.client import Client, put
 from plasmacloud.sim.cloud import storage_steps
 from plasmacloud.sim.cloud.cloud import Action
 from plasmacloud.sim.cloud.guest import Guest
-from plasmacloud.sim.cloud.hosts import operators, room
+from plasmacloud.sim.cloud.hosts import link_faults, operators, room
+from plasmacloud.sim.cloud.hosts.absence_meter import AbsenceMeter
 from plasmacloud.sim.cloud.hosts.guests import Guests
 from plasmacloud.sim.cloud.hosts.host import Host, install
 from plasmacloud.sim.cloud.server_cloud import OUTAGES, ServerCloud
@@ -74,6 +75,7 @@ class HostCloud(ServerCloud):
             self._add_server(machine, machine.name)
             self.hosts.append(Host(machine, self.connect, self.qemus, guests_per_host * operators.MEMORY_MIB))
         self.in_background(self._supervise_hosts())
+        self.absences = AbsenceMeter(self.kernel.world, self.store, [host.name for host in self.hosts])
 
     def _unregistered(self) -> str:
         leases, hosts = self.records(records.ALIVE, records.HostLease), self.records(records.HOSTS, records.HostRecord)
@@ -383,4 +385,5 @@ class HostCloud(ServerCloud):
         "lose-safe-host": (1, _lose_safe_host),
         **operators.STEPS,
         **room.STEPS,
+        **link_faults.STEPS,
     }

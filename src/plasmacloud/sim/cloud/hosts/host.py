@@ -13,6 +13,7 @@ from typing import Any, cast
 from plasmacloud.client import Client
 from plasmacloud.sim.cloud.hosts.child_process import ChildProcess, open_pidfd
 from plasmacloud.sim.cloud.hosts.guests import Guests
+from plasmacloud.sim.cloud.hosts.links import Interfaces
 from plasmacloud.sim.cloud.hosts.qemu import VERSION, Qemu
 from plasmacloud.sim.kernel import Kernel, Machine, Process, current_process
 from plasmacloud.sim.kernel.descriptors import lookup
@@ -33,7 +34,6 @@ from plasmacloud.vmc.host.protocol import Start
 from plasmacloud.vmc.host.qemu import capabilities
 from plasmacloud.vmc.host.qemu.cpu_probe import CpuSupport
 from plasmacloud.vmc.model.hardware import NEWEST
-from plasmacloud.vmc.model.records import HostLinks
 from plasmacloud.vmc.storage.shared.tls import PoolTls
 
 _QEMU = qemu_programs.Qemu(system=Path("/qemu"), version=VERSION)
@@ -50,8 +50,7 @@ class Host:
         """The keeper's process."""
         self.is_disabled = False
         """Whether the machine is shutting down, so that the keeper is not started again."""
-        self.nics: tuple[str, ...] = ("eno1",)
-        """The NICs that have a carrier."""
+        self.interfaces = Interfaces(machine)
         self._guests = guests
         self._keeper: keeper.Keeper | None = None
         self._config = HostConfig(
@@ -139,6 +138,7 @@ def install(kernel: Kernel, hosts: Sequence[Host]) -> None:
     def here() -> Host:
         return next(host for host in hosts if host.machine is current_process().machine)
 
+    ethernet, read_links = [host.interfaces for host in hosts], redundant_links.LinkWatch._read
     substitutes: dict[object, dict[str, object]] = {
         StoreConfig: {"connect": lambda _: here().connect()},
         guest_process: {"_start_qemu": lambda *arguments: here().start_qemu(*arguments)},
@@ -150,6 +150,7 @@ def install(kernel: Kernel, hosts: Sequence[Host]) -> None:
         agent: {
             "find_qemu": _returning(_QEMU),
             "supervise_pools": _idle,
+            "exchange_beacons": lambda *arguments: here().interfaces.exchange_beacons(ethernet, *arguments),
             **dict.fromkeys(("ConsoleServer", "UsageSampler", "Networks"), _returning(SimpleNamespace(run=_idle))),
         },
         capabilities: {"supported_hardware": _returning(NEWEST), "probe_cpu": _returning(CpuSupport())},
@@ -162,7 +163,11 @@ def install(kernel: Kernel, hosts: Sequence[Host]) -> None:
         migration_source: {"shut_down_sockets": lambda *arguments: here().shut_down_sockets(*arguments)},
         host_checks: {"QemuCheck": _returning(list), "UplinkCheck": _returning(list), "check_kvm": list},
         setup: {"read_links": list},
-        redundant_links: {"_read": lambda _: HostLinks(here().nics)},
+        redundant_links: {
+            "read_addresses": lambda: here().interfaces.addresses(),
+            "read_links": lambda: here().interfaces.links(),
+        },
+        redundant_links.LinkWatch: {"_read": lambda watch, _: read_links(watch, list(here().interfaces.addresses()))},
         disk_sockets: {"_connections_to": _returning(())},
     }
     for owner, attributes in substitutes.items():

@@ -29,7 +29,7 @@ _LATE_PORTS_S: Final = (0.0, 0.0, 2.0, 33.0, 50.0)
 _Fault = Callable[["HostCloud", random.Random, int], Awaitable[str]]
 
 
-def _harmless(fault: _Fault) -> Action:
+def harmless(fault: _Fault) -> Action:
     """Return a step that injects a fault under a restart delay, and checks that the same guests continue."""
 
     async def step(cloud: "HostCloud", rng: random.Random) -> str:
@@ -39,7 +39,8 @@ def _harmless(fault: _Fault) -> Action:
         if not (delay_s := (await failover.read_settings(client)).restart_delay_s):
             await failover.set_restart_delay(client, delay_s := rng.choice(_DELAYS_S))
         await asyncio.sleep(_SETTLE_S - _COMMANDS_END_S)
-        degraded, before = await cloud.degrade(rng), _undisturbed_guests(cloud)
+        await cloud.absences.until_forgiven()
+        degraded, before = await cloud.degrade(rng), undisturbed_guests(cloud)
         choice = await fault(cloud, rng, delay_s) + degraded
 
         def problem() -> str:
@@ -58,7 +59,7 @@ def _harmless(fault: _Fault) -> Action:
     return step
 
 
-def _undisturbed_guests(cloud: "HostCloud") -> dict[str, object]:
+def undisturbed_guests(cloud: "HostCloud") -> dict[str, object]:
     """Return the guests that execute, and that no pending request or drain is about to stop."""
     specs, owners, guests = cloud.records(VMS, VmSpec), cloud.records(OWNERS, Owner), dict[str, object]()
     staying = {name for name, it in cloud.records(HOSTS, HostRecord).items() if not it.stopping}
@@ -71,7 +72,7 @@ def _undisturbed_guests(cloud: "HostCloud") -> dict[str, object]:
     return dict(sorted(guests.items()))
 
 
-def _connect(cloud: "HostCloud", connected: set[Machine]) -> None:
+def connect_only(cloud: "HostCloud", connected: set[Machine]) -> None:
     """Let exactly these machines reach each other."""
     network = cloud.kernel.network
     for ends in itertools.combinations((cloud.store_machine, *(host.machine for host in cloud.hosts)), 2):
@@ -81,13 +82,13 @@ def _connect(cloud: "HostCloud", connected: set[Machine]) -> None:
 async def _replug_cable(cloud: "HostCloud", rng: random.Random, delay_s: int) -> str:
     """Unplug a host for at most the delay. Two cables are pulled one after the other, which is no evidence of death."""
     host, lasts_s = cloud.choose_host(rng), rng.choice((3, 5, 10, delay_s))
-    machines, nics = {cloud.store_machine, *(each.machine for each in cloud.hosts)}, host.nics
-    host.nics = nics[:1]
+    machines, nics = {cloud.store_machine, *(each.machine for each in cloud.hosts)}, host.interfaces.nics
+    host.interfaces.nics = nics[:1]
     await asyncio.sleep(_SECOND_CABLE_S)
-    _connect(cloud, machines - {host.machine})
+    connect_only(cloud, machines - {host.machine})
     await asyncio.sleep(lasts_s)
-    _connect(cloud, machines)
-    host.nics = nics
+    connect_only(cloud, machines)
+    host.interfaces.nics = nics
     return f"{host.name} for {lasts_s} s"
 
 
@@ -100,14 +101,14 @@ async def _reboot_switch(cloud: "HostCloud", rng: random.Random, _delay_s: int) 
     ports = [(rng.choice(_LATE_PORTS_S), number) for number in range(len(cloud.hosts))]
     brief = [number for late_s, number in ports if late_s > _BRIEF_S and rng.random() < 0.5]
     toggles = sorted([*ports, *((at_s, it) for it in brief for at_s in (0.0, rng.uniform(1, _BRIEF_S)))])
-    _connect(cloud, set())
+    connect_only(cloud, set())
     cloud.store.stop()  # Its members have lost each other.
     await asyncio.sleep(lasts_s)
     cloud.store.start()
     for (earlier_s, _), (late_s, number) in itertools.pairwise([(0.0, -1), *toggles]):
         await asyncio.sleep(late_s - earlier_s)
         connected ^= {cloud.hosts[number].machine}
-        _connect(cloud, connected)
+        connect_only(cloud, connected)
     late = (
         f"{cloud.hosts[it].name} {late_s:g} s late{' after a brief return' * (it in brief)}" for late_s, it in ports
     )
@@ -123,12 +124,12 @@ async def _set_restart_delay(cloud: "HostCloud", rng: random.Random) -> str:
 async def _add_second_links(cloud: "HostCloud", _rng: random.Random) -> None:
     """From now on, `isolate-host` gives the controller false evidence of death, which must not endanger any disk."""
     for host in cloud.hosts:
-        host.nics = ("eno1", "eno2")
+        host.interfaces.nics = ("eno1", "eno2")
 
 
 STEPS: dict[str, tuple[float, Action]] = {
-    "replug-cable": (0.7, _harmless(_replug_cable)),
-    "reboot-switch": (0.4, _harmless(_reboot_switch)),
+    "replug-cable": (0.7, harmless(_replug_cable)),
+    "reboot-switch": (0.4, harmless(_reboot_switch)),
     "set-restart-delay": (1.5, _set_restart_delay),
     "add-second-links": (1, _add_second_links),
 }

@@ -1,7 +1,8 @@
 """Probes the keepers of absent hosts, by connecting to their console ports.
 
 A keeper listens on that port for as long as it lives, and the kernel completes a connection even if the keeper is
-frozen or starved. So a refusal shows that the keeper has exited, and silence that the machine cannot be reached.
+frozen or starved. So a refusal suggests that the keeper has exited, and silence that the machine cannot be reached. A
+firewall can fake either, which is why the restart rule needs a second witness.
 """
 
 import asyncio

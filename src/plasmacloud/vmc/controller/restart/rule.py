@@ -7,12 +7,19 @@ restart destroys a guest's memory, so it needs more than an expired lease.
 what is known                                          the VMs restart
 =====================================================  ============================================================
 An operator has confirmed the death.                   at once, even while failover is suspended
-The machine refuses connections to its keeper.         at once
 The host has a lease again, in a new incarnation.      at once; it is not absent, see `HostState.RESTARTED`
-Its redundant links fell silent, and no other host's.  at once
+Its keeper's port refuses, and its beacons ceased.     at once
+Its two links fell silent, and its beacons ceased.     at once, unless another host's did too
 Other hosts were cut off too.                          `outage_patience_s` after that outage, whatever links it has
-Anything else.                                         after the cluster's restart delay
+Anything else.                                         when it has used up the cluster's restart delay
 =====================================================  ============================================================
+
+**Why two witnesses.** One firewall rule can refuse or drop all probes of a healthy host, and a restart of its
+networking silences all its links. Such a host says so in its beacons (`vmc.host.checks.beacons`), which neither stops.
+A switch port stops both probes and beacons, but only on one link, and it refuses nothing.
+
+**The delay is a budget.** A host's earlier absences count against it until they are forgiven (`observed_times.Budget`),
+so a host whose link flaps cannot keep its guests paused by returning for a moment.
 
 **Why no answer of this rule can corrupt a disk or run a VM twice.** The rule only chooses when the controller proposes
 a new generation. The proposal commits only if the host still has no lease (`ownership`), by which time the keeper has
@@ -51,7 +58,15 @@ class Reply(Enum):
     SILENT = "silent"
     SILENT_ALONE = "silent-alone"  # All hosts with a lease answered at the same time, so the prober's links worked.
     ANSWERS = "answers"  # The machine is reachable, and its keeper may be alive.
-    REFUSES = "refuses"  # The machine is reachable, and its keeper has exited. No guest outlives its keeper.
+    REFUSES = "refuses"  # Its keeper has exited, which no guest outlives, or a firewall rejects the probe.
+
+
+class Beacon(Enum):
+    """What the beacons of a host have shown."""
+
+    UNHEARD = "unheard"  # They did not arrive while it had its lease either, as across a router.
+    DISTRESS = "distress"  # It has outlived its connection to the store, or was taking its interfaces down.
+    CEASED = "ceased"  # They ended without a warning.
 
 
 class Reason(StrEnum):
@@ -61,7 +76,7 @@ class Reason(StrEnum):
     SUSPENDED = "failover is suspended"
     KEEPER_GONE = "its machine answers, but its keeper is gone"
     LINKS_SILENT = "its redundant links fell silent together"
-    DELAY = "it has not returned within the restart delay"
+    DELAY = "its absences have used up the restart delay"
     SHARED_OUTAGE = "it has not returned from a shared outage"
 
 
@@ -71,10 +86,13 @@ class Absence(msgspec.Struct, frozen=True, kw_only=True):
     since_s: float
     confirmed_dead: bool = False
     had_redundant_links: bool = False
-    """Whether the host's last record listed two independent links that worked."""
+    """Whether the host's last record listed two independent links that worked, and its beacons arrived on two."""
     is_alone: bool = True
     """Whether no other host is absent. Links that fail together with another host's may share a switch."""
     reply: Reply = Reply.NONE
+    beacon: Beacon = Beacon.UNHEARD
+    spent_s: float = 0.0
+    """The part of the restart delay that the host's earlier absences have used up."""
     reachable_again_s: float = -math.inf
     """When the machine answered after having been silent."""
     shared_outage_s: float = -math.inf
@@ -104,7 +122,7 @@ def restart_time(absence: Absence, settings: FailoverSettings, rules: Rules) -> 
     # A lease is renewed six times per TTL, so an interruption can end it up to a sixth of the TTL early.
     grace_s = max(rules.lease_grace_s, settings.lease_s / 6 + RECONNECT_S if settings.lease_s else 0.0)
     at_s = max(
-        absence.since_s + max(grace_s, 0.0 if evidence else settings.restart_delay_s),
+        absence.since_s + max(grace_s, 0.0 if evidence else settings.restart_delay_s - absence.spent_s),
         absence.reachable_again_s + REJOIN_S,
         min(absence.observer_rejoined_s, absence.since_s + REJOIN_S) + REJOIN_S,
     )
@@ -118,6 +136,8 @@ def outage_patience_s(settings: FailoverSettings, rules: Rules) -> float:
 
 
 def _evidence(absence: Absence, settings: FailoverSettings) -> Reason | None:
+    if absence.beacon is not Beacon.CEASED:
+        return None
     started_s = absence.observer_started_s
     if absence.reply is Reply.REFUSES:
         # While the whole cluster boots, keepers are about to start. The first host must not get all of their VMs.
@@ -132,5 +152,11 @@ def _evidence(absence: Absence, settings: FailoverSettings) -> Reason | None:
 
 def power_cut_wait_s(settings: FailoverSettings, *, has_redundant_links: bool, is_alone: bool) -> float:
     """Return how long after the end of its lease the VMs of a machine that has lost its power would restart."""
-    absence = Absence(since_s=0.0, had_redundant_links=has_redundant_links, is_alone=is_alone, reply=Reply.SILENT_ALONE)
+    absence = Absence(
+        since_s=0.0,
+        had_redundant_links=has_redundant_links,
+        is_alone=is_alone,
+        reply=Reply.SILENT_ALONE,
+        beacon=Beacon.CEASED,
+    )
     return restart_time(absence, settings, Rules()).at_s

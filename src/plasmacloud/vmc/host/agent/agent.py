@@ -7,6 +7,7 @@ reconciled whichever host is the controller.
 
 import asyncio
 import socket
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -32,6 +33,8 @@ from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices
 from plasmacloud.vmc.host.agent.registration import Registration
 from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
 from plasmacloud.vmc.host.ceph.supervisor import supervise_pools
+from plasmacloud.vmc.host.checks.beacon_sockets import exchange_beacons
+from plasmacloud.vmc.host.checks.beacons import Beacons
 from plasmacloud.vmc.host.checks.host_checks import HostChecks
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.data_dir import DataDir
@@ -94,6 +97,7 @@ async def run_agent(config: AgentConfig) -> None:
         registration = Registration(
             config, installed, client, listener.getsockname()[0], reach, lambda: keeper.view.stopping, devices
         )
+        beacons = registration.beacons
         networks = Networks(config, client, keeper, gateways, plugged, data_dir, listener.getsockname()[0])
 
         async def look_after_guests() -> None:
@@ -117,6 +121,7 @@ async def run_agent(config: AgentConfig) -> None:
             "release level": lambda: registration.then(lambda: keep_level(client)),
             "store rollbacks": RollbackMarker(client).run,
             "links": registration.link_watch.run,
+            "beacons": lambda: exchange_beacons(beacons, lambda: _lacks_lease(keeper)),
             "storage reachability": reach.run,
             "guests": look_after_guests,
             "guest progress": lambda: progress.run(guests.running_guests),
@@ -126,7 +131,7 @@ async def run_agent(config: AgentConfig) -> None:
             "Ceph pools": lambda: registration.then(lambda: supervise_pools(config, client, listener.getsockname()[0])),
             "networks": networks.run,
             "controller": lambda: registration.if_release_fits(
-                lambda: run_controller(client, config.host.name, lambda: _observer(keeper.view), track_tasks)
+                lambda: run_controller(client, config.host.name, lambda: _observer(keeper.view, beacons), track_tasks)
             ),
         }
         running = [asyncio.create_task(_persist(name, part)) for name, part in parts.items()]
@@ -138,10 +143,21 @@ async def run_agent(config: AgentConfig) -> None:
             await asyncio.wait(running)
 
 
-def _observer(view: View) -> Observer:
+def _lacks_lease(keeper: KeeperClient) -> bool:
+    """Return whether the keeper wants the lease that it had, and cannot renew it."""
+    view = keeper.view
+    return bool(view.since_s) and not (view.may_run or view.stopping or keeper.gone.is_set())
+
+
+def _observer(view: View, beacons: Beacons) -> Observer:
     now_s = boottime_s()
     outage = Outage(view.outage_revision, now_s - view.outage_ended_s if view.outage_ended_s else 0.0)
-    return Observer(now_s - view.since_s, view.since_outage_s(now_s), outage if view.outage_revision else None)
+    return Observer(
+        uptime_s=now_s - view.since_s,
+        rejoined_ago_s=view.since_outage_s(now_s),
+        outage=outage if view.outage_revision else None,
+        last_beacon=lambda incarnation: beacons.last_of(incarnation, time.monotonic()),
+    )
 
 
 async def _persist(name: str, part: Callable[[], Awaitable[None]]) -> None:

@@ -8,12 +8,14 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.base.address import host_of
 from plasmacloud.base.boot_id import boot_id
 from plasmacloud.client import Client, Txn, mod_revision, put
 from plasmacloud.control.cluster_level import check_release
 from plasmacloud.vmc.host.agent.networks import tunnel_address
 from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
 from plasmacloud.vmc.host.agent.tls import open_authority
+from plasmacloud.vmc.host.checks.beacons import Beacons
 from plasmacloud.vmc.host.checks.heartbeat import Heartbeat
 from plasmacloud.vmc.host.checks.redundant_links import LinkWatch
 from plasmacloud.vmc.host.checks.setup import read_setup
@@ -56,7 +58,9 @@ class Registration:
         self._guest_ca = "" if authority is None else authority.certificate
         self._started_ns = time.time_ns()
         self.heartbeat = Heartbeat(client, config.host.name)
-        self.link_watch = LinkWatch(client, config.host.name, listen, reach.changed)
+        self.beacons = Beacons(config.incarnation)
+        own = listen, host_of(config.host.console)
+        self.link_watch = LinkWatch(client, config.host.name, own, self.beacons, reach.changed)
         self.done = asyncio.Event()
         self._release_fits = asyncio.Event()
         self._is_stopping = is_stopping

@@ -40,7 +40,7 @@ def read_setup(host: HostConfig) -> HostSetup:
     )
 
 
-def bond_failover_s(bond: Link) -> float | None:
+def _bond_failover_s(bond: Link) -> float | None:
     """Return how long a bond needs to leave a member that has lost its carrier, or None if it never does."""
     values = _settings(bond)
     if values[_BOND_MIIMON]:
@@ -71,4 +71,4 @@ def link_outages(links: Sequence[Link]) -> Iterator[tuple[str, float | None]]:
             rate, interval_s = ("fast", 1) if values[_BOND_LACP_RATE] else ("slow", 30)
             yield f"the {rate} LACP rate of {link.name}", 3.0 * interval_s
         monitor = "arp_interval of" if values[_BOND_ARP_INTERVAL] else "the lack of miimon on"
-        yield f"{'miimon and downdelay of' if values[_BOND_MIIMON] else monitor} {link.name}", bond_failover_s(link)
+        yield f"{'miimon and downdelay of' if values[_BOND_MIIMON] else monitor} {link.name}", _bond_failover_s(link)

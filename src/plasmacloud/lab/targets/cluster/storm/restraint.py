@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import time
 from typing import Final
 
 from plasmacloud.base.units import parse_size
@@ -24,6 +25,7 @@ class Restraint:
         self._hosts: dict[str, str] = {}
         self._disks: dict[str, str] = {}
         self._resyncs: set[str] = set()
+        self._began_s = time.monotonic()
 
     async def judge(self) -> None:
         """Judge the interval that ends now, and begin the next."""
@@ -40,7 +42,10 @@ class Restraint:
         self._generations = {uuid: status["generation"] for uuid, status in running.items()}
         self._hosts = {uuid: storm.consoles.guest(uuid).host for uuid in running}
         self._disks = {it.disk: uuid for uuid, it in (await storm.read(lambda: read_replicas(storm.api))).items()}
-        storm.causes = Causes(starved=self._is_starved, restart_delay_s=storm.deployment.restart_delay_s)
+        spent_s, self._began_s = storm.causes.spent_after(time.monotonic() - self._began_s), time.monotonic()
+        storm.causes = Causes(
+            starved=self._is_starved, restart_delay_s=storm.deployment.restart_delay_s, spent_s=spent_s
+        )
 
     async def _needless_restart(self, name: str, uuid: str) -> str:
         storm, guest = self._storm, self._storm.consoles.guest(uuid)

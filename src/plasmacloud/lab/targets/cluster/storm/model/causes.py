@@ -8,6 +8,7 @@ from typing import Final
 
 LEASE_S: Final = 8
 """The cluster's setting for the longest interruption that must move nothing. The model demands half of it."""
+_FORGIVEN_PER_S: Final = 0.1
 
 
 class Harm(Flag):
@@ -39,6 +40,18 @@ class Causes:
     starved: bool = False
     """Whether the computer may have been too slow for the cluster's timers, which is an interruption of its own."""
     restart_delay_s: float = 0
+    spent_s: float = 0
+    """How much of the restart delay a host may have used up before this interval."""
+
+    def spent_after(self, elapsed_s: float) -> float:
+        """Return `spent_s` for the next interval, given the length of this one."""
+        own = [
+            (machines, s) for harm, machines, s in self.faults if harm & Harm.SILENCES_HOST and Harm.SHARED not in harm
+        ]
+        hosts = {host for machines, _ in own for host in machines}
+        absent_s = [sum(max(0, s - LEASE_S / 2) for machines, s in own if host in machines) for host in hosts]
+        before_s = max(0, self.spent_s - _FORGIVEN_PER_S * max(0, elapsed_s - self._seconds(Harm.SILENCES_HOST)))
+        return min(self.restart_delay_s, before_s + max(absent_s, default=0))
 
     def justify_restart(self, vm: str, hosts: Collection[str], stated_cause: str) -> bool:
         """Return whether a VM that was on these hosts had to restart. ``stated_cause`` is the cluster's reason."""
@@ -62,7 +75,9 @@ class Causes:
         silences = [harm for harm, _, _ in self.faults if harm & Harm.SILENCES_HOST]
         if not self.restart_delay_s or not all(harm & Harm.ONLY_NETWORK for harm in silences):
             return LEASE_S / 2
-        return math.inf if all(harm & Harm.SHARED for harm in silences) else max(self.restart_delay_s, LEASE_S / 2)
+        if all(harm & Harm.SHARED for harm in silences):
+            return math.inf
+        return max(self.restart_delay_s - self.spent_s, LEASE_S / 2)
 
     def _seconds(self, harm: Harm, hosts: Collection[str] | None = None) -> float:
         return sum(
