@@ -14,6 +14,7 @@ from plasmacloud.cluster.supervisor.halt import Halt, Stage, read_halt, write_ha
 from plasmacloud.cluster.supervisor.machine_state import MachineState, RoleReport
 from plasmacloud.cluster.supervisor.policy import RoleState, Start, Stop, Supervision
 from plasmacloud.cluster.supervisor.stop_rule import is_cluster_stop, needed_roles
+from plasmacloud.cluster.systemd import packaged_unit_text, unit_text
 from plasmacloud.operations.maintenance.machine import ResyncWatch
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.start_order import start_waves
@@ -84,6 +85,12 @@ def test_a_resync_that_starts_over_makes_no_progress() -> None:
 
 def test_every_role_can_be_chosen() -> None:
     assert parse_roles("notify,network,store") == ("store", "network", "notify")
+
+
+def test_every_unit_stops_before_the_ceph_daemons_of_its_machine() -> None:
+    for text in (packaged_unit_text(), unit_text(["/bin/plasma"], "/data", stops_within_s=1)):
+        (after,) = (line for line in text.splitlines() if line.startswith("After="))
+        assert {"remote-fs-pre.target", "ceph.target"} <= set(after.split())
 
 
 def test_the_unit_waits_for_all_drives_but_survives_their_loss(tmp_path: Path) -> None:

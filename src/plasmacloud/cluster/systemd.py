@@ -3,6 +3,10 @@
 It sets ``KillMode=process`` because the supervisor stops its roles itself, in order, and because roles and guests must
 keep running until systemd restarts a crashed supervisor. ``OOMPolicy=continue`` keeps an OOM-killed guest from stopping
 the others.
+
+systemd stops units in the reverse order of their start, so the guests shut down before a Ceph on the same machine does.
+Ceph's packages order their daemons before ``remote-fs-pre.target``, and cephadm orders its own before ``ceph.target``.
+Neither target waits for a mount, and the unit does not pull them in.
 """
 
 import contextlib
@@ -55,7 +59,7 @@ def _unit_text(command: list[str], prerequisite: str, stops_within_s: float) -> 
     return f"""[Unit]
 Description=PlasmaCloud server
 Wants=network-online.target
-After=network-online.target time-sync.target
+After=network-online.target time-sync.target remote-fs-pre.target ceph.target
 {prerequisite}
 StartLimitIntervalSec=0
 
