@@ -10,9 +10,11 @@ from disk_rig import DISK, SIZE, DiskServer, intercepted, open_files
 from nbd_client import Failed
 from replica_rig import BLOCK, DATA, BadSectors, checksum, flip, write
 
-from plasmacloud.vmc.storage.builtin.decisions.state import Attach, Condition, MirrorState, OpenIncoming
+from plasmacloud.base.boot_id import boot_id
+from plasmacloud.vmc.storage.builtin.decisions.state import Adopt, Attach, Condition, MirrorState, OpenIncoming
+from plasmacloud.vmc.storage.builtin.engine import sync_intents
 from plasmacloud.vmc.storage.builtin.files import drive_reads, links
-from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile
+from plasmacloud.vmc.storage.builtin.files.crc_file import INTENT_AT, CrcFile
 from plasmacloud.vmc.storage.shared.images.protocol import BadBlock
 from support.memory_store import asynchronous
 from support.wait import wait_until_async
@@ -160,6 +162,71 @@ async def fail_sync_and_die(directory):
             with intercepted("fdatasync", server.path, failing()), pytest.raises(Failed):
                 await guest.flush()
         await wait_until_async(lambda: server.pool.files.read_metadata()[DISK].failed)
+
+
+@pytest.mark.parametrize("outcome", ["written", "lost", "evicted", "read again", "no intent"])
+@pytest.mark.parametrize("when", ["before", "during"])
+@asynchronous
+async def test_a_guest_outlives_a_server_that_died_in_a_sync_only_if_its_write_is_on_the_drive(tmp_path, when, outcome):
+    files, volume = flushed(tmp_path, OLD + OLD)
+    files.write_metadata(unflushed=(boot_id(), 1))
+    assert not write(files.group, BLOCK * (when == "during"), NEW)
+
+    def die(_descriptor):
+        assert when == "before" or not write(files.group, 0, NEW)
+        raise SystemExit
+
+    with patch.object(os, "fdatasync", die), pytest.raises(SystemExit):
+        volume.sync()
+    if outcome == "read again":
+        evict_lost_page(volume.path)
+    elif outcome == "no intent":
+        volume.checksums.file.write(INTENT_AT, BLOCK, None)
+    files.directory.close()
+    drive, cache = contextlib.nullcontext(), contextlib.nullcontext()
+    if outcome == "lost":
+        drive = patch.object(sync_intents, "read_uncached", lambda _, offset, length: (OLD + NEW)[offset:][:length])
+    elif outcome == "evicted":
+        cache = patch.object(os, "preadv", Mock(side_effect=BlockingIOError))
+    async with DiskServer(tmp_path) as server:
+        with drive, cache:
+            await server.disk.reopen()
+        is_lost = outcome != "written"
+        assert (not server.pool.exports, server.disk.state().lost_generation) == (is_lost, is_lost)
+        assert server.pool.files.read_metadata()[DISK].unflushed == ("" if is_lost else boot_id(), 1)
+
+
+@asynchronous
+async def test_a_write_that_a_kill_interrupts_during_a_sync_restarts_no_guest(tmp_path):
+    files, volume = flushed(tmp_path, OLD)
+    files.write_metadata(unflushed=(boot_id(), 1))
+    assert not write(files.group, 0, NEW)
+
+    def die(_descriptor):
+        with patch.object(CrcFile, "store", side_effect=SystemExit):
+            volume.write(0, BLOCK, OLD)
+
+    with patch.object(os, "fdatasync", die), pytest.raises(SystemExit):
+        volume.sync()
+    files.directory.close()
+    async with DiskServer(tmp_path) as server:
+        await server.disk.reopen()
+        assert server.pool.exports
+
+
+@asynchronous
+async def test_a_secondary_that_died_in_a_failed_sync_takes_over_only_with_a_restart_of_the_guest(tmp_path):
+    files, volume = flushed(tmp_path, OLD)
+    files.write_metadata(boot_id=boot_id(), copied=True, epoch=1)
+    assert not write(files.group, 0, NEW)
+    with patch.object(os, "fdatasync", side_effect=SystemExit), pytest.raises(SystemExit):
+        volume.sync()
+    evict_lost_page(volume.path)
+    files.directory.close()
+    async with DiskServer(tmp_path) as server:
+        await server.do(Adopt(frozenset(), 2))
+        state = server.disk.replica_state()
+        assert (state.was_secondary, state.intact, state.condition) == (True, False, Condition.SOUND)
 
 
 def evict_lost_page(path):

@@ -318,7 +318,8 @@ class Disk:
         if self._files.metadata.unflushed and not self._lost_generation() and self.state().exists:
             await in_thread(self._files.group.sync)
             await in_thread(self._files.group.close)
-            await self._files.update_metadata(unflushed=None)
+            if not self._lost_generation():  # A volume that was opened only now may have revealed a loss.
+                await self._files.update_metadata(unflushed=None)
         if self._files.has_unsaved_record:
             await in_thread(self._files.save_record)
 
@@ -361,9 +362,13 @@ class Disk:
         self._problem = ""
 
     def _prepare(self, unflushed: tuple[str, int] | None) -> bool:
-        self._files.write_metadata(unflushed=unflushed, unopened=False)
+        """Open the volumes, and return whether the guest may use them. They may reveal that it has lost writes."""
+        self._files.write_metadata()
         self._files.notice_missing()
-        return self._files.open_volumes()
+        if not self._files.open_volumes() or self._lost_generation() == self._files.metadata.generation:
+            return False
+        self._files.write_metadata(unflushed=unflushed, unopened=False)
+        return True
 
     async def _close(self, generations: frozenset[int]) -> None:
         """Close these exports, and wait until none of their writes is in flight, for as long as the disk hangs."""

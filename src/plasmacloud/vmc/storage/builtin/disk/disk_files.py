@@ -20,6 +20,7 @@ from pathlib import Path
 
 import msgspec
 
+from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.base.logging import get_logger
@@ -42,7 +43,7 @@ from plasmacloud.vmc.storage.shared.workers import in_thread
 _MARKS_IN_METADATA = 2
 _LOCK_S = 1.0
 _SERIAL = "serial"
-_LOST_BOOT = "lost"
+LOST_BOOT = "lost"
 
 log = get_logger("pool")
 
@@ -121,20 +122,29 @@ class DiskFiles:
                 self.metadata = metadata
 
     def _note_fault(self, fault: Fault, error: OSError) -> None:
-        """Pass a fault on. Lost checksums are recorded first, because nothing reveals their loss later."""
-        if fault is Fault.CHECKSUMS:
-            if error.errno == errno.ENODATA and not self.metadata.crcs:
-                return
-            try:
+        """Pass a fault on. Lost checksums and writes are recorded first, because nothing reveals their loss later."""
+        is_missing = fault is Fault.CHECKSUMS and error.errno == errno.ENODATA
+        if is_missing and not self.metadata.crcs:
+            return
+        try:
+            if is_missing or fault is Fault.UNFLUSHED:  # The intent of a sync is lost with the checksums.
+                self._forget_unflushed()
+            if fault is Fault.CHECKSUMS:
                 self.write_metadata(crcs="lost")
-            except OSError:
-                self._on_fault(Fault.READ, error)
-                raise
+        except OSError:
+            self._on_fault(Fault.READ, error)
+            raise
         self._on_fault(fault, error)
 
+    def _forget_unflushed(self) -> None:
+        """Record that this replica may have lost its unflushed writes, as in a power cut."""
+        with self._writing:
+            unflushed = self.metadata.unflushed and ("", self.metadata.unflushed[1])
+            self.write_metadata(unflushed=unflushed, boot_id=self.metadata.boot_id and LOST_BOOT)
+
     def open_volumes(self) -> bool:
-        """Open the volumes, and return False if that reveals lost checksums while another replica may have them."""
-        before = self.metadata.crcs
+        """Open the volumes, and return False if that reveals a loss, so that the next step must be chosen again."""
+        before, had_power = self.metadata.crcs, self.has_kept_power
         for volume in self.group.volumes.values():
             volume.file()
         if not before:
@@ -143,7 +153,15 @@ class DiskFiles:
                     volume.sync_checksums()
                 with self._writing:
                     self.write_metadata(crcs=self.metadata.crcs or "kept")
-        return not (self.metadata.shared and self.metadata.crcs == "lost" != before)
+        return self.has_kept_power >= had_power and not (
+            self.metadata.shared and self.metadata.crcs == "lost" != before
+        )
+
+    @property
+    def has_kept_power(self) -> bool:
+        """Whether the replica still has the unflushed writes that it has received, in either role."""
+        metadata = self.metadata
+        return metadata.boot_id in ("", boot_id()) and (not metadata.unflushed or metadata.unflushed[0] == boot_id())
 
     def derive_checksums(self) -> None:
         """Accept the data for which the checksums were lost. Those blocks count as unverified from now on."""
@@ -394,8 +412,7 @@ class DiskFiles:
         with self.group.lock:
             if volume not in self.unavailable:
                 return False
-            unflushed = self.metadata.unflushed and ("", self.metadata.unflushed[1])
-            self.write_metadata(unflushed=unflushed, boot_id=self.metadata.boot_id and _LOST_BOOT)
+            self._forget_unflushed()
             remove_sidecars(path, ".changes")
             if self.metadata.shared and self._serial_of(volume) < self.metadata.serial:
                 self.write_metadata(suspect=True)

@@ -260,13 +260,15 @@ class Replica:
     def _on_fault(self, fault: Fault, error: OSError) -> None:
         """Note a fault of the local disk. This runs in the thread that met it, before a client learns of it."""
         is_new = not self._cannot_write if fault is Fault.WRITE else not self._failed
-        if is_new and fault is not Fault.CHECKSUMS:
+        if is_new and fault not in (Fault.CHECKSUMS, Fault.UNFLUSHED):
             problem = f"{fault.value}: {error.strerror or error}"
             log.error("the local replica of a disk has failed", disk=self.files.name, error=problem)
         if fault is Fault.WRITE:
             self._cannot_write = True
         elif fault is Fault.CHECKSUMS:
             self._log_problem("checksums of the local replica of a disk are missing or unreadable", error)
+        elif fault is Fault.UNFLUSHED:
+            self._log_problem("the local replica of a disk may have lost unflushed writes", error)
         elif is_new or (fault is Fault.SYNC and not self.lost_writes):
             self._failed = True
             self.lost_writes |= fault is Fault.SYNC
@@ -383,6 +385,8 @@ class Replica:
         """Close everything at shutdown, so that this replica is whole even after a reboot. Raises ``OSError``."""
         await self.remove_mirrors()
         await self._close_incoming(frozenset(self._incoming))
+        if self.files.metadata.boot_id == boot_id() and not self._failed:
+            await in_thread(self.files.group.sync)  # This includes the volumes that only a killed process has used.
         await in_thread(self.files.group.close)
         if self.files.metadata.boot_id == boot_id() and not self._failed:
             await self.files.update_metadata(boot_id="")
@@ -449,8 +453,11 @@ class Replica:
 
     async def _adopt(self, step: Adopt) -> None:
         self.close_arrivals()
+        had_power = self.files.has_kept_power
         await self._close_incoming(step.epochs)
         await in_thread(self._check)
+        if had_power and not self.files.has_kept_power:
+            return  # The step is chosen again, because the guest must restart.
         if step.forced and self._failed:
             await in_thread(self.files.group.reset)
             await in_thread(self.files.staged.recover)

@@ -3,6 +3,7 @@
 ::
 
     0         a slot for a `Header`: a CRC-32, a length, and MessagePack
+    15 MiB    a volume's writes that a running sync covers; see `engine.sync_intents`
     16 MiB    a second slot; the two are written in turn
     32 MiB    four bytes for each 4 KiB block of the data; see `block_crcs`
 
@@ -28,6 +29,8 @@ from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, CHUNK_BYTES, REGION_BYTES, allocated_units, read_at
 
 _SLOT_BYTES: Final = 16 << 20
+INTENT_BYTES: Final = 1 << 20
+INTENT_AT: Final = _SLOT_BYTES - INTENT_BYTES
 _CRCS_AT: Final = 2 * _SLOT_BYTES
 _PAGE_SPAN: Final = BLOCK_BYTES // CRC_BYTES * BLOCK_BYTES
 """One page of CRCs describes this much data."""
@@ -121,7 +124,7 @@ class CrcFile(SharedFile):
         It fills whole pages, because a write to a part of a page fails if the drive cannot read the rest.
         """
         following = msgspec.structs.replace(header, sequence=header.sequence + 1)
-        write_record(self, header.sequence % 2 * _SLOT_BYTES, _SLOT_BYTES, following, BLOCK_BYTES)
+        write_record(self, header.sequence % 2 * _SLOT_BYTES, INTENT_AT, following, BLOCK_BYTES)
         return following
 
     def progress(self, token: int = 0) -> int:
