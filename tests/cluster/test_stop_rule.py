@@ -11,6 +11,7 @@ from plasmacloud.cluster.supervisor import stop_records
 from plasmacloud.cluster.supervisor.machine_state import MachineState, RoleReport
 from plasmacloud.cluster.supervisor.policy import RoleState
 from plasmacloud.cluster.supervisor.stop_rule import (
+    AFTER_OUTAGE_S,
     FOR_SLOW_GUESTS,
     PATIENCE_S,
     REBOOT_PATIENCE_S,
@@ -29,6 +30,7 @@ from plasmacloud.vmc.model.machine_stops import MACHINE_STOPS, shutdowns_in
 from plasmacloud.vmc.model.records import Owner, Phase
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.model.storage_records import Copies, DiskServer
+from plasmacloud.vmc.storage.builtin.peers.peers import SETTLE_S
 
 
 def placed(complete, joining="", holders=""):
@@ -220,6 +222,28 @@ def test_the_supervisor_and_the_agent_both_wait_for_a_resync_that_is_queued_behi
     assert decisions == {Decision(FOR_SLOW_GUESTS, ("vm0", "vm1"))}
     remaining = remaining_work("a", InventoryReader().read(view), replica_status_in(view), [])
     assert remaining == Remaining([], ["vm0", "vm1"], is_busy=True)
+
+
+def kept_until_s(rule, situation, from_s=0):
+    return next(now_s for now_s in range(from_s, 2000) if not rule.decide(situation, now_s).needed_by)
+
+
+@pytest.mark.parametrize(("is_resyncing", "waits_s"), [(True, 1200), (False, PATIENCE_S)])
+@pytest.mark.parametrize("intent", Intent)
+def test_the_only_current_replica_of_an_idle_vm_waits_while_a_resync_is_possible(intent, is_resyncing, waits_s):
+    situation = replace(ALONE, guests=stop_records.guests_in(behind_on_b(is_resyncing), ()))
+    assert kept_until_s(StopRule("a", intent, 0), situation) == waits_s
+    both = replace(situation, stopping=frozenset("ab"), successors=frozenset("b"))
+    assert kept_until_s(StopRule("a", intent, 0), both) == 0
+
+
+@pytest.mark.parametrize(("outage_s", "waits_s"), [(2, 0), (40, AFTER_OUTAGE_S)])
+def test_a_machine_stays_after_an_outage_until_its_primary_would_have_dropped_the_secondaries(outage_s, waits_s):
+    situation = replace(ALONE, guests=(replace(DB, is_live=False, replicas=placed("ab", holders="ab")),))
+    rule = StopRule("a", Intent.POWER_OFF, 0)
+    assert not rule.decide(replace(situation, has_quorum=False), 1).needed
+    assert kept_until_s(rule, situation, outage_s) == outage_s + waits_s
+    assert AFTER_OUTAGE_S >= 2 * SETTLE_S
 
 
 def test_a_disk_that_no_other_machine_holds_does_not_wait_for_the_resyncs_of_others():

@@ -10,7 +10,7 @@ import msgspec
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import ClientTls, TlsFiles
-from plasmacloud.client import Client, ClientError, LeaseNotFound, Mirror, Unavailable
+from plasmacloud.client import Client, ClientError, KeyValue, LeaseNotFound, Mirror, Unavailable
 from plasmacloud.client.types import Member
 from plasmacloud.cluster import records, systemd
 from plasmacloud.cluster.machine_config import MachineConfig
@@ -56,10 +56,14 @@ class PeerWait:
         self._done = Decision(EVERYTHING)  # the last decision that has been carried out
 
     async def follow(self, intent: Intent) -> AsyncIterator[frozenset[str]]:
-        """Yield the roles that must keep running. Raises `ClientError` if no member of the store answers at first."""
+        """Yield the roles that must keep running. There are none while no member of the store has answered yet."""
         loop = asyncio.get_running_loop()
         rule, needed_by = StopRule(self._name, intent, loop.time()), ""
-        for kv in await self._client.get(records.ALIVE, prefix=True, serializable=True):
+        while (alive := await self._read_machines()) is None:
+            rule.decide(Situation(roles={}, others=(), stopping=frozenset(), has_quorum=False), loop.time())
+            yield frozenset()
+            await asyncio.sleep(_LOOK_S)
+        for kv in alive:
             status = records.decode(kv.value, records.MachineStatus)
             self._urls[status.name], self._roles[status.name] = status.url, [role.name for role in status.roles]
         async with contextlib.AsyncExitStack() as stack:
@@ -74,6 +78,11 @@ class PeerWait:
                     log.info("keeping storage and vote for the guests that need them", vms=needed_by, count=count)
                 yield decision.needed
                 await asyncio.sleep(_LOOK_S)
+
+    async def _read_machines(self) -> list[KeyValue] | None:
+        with contextlib.suppress(ClientError):  # The network may return while the guests shut down.
+            return list(await self._client.get(records.ALIVE, prefix=True, serializable=True))
+        return None
 
     async def _look(self, stack: contextlib.AsyncExitStack) -> Situation:
         asked = [ask_state(url, self._tls) for name, url in self._urls.items() if name != self._name]

@@ -12,9 +12,14 @@ Machines that stop together also keep the order of their roles: storage outlasts
 stay in sync, and the quorum outlasts all their storage.
 
 Each look classifies every guest as a `Need`, and `_ACTIONS` says what the machine does about it. Apart from that, the
-machine waits for the resyncs that will end a need (`vmc.model.last_replicas`).
+machine waits for the resyncs that will end a need (`vmc.model.last_replicas`), also for a VM that does not run now.
+
+The records can hide such a need. After a guest has shut down in isolation, its primary replica drops the secondaries
+once it has had the store back for a few seconds. So after an outage, the machine stays until that would have happened.
+If it has not seen the store return, its storage server stops sooner than that, and a secondary can still take over.
 """
 
+import math
 from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
 from typing import Final, NamedTuple
@@ -32,6 +37,9 @@ PATIENCE_S: Final = 30.0
 """How long a guest needs a machine before it is shut down, and how long a wait may last without progress."""
 REBOOT_PATIENCE_S: Final = 300.0
 """How long a reboot waits for the machine that rebooted before it."""
+_OUTAGE_S: Final = 5.0
+"""No guest shuts down in isolation during a shorter outage of the store."""
+AFTER_OUTAGE_S: Final = 15.0
 _FEWEST_REDUNDANT_VOTERS: Final = 3
 _LONGEST_RESYNC_S: Final = 1200.0
 """This leaves five minutes of the longest stop for the guest's shutdown."""
@@ -113,8 +121,11 @@ class StopRule:
     def __init__(self, name: str, intent: Intent, began_s: float) -> None:
         self._name, self._intent, self._began_s = name, intent, began_s
         self._quorum_s = began_s  # when the store last answered
+        self._has_missed_quorum = False
         self._needs_s: dict[str, float] = {}  # by UUID: since when each guest has needed this machine
         self._progress_s = began_s
+        self._returned_s = -math.inf  # when the store's last outage ended
+        self._resync_s = began_s  # when no last replica here was waiting in vain for its resync
         self._overdue: set[str] = set()  # the UUIDs of those whose need has outlasted the patience
         self._last = Decision(EVERYTHING)
 
@@ -124,7 +135,9 @@ class StopRule:
         return self._last
 
     def _with_quorum(self, now: Situation, now_s: float) -> Decision:
-        self._quorum_s = now_s
+        if now_s >= self._quorum_s + _OUTAGE_S and self._has_missed_quorum:
+            self._returned_s = now_s
+        self._quorum_s, self._has_missed_quorum = now_s, False
         gone = (now.stopping - now.successors) | {self._name}
         ends_quorum = self._ends_quorum(now, gone)
         resyncing, stranded = self._last_replicas(now, gone, now_s)
@@ -135,6 +148,7 @@ class StopRule:
 
         waiting = [guest for guest, action in actions.items() if action.waits]
         waiting += [guest for guest in resyncing if guest.is_live or "host" not in now.roles.get(self._name, ())]
+        waiting += self._unfinished_copies(now, now_s)
         ending = [guest.uuid for guest, action in actions.items() if action.shuts_down]
         shut_down = tuple(sorted(ending)) if _has_running_host(now) else ()  # Stopping hosts end their guests anyway.
         return Decision(
@@ -164,6 +178,24 @@ class StopRule:
             elif guest.is_replicated or self._intent is not Intent.REBOOT:  # Otherwise, no wait can end its need.
                 stranded.append(guest)
         return resyncing, stranded
+
+    def _unfinished_copies(self, now: Situation, now_s: float) -> list[Guest]:
+        """Return the VMs, running or not, whose only current replica may be here while a resync is possible.
+
+        Only machines that are not stopping count, so that a power failure spends no battery on the disks of idle VMs.
+        """
+        stopping = now.stopping | {self._name}
+        states = disk_states(self._name, stopping, {guest.uuid: guest.replicas for guest in now.guests})
+        if DiskState.OUTDATED not in states.values():
+            self._resync_s = now_s
+        awaited = (*CATCHING_UP, DiskState.OUTDATED) if now_s < self._resync_s + PATIENCE_S else CATCHING_UP
+        may_be_ahead = now_s < self._returned_s + AFTER_OUTAGE_S
+        return [
+            guest
+            for guest in (now.guests if now_s < self._began_s + _LONGEST_RESYNC_S else ())
+            if (not guest.is_live and states[guest.uuid] in awaited)
+            or (may_be_ahead and self._name in guest.replicas.complete and guest.replicas.complete - stopping)
+        ]
 
     def _returns(self, now: Situation, dependents: Iterable[Guest], *, ends_quorum: bool) -> bool:
         """Return whether this machine is expected back, so that its guests are paused and not shut down.
@@ -198,7 +230,7 @@ class StopRule:
 
     def _without_quorum(self, now: Situation, now_s: float) -> Decision:
         """Outlast an election. In a longer outage, a guest runs on grants, for which it needs all its replicas."""
-        is_voter = self._name in now.voters
+        is_voter, self._has_missed_quorum = self._name in now.voters, True
         names = sorted(it.name for it in now.guests if it.is_live and (is_voter or self._name in it.replicas.complete))
         if names and now_s < self._quorum_s + PATIENCE_S:
             return Decision(FOR_SLOW_GUESTS, tuple(names), self._last.shut_down)
