@@ -182,7 +182,6 @@ async def test_a_guest_outlives_a_server_that_died_in_a_sync_only_if_its_write_i
         evict_lost_page(volume.path)
     elif outcome == "no intent":
         volume.checksums.file.write(INTENT_AT, BLOCK, None)
-    files.directory.close()
     drive, cache = contextlib.nullcontext(), contextlib.nullcontext()
     if outcome == "lost":
         drive = patch.object(sync_intents, "read_uncached", lambda _, offset, length: (OLD + NEW)[offset:][:length])
@@ -208,7 +207,6 @@ async def test_a_write_that_a_kill_interrupts_during_a_sync_restarts_no_guest(tm
 
     with patch.object(os, "fdatasync", die), pytest.raises(SystemExit):
         volume.sync()
-    files.directory.close()
     async with DiskServer(tmp_path) as server:
         await server.disk.reopen()
         assert server.pool.exports
@@ -222,7 +220,6 @@ async def test_a_secondary_that_died_in_a_failed_sync_takes_over_only_with_a_res
     with patch.object(os, "fdatasync", side_effect=SystemExit), pytest.raises(SystemExit):
         volume.sync()
     evict_lost_page(volume.path)
-    files.directory.close()
     async with DiskServer(tmp_path) as server:
         await server.do(Adopt(frozenset(), 2))
         state = server.disk.replica_state()

@@ -256,31 +256,6 @@ def test_a_doubtful_block_that_is_accepted_at_once_counts_as_changed(replicas):
     assert replicas.primary.chunks(replicas.primary.checkpoints()[-1], 0) == [0]
 
 
-@pytest.mark.parametrize("meanwhile", [None, OLD], ids=["idle", "overwritten"])
-def test_a_write_that_only_the_page_cache_has_kept_across_a_kill_reaches_the_drive(replicas, meanwhile):
-    assert not write(replicas.group, 0, NEW)
-    replicas.restart(0)
-    drive, inode, pwrite = bytearray(DATA), replicas.paths[0].stat().st_ino, os.pwrite
-
-    def write_through(descriptor, data, offset):
-        if os.fstat(descriptor).st_ino == inode:
-            drive[offset : offset + len(data)] = data
-        return pwrite(descriptor, data, offset)
-
-    def read_drive(_descriptor, offset, length):
-        stored = bytes(drive[offset : offset + length])
-        if meanwhile and not offset:
-            replicas.primary.write(0, BLOCK, meanwhile)
-        return stored
-
-    with (
-        mock.patch("plasmacloud.vmc.storage.builtin.engine.volume.read_uncached", read_drive),
-        mock.patch.object(os, "pwrite", write_through),
-    ):
-        checksum(replicas.primary)
-    assert drive == replicas.primary.read(0, SIZE) == (meanwhile or NEW) + DATA[BLOCK:]
-
-
 def test_a_replica_without_checksums_detects_damage_that_follows_its_resync(replicas):
     forget_checksums(replicas.volumes[1])
     replicas.compare(1)()

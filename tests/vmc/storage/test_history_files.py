@@ -68,11 +68,21 @@ def test_a_takeover_writes_only_the_metadata_once_the_record_is_saved(directory,
         files.save_record()
 
 
+def test_a_full_drive_saves_every_mark_and_new_peer(directory, monkeypatch):
+    files, record = load(directory), FIRST
+    monkeypatch.setattr(directory, "write_beside", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    for peer in ("s3", "s4", "s5"):
+        record = replace(taken_over(taken_over(record)), replica=peer)
+        files.write_history(record)
+        assert (load(directory).record, load(directory).history) == (record, record.history)
+
+
 @pytest.mark.parametrize(("volumes", "kept"), [({}, FIRST), ({"data": 512}, None)])
-def test_a_full_drive_allows_takeovers_and_keeps_the_record_unless_its_volumes_are_wrong(
+def test_a_full_drive_without_a_spare_allows_takeovers_and_keeps_the_record_unless_its_volumes_are_wrong(
     directory, monkeypatch, volumes, kept
 ):
     files, record = load(directory), replace(taken_over(taken_over(FIRST)), volumes=volumes)
+    directory.path(files.name).with_suffix(".spare").unlink()
     with monkeypatch.context() as full:
         full.setattr(directory, "write_beside", Mock(side_effect=OSError(errno.ENOSPC, "full")))
         files.write_history(record)

@@ -13,7 +13,6 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     Commit,
     Condition,
     DeriveChecksums,
-    DistrustChecksums,
     MirrorState,
     MirrorView,
     PoolView,
@@ -348,12 +347,19 @@ def test_a_primary_without_checksums_yields_to_a_secondary_that_responds_and_els
         assert serving(alone, replace(last, pausing=True), order=(ME, "s3")).copies.joining == "s3"
 
 
-def test_derived_checksums_yield_only_to_a_secondary_that_can_serve_the_guest():
+def test_a_primary_that_is_ahead_drops_its_secondaries_only_once_its_machine_must_have_seen_the_store_return():
+    copies, replica = as_primary(ahead=True, mirror=MirrorState.BROKEN)
+    assert serving(copies, replica, settled=False) is None
+    assert serving(copies, replica).copies.complete == (ME,)
+    assert serving(copies, replace(replica, mirrors={}), settled=False).copies.complete == (ME,), "after a restart"
+
+
+def test_a_primary_with_unverified_data_resyncs_a_replaced_replica_once_although_it_has_enough():
     copies, replica = as_primary()
-    derived = replace(replica, mirrors={OTHER: replace(replica.mirrors[OTHER], has_better_checksums=True)})
-    assert (serving(copies, replica), serving(copies, derived)) == (None, DistrustChecksums())
-    assert serving(copies, derived, holds=True) is None
-    assert serving(copies, derived, host_reaches={OTHER: False}) is None
+    copies, online = replace(copies, holders=(*copies.holders, "s3")), {"order": (ME, OTHER, "s3")}
+    assert serving(copies, replica, **online) is None
+    assert serving(copies, replace(replica, verified_by=frozenset()), **online).copies.joining == "s3"
+    assert serving(copies, replace(replica, verified_by=frozenset({"s3"})), **online) is None
 
 
 def test_a_secondary_without_checksums_refuses_its_mirror_and_takes_over_if_it_is_the_last_copy():

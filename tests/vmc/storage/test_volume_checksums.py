@@ -337,7 +337,20 @@ def test_missing_checksums_are_recorded_before_any_is_derived_and_leave_a_note_o
     share_findings(volume, replicas.link(1))
     replicas.restart()
     assert [bool(each.read(0, 1) and each.damage.unverified_blocks) for each in replicas.volumes] == [bool(crcs)] * 2
-    assert replicas.files[0].metadata.crcs == ("made" if crcs else "kept")
+    assert (replicas.files[0].metadata.crcs, replicas.files[0].is_unverified) == ("kept", bool(crcs))
+
+
+def test_checksums_that_have_gone_back_in_time_count_as_lost(replicas):
+    files, path = replicas.files[0], replicas.primary.checksums.path
+    files.write_metadata(crcs="kept", shared=True)
+    replicas.primary.grow(2 * REGION_BYTES)
+    replicas.group.checkpoint()
+    assert not write(replicas.group, REGION_BYTES, b"busy")
+    outdated = pages_of(path)
+    assert not write(replicas.group, 0, b"new")
+    replicas.group.close()
+    put_back(path, outdated)
+    assert (files.open_volumes(), files.metadata.crcs, files.is_unverified) == (False, "lost", True)
 
 
 @pytest.mark.parametrize("failures", [6, 10**6], ids=["intermittent errors", "outage"])

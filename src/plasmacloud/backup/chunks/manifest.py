@@ -13,7 +13,8 @@ import zstandard
 from plasmacloud.backup.chunks.chunk_set import ChunkSet, Masks
 from plasmacloud.backup.chunks.extents import Extent
 from plasmacloud.base.errors import StorageError, reported_as
-from plasmacloud.vmc.model.bad_blocks import describe_bad_ranges
+from plasmacloud.vmc.model.bad_blocks import UNVERIFIED_ADVICE, describe_bad_ranges
+from plasmacloud.vmc.model.devices import ROOT_DISK
 
 LAYOUT: Final = "chunks-1"
 """The value of `Backup.layout` for a backup whose data file is a manifest."""
@@ -129,6 +130,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     stored_bytes: int = 0
     bad_ranges: dict[str, list[tuple[int, int]]] = {}
     """By volume: the bad blocks of the disk, which this backup lacks and the next one reads again."""
+    unverified: tuple[str, ...] = ()
+    """The volumes whose checksums were lost in the pool. They may hold damage, so earlier backups must be kept."""
     compared_ns: int = 0
     """The regions whose weekly turn had come by this time were compared with the disk. 0 means that none was yet."""
     full_read: str = ""
@@ -158,6 +161,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         """A summary of `unreadable` without the files' names, which an encrypted backup must not reveal."""
         if self.bad_ranges:
             return "; ".join(describe_bad_ranges(*each) for each in self.bad_ranges.items())
+        if self.unverified:
+            return f"the disk {self.unverified[0] or ROOT_DISK} may be damaged: {UNVERIFIED_ADVICE}"
         reasons = "; ".join(sorted(set(self.unreadable.values()))[:3])
         return reasons and f"{len(self.unreadable)} of its items could not be read from the source: {reasons}"
 

@@ -111,6 +111,7 @@ class VmSource:
                 settings=msgspec.json.encode(replace(saved, spec=replace(saved.spec, volumes=volumes))),
                 excluded=self._excluded,
                 quiesced=disk.quiesced,
+                unverified=tuple(each for each in disk.unverified if each not in self._excluded),
             )
             files = await save_volumes(disk, writer, head)
         return await writer.finish(replace(head, bad_ranges=disk.bad_ranges), files)

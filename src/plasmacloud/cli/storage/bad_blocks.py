@@ -41,6 +41,7 @@ def bad_blocks(
     that are offline, so start the offline storage servers first. The VM may keep running.
 
     A doubtful block is readable, and waits for another server to verify it after a crash. --keep ends that wait.
+    An unverified disk has lost its checksums, and waits for another replica likewise.
 
     The exit code is 7 if bad blocks remain.
     """
@@ -96,7 +97,8 @@ def _check_choice(report: "BadBlocks", choice: "Resolution", *, has_consent: boo
         raise ConfigError("no bad block matches, so nothing was changed")
     if not has_consent:
         for each in chosen:
-            say(safe(f"would overwrite {each.length} bytes at offset {each.offset} of the disk {each.disk}"))
+            verb = "accept" if each.state == "unverified" else "overwrite"
+            say(safe(f"would {verb} {each.length} bytes at offset {each.offset} of the disk {each.disk}"))
         hint = "start any offline storage server, because it may have an intact copy; otherwise pass --accept-data-loss"
         raise ConfigError("nothing was changed", hint=hint)
 

@@ -3,7 +3,9 @@
 Damage hits only blocks at rest, but guests may write to them afterwards. No read may return a damaged byte, except as
 the manual says: a crash or an I/O error makes the block doubtful, and no intact replica is in sync either then or when
 the block is next used, or the other replicas have crashed after a write to it too.
-A read may fail permanently only if the block is *ruined*, because no replica can repair it.
+The last in-sync replica may also serve damage once it has lost its checksums, but no replica that has the verified
+original may then be overwritten. A read may fail permanently only if the block is *ruined*, because no
+replica can repair it.
 """
 
 import math
@@ -17,6 +19,7 @@ from plasmacloud.sim.cloud.storage import StorageServer
 from plasmacloud.sim.cloud.storage_steps import choose_server, replicas
 from plasmacloud.sim.kernel.drive import PAGE_BYTES, Inode
 from plasmacloud.sim.runtime.disk import SECTOR_BYTES
+from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.storage.builtin.files.block_crcs import CRC_BYTES
 from plasmacloud.vmc.storage.builtin.files.crc_file import crc_position
 
@@ -31,6 +34,12 @@ def _file(server: StorageServer, disk: str, volume: str, suffix: str = "") -> In
         return server.volume(disk, volume)
     place = server.sidecar(disk, volume, suffix)
     return place[0].entries[place[1]] if place else None
+
+
+def _content(server: StorageServer, disk: str, block: int) -> bytes:
+    volume, offset = locate(block * BLOCK_BYTES)
+    file = server.volume(disk, volume)
+    return b"" if file is None or file.is_unreadable(offset) else file.cached.read(offset, BLOCK_BYTES)
 
 
 class _Defect(NamedTuple):
@@ -66,6 +75,8 @@ class Damage:
         self._cloud = cloud
         self._defects: dict[tuple[str, int], list[_Defect]] = {}  # by disk and block
         self._alone_since_s: dict[tuple[str, int], float] = {}
+        self._originals: dict[tuple[str, int], bytes] = {}
+        self._holders: dict[tuple[str, int], set[StorageServer]] = {}  # of the originals of unverified blocks
 
     def inflict(self, kind: str, rng: random.Random, *, on_all: bool = False) -> str:
         """Damage a block on one in-sync replica, which may be the only one, or on all of them."""
@@ -81,6 +92,7 @@ class Damage:
         rng.shuffle(candidates)
         for servers, disk, oracle, block in candidates:
             chosen = servers if on_all else [rng.choice(servers)]
+            self._originals[disk, block] = _content(chosen[0], disk, block)
             if defects := list(filter(None, [self._damage(kind, server, disk, block, rng) for server in chosen])):
                 oracle.damaged.add(block)
                 self._defects[disk, block] = defects
@@ -125,12 +137,7 @@ class Damage:
                 if self._has_doubtful_witness(oracle, defects[0]):
                     oracle.lost.add(block)
                 is_sole = {it.server for it in defects}.issuperset(servers)
-                if (
-                    len(servers) == 1
-                    and servers[0].has_lost_checksums(disk)
-                    and (block in oracle.ruined or any(it.is_on(servers[0]) for it in defects))
-                ):
-                    oracle.lost.add(block)  # The last copy can only derive them from its data.
+                self._observe_unverified(oracle, defects, servers)
                 if is_sole and oracle.was_written(block, defects[0].at_s, now_s):
                     oracle.ruined.add(block)  # It stays bad even if the write has replaced just the damaged sector.
                 if all(any(it.is_on(server) for it in defects) for server in servers):
@@ -139,6 +146,26 @@ class Damage:
                     oracle.doubtful_until_s[block] = now_s
                 elif _witnesses_have_just_crashed(defects[0], servers, now_s):
                     oracle.doubtful_until_s[block] = now_s + _UNNOTICED_S
+
+    def _observe_unverified(self, oracle: DiskOracle, defects: list[_Defect], in_sync: list[StorageServer]) -> None:
+        """Check that the original of a block survives if derived checksums approve its damage on the last replica."""
+        _, _, disk, block, _, _, at_s = defects[0]
+        is_approved = len(in_sync) == 1 and in_sync[0].has_lost_checksums(disk)
+        is_approved &= block in oracle.ruined or any(it.is_on(in_sync[0]) for it in defects)
+        if block in oracle.lost or block in oracle.abandoned or not (is_approved or block in oracle.unverified):
+            return
+        original, holders = self._originals[disk, block], self._holders.get((disk, block))
+        having = {it for it in self._cloud.servers if _content(it, disk, block) == original}
+        holders = {it for it in (having if holders is None else holders) if it.has_own_checksums(disk)}
+        if not holders or oracle.was_written(block, at_s, math.inf):
+            oracle.lost.add(block)  # No replica has a verified copy of this version.
+        elif not having:
+            raise Violation("verified-data-kept", f"unverified data has replaced block {block} of {oracle.name}")
+        else:
+            self._cloud.note("damage-unverified")
+            self._holders[disk, block] = holders
+            oracle.unverified.add(block)
+            oracle.ruined.add(block)  # An operator may have to choose.
 
     def _of(self, disk: str, blocks: Set[int]) -> list[tuple[int, list[_Defect]]]:
         """Return the defects of these blocks. Another site may have inflicted some, because it shares the oracle."""

@@ -86,6 +86,8 @@ class DiskOracle:
         """The damaged blocks that no in-sync replica could verify after a crash, and when that ended."""
         self.lost: set[int] = set()
         """The damaged blocks that have passed for interrupted writes in a way that the manual admits."""
+        self.unverified: set[int] = set()
+        """The damaged blocks that a last replica without checksums may serve. Another one must keep the original."""
         self.latest: Write | None = None
         """The last write that was acknowledged."""
         self.recent: deque[Write] = deque(maxlen=16)
@@ -182,7 +184,8 @@ class DiskOracle:
             last, expected = self._history[sector][-1]
             if part != expected or (last.guest is not guest and last.flushed_s > now_s):
                 self._origin("a guest's read", sector, part, guest, (now_s, now_s))
-                self._history[sector].append((Write(guest, now_s, now_s), part))
+                if sector * SECTOR_BYTES // BLOCK_BYTES not in self.unverified:  # A repair may change what was read.
+                    self._history[sector].append((Write(guest, now_s, now_s), part))
 
     def check_replica(self, what: str, areas: Mapping[int, bytes]) -> None:
         """Check that a replica's file has all flushed writes, apart from injected damage."""
@@ -222,6 +225,8 @@ class DiskOracle:
         is_unwritten = all(
             it.began_s > until_s and (it.guest is None or not it.extent[1]) for it, other in history if other == data
         )
+        if is_unwritten and block in self.unverified:
+            return write
         if is_unwritten and (block in self.lost or from_s <= self.doubtful_until_s.get(block, -math.inf)):
             if from_s == until_s:  # Only a guest's read ends a doubt.
                 self.lost.add(block)

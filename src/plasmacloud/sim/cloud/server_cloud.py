@@ -37,6 +37,9 @@ _LOGGED_STATES = {
     "moved a volume to another drive": "volume-moved",
     "repaired damaged data from another copy": "damage-repaired",
     "no space to stage a resync; overwriting the outdated replica in place": "resync-in-place",
+    "the last copy of a volume has lost checksums; computing them": "checksums-derived",
+    "compared unverified data with another replica": "unverified-data-compared",
+    "the local replica of a disk may have lost unflushed writes": "sync-unproven",
     "cannot track changes; the next resync compares everything": "change-log-lost",
 }
 

@@ -10,12 +10,14 @@ from pathlib import Path
 from plasmacloud.base.files import directory_watch
 from plasmacloud.client import Client
 from plasmacloud.sim.cloud.limits import scale_down
-from plasmacloud.sim.cloud.oracle import AREAS, IMAGE, ROOT, locate
-from plasmacloud.sim.kernel import Kernel, Machine, Process
+from plasmacloud.sim.cloud.oracle import AREAS, IMAGE, ROOT, VOLUMES, locate
+from plasmacloud.sim.kernel import Kernel, Machine, Process, current_process
 from plasmacloud.sim.kernel.drive import Inode
+from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.builtin.engine import channel, pacing
 from plasmacloud.vmc.storage.builtin.engine.connection import Connection
+from plasmacloud.vmc.storage.builtin.engine.volume_checksums import VolumeChecksums
 from plasmacloud.vmc.storage.builtin.images import inbox, scanner
 from plasmacloud.vmc.storage.builtin.replication import resync
 from plasmacloud.vmc.storage.builtin.server import main
@@ -92,6 +94,11 @@ class StorageServer:
         place = self.sidecar(disk, ROOT, ".json")
         return place is not None and b'"crcs":"lost"' in place[0].entries[place[1]].cached.read(0, 512)
 
+    def has_own_checksums(self, disk: str) -> bool:
+        """Return whether the replica's checksum files are there, and are not known to be lost."""
+        has_files = all(self.sidecar(disk, it, ".crc") for it in VOLUMES if self.volume(disk, it))
+        return has_files and not self.has_lost_checksums(disk)
+
     def contents(self, disk: str, areas: Iterable[tuple[int, int]] = AREAS[ROOT]) -> dict[int, bytes]:
         """Return what a power cut would certainly leave in these areas. Missing data counts as zeros."""
         contents = {}
@@ -114,6 +121,16 @@ def _complete_slowly(
     complete(self)
 
 
+def _load_checksums(self: VolumeChecksums, *files: object, load: Callable[..., None] = VolumeChecksums._load) -> None:
+    """Check that a replica which is about to derive checksums from its data has recorded their loss."""
+    load(self, *files)
+    if self.unconverted and not self._header.sequence:
+        disk = self.path.stem.partition("@")[0]
+        metadata = current_process().machine.drive.find(f"{DATA_DIR}/disks/{disk}.json")
+        if metadata is not None and b'"crcs":"kept"' in metadata.durable.read(0, 512):
+            raise Violation("checksum-loss-recorded", f"{self.path.name} is derived, but its loss was not recorded")
+
+
 def _separate_processes(kernel: Kernel) -> None:
     kernel.per_process(workers, "_idle", list)
     kernel.per_process(reserve, "_devices", weakref.WeakKeyDictionary)
@@ -122,6 +139,7 @@ def _separate_processes(kernel: Kernel) -> None:
     for kind in (channel.Channel, Connection):
         kernel.hash_in_order(kind)
     kernel.patch(resync.VolumeResync, "complete", _complete_slowly)
+    kernel.patch(VolumeChecksums, "_load", _load_checksums)
     kernel.patch(directory_watch, "_open_watch", lambda _: None)
     kernel.patch(directory_watch, "_UNWATCHED_S", math.inf)
     for module in (main, scanner, inbox):

@@ -8,6 +8,11 @@ import msgspec
 from plasmacloud.vmc.model.devices import ROOT_DISK
 
 DOUBTFUL: Final = "doubtful"
+UNVERIFIED: Final = "unverified"
+UNVERIFIED_ADVICE: Final = (
+    "its checksums were lost, and no other replica has verified its data; start any offline storage server, "
+    "or accept the data with `plasma pool bad-blocks VM --keep SERVER`"
+)
 DISK_BYTES_HEADER: Final = "Plasma-Disk-Bytes"
 INCOMPLETE_CLONE: Final = "the clone is incomplete"
 """Begins the warning from which the CLI derives its exit code."""
@@ -19,6 +24,7 @@ class BadRange(msgspec.Struct, frozen=True, kw_only=True):
 
     During a live restore, blocks may also be ``damaged in the backup``.
     A doubtful block can be read, but the servers in ``waits_for`` have yet to verify it after a crash.
+    A whole disk is ``unverified`` while some of its checksums were derived from its data. It can be read too.
     """
 
     disk: str
@@ -46,7 +52,8 @@ class BadBlocks(msgspec.Struct, frozen=True, kw_only=True):
 class Resolution(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """What to write to the bad blocks of all disks, of one ``disk``, or of its range that contains ``offset``.
 
-    ``accept`` takes the version on ``server``, or else on the primary. Only ``accept`` applies to doubtful blocks.
+    ``accept`` takes the version on ``server``, or else on the primary. Only ``accept`` applies to doubtful blocks, and
+    without an ``offset`` to an unverified disk.
     """
 
     action: Literal["accept", "zero"]
@@ -56,6 +63,8 @@ class Resolution(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     def covers(self, bad: BadRange) -> bool:
         is_chosen = self.disk in ("", bad.disk) and (self.offset is None or 0 <= self.offset - bad.offset < bad.length)
+        if bad.state == UNVERIFIED:
+            return is_chosen and self.action == "accept" and self.offset is None
         return is_chosen and (bad.state != DOUBTFUL or self.action == "accept")
 
 

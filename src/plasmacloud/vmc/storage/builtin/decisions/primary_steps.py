@@ -16,7 +16,6 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     Condition,
     DeriveChecksums,
     Detach,
-    DistrustChecksums,
     MirrorState,
     Peer,
     PoolView,
@@ -40,7 +39,9 @@ def serve(now: Situation) -> Step | None:
     """Return a primary's next step. It exports only once each in-sync secondary has or will get a mirror."""
     copies, replica, server = now.copies, now.replica, now.server
     if replica.ahead:
-        return _keep_isolated_writes(copies, replica)
+        # A stopping machine must first learn that the store is back, or it would leave with the only in-sync replica.
+        is_early = replica.mirrors and copies.synced and not server.settled
+        return None if is_early else _keep_isolated_writes(copies, replica)
     if _awaits_secondaries(now):
         return None
     if survivors := _with_lost_writes(now):
@@ -354,14 +355,21 @@ def _replicate(copies: Copies, replica: ReplicaState, server: PoolView) -> Step 
         if replica.mirrors[copies.joining].state is not MirrorState.READY:
             return _overtake_full_copy(copies, replica, server)
         return Commit(membership.with_joining_in_sync(copies)) if replica.shared else Share(shared=True)
-    better = (name for name in copies.synced if replica.mirrors[name].has_better_checksums)
-    if not (server.holds or replica.task or replica.pausing) and any(_may_lead(server.peer(it)) for it in better):
-        return DistrustChecksums()
     if len(copies.complete) < server.wanted and (step := _add_best(copies, replica, server)):
         return step
+    for name in _possible_verifiers(copies, replica) if len(copies.complete) <= server.wanted else ():
+        if step := _add(name, copies, replica, server):
+            return step
     if copies.before:
         return Commit(replace(copies, before=""))
     return Share(shared=False) if replica.shared and not copies.synced and not replica.pausing else None
+
+
+def _possible_verifiers(copies: Copies, replica: ReplicaState) -> list[str]:
+    """Return the servers whose outdated replicas may have verified versions of this primary's unverified blocks."""
+    if replica.verified_by is None:
+        return []
+    return [name for name in copies.holders if name not in copies.complete and name not in replica.verified_by]
 
 
 def _add_best(copies: Copies, replica: ReplicaState, server: PoolView) -> Commit | None:
@@ -410,6 +418,8 @@ def _move(copies: Copies, replica: ReplicaState, server: PoolView) -> Commit | N
         return _add(missing[0], copies, replica, server)
     if surplus := [name for name in copies.synced if name not in best]:
         return Commit(membership.without(copies, surplus))
+    if server.name in best and _possible_verifiers(copies, replica):
+        return None  # Only this process knows which blocks the guest has used since the checksums were lost.
     for name in best:
         if name == server.name:
             break

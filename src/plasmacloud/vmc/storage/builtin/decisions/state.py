@@ -25,7 +25,6 @@ class MirrorState(Enum):
 class MirrorView(msgspec.Struct, frozen=True):
     epoch: int
     state: MirrorState
-    has_better_checksums: bool = False  # The secondary has kept its own, whereas the primary's were derived.
 
 
 class Condition(IntEnum):
@@ -96,6 +95,8 @@ class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
     """The record from which ``history`` was saved, which describes the local volumes."""
     ahead: bool = False
     """Whether only this replica has an isolated guest's acknowledged writes. `Share` and a resync clear it."""
+    verified_by: frozenset[str] | None = None
+    """The servers that the local data was compared with, if some of it is unverified. See `files.provenance`."""
 
     def mirrors_in(self, state: MirrorState) -> set[str]:
         """Return the secondaries whose mirror has this state."""
@@ -235,10 +236,6 @@ class DeriveChecksums(msgspec.Struct, frozen=True):
     """Let the last copy compute its missing checksums from its data, and count those blocks as unverified."""
 
 
-class DistrustChecksums(msgspec.Struct, frozen=True):
-    """Count derived checksums as lost again, so that a secondary with the original ones takes over."""
-
-
 class Attach(msgspec.Struct, frozen=True):
     """Make a mirror to this secondary. If it is ``in_sync`` already, requests wait for it from the start."""
 
@@ -266,7 +263,6 @@ class OpenArrivals(msgspec.Struct, frozen=True):
     """Start to load the map of a live restore, so that its missing blocks can be delivered."""
 
 
-_ChecksumStep = DeriveChecksums | DistrustChecksums
-ReplicaStep = OpenIncoming | CloseIncoming | Adopt | SaveHistory | Share | _ChecksumStep | Attach | Detach
+ReplicaStep = OpenIncoming | CloseIncoming | Adopt | SaveHistory | Share | DeriveChecksums | Attach | Detach
 VolumeStep = MakeVolume | Grow | RemoveVolume | Restore
 Step = steps.Step | Commit | AmendSpec | StepDown | OpenArrivals | ReplicaStep | VolumeStep | Violation

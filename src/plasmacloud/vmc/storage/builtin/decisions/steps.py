@@ -19,8 +19,8 @@ disagree, one fails. The order of the steps ensures that no acknowledged write i
 - **Disk faults:** a server whose disk fails, hangs or is full gives up its replica, whichever role it has, but only to
   another one that is in sync. The replica comes back through a resync.
 - **Lost checksums** are such a fault, but cost no data. So that replica takes over if its primary is lost, and derives
-  new checksums from its data once no other in-sync replica responds. When an outdated replica has caught up, they count
-  as lost again, so that replica takes over with its original checksums.
+  new checksums from its data once no other in-sync replica responds. `files.provenance` says how the replicas that
+  return are protected from that data, and verify it.
 - **Interruptions:** a primary whose mirror broke in a network fault takes no step until the fault has ended or has been
   located. To reconnect, it disconnects its hosts and continues as after a restart, so the secondary stays in sync.
 - **Network faults:** a primary that is poorly connected, or that the VM's host cannot reach, hands over.

@@ -30,9 +30,10 @@ from plasmacloud.vmc.model.vm_definitions import VmDefinition
 from plasmacloud.vmc.storage.builtin.engine.activity import Writer
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
-from plasmacloud.vmc.storage.builtin.engine.volume_checksums import Fault
+from plasmacloud.vmc.storage.builtin.engine.volume_checksums import ChecksumsLost, Fault
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.builtin.files.links import Draft, data_path, remove_sidecars
+from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
 from plasmacloud.vmc.storage.builtin.replication.staged_resync import StagedResync
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, REGION_BYTES
 from plasmacloud.vmc.storage.shared.disks.membership import members
@@ -43,7 +44,7 @@ from plasmacloud.vmc.storage.shared.workers import in_thread
 _MARKS_IN_METADATA = 2
 _LOCK_S = 1.0
 _SERIAL = "serial"
-LOST_BOOT = "lost"
+_LOST_BOOT = "lost"
 
 log = get_logger("pool")
 
@@ -123,11 +124,14 @@ class DiskFiles:
 
     def _note_fault(self, fault: Fault, error: OSError) -> None:
         """Pass a fault on. Lost checksums and writes are recorded first, because nothing reveals their loss later."""
-        is_missing = fault is Fault.CHECKSUMS and error.errno == errno.ENODATA
-        if is_missing and not self.metadata.crcs:
+        if isinstance(error, ChecksumsLost) and not self.metadata.crcs:
             return
         try:
-            if is_missing or fault is Fault.UNFLUSHED:  # The intent of a sync is lost with the checksums.
+            if isinstance(error, ChecksumsLost):
+                error.damage.record_provenance(Provenance.DERIVED)
+                # The intent of a sync is lost too. And no guest may rely on writes that a witness has lost in a reboot.
+                self._forget_unflushed(even_if_synced=self.metadata.shared)
+            if fault is Fault.UNFLUSHED:
                 self._forget_unflushed()
             if fault is Fault.CHECKSUMS:
                 self.write_metadata(crcs="lost")
@@ -136,23 +140,42 @@ class DiskFiles:
             raise
         self._on_fault(fault, error)
 
-    def _forget_unflushed(self) -> None:
+    def _forget_unflushed(self, *, even_if_synced: bool = False) -> None:
         """Record that this replica may have lost its unflushed writes, as in a power cut."""
         with self._writing:
-            unflushed = self.metadata.unflushed and ("", self.metadata.unflushed[1])
-            self.write_metadata(unflushed=unflushed, boot_id=self.metadata.boot_id and LOST_BOOT)
+            metadata = self.metadata
+            unflushed, boot = metadata.unflushed and ("", metadata.unflushed[1]), metadata.boot_id and _LOST_BOOT
+            if even_if_synced and metadata.copied:
+                boot = _LOST_BOOT
+            elif even_if_synced and metadata.generation and not metadata.unopened:
+                unflushed = "", metadata.generation
+            self.write_metadata(unflushed=unflushed, boot_id=boot)
+
+    def name_witnesses(self, record: Copies) -> None:
+        """Note the replicas that are in sync in the first trusted record that was read after this disk was loaded."""
+        if not (record.forced or self.metadata.ahead) and set(self.history[-1:]) <= set(record.known_history):
+            for volume in self.group.volumes.values():
+                if (derivation := volume.damage.derivation) is not None:
+                    derivation.witnesses = frozenset(record.complete)
+
+    @property
+    def is_unverified(self) -> bool:
+        """Whether a volume is known to have data whose checksums were derived. This does not block."""
+        return any(volume.damage.provenance for volume in self.group.volumes.values())
 
     def open_volumes(self) -> bool:
         """Open the volumes, and return False if that reveals a loss, so that the next step must be chosen again."""
         before, had_power = self.metadata.crcs, self.has_kept_power
         for volume in self.group.volumes.values():
             volume.file()
-        if not before:
+            if before == "made":
+                volume.damage.record_provenance(Provenance.DERIVED)
+        if before in ("", "made"):
             with contextlib.suppress(OSError):  # A full drive must still serve its disks.
                 for volume in self.group.volumes.values():
                     volume.sync_checksums()
                 with self._writing:
-                    self.write_metadata(crcs=self.metadata.crcs or "kept")
+                    self.write_metadata(crcs="lost" if self.metadata.crcs == "lost" else "kept")
         return self.has_kept_power >= had_power and not (
             self.metadata.shared and self.metadata.crcs == "lost" != before
         )
@@ -176,14 +199,10 @@ class DiskFiles:
                 len(volume.checksums.unconverted) * REGION_BYTES, allocated_bytes(volume.file().fileno())
             ):
                 volume.damage.unverified_blocks += size_bytes // BLOCK_BYTES
-                volume.sync_checksums()
+                volume.damage.record_provenance(Provenance.DERIVED)
                 log.error("the last copy of a volume has lost checksums; computing them", file=volume.path.name)
-        self.write_metadata(crcs="made")
-
-    def settle_made_checksums(self, crcs: str) -> None:
-        with self._writing:
-            if self.metadata.crcs == "made":
-                self.write_metadata(crcs=crcs)
+            volume.sync_checksums()
+        self.write_metadata(crcs="kept")
 
     def write_serial(self, serial: int) -> None:
         """Record a serial number on each drive of the replica, because each may go back in time by itself."""
@@ -230,7 +249,7 @@ class DiskFiles:
                 self._write_record(self.record)
 
     def _write_record(self, record: Copies) -> None:
-        self.group.activity.call(self.directory.write_beside, self.name, ".history", msgspec.json.encode(record))
+        self.group.activity.call(self.directory.write_record, self.name, record)
         self._saved_record = record
 
     def save_definition(self, definition: VmDefinition) -> None:

@@ -8,7 +8,7 @@ from typing import Protocol, TypeVar, TypeVarTuple
 import msgspec
 
 from plasmacloud.vmc.model.scrubs import DataDamage
-from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.storage_records import ROOT, Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import ReplicaState, Step
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_files import FileStatus
@@ -65,6 +65,10 @@ class DiskHandle(Protocol):
         self, function: Callable[[Disk, *Args], AsyncGenerator[T, None]], *arguments: *Args
     ) -> AsyncGenerator[T, None]:
         """Run a generator in the disk's process, and yield its items. The caller must close the result."""
+
+
+def name_witnesses(disk: Disk, record: Copies) -> None:
+    disk.replica.files.name_witnesses(record)
 
 
 def read_states(disk: DiskHandle) -> tuple[DiskState, ReplicaState]:

@@ -59,6 +59,7 @@ class MomentFacts(NamedTuple):
     sizes: Mapping[str, int]
     tracked: frozenset[str]
     damaged: frozenset[str]
+    unverified: frozenset[str]
 
 
 class MomentSource:
@@ -66,12 +67,12 @@ class MomentSource:
 
     def __init__(self, call: Callable[..., Awaitable[Any]], facts: MomentFacts) -> None:
         self.call, self.facts = call, facts
-        self.checkpoint, self.sizes, self.incremental, self.damaged = facts
+        self.checkpoint, self.sizes, self.incremental, self.damaged, self.unverified = facts
 
     @classmethod
     def of(cls, moment: Moment) -> Self:
         reader = _Reader(moment)
-        facts = MomentFacts(moment.checkpoint, moment.sizes, moment.tracked, moment.damaged)
+        facts = MomentFacts(moment.checkpoint, moment.sizes, moment.tracked, moment.damaged, moment.unverified)
         return cls(lambda method, *arguments: in_thread(getattr(reader, method), *arguments), facts)
 
     async def extents(self, volume: str, *, changed: bool = False, within: Extent | None = None) -> list[Extent]:

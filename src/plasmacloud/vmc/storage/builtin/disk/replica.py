@@ -24,7 +24,6 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     CloseIncoming,
     DeriveChecksums,
     Detach,
-    DistrustChecksums,
     MirrorState,
     OpenIncoming,
     ReplicaState,
@@ -86,6 +85,7 @@ class Replica:
         self._synced = 0  # the number of in-sync secondaries in this primary's last commit
         self._keeps_points_until = 0.0
         self._fresh: dict[str, int] = {}
+        self._verified_by = frozenset[str]()
         self._failures: dict[str, tuple[int, float]] = {}  # by server: failures in a row, and when to try it again
         self._retry_at = 0.0
         self._problem = ""  # the last logged error
@@ -109,13 +109,14 @@ class Replica:
             ailing=self._cannot_write or self._hangs,
             shared=metadata.shared,
             term=self._term,
-            mirrors={name: mirror.view(is_derived=metadata.crcs == "made") for name, mirror in mirrors.items()},
+            mirrors={name: mirror.view() for name, mirror in mirrors.items()},
             fresh=self._fresh,
             avoided=frozenset(name for name, (_, retry_at) in failures.items() if now < retry_at),
             pausing=now < self._retry_at,
             history=self.files.history,
             record=self.files.record,
             ahead=metadata.ahead,
+            verified_by=self._verified_by if self.files.is_unverified else None,
         )
 
     @property
@@ -205,10 +206,6 @@ class Replica:
             for volume in volumes:
                 with contextlib.suppress(OSError):  # `_on_fault` has been told.
                     self._tend(volume)
-            mirrors = self.mirrors.copy().values() if self.files.metadata.crcs == "made" else ()
-            if mirrors and all(it.state is MirrorState.READY and not it.has_own_data for it in mirrors):
-                with contextlib.suppress(OSError):  # All replicas have the derived checksums now.
-                    self.files.settle_made_checksums("kept")
             self._is_tending = False
 
         if not self._is_tending and (volumes := list(self.files.group.volumes.values())):
@@ -341,8 +338,6 @@ class Replica:
                 return in_thread(self.files.write_history, record)
             case DeriveChecksums():
                 return in_thread(self.files.derive_checksums)
-            case DistrustChecksums():
-                return in_thread(self.files.settle_made_checksums, "lost")
             case OpenIncoming():
                 return self._open_incoming(step)
             case CloseIncoming(epochs):
@@ -415,6 +410,8 @@ class Replica:
 
     async def _detach(self, server: str) -> None:
         mirror = self.mirrors.pop(server)
+        if mirror.has_verified and self.files.is_unverified:
+            self._verified_by |= {server}
         await mirror.close()
         self.resync_error = mirror.resync_error or self.resync_error
         count, last_at = self._failures.get(server, (0, 0.0))
@@ -479,12 +476,13 @@ class Replica:
         if files.linked and not step.in_sync:
             await in_thread(files.prepare_rebuild)
         await in_thread(self._check, keeps_stages=True)
-        if files.metadata.crcs == "made":
-            await in_thread(files.settle_made_checksums, "lost")
         is_stuck = any(it.needs_reset for it in files.group.volumes.values())  # An earlier attempt forgot its fault.
         is_faulty = self._failed or is_stuck or files.metadata.crcs == "lost"
         if step.in_sync and (is_faulty or ROOT not in files.sizes or files.unavailable - unavailable):
             return  # It now leaves the in-sync set.
+        self._verified_by = frozenset()
+        for volume in files.group.volumes.values():
+            volume.damage.derivation = None  # It would miss what the guest reads from another primary.
         metadata, exists = files.metadata, ROOT in files.sizes and not files.unavailable
         intact = metadata.boot_id in ("", boot_id())
         if is_faulty:

@@ -17,6 +17,7 @@ from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS, CONFLICT_CRC, LOST_CRC, block_crcs, split
 from plasmacloud.vmc.storage.builtin.files.damage_log import Doubt
 from plasmacloud.vmc.storage.builtin.files.drive_reads import evict, read_blocks, read_uncached
+from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.chunks import (
     BLOCK_BYTES,
@@ -73,10 +74,15 @@ class RecordDamage(msgspec.Struct, frozen=True, tag=True):
 
 
 class RecordDoubts(msgspec.Struct, frozen=True, tag=True):
-    """Tell a secondary which blocks are doubtful, their old CRCs, and how many were accepted unverified."""
+    """Tell a secondary which blocks are doubtful, their old CRCs, and how many were accepted unverified.
+
+    A ``provenance`` is confirmed with True once it is durable. A better one is refused with False while checksums
+    remain to be derived, because those would approve damage that has followed the comparison.
+    """
 
     doubts: dict[int, tuple[Doubt, bytes]]
     unverified_blocks: int = 0
+    provenance: Provenance | None = None
 
 
 class MeasureSpace(msgspec.Struct, frozen=True, tag=True):
@@ -120,6 +126,11 @@ def respond(volume: Volume, payload: bytes, *, is_current: bool, has_flushed: bo
                 volume.primary_bytes = allocated_bytes
             case RecordDamage(chunk, conflicts):
                 record_damage(volume, chunk, conflicts)
+            case RecordDoubts(provenance=Provenance() as provenance):
+                if provenance < volume.provenance and volume.checksums.unconverted:
+                    return False
+                volume.set_provenance(provenance)
+                return True
             case RecordDoubts(doubts, unverified_blocks):
                 volume.damage.unverified_blocks = max(volume.damage.unverified_blocks, unverified_blocks)
                 volume.adopt_doubts(doubts)
@@ -172,6 +183,8 @@ def read_chunk(volume: Volume, chunk: int, *, cached: bool = False) -> ChunkCopy
 
 def inspect(volume: Volume, chunks: range) -> Inspection:
     file, digests = volume.file(), {}
+    if volume.provenance:  # This comparison then verifies the checksums too.
+        volume.convert_region(chunks.start // REGION_CHUNKS)
     for offset, length in runs(volume.data_chunks(chunks), volume.size_bytes):
         try:
             run = volume.call(read_uncached, file.fileno(), offset, length)

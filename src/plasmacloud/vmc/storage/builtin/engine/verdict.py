@@ -8,9 +8,9 @@ import msgspec
 
 from plasmacloud.vmc.storage.builtin.files.block_crcs import CONFLICT_CRC, CRC_BYTES, ZERO_CRC, block_crcs, split
 from plasmacloud.vmc.storage.builtin.files.damage_log import Doubt
+from plasmacloud.vmc.storage.builtin.files.provenance import FLIPPED_BITS
 
 SECTOR_BYTES: Final = 512
-_FLIPPED_BITS: Final = 2
 
 
 class Trust(IntEnum):
@@ -56,7 +56,7 @@ def is_original(intact: bytes, damaged: bytes | None) -> bool:
         return False
     difference = int.from_bytes(intact) ^ int.from_bytes(damaged)
     sectors = sum(map(any, split(difference.to_bytes(len(intact)), SECTOR_BYTES)))
-    return difference.bit_count() <= _FLIPPED_BITS or (sectors == 1 and intact[-CRC_BYTES:] == damaged[-CRC_BYTES:])
+    return difference.bit_count() <= FLIPPED_BITS or (sectors == 1 and intact[-CRC_BYTES:] == damaged[-CRC_BYTES:])
 
 
 def correct_blocks(copy: ChunkCopy, others: Sequence[ChunkCopy], doubts: Mapping[int, Doubt]) -> list[bytes | None]:
@@ -101,6 +101,15 @@ def _correct_block(copy: ChunkCopy, others: Sequence[ChunkCopy], index: int, dou
     if sources:
         return sources[0].blocks[index]
     return _unanimous(current, index) if crc is None and trust is Trust.UNREADABLE else None
+
+
+def best_versions(copies: Sequence[ChunkCopy], provenances: Sequence[int]) -> list[bytes | None]:
+    """Return the version of each block that the identical replicas with the best provenance have verified, if any."""
+    best = [copy for copy, provenance in zip(copies, provenances, strict=True) if provenance == min(provenances)]
+    return [
+        _unanimous([copy for copy in best if copy.trust_in(index) is Trust.VERIFIED], index)
+        for index in range(len(copies[0].blocks))
+    ]
 
 
 def _unanimous(witnesses: Sequence[ChunkCopy], index: int) -> bytes | None:

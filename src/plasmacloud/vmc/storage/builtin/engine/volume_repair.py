@@ -20,7 +20,7 @@ import msgspec
 from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.storage.builtin.engine import queries
 from plasmacloud.vmc.storage.builtin.engine.link import Link
-from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy, Trust, correct_blocks, is_original
+from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy, Trust, best_versions, correct_blocks, is_original
 from plasmacloud.vmc.storage.builtin.engine.volume import REREADS, Volume, lost_data
 from plasmacloud.vmc.storage.builtin.engine.volume_checksums import Fault
 from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS, LOST_CRC, ZERO_CRC, block_crcs
@@ -58,7 +58,7 @@ def recover_chunk(
     unproven = _unproven_repairs(volume, chunk, local, others)
     # A secondary keeps its version of an unreadable block (`Volume.write_blocks`), but an offered replica does not.
     if disputed := {at: it for at, it in unproven.items() if local.blocks[at] or (offered and not has_outage)}:
-        _record_conflicts(volume, remote, chunk, [index in disputed for index in range(len(local.blocks))])
+        record_conflicts(volume, remote, chunk, [index in disputed for index in range(len(local.blocks))])
         for index, version in disputed.items() if offered else ():  # The offered replica is about to be deleted.
             volume.store_disputed(chunk * CHUNK_BYTES + index * BLOCK_BYTES, version)
         local = _merged(local, read_local(volume, chunk), disputed)
@@ -132,6 +132,13 @@ def reconcile_chunk(volume: Volume, links: Sequence[Link], chunk: int) -> None:
         raise ConnectionError("a secondary replica is no longer available")
     copies = [local, *remote.values()]
     correct = [correct_blocks(copy, [other for other in copies if other is not copy], {}) for copy in copies]
+    provenances = [volume.provenance, *(link.provenance for link in remote)]
+    for index, best in enumerate(best_versions(copies, provenances)) if len(set(provenances)) > 1 else ():
+        for blocks in correct if best else ():
+            blocks[index] = best
+        if best and best != local.blocks[index]:
+            volume.rewrite({chunk * CHUNK_BYTES + index * BLOCK_BYTES: best})
+            volume.damage.record_repair(chunk, Problem.CHECKSUM)
     conflicts = [len(set(versions)) > 1 for versions in zip(*correct, strict=True)]
     if any(conflicts):
         queries.record_damage(volume, chunk, conflicts)
@@ -198,7 +205,7 @@ def _may_have_missed(volume: Volume, copy: ChunkCopy, block: int) -> bool:
     return not common or chunk in volume.chunks(common, chunk // REGION_CHUNKS)
 
 
-def _record_conflicts(volume: Volume, links: Iterable[Link], chunk: int, conflicts: list[bool]) -> None:
+def record_conflicts(volume: Volume, links: Iterable[Link], chunk: int, conflicts: list[bool]) -> None:
     queries.record_damage(volume, chunk, conflicts)
     for link in links:
         try:

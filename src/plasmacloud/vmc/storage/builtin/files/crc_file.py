@@ -25,6 +25,7 @@ from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS, CRC_B
 from plasmacloud.vmc.storage.builtin.files.damage_log import Doubt
 from plasmacloud.vmc.storage.builtin.files.drive_reads import read_blocks, read_uncached
 from plasmacloud.vmc.storage.builtin.files.links import data_path
+from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, CHUNK_BYTES, REGION_BYTES, allocated_units, read_at
 
@@ -81,6 +82,7 @@ class Header(msgspec.Struct, frozen=True, array_like=True):
     unverified_blocks: int = 0
     is_derived: bool = False
     """Whether a snapshot or an image had no checksums, so that these CRCs may describe damage."""
+    provenance: Provenance = Provenance.ORIGINAL
 
 
 class _Progress(msgspec.Struct, frozen=True):

@@ -1,11 +1,14 @@
 """Remembers and logs the damage that reads and scrubs have found in one file."""
 
+import threading
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.scrubs import DataDamage, Problem, ScrubSubject
 from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS
+from plasmacloud.vmc.storage.builtin.files.provenance import Derivation, Provenance
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, CHUNK_BYTES
 
 _MAX_LOGGED: Final = 100
@@ -42,8 +45,26 @@ class DamageLog:
         self.recovered: dict[int, bytes] = {}
         """The contents of the blocks that were listed as bad and then repaired, for the copies made meanwhile."""
         self.version = 0
-        """The number of changes to ``blocks``, ``doubts`` and ``rewritten``."""
+        """The number of changes to ``blocks``, ``doubts``, ``rewritten`` and ``provenance``."""
+        self.provenance = Provenance.ORIGINAL
+        self.derivation: Derivation | None = Derivation()
+        """It exists from the start, and is kept only if the first opening of a volume finds its checksums lost."""
+        self.reading = threading.Lock()
+        """While this is held, no guest begins to read a block that the `derivation` calls unused."""
         self._path = path
+
+    def record_provenance(self, provenance: Provenance) -> None:
+        self.version += provenance is not self.provenance
+        self.provenance = provenance
+        if provenance is Provenance.ORIGINAL:
+            self.derivation = None
+
+    def note_use(self, reads: Iterable[tuple[int, int, int]]) -> None:
+        """Note that a guest is about to read these handles, offsets and lengths."""
+        if (derivation := self.derivation) is not None:
+            with self.reading:
+                for _, offset, length in reads:
+                    derivation.read.add(offset, length)
 
     def record_blocks(self, blocks: dict[int, tuple[Problem, bytes]]) -> None:
         for block, finding in blocks.items():

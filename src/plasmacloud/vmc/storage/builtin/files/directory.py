@@ -12,6 +12,7 @@
     DIR/disks/VM-UUID@NAME.raw    another volume
     DIR/disks/VM-UUID.json        the disk's metadata (`DiskMetadata`), such as the highest generation seen
     DIR/disks/VM-UUID.history     the last `Copies` record with which the replica was in sync
+    DIR/disks/VM-UUID.spare       space for the next such record, in case the drive is full then
     DIR/disks/VM-UUID.vm          the VM's definition
 
 ``VM`` is the VM's full name, so outside the project ``default`` it contains an ``@`` of its own.
@@ -49,9 +50,10 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}")
 _VOLUME = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}")
 _DISK = re.compile(r".+-[0-9a-f]{8}")
 _FILE = re.compile(
-    r"(.+?)\.(?:raw|new|log|changes|crc|sums|staged?|stage-[-a-z]+|(?:json|history|vm)(?:\.new)?|aside-\d+)"
+    r"(.+?)\.(?:raw|new|spare|log|changes|crc|sums|staged?|stage-[-a-z]+|(?:json|history|vm)(?:\.new)?|aside-\d+)"
 )
 _METADATA_BYTES = 512
+_RECORD_BYTES = 8192
 _ENDING_S = 3.0
 """How long to wait for the lock. The child processes of a killed server exit within this time."""
 
@@ -94,7 +96,7 @@ class DiskMetadata(msgspec.Struct, frozen=True, kw_only=True):
     crcs: Literal["", "kept", "lost", "made"] = ""
     """Whether checksums were lost. This is empty until all volumes have had some, as old releases kept none.
 
-    The last in-sync replica has "made" new ones from its data, which stand in until another replica is in sync.
+    Release 0.7.0 wrote "made" for derived checksums, which `DiskFiles.open_volumes` turns into a `Provenance`.
     """
 
     @property
@@ -304,6 +306,38 @@ class PoolDirectory:
             raise
         draft.rename(draft.with_suffix(""))
         self.sync()
+
+    def write_record(self, disk: str, record: Copies) -> None:
+        """Replace a disk's saved record atomically and durably, also on a full drive. Raises ``OSError``.
+
+        After a restore of the store, only this record shows which replica is the newest. So a full drive takes it in
+        the spare file, which then changes places with the old record.
+        """
+        data, path = msgspec.json.encode(record).ljust(_RECORD_BYTES), self.path(disk)
+        spare, saved, link = (path.with_suffix(suffix) for suffix in (".spare", ".history", ".history.new"))
+        try:
+            self.write_beside(disk, ".history", data)
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not spare.exists():
+                raise
+            file = SharedFile(spare, mode=os.O_WRONLY)
+            file.write(0, len(data), data)
+            file.truncate(len(data))
+            os.fdatasync(file.fileno())
+            try:
+                with contextlib.suppress(OSError):  # This merely costs the next spare.
+                    os.link(saved, link)
+                spare.rename(saved)
+                self.sync()
+                with contextlib.suppress(OSError):
+                    link.rename(spare)
+            finally:
+                link.unlink(missing_ok=True)
+        else:
+            with contextlib.suppress(OSError):
+                if not spare.exists() or spare.stat().st_blocks * 512 < len(data):
+                    spare.write_bytes(data)
+                    sync_path(spare)
 
     def remove(self, disk: str) -> None:
         """Delete a disk and then its metadata. Raises ``OSError``."""

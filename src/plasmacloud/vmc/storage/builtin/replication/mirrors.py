@@ -28,11 +28,14 @@ from plasmacloud.vmc.storage.builtin.engine.answer import NoSuchExport
 from plasmacloud.vmc.storage.builtin.engine.closed_exports import EXPORT_POLL_S
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
-from plasmacloud.vmc.storage.builtin.engine.pacing import RateLimit
+from plasmacloud.vmc.storage.builtin.engine.pacing import Pacer, RateLimit
 from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.engine.volume_repair import share_findings
+from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
 from plasmacloud.vmc.storage.builtin.replication.resync import PROGRESS_S, Progress, VolumeResync, finish
+from plasmacloud.vmc.storage.builtin.replication.verification import mark_all
+from plasmacloud.vmc.storage.builtin.scrub.walks import walk_volume
 from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.tls import PoolTls, parse_server
 from plasmacloud.vmc.storage.shared.workers import in_thread, spawn
@@ -89,8 +92,8 @@ class Mirror:
         """Whether a comparison has been deferred, and has not ended."""
         self.is_recorded = to.in_sync
         """Whether this server has committed the secondary as in sync."""
-        self.has_own_data = False
-        """Whether the secondary has kept blocks and checksums from before its resync."""
+        self.has_verified = False
+        """Whether the secondary has been compared with all of the primary's unverified data."""
         self._fields = {"disk": disk, "server": to.replica, "epoch": to.epoch}
         self._loop = asyncio.get_running_loop()
         self._links: dict[Volume, Link] = {}
@@ -110,9 +113,8 @@ class Mirror:
             return MirrorState.COPYING if self.defers and self.is_recorded else MirrorState.READY
         return MirrorState.COPYING if self._linked else MirrorState.CONNECTING
 
-    def view(self, *, is_derived: bool) -> MirrorView:
-        state = self.state
-        return MirrorView(self.to.epoch, state, is_derived and self.has_own_data and state is MirrorState.READY)
+    def view(self) -> MirrorView:
+        return MirrorView(self.to.epoch, self.state)
 
     def status(self) -> MirrorStatus:
         state = self.state
@@ -200,7 +202,6 @@ class Mirror:
         may_defer = not self._strict and JOURNAL not in volumes  # The reads of a standby are not listed.
         survey = functools.partial(VolumeResync, self._group, limit=self._limit, progress=progress, may_defer=may_defer)
         resyncs = [await in_thread(survey, volume, self._links[volume]) for volume in new.values()]
-        self.has_own_data |= any(resync.keeps_data for resync in resyncs)
         partial = [resync for resync in resyncs if resync.is_partial]
         self.defers = bool(partial)
         if new:
@@ -215,6 +216,8 @@ class Mirror:
             for resync in partial:
                 await in_thread(resync.complete)
             await self._finish(volumes[ROOT], new.values(), [])
+        for resync in resyncs:
+            await in_thread(resync.pass_on_provenance)
         checkpoints_later = not (partial or progress.whole) and any(resync.is_scattered for resync in resyncs)
         if new:
             if not checkpoints_later:
@@ -222,11 +225,35 @@ class Mirror:
             for volume in new.values():
                 await in_thread(self._sync_point, volume)
             self._report("compared the rest of a former primary replica" if partial else "finished a replica resync")
-        self._equal, self.defers = set(volumes.values()), False
+        self._equal, self.defers = set(volumes.values()), any(map(self._has_other_provenance, volumes.values()))
         if checkpoints_later:
             self._changed()
             with contextlib.suppress(OSError):  # The replica has been told of a fault.
                 await in_thread(self._group.checkpoint)
+        for volume in filter(self._has_other_provenance, volumes.values()):
+            self._changed()
+            await self._verify(volume)
+        self.defers, self.has_verified = False, True
+
+    def _has_other_provenance(self, volume: Volume) -> bool:
+        return self._links[volume].provenance != volume.damage.provenance
+
+    async def _verify(self, volume: Volume) -> None:
+        """Scrub a volume, so that the replicas with the best provenance repair the others, and then mark all alike."""
+        pacer, region = Pacer(self._limit), 0
+        links = [link for link in self._group.links(volume) if link.identical]
+        while True:
+            links = [link for link in links if not link.is_broken]
+            best = Provenance(min([volume.damage.provenance, *(link.provenance for link in links)]))
+            with contextlib.suppress(OSError):  # The fault of another replica must not cost this secondary.
+                walk = walk_volume(self._group, volume, links, region)
+                while step := await in_thread(next, walk, None):
+                    region = step[0]
+                    await in_thread(pacer.rest, step[1], yields=True)
+                await in_thread(mark_all, self._group, volume, links, best)
+                log.info("compared unverified data with another replica", **self._fields, checksums=best.name.lower())
+                return
+            await asyncio.sleep(_OPEN_S)
 
     async def _finish(self, root: Volume, new: Iterable[Volume], partial: list[VolumeResync]) -> None:
         message = wire.Finish(list(self._group.volumes), is_partial=bool(partial))

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from typing import Final
 
 from plasmacloud.base.logging import get_logger
-from plasmacloud.vmc.model.bad_blocks import DOUBTFUL, BadBlocks, BadRange, Resolution
+from plasmacloud.vmc.model.bad_blocks import DOUBTFUL, UNVERIFIED, BadBlocks, BadRange, Resolution
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.live_restores import ARRIVALS
 from plasmacloud.vmc.model.scrubs import DataDamage
@@ -16,6 +16,8 @@ from plasmacloud.vmc.storage.builtin.engine.link import Link
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.engine.volume_repair import read_local, read_secondaries
 from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS
+from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
+from plasmacloud.vmc.storage.builtin.replication.verification import mark_all
 from plasmacloud.vmc.storage.builtin.scrub.disk_scrub import close_if_unused
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, joined
 from plasmacloud.vmc.storage.shared.images.protocol import DiskNotHere, ImageRefused
@@ -44,11 +46,21 @@ async def examine(disk: Disk, copies: Copies, choice: Resolution | None) -> tupl
             await in_thread(group.flush_and_wait, volume)
             log.warning("an operator has resolved bad blocks", file=str(volume.path), action=choice.action)
         ranges += await in_thread(_ranges, name, volume)
+        whole = BadRange(disk=name, offset=0, length=volume.size_bytes, state=UNVERIFIED)
+        if volume.damage.provenance and choice and choice.covers(whole):
+            await in_thread(
+                mark_all, group, volume, check_connected(disk, copies, volume).values(), Provenance.ORIGINAL
+            )
+            log.warning("an operator has accepted unverified data", file=str(volume.path))
+        elif volume.damage.provenance:
+            ranges.append(whole)
     lost = await in_thread(_resolve_lost, arrivals, choice) if (arrivals := disk.replica.arrivals) else ([], 0)
     ranges, resolved = ranges + lost[0], resolved + lost[1]
     await close_if_unused(disk)
     report = BadBlocks(
-        ranges=sorted(ranges, key=lambda each: (each.state == DOUBTFUL, each.disk, each.offset))[:_MAX_LISTED],
+        ranges=sorted(
+            ranges, key=lambda each: (each.state != UNVERIFIED, each.state == DOUBTFUL, each.disk, each.offset)
+        )[:_MAX_LISTED],
         servers=copies.complete,
         bad=sum(len(volume.damage.blocks) for volume in volumes.values()) + sum(map(_blocks_in, lost[0])),
         doubtful=sum(len(volume.damage.doubts) for volume in volumes.values()),

@@ -27,6 +27,11 @@ async def count_secondaries(disk: Disk, volume: str) -> int:
     return len(_identical_links(disk, find_volume(disk, volume)))
 
 
+async def is_unverified(disk: Disk, name: str) -> bool:
+    volume = find_volume(disk, name)
+    return bool(volume.damage.provenance)
+
+
 async def discard_invalid_checksums(disk: Disk, volume: str) -> None:
     """Discard the checksums that release 0.2.0 has made invalid. The caller holds the lock of the disk's handle."""
     find_volume(disk, volume)

@@ -20,7 +20,7 @@ from plasmacloud.vmc.storage.builtin.scrub.bad_blocks import check_connected
 from plasmacloud.vmc.storage.builtin.scrub.disk_scrub import find_volume
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint
-from plasmacloud.vmc.storage.shared.images.protocol import Answer, OfferReplica
+from plasmacloud.vmc.storage.shared.images.protocol import Answer, ImageRefused, OfferReplica
 from plasmacloud.vmc.storage.shared.images.session import Session
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
@@ -64,6 +64,7 @@ class Offers:
 
 async def use_offer(disk: DiskHandle, copies: Copies, server: str, session: Session) -> None:
     """Ask the offering server for each chunk that this primary needs. Raises `ImageRefused` and ``OSError``."""
+    await disk.run(_check_verified, server)
     for volume in disk.volumes():
         for chunk in await disk.run(_wanted, volume, server):
             await session.respond(Answer(wanted=(volume, chunk)))
@@ -76,6 +77,14 @@ async def _read(disk: Disk, name: str, chunk: int) -> ChunkCopy:
         copy = await in_thread(read_local, find_volume(disk, name), chunk)
         return msgspec.structs.replace(copy, has_flushed=disk.replica_state().condition is Condition.SOUND)
     return ChunkCopy([])
+
+
+async def _check_verified(disk: Disk, server: str) -> None:
+    """Refuse the offer of a replica that must first verify the disk in a resync. It is then kept."""
+    for volume in disk.replica.files.group.volumes.values():
+        await in_thread(volume.file)
+    if (verified_by := disk.replica_state().verified_by) is not None and server not in verified_by:
+        raise ImageRefused(f"the replica on {server} has yet to verify data whose checksums were lost")
 
 
 async def _wanted(disk: Disk, name: str, server: str) -> list[int]:

@@ -22,6 +22,7 @@ from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.base.units import format_size
 from plasmacloud.base.waiting import until_tick_s
 from plasmacloud.client import Client, ClientError
+from plasmacloud.vmc.model.bad_blocks import UNVERIFIED_ADVICE
 from plasmacloud.vmc.model.records import COPIES, decode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.model.scrubs import (
@@ -259,6 +260,8 @@ class Scrubber:
             try:
                 if (await self._walk(subject, self._volume_steps(subject, region), run)).secondaries < wanted:
                     _skip(run, subject, "a secondary replica is not connected")
+                if (disk := self._disks.get(subject.name)) and await disk.run(disk_scrub.is_unverified, subject.volume):
+                    _skip(run, subject, UNVERIFIED_ADVICE)
                 return
             except (OSError, ImageRefused) as error:
                 if self._state.region > region:

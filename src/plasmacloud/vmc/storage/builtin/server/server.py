@@ -36,7 +36,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import Commit, Condition, P
 from plasmacloud.vmc.storage.builtin.decisions.steps import is_surplus, judged, next_step
 from plasmacloud.vmc.storage.builtin.decisions.volume_steps import clear_finished_rollback
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
-from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle, read_states
+from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle, name_witnesses, read_states
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.drives.manager import DriveManager
 from plasmacloud.vmc.storage.builtin.drives.usage import UsageMeter
@@ -162,6 +162,7 @@ class PoolServer:
         self._view = PlacementView()
         self._placement = self._view.update({}, ())
         self._unclaimed: dict[str, dict[str, int]] = {}  # by disk: the volumes that have no metadata
+        self._witnessed: dict[str, str] = {}  # by disk: the incarnation that was told its in-sync replicas
         self._changed_keys: set[str] = set()
         self._unread_keys: set[str] = set()  # the changes that the placement does not include yet
         self._own_vms: set[str] = set()  # the VMs for which `_concerns` holds
@@ -328,6 +329,7 @@ class PoolServer:
             ):
                 self._disk_set.remove(name)
                 self._quarantine.forget(name)
+                self._witnessed.pop(name, None)
                 self._monitor.forget(name)
 
     def _concerns(self, vm: Vm) -> bool:
@@ -461,6 +463,10 @@ class PoolServer:
         is_member = copies is not None and self._server in members(copies)
         if copies is not None and not is_member and self._server not in copies.holders and not replica.epoch:
             return next_step(vm, state, replica, view)
+        if copies is not None and self._witnessed.get(disk.name) != disk.incarnation:
+            self._witnessed[disk.name] = disk.incarnation
+            if self._server in copies.complete and copies.store_id in (0, view.store_id) and not copies.awaited:
+                disk.post(name_witnesses, copies)
         wanted = self._placement.wanted(vm.name)
         serves = copies is not None and copies.server == self._server
         is_short = copies is not None and len(copies.complete) < wanted

@@ -19,6 +19,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
+from plasmacloud.vmc.model.bad_blocks import UNVERIFIED_ADVICE
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.moment import VolumeView
 from plasmacloud.vmc.storage.builtin.engine.pacing import yield_to_guests
@@ -146,6 +147,8 @@ class Sender:
         with self._group.lock:
             self._check()
             common = {name: self._common_checkpoint(name) for name in self._volumes}  # This opens the change logs.
+            if any(volume.provenance for volume in self._volumes.values()):  # The standby may have the intact data.
+                raise OSError(errno.EBADMSG, f"the disk is not sent: {UNVERIFIED_ADVICE}")
             recent = {name: volume.changes.recent for name, volume in self._volumes.items() if volume.changes}
             lists = {name: each for name in recent if (each := recent[name].begin_round(point, committed))}
             catch_up = {

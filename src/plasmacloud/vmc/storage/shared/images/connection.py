@@ -175,6 +175,7 @@ class RemoteVolumes:
         self.checkpoint, self.quiesced = opened.checkpoint, quiesced
         self.bytes_read = 0
         self.damaged, self.verifies = frozenset(opened.damaged), opened.verifies
+        self.unverified = opened.unverified
         self.skips_bad = False
         """Whether `read` and `read_many` return zeros for bad blocks, and note them in `bad_ranges`."""
         self.bad_ranges: dict[str, list[Extent]] = {}

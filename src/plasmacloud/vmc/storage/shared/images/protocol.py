@@ -359,6 +359,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     batches: bool = False  # it also accepts `ListExtents.within` and `ReadRange.further`
     verifies: bool = False  # it also accepts `ListExtents.bad`, `Narrow.kept`, and half digests in `ReadRange.known`
     damaged: tuple[str, ...] = ()  # the open volumes that are known to have lost data
+    unverified: tuple[str, ...] = ()  # those with checksums that were derived from their data
     omitted: tuple[int, ...] = ()  # see `ReadRange`
     bad_blocks: BadBlocks | None = None
     originals: dict[int, bytes] = {}

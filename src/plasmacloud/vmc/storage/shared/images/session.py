@@ -37,6 +37,7 @@ class LiveSource(Protocol):
     """What the view of a disk in a built-in pool offers beyond a `VolumeSource`."""
 
     damaged: frozenset[str]
+    unverified: frozenset[str]
 
     async def extents(self, volume: str, *, changed: bool = False, within: Extent | None = None) -> list[Extent]: ...
     async def read_many(self, volume: str, ranges: Sequence[Extent]) -> bytes: ...
@@ -111,6 +112,7 @@ class Session:
         if live is not None:
             damaged = tuple(sorted(live.damaged))
             opened = msgspec.structs.replace(opened, narrows=True, batches=True, verifies=True, damaged=damaged)
+            opened = msgspec.structs.replace(opened, unverified=tuple(sorted(live.unverified)))
         await self.respond(opened)
         while True:
             request = await self.receive(ListExtents | ReadRange | Narrow, _READER_IDLE_S)

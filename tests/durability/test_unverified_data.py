@@ -1,0 +1,124 @@
+"""Data whose checksums were derived never replaces verified data, whichever replica returns first."""
+
+import asyncio
+import contextlib
+
+import pytest
+from disk_rig import SIZE, DiskServer, open_files
+from msgspec.structs import replace
+from replica_rig import BLOCK, DATA, checksum, flip, write
+
+from plasmacloud.vmc.model.bad_blocks import UNVERIFIED, Resolution
+from plasmacloud.vmc.model.storage_records import Copies
+from plasmacloud.vmc.storage.builtin.decisions.state import DeriveChecksums, Detach
+from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
+from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
+from plasmacloud.vmc.storage.builtin.scrub import bad_blocks, offers
+from plasmacloud.vmc.storage.builtin.sites.sender import Sender
+from plasmacloud.vmc.storage.shared.images import rounds
+from plasmacloud.vmc.storage.shared.images.protocol import BadBlock, ImageRefused
+from support.memory_store import asynchronous
+from support.wait import wait_until_async
+
+OLD, NEW = DATA[: 2 * BLOCK], DATA[2 * BLOCK : 3 * BLOCK]
+RECORD = Copies(vm="web", uuid="01234567", pool="default", epoch=1, server="a", history=(("mark", 1),))
+IN_SYNC = replace(RECORD, replica="b", in_sync=True)
+
+
+@contextlib.asynccontextmanager
+async def after_the_loss(directory, record, *, keeps_log=False, mask=1):
+    """Yield a primary that has derived checksums from a damaged first block, and the intact replica ``b``."""
+    for name in "ba":
+        files = open_files(directory / name)
+        volume = files.create("", SIZE)
+        assert not write(files.group, 0, OLD)
+        checksum(volume)
+        volume.begin_checkpoint(7, pinned=False)()
+        files.write_history(RECORD, crcs="kept", shared=True)
+        files.group.close()
+    volume.checksums.path.unlink()
+    if not keeps_log:
+        volume.path.with_suffix(".changes").unlink()
+    flip(volume.path, 0, mask)
+    async with DiskServer(directory / "a") as primary, DiskServer(directory / "b") as intact:
+        primary.files.name_witnesses(record)
+        assert not primary.files.open_volumes()
+        await primary.do(DeriveChecksums())
+        await primary.serve()
+        yield primary, intact
+
+
+async def compare(primary, secondary, epoch=1):
+    await primary.replicate_to(secondary, epoch)
+    await wait_until_async(lambda: primary.disk.replica.mirrors[secondary.name].has_verified)
+
+
+def contents(*servers):
+    return {server.path.read_bytes()[: 2 * BLOCK] for server in servers}
+
+
+def marks(*servers):
+    return {server.files.group.volumes[""].checksums.file.header().provenance for server in servers}
+
+
+@pytest.mark.parametrize("has_copy", [False, True], ids=["alone", "after a full copy"])
+@pytest.mark.parametrize("proof", ["witness", "change log"])
+@asynchronous
+async def test_a_late_replica_repairs_all_others_and_keeps_the_later_writes(tmp_path, proof, has_copy):
+    loss = after_the_loss(tmp_path, IN_SYNC if proof == "witness" else RECORD, keeps_log=proof != "witness", mask=255)
+    async with loss as (primary, intact), DiskServer(tmp_path / "c") as new:
+        at = BLOCK if proof == "witness" else SIZE - BLOCK
+        assert not write(primary.files.group, at, NEW)
+        if has_copy:
+            await compare(primary, new)
+            assert marks(primary, new) == {Provenance.DERIVED}
+        await compare(primary, intact, 2)
+        servers = (primary, intact, new)[: 2 + has_copy]
+        assert contents(*servers) == {OLD[:BLOCK] + (NEW if at == BLOCK else OLD[BLOCK:])}
+        assert {server.path.read_bytes()[at : at + BLOCK] for server in servers} == {NEW}
+        assert marks(*servers) == {Provenance.ORIGINAL}
+
+
+@pytest.mark.parametrize("doubt", ["outdated", "read since"])
+@asynchronous
+async def test_both_versions_of_a_flipped_block_are_kept_if_either_may_be_current(tmp_path, doubt):
+    async with after_the_loss(tmp_path, RECORD if doubt == "outdated" else IN_SYNC) as (primary, intact):
+        if doubt == "read since":
+            async with primary.client() as guest:
+                await guest.read(0)
+        await compare(primary, intact)
+        assert contents(intact) == {OLD} != contents(primary)
+        for server in (primary, intact):
+            with pytest.raises(BadBlock):
+                await asyncio.to_thread(server.files.group.volumes[""].read, 0, BLOCK)
+
+
+@asynchronous
+async def test_an_outdated_replica_does_not_undo_a_write_and_inherits_the_doubt_about_it(tmp_path):
+    async with after_the_loss(tmp_path, RECORD, mask=255) as (primary, outdated):
+        before = contents(primary)
+        await compare(primary, outdated)
+        assert (contents(primary, outdated), marks(primary, outdated)) == (before, {Provenance.MIXED})
+        await primary.do(Detach("b"))
+        await offers._check_verified(primary.disk, "b")
+
+
+@asynchronous
+async def test_unverified_data_is_reported_and_held_back_until_an_operator_accepts_it(tmp_path):
+    async with after_the_loss(tmp_path, RECORD) as (primary, _):
+        group = primary.files.group
+        with pytest.raises(ImageRefused, match="has yet to verify"):
+            await offers._check_verified(primary.disk, "b")
+        with pytest.raises(OSError, match="its checksums were lost"):
+            Sender(group, [""]).call(rounds.Begin())
+        source = MomentSource.of(group.capture([""], "", 0))
+        assert source.unverified == {""}
+        await source.aclose()
+
+        primary.disk.replica.committed(None, RECORD)
+        for choice in (None, Resolution(action="zero"), Resolution(action="accept", offset=0)):
+            report, _ = await bad_blocks.examine(primary.disk, RECORD, choice)
+            assert [each.state for each in report.ranges] == [UNVERIFIED]
+        report, _ = await bad_blocks.examine(primary.disk, RECORD, Resolution(action="accept"))
+        assert (report.ranges, marks(primary)) == ([], {Provenance.ORIGINAL})
+        await offers._check_verified(primary.disk, "b")
