@@ -19,7 +19,9 @@ from plasmacloud.sim.cloud.images import Images
 from plasmacloud.sim.cloud.storage import StorageServer
 from plasmacloud.sim.cloud.storage_steps import choose_server, duration_s
 from plasmacloud.sim.kernel import Kernel, Machine, Process
+from plasmacloud.vmc.model.bad_blocks import UNVERIFIED, Resolution
 from plasmacloud.vmc.model.records import COPIES
+from plasmacloud.vmc.service.bad_blocks import ask_primary
 from plasmacloud.vmc.service.requests.pool_requests import scrub_pool
 from plasmacloud.vmc.storage.builtin.settings import DriveSetting, PoolSettings
 
@@ -338,8 +340,21 @@ class ServerCloud(Cloud):
         await self._expect("disk-usable", self._waiting_guest)
         await self._await_redundancy()  # The flush may have revealed a broken link.
         await self._expect("replicas-equal", lambda: self._waiting_guest() or storage_steps.differing_replicas(self))
+        await self._accept_unverified_data()
         for guest in self.guests():
             guest.is_quiet = False
+
+    async def _accept_unverified_data(self) -> None:
+        """Act as the operator whom backups and second sites await, if no replica could verify derived checksums."""
+        if not self.kernel.trace.counts.get("checksums-derived"):
+            return
+        await asyncio.sleep(_OPERATION_S)
+        for _, oracle, _ in list(storage_steps.replicas(self)):
+            with contextlib.suppress(PlasmaError):
+                if any(it.state == UNVERIFIED for it in (await ask_primary(self._client, oracle.name, None)).ranges):
+                    self.note("unverified-data-accepted")
+                    oracle.abandoned |= oracle.damaged
+                    await ask_primary(self._client, oracle.name, None, Resolution(action="accept"))
 
     def _waiting_guest(self) -> str:
         """Let each guest read its whole disk and do nothing else. Describe one that has not finished."""
