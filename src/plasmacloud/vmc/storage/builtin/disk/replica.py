@@ -337,6 +337,8 @@ class Replica:
             case SaveHistory(record):
                 return in_thread(self.files.write_history, record)
             case DeriveChecksums():
+                for mirror in self.mirrors.values():  # A resync decides at its start whether the data is unverified.
+                    mirror.break_off("the primary has lost checksums")
                 return in_thread(self.files.derive_checksums)
             case OpenIncoming():
                 return self._open_incoming(step)

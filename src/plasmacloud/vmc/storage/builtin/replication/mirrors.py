@@ -252,7 +252,10 @@ class Mirror:
                     await in_thread(pacer.rest, step[1], yields=True)
                 await in_thread(mark_all, self._group, volume, links, best)
                 log.info("compared unverified data with another replica", **self._fields, checksums=best.name.lower())
-                return
+                identical = [link for link in self._group.links(volume) if link.identical and not link.is_broken]
+                if all(link in links or link.provenance == best for link in identical):
+                    return
+                links, region = identical, 0  # Another replica has joined meanwhile, and may have copied damage.
             await asyncio.sleep(_OPEN_S)
 
     async def _finish(self, root: Volume, new: Iterable[Volume], partial: list[VolumeResync]) -> None:

@@ -260,7 +260,8 @@ class Scrubber:
             try:
                 if (await self._walk(subject, self._volume_steps(subject, region), run)).secondaries < wanted:
                     _skip(run, subject, "a secondary replica is not connected")
-                if (disk := self._disks.get(subject.name)) and await disk.run(disk_scrub.is_unverified, subject.volume):
+                disk = self._disks.get(subject.name)
+                if disk is not None and await disk.run(disk_scrub.is_unverified, subject.volume):
                     _skip(run, subject, UNVERIFIED_ADVICE)
                 return
             except (OSError, ImageRefused) as error:
