@@ -2,11 +2,13 @@
 
 The operator names the old and the new address of every machine. Replacing the configuration file commits the move, and
 keeps these pairs: the store member dials its peers by them, and the cluster role records the machine's address once
-there is a quorum. So the command waits for no other machine, and repeating it completes an interrupted move.
+there is a quorum. So the store machines do not wait for each other, and repeating the command completes an interrupted
+move.
 """
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Final
 from urllib.parse import urlsplit
 
 from msgspec.structs import replace
@@ -16,6 +18,7 @@ from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.base.moved_hosts import combined, moved, parse_moves
 from plasmacloud.base.tls import ClientTls
+from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client
 from plasmacloud.cluster.address_edit import with_addresses
 from plasmacloud.cluster.certificate_renewal import add_hosts
@@ -30,6 +33,9 @@ from plasmacloud.cluster.supervisor.keeper_view import ask_keeper
 from plasmacloud.cluster.supervisor.readiness import ANSWER_S
 from plasmacloud.operations.maintenance.address_roles import ConfiguredRoles, ReadServer, check_new_config
 from plasmacloud.operations.maintenance.machine import NotNow
+
+_SIGNER_S: Final = 90.0
+"""How long machines that have just moved may take to form a quorum and to register."""
 
 
 def after_move(old: MachineConfig, moves: Mapping[str, str], known: set[str]) -> MachineConfig:
@@ -78,7 +84,7 @@ async def move_machine(
     check_new_config(config, text, new, read)
     if new != old:
         await _check_stopped(ConfiguredRoles(old, roles))
-    await _extend_certificate(new, moves)
+    await _extend_certificate(new, moves, say)
     write_machine(config, text)
     say(f"updated {config}")
     for file in files:
@@ -105,21 +111,26 @@ async def _check_stopped(roles: ConfiguredRoles) -> None:
             )
 
 
-async def _extend_certificate(machine: MachineConfig, moves: Mapping[str, str]) -> None:
-    """Add the new addresses to the certificate. Only a machine without the CA key needs the store for that."""
+async def _extend_certificate(machine: MachineConfig, moves: Mapping[str, str], say: Callable[[str], None]) -> None:
+    """Add the new addresses to the certificate. Without the CA key, wait for a machine that has it and has moved."""
     if machine.tls is None:
-        return
+        return None
     endpoints = ",".join(moved(each, moves) for each in read_endpoints(machine.endpoints_file) or machine.endpoints)
-    try:
-        async with Client(endpoints, tls=ClientTls(machine.tls)) as client:
-            await add_hosts(client, Path(machine.pki), machine.name, list(machine.addresses.values()))
-    except ConfigError:
-        raise
-    except PlasmaError as error:
-        raise NotNow(
-            f"{machine.name} does not have the CA key, and no other machine has signed its new addresses: {error}",
-            hint="first move the machines with the store role, then repeat the command here",
-        ) from None
+    problem = ""
+    async with Client(endpoints, tls=ClientTls(machine.tls)) as client:
+        async for _ in Polling(_SIGNER_S, 1.0):
+            try:
+                return await add_hosts(client, Path(machine.pki), machine.name, list(machine.addresses.values()))
+            except ConfigError:
+                raise
+            except PlasmaError as error:
+                if not problem:
+                    say("waiting for a machine with the CA key to sign the new addresses")
+                problem = str(error)
+    raise NotNow(
+        f"{machine.name} does not have the CA key, and no other machine has signed its new addresses: {problem}",
+        hint="first move the machines with the store role, then repeat the command here",
+    )
 
 
 def _moved_url(url: str, moves: Mapping[str, str]) -> str:

@@ -162,7 +162,8 @@ async def _move_cluster(rig: ClusterRig, links: ExtraLinks) -> None:
             new = moves[renumbered.get((host, link), links.address(host, link))] = f"10.78.{link}.{number}"
             rig.machines.run_in_network(host, f"ip address flush dev eth{link}; ip address add {new}/24 dev eth{link}")
         rig.server(host).start()
-    status, _ = await rig.run("h1", "cluster", "set-address", "--address", moves[_NEW_ADDRESSES[0]])
+    own = ("--address=10.78.0.1", "--second-address=10.78.1.1", "--storage-address=10.78.2.1")
+    status, _ = await rig.run("h1", "cluster", "set-address", *own)
     rig.observe("cluster-moved", f"set-address for one machine exits with {status}", ok=status == ExitCode.NOT_EXECUTED)
     for host in NAMES:
         await rig.plasma(host, "cluster", "set-address", *(f"--moved={old}={new}" for old, new in moves.items()))
