@@ -84,8 +84,8 @@ def problems_of(where: Page | Locator, name: str) -> list[str]:
     root = where.locator("html") if isinstance(where, Page) else where
     page, found = root.page, []
     page.evaluate(AXE.read_text())
-    checked = [(390, "dark"), (1440, "light")]
-    for width, scheme in [(1440, "dark"), (390, "light")] * bool(SCREENSHOTS) + checked:
+    checked = [(390, "dark"), (1280, "light")]
+    for width, scheme in [(1280, "dark"), (390, "light")] * bool(SCREENSHOTS) + checked:
         page.set_viewport_size({"width": width, "height": 900})
         page.emulate_media(color_scheme=scheme, reduced_motion="reduce")
         if (width, scheme) in checked:

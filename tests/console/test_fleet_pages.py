@@ -3,7 +3,7 @@
 import re
 
 from msgspec.structs import replace
-from project_scenes import seen_by, two_projects
+from project_scenes import DIRECTORY, seen_by, two_projects
 from stories import Story
 
 from plasmacloud.base.store_keys import IMAGES
@@ -108,3 +108,33 @@ def test_deletion_protection_disables_only_the_buttons_that_the_api_would_refuse
 
     assert disabled("db@shop") == ["vm delete", "vm snapshot rollback"]
     assert disabled("web@shop") == []
+
+
+def test_a_machine_that_only_stores_has_a_page_and_its_drives_are_on_the_storage_page():
+    story = Story()
+    drives = (
+        DriveStatus(path="/ssd", free_bytes=1 << 30, total_bytes=4 << 30),
+        DriveStatus(path="/hdd", problem="EIO"),
+    )
+    server = DiskServer(name="s1", pool="default", address="", host="nas", drives=drives)
+    story.cluster.put(f"{records.SERVERS}default/s1", server)
+    scene = seen_by(story, "root")
+    assert re.search("/hdd.*failed.*EIO.*/ssd.*75% of 4", draw("/storage", scene).parts["drives"])
+    assert re.search('href="/hosts/nas".*/hdd: failed', draw("/hosts", scene).parts["machines"])
+    assert 'data-form="pool drive drain"' in draw("/hosts/nas", scene).parts["machine"]
+    assert draw("/hosts/absent", scene) is None
+
+
+def test_only_a_stopping_vm_offers_to_power_it_off():
+    story = Story()
+    story.run(web=1)
+    assert "Power off" not in draw("/vms/web", seen_by(story, "root")).parts["actions"]
+    story.cluster.order("web", running=False)
+    story.cluster.decide()
+    assert "Power off" in draw("/vms/web", seen_by(story, "root")).parts["actions"]
+
+
+def test_a_viewer_of_the_only_project_is_not_offered_the_graph_of_the_pools():
+    directory = replace(DIRECTORY, projects={"default": DIRECTORY.projects["default"]})
+    assert "usage" in draw("/storage", seen_by(Story(), "root", directory)).parts
+    assert "usage" not in draw("/storage", seen_by(Story(), "wall", directory)).parts

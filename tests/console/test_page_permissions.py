@@ -62,6 +62,7 @@ def assert_needs(permission, is_shown):
         ("root", "/vms/web@shop/backups", "data-may-hold", f"backup.delete {WHOLE_CLUSTER}"),
         ("owner", "/vms/web@shop/cloud-init", "vm-cloud-init", "vm.read-cloud-init web@shop"),
         ("root", "/backups", "/mnt/nas", f"cluster.admin {WHOLE_CLUSTER}"),
+        ("owner", "/objects", "Create bucket", "s3.admin @shop"),
         ("owner", "/projects", "oncall", "iam.bind @shop"),
         ("auditor", "/projects", "oncall", f"iam.read {WHOLE_CLUSTER}"),
     ],

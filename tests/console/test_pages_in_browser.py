@@ -85,7 +85,7 @@ def test_every_page_fits_the_window_and_has_enough_contrast_and_one_heading(
     for path in (*(each.path for each in SECTIONS), "/hosts/h1", "/vms/db1", *incidents):
         show(tab, scene_file(tmp_path, scene, path))
         assert tab.evaluate("document.querySelectorAll('h1:not(#silence h1)').length") == 1, path
-        for width in (390, 1440):
+        for width in (390, 1280):
             tab.set_viewport_size({"width": width, "height": 900})
             assert tab.evaluate("document.documentElement.scrollWidth") <= width, path
         for scheme in ("dark", "light"):

@@ -202,6 +202,17 @@ async def test_running_tasks_and_evacuated_vms_leave_out_a_vm_that_the_user_may_
 
 
 @with_cloud
+async def test_bringing_vms_back_needs_the_permission_to_migrate_each(cloud):
+    await cloud.ok("root", "PUT", f"{WEB}?wait=50s", VM)
+    path = f"/v1/hosts/{(await read_inventory(cloud.client)).vms['web@shop'].owner.host}/undrain?bring_back=true"
+    with mock.patch.object(host_routes, "read_evacuated_vms", return_value=["web@shop", "gone"]):
+        with denied("vm.migrate web@shop"):
+            assert (await cloud.send("root", "POST", path)).status_code == 403
+        requested, refused = (await cloud.ok("root", "POST", path))["remarks"]
+    assert (requested, "gone does not return" in refused) == ("Migrations back were requested for web@shop", True)
+
+
+@with_cloud
 async def test_the_reply_to_a_change_of_a_host_leaves_out_a_vm_that_the_user_may_not_read(cloud):
     await cloud.ok("root", "PUT", f"{WEB}?wait=50s", VM)
     path = f"/v1/hosts/{(await read_inventory(cloud.client)).vms['web@shop'].owner.host}"

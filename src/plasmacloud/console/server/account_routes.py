@@ -7,7 +7,7 @@ from litestar import Response, get, post
 
 from plasmacloud.base.problems import INVALID, NOT_FOUND, Problem
 from plasmacloud.common.audit.requests import mark_recorded
-from plasmacloud.common.http_api.guard import IDENTIFIED, caller_of
+from plasmacloud.common.http_api.guard import IDENTIFIED, caller_of, needs
 from plasmacloud.console.server.browser_sessions import no_cookies
 from plasmacloud.console.server.error_pages import sentence_of
 from plasmacloud.console.server.responses import AnyRequest, html
@@ -59,7 +59,7 @@ async def change_password(request: AnyRequest, identities: IdentityService) -> R
     except Problem as problem:
         return await _show(request, identities, problem)
     cookies = no_cookies(secure=request.scope["scheme"] == "https")
-    return Response("", status_code=303, headers={"Location": "/login"}, cookies=cookies)
+    return Response("", status_code=303, headers={"Location": "/login?changed=true"}, cookies=cookies)
 
 
 @post(f"{ACCOUNT}/totp", status_code=200, opt=IDENTIFIED)
@@ -97,4 +97,17 @@ async def disable_second_factor(request: AnyRequest, identities: IdentityService
     return Response("", status_code=303, headers={"Location": ACCOUNT})
 
 
-ACCOUNT_ROUTES: Final = (show_account, change_password, begin_enrolment, confirm_enrolment, disable_second_factor)
+@get("/second-factors", opt=needs("iam.read"))
+async def list_second_factors(request: AnyRequest, identities: IdentityService) -> list[str]:
+    """Return the names of the users who have a second factor."""
+    return [user["name"] for user in await _call(request, identities, "GET", "/v1/users") if user["second_factor"]]
+
+
+ACCOUNT_ROUTES: Final = (
+    list_second_factors,
+    show_account,
+    change_password,
+    begin_enrolment,
+    confirm_enrolment,
+    disable_second_factor,
+)

@@ -11,6 +11,7 @@ from plasmacloud.common.http_api.problems import MEDIA_TYPE
 from plasmacloud.console.server.account_routes import ACCOUNT_ROUTES, read_form
 from plasmacloud.console.server.browser_sessions import (
     REFRESH,
+    WALL,
     cookies_of,
     is_our_page,
     login_cookies,
@@ -40,9 +41,15 @@ def _check_ours(request: AnyRequest) -> None:
 
 
 @get(["/login", "/wall"], opt=OPEN, sync_to_thread=False)
-def show_sign_in(verifier: Verifier | None, to: str = "/") -> Response[str]:
+def show_sign_in(request: AnyRequest, verifier: Verifier | None, to: str = "/", changed: bool = False) -> Response[str]:
     """Show the sign-in form. Sign-in links and wall displays add `#TOKEN`, which browsers never send."""
-    return html(sign_in_page(own_path(to), providers=providers_of(verifier)))
+    notice = "Your password was changed, and all your sessions have ended. Sign in with the new one." * changed
+    if verifier is not None and (token := cookies_of(request.scope["headers"]).get(WALL)):
+        try:
+            verifier.identify(token)
+        except (TokenRefused, Stale) as refused:
+            notice = f"The link of this wall display no longer works: {refused}. Open a new link, or sign in."
+    return html(sign_in_page(own_path(to), providers=providers_of(verifier), notice=notice))
 
 
 @post("/session", status_code=303, opt=OPEN)

@@ -4,6 +4,7 @@ from typing import Final
 
 from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.console.web import components, viewers
+from plasmacloud.console.web.forms.catalog import button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.flaredb.health import MetricsHealth, judge_metrics, region_rows
@@ -88,6 +89,7 @@ def _level(health: ObjectHealth | MetricsHealth, *, used: bool) -> Level:
 def _bucket_browser(scene: PageContext) -> Markup:
     """Render the frame that ``buckets.js`` fills in."""
     upload = [
+        el("button", "New folder", type="button", data_part="new-folder", hidden=True),
         el("button", "Upload files", type="button", data_part="upload", hidden=True),
         el("input", type="file", multiple=True, data_part="chooser", hidden=True),
     ]
@@ -100,9 +102,12 @@ def _bucket_browser(scene: PageContext) -> Markup:
         hidden=True,
     )
     path = el("nav", aria_label="Folder", data_part="path")
+    label = "Find by the beginning of the name"
+    find = el("input", type="search", placeholder=label, aria_label=label, autocapitalize="off", data_part="find")
+    buttons = [_create_bucket_button(scene), upload if scene.projects("s3.write") else None]
     return el(
         "section",
-        el("div", el("h2", "Buckets"), path, upload if scene.projects("s3.write") else None, class_="toolbar"),
+        el("div", el("h2", "Buckets"), path, find, buttons, class_="toolbar"),
         el("p", role="status", data_part="status", class_="soft"),
         key_form,
         el("ul", data_part="uploads"),
@@ -111,6 +116,17 @@ def _bucket_browser(scene: PageContext) -> Markup:
         None if scene.reads_only else _link_dialog(),
         class_="buckets",
     )
+
+
+def _create_bucket_button(scene: PageContext) -> Markup | None:
+    """Render the administrators' form or else a button that uses S3, where only the name can select a project."""
+    if not (projects := scene.projects("s3.admin")):
+        return None
+    if scene.directory is not None and (form := button(scene, "s3 bucket create")):
+        return el("span", form, data_part="create")
+    rule = "Use 3 to 63 lower-case letters, digits, dots and hyphens. The name is unique in the cluster."
+    rule += f" To choose its project, begin it with that name, as in {projects[-1]}-data." if len(projects) > 1 else ""
+    return el("button", "Create bucket", type="button", data_part="create", data_help=rule)
 
 
 def _link_dialog() -> Markup:

@@ -5,6 +5,7 @@ from plasmacloud.base.units import counted
 from plasmacloud.console.web import components, viewers
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
+from plasmacloud.console.web.machine_page import machine_page, other_machines
 from plasmacloud.console.web.machine_panels import drives_panel, machine_facts, roles_panel
 from plasmacloud.console.web.overview_page import incident_table
 from plasmacloud.console.web.page_context import PageContext
@@ -63,15 +64,16 @@ def hosts_page(scene: PageContext) -> Page:
                 rows,
                 "There are no hosts yet.",
             ),
+            "machines": other_machines(scene),
         },
     )
 
 
 def host_page(scene: PageContext, name: str) -> Page | None:
-    """Render a host's page, or return None if there is no such host."""
+    """Render a host's page, or return None if there is no such machine."""
     line = next((line for line in scene.overview.hosts if line.status.name == name), None)
     if line is None:
-        return None
+        return machine_page(scene, name)
     now_ns, status = scene.overview.now_ns, line.status
     level = Level.FAIL if line.may_die is None else Level.PASS if line.may_die else Level.WARN
     headline = f"{name} " + {None: f"is {status.state}", True: "is safe to lose", False: "must not die"}[line.may_die]

@@ -41,16 +41,17 @@ def identity_page(scene: PageContext) -> Page:
         title="Users",
         at="/identity",
         said=said,
+        assets=("fetched_cells.js",),
         top={
             "verdict": components.heading("Users", said),
             "tools": el("div", paging.search_box(scene, "Search users"), create, class_="tools"),
             "users": paging.paged_table(
                 scene,
                 "Users",
-                ["user", "type", "roles", "groups", components.ACTIONS],
+                ["user", "type", "roles", "groups", "second factor", components.ACTIONS],
                 users,
                 words=lambda user: _describe(directory, user),
-                row=lambda user: [*_describe(directory, user), _user_actions(scene, user)],
+                row=lambda user: [*_describe(directory, user), _second_factor(user), _user_actions(scene, user)],
                 nothing="No users.",
             ),
             "tokens": components.panel("API tokens of all users", _tokens(scene, directory.api_tokens.values())),
@@ -100,6 +101,13 @@ def _describe(directory: Directory, user: User) -> list[str]:
     )
     kind = "disabled" if user.disabled else "service account" if user.machine else "person"
     return [user.name, kind, ", ".join(roles) or "–", ", ".join(directory.groups_of(user.name)) or "–"]
+
+
+def _second_factor(user: User) -> Child:
+    """Render a cell that the browser fills in, because only the identity service can read the second factors."""
+    if user.machine or user.without_password:
+        return "–"
+    return el("span", "…", data_fetch="/second-factors", data_name=user.name)
 
 
 def _user_actions(scene: PageContext, user: User) -> Markup:

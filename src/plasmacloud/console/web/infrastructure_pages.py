@@ -4,6 +4,7 @@ from plasmacloud.base.markup import Child, el
 from plasmacloud.base.units import format_size
 from plasmacloud.console.web import components, paging, viewers
 from plasmacloud.console.web.layout import Page
+from plasmacloud.console.web.machine_panels import all_drives_panel
 from plasmacloud.console.web.overview_page import pool_table, store_table
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Level
@@ -15,7 +16,7 @@ from plasmacloud.vmc.storage.shared.disks.placement import Placement
 def storage_page(scene: PageContext) -> Page:
     """Render pools, storage servers and disks, unreplicated disks first."""
     disks = scene.snapshot.disks
-    found = sorted(disks.copies.values(), key=lambda copies: (disks.is_safe(copies), copies.vm))
+    found = sorted(disks.copies.values(), key=lambda copies: (disks.is_safe(copies), paging.natural_key(copies.vm)))
     safe = sum(map(disks.is_safe, found))
     said = f"{safe} of {len(found)} disks have {'at least ' * any(each.others for each in found)}two copies"
     said += ", or two servers" * any(server.stands_in_for for server in disks.servers.values())
@@ -57,6 +58,7 @@ def storage_page(scene: PageContext) -> Page:
                 scene.hidden.redact(servers),
                 "No server is online.",
             ),
+            "drives": all_drives_panel(scene),
             "tools": components.panel("Disks", paging.search_box(scene, "Search disks")),
             "disks": paging.paged_table(
                 scene,

@@ -11,7 +11,15 @@ from plasmacloud.identity.project_limits import ProjectError, limits_in
 from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.vmc.model.quotas import format_amount, usage_of
 
-_QUOTAS: Final = {"vms": "VMs", "cpus": "vCPUs", "memory_mib": "memory", "disk_bytes": "disks and images"}
+_QUOTAS: Final = {
+    "vms": "VMs",
+    "cpus": "vCPUs",
+    "memory_mib": "memory",
+    "disk_bytes": "disks and images",
+    "snapshot_bytes": "snapshots",
+    "bucket_bytes": "buckets",
+    "backup_bytes": "requested backups",
+}
 
 
 def projects_page(scene: PageContext) -> Page:
@@ -21,6 +29,7 @@ def projects_page(scene: PageContext) -> Page:
     return Page(
         title="Projects",
         at="/projects",
+        assets=("fetched_cells.js",),
         top={
             "verdict": components.heading("Projects", "The usage and the quota of each project."),
             "tools": el("div", paging.search_box(scene, "Search projects"), actions(create), class_="tools"),
@@ -45,11 +54,15 @@ def _row(scene: PageContext, project: str) -> list[Child]:
         return [project, str(error)]
     usage = usage_of(project, scene.snapshot.inventory, scene.snapshot.disks.copies, scene.view)
     delete = button(scene, "iam project delete", name=project) if project != DEFAULT_PROJECT else None
-    amounts = [_amount(field, getattr(usage, field), getattr(limits, field)) for field in _QUOTAS]
+    amounts = [_amount(project, field, getattr(usage, field), getattr(limits, field)) for field in _QUOTAS]
     return [project, *amounts, actions(button(scene, "quota set", name=project), delete)]
 
 
-def _amount(field: str, used: int, quota: int | None) -> Child:
+def _amount(project: str, field: str, used: int | None, quota: int | None) -> Child:
+    if used is None:  # Only the API knows it.
+        suffix = "" if quota is None else f" of {format_amount(field, quota)}"
+        cell = {"data_name": project, "data_field": field, "data_suffix": suffix, "data_limit": quota}
+        return el("span", f"…{suffix}", data_fetch="/v1/quotas", **cell)
     if quota is None:
         return format_amount(field, used)
     text = f"{format_amount(field, used)} of {format_amount(field, quota)}"

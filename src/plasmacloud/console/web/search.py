@@ -13,6 +13,7 @@ from plasmacloud.console.web.machine_panels import machine_names
 from plasmacloud.console.web.navigation import SECTIONS, refusal
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.paging import natural_key
+from plasmacloud.console.web.trash_panel import visible_trash
 from plasmacloud.console.web.vm_list_page import addresses_of
 from plasmacloud.console.web.vm_tabs import SUMMARY, TABS, open_tabs
 from plasmacloud.identity.projects import short_name
@@ -128,6 +129,8 @@ def _objects(scene: PageContext, terms: list[str]) -> Iterator[Result]:
         yield Result(label=name, note="VM", page=_path("vms", name))
     for name in _best(dict.fromkeys(machine_names(scene) if scene.sees_cluster else (), ()), terms):
         yield Result(label=name, note="machine", page=_path("hosts", name))
+    for label in _best({entry.label: () for entry in visible_trash(scene)}, terms):
+        yield Result(label=label, note="in the trash", page="/vms#trash")
 
 
 def _tabs(scene: PageContext, terms: list[str]) -> Iterator[Result]:

@@ -13,7 +13,13 @@ _SIGN_OUT: Final = el("form", el("button", "Sign out"), id="sign-out", method="p
 
 
 def sign_in_page(
-    to: str, refused: str = "", *, providers: Iterable[str] = (), name: str = "", ask_code: bool = False
+    to: str,
+    refused: str = "",
+    *,
+    providers: Iterable[str] = (),
+    name: str = "",
+    ask_code: bool = False,
+    notice: str = "",
 ) -> str:
     """Render the sign-in page. The script shows the form only if the session cannot be renewed.
 
@@ -32,7 +38,8 @@ def sign_in_page(
         el("p", el("a", f"Sign in with {each}", href=f"/session/provider/{quote(each)}?to={quote(to)}"))
         for each in providers
     )
-    return plain_document("Sign in", el("h1", "PlasmaCloud"), _alert(refused), form, *others)
+    said = el("p", notice, id="notice", role="status")
+    return plain_document("Sign in", el("h1", "PlasmaCloud"), said, _alert(refused), form, *others)
 
 
 def error_page(title: str, text: str, *, signed_in: bool, is_home: bool = False) -> str:

@@ -7,7 +7,9 @@ the VM's state, and the scripts read the current host from a part of its own.
 from typing import Final
 from urllib.parse import quote
 
-from plasmacloud.base.markup import Child, Markup, el
+from plasmacloud.base.markup import Child, Markup, el, join
+from plasmacloud.console.web.forms.catalog import button
+from plasmacloud.console.web.forms.model import YES
 from plasmacloud.console.web.layout import Parts
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.vmc.model.inventory import Vm
@@ -28,9 +30,15 @@ def vm_consoles(scene: PageContext, vm: Vm) -> Parts:
     if scene.may("vm.console", vm.name):
         has_screen = vm.spec is not None and vm.spec.screen
         consoles = el("div", _serial(vm.name), _screen(vm.name) if has_screen else None, class_="viewers")
+        consoles = consoles if has_screen else join([consoles, _screen_hint(scene, vm.name)])
     else:
         consoles = el("p", "The serial console and the screen need the operator role.", class_="soft empty")
     return {"place": el("span", id="vm-host", data_host=host_of_guest(vm), hidden=True), "console": consoles}
+
+
+def _screen_hint(scene: PageContext, name: str) -> Markup:
+    text = "The graphical screen is off. Installers and desktops need it. It takes effect at the VM's next start. "
+    return el("p", text, button(scene, "vm set", "Turn on the screen", name=name, screen=YES), class_="soft empty")
 
 
 def vm_graphs(vm: Vm) -> Markup:

@@ -11,6 +11,7 @@ from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.forms.catalog import FORMS, actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.console.web.trash_panel import trash_panel, visible_trash
 from plasmacloud.operations.health.verdict import Level, is_down
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.network_names import ip_address
@@ -53,6 +54,7 @@ def vms_page(scene: PageContext) -> Page:
         counted(len(vms), "VM"),
         [components.state(state, f"{count:,} {state}") for state, count in states.most_common()],
         components.status(Level.WARN, f"{at_risk:,} not protected") if at_risk else None,
+        el("a", f"{deleted:,} in the trash", href="#trash") if (deleted := len(visible_trash(scene))) else None,
     ]
     search, bulk = (
         paging.search_box(scene, "Search by name, state, host, image, address, tag or notes"),
@@ -78,27 +80,8 @@ def vms_page(scene: PageContext) -> Page:
                 select=(lambda vm: vm.name) if bulk else None,
             ),
         },
-        bottom={"trash": _trash_panel(scene)},
+        bottom={"trash": trash_panel(scene)},
     )
-
-
-def _trash_panel(scene: PageContext) -> Markup:
-    rows: list[list[Child]] = [
-        [
-            entry.label,
-            el("code", entry.id),
-            components.size(sum(entry.disks.values()) >> 20),
-            components.moment(entry.deleted_ns),
-            components.moment(entry.expires_ns) if entry.expires_ns else "when it is purged",
-            actions(
-                button(scene, "trash restore", entry=entry.id) if scene.may("vm.put", entry.vm) else None,
-                button(scene, "trash purge", entry=entry.id) if scene.may("vm.delete", entry.vm) else None,
-            ),
-        ]
-        for entry in reversed(scene.trash())
-        if scene.selects(entry.vm) and scene.may("vm.read", entry.vm)
-    ]
-    return components.listing("Trash", ["VM or disk", "ID", "size", "deleted", "expires", components.ACTIONS], rows)
 
 
 def _bulk_actions(scene: PageContext) -> Markup:

@@ -4,6 +4,7 @@ from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.base.units import format_elapsed
 from plasmacloud.console.web import components, viewers
 from plasmacloud.console.web.forms.catalog import actions, button
+from plasmacloud.console.web.forms.model import YES
 from plasmacloud.console.web.layout import Page, Parts
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.task_pages import tasks_panel
@@ -89,6 +90,7 @@ def _actions(scene: PageContext, vm: Vm, state: str) -> Markup:
     if vm.spec.running and state not in ("failed", "stopped"):
         verbs = ["resume", "stop"] if vm.spec.paused else ["stop", "restart", "reset", "pause", "migrate"]
     return actions(
+        button(scene, "vm stop", "Power off", name=vm.name, force=YES) if state == "stopping" else None,
         *(button(scene, f"vm {verb}", name=vm.name) for verb in (*verbs, "set")),
         button(scene, "vm rename", vm=vm.name) if state == "stopped" else None,
         button(scene, "vm clone", vm=vm.name),

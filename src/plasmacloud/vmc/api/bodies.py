@@ -87,11 +87,12 @@ class NicPatch(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     connected: bool
 
 
-class DrainAnswer(msgspec.Struct, frozen=True):
+class DrainAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the host is marked as drained now, and whether it was before the call."""
 
     drained: bool
     was_drained: bool
+    remarks: list[str] = []
 
 
 class DeathRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -14,7 +14,7 @@ from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.vmc.api.bodies import DeathRequest, DrainAnswer
 from plasmacloud.vmc.service import hosts
 from plasmacloud.vmc.service.confirm_dead import confirm_dead
-from plasmacloud.vmc.service.evacuated_vms import read_evacuated_vms
+from plasmacloud.vmc.service.evacuated_vms import read_evacuated_vms, undrain_and_bring_back
 from plasmacloud.vmc.service.host_details import HostDetails, read_host
 from plasmacloud.vmc.service.host_status import DeathNote, HostStatus, host_statuses
 from plasmacloud.vmc.service.requests.host_views import visible_host, visible_outlook
@@ -93,9 +93,13 @@ class HostRoutes(Controller):
         return DrainAnswer(drained=True, was_drained=was_drained)
 
     @post("/{name:str}/undrain", summary="Undrain a host", opt=needs("host.drain"), **_ACTION)
-    async def undrain_host(self, name: str, client: Client) -> DrainAnswer:
-        """Let the host accept VMs again. Only automatic repair moves running VMs to it."""
-        return DrainAnswer(drained=False, was_drained=await hosts.undrain(client, name))
+    async def undrain_host(self, name: str, client: Client, scope: Scope, bring_back: bool = False) -> DrainAnswer:
+        """Let the host accept VMs again. ``bring_back`` also starts to return the VMs that the drain has moved."""
+        away = await read_evacuated_vms(client, name) if bring_back else ()
+        for vm in away:
+            actor_of(scope).require("vm.migrate", vm)
+        was_drained, remarks = await undrain_and_bring_back(client, name, away)
+        return DrainAnswer(drained=False, was_drained=was_drained, remarks=remarks)
 
     @post("/{name:str}/confirm-dead", summary="Declare a lost host dead", opt=needs("host.confirm-dead"), **_ACTION)
     async def confirm_host_dead(

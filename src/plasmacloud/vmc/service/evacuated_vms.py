@@ -1,6 +1,6 @@
-"""Find the VMs that a drain has moved off a host, from their move records."""
+"""Find the VMs that a drain has moved off a host, from their move records, and bring them back."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -8,7 +8,9 @@ import msgspec
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.lifecycle import Cause
 from plasmacloud.vmc.model.records import DRAINS, MOVES, Move, Phase, decode_record
-from plasmacloud.vmc.service.vms import read_inventory
+from plasmacloud.vmc.service.hosts import undrain
+from plasmacloud.vmc.service.vms import VmError, read_inventory
+from plasmacloud.vmc.service.vms.actions import migrate
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -26,6 +28,24 @@ async def read_evacuated_vms(client: "Client", host: str) -> tuple[str, ...]:
         except (UnicodeDecodeError, msgspec.MsgspecError):
             continue
     return evacuated_from(await read_inventory(client), host, moves)
+
+
+async def undrain_and_bring_back(client: "Client", host: str, away: Sequence[str]) -> tuple[bool, list[str]]:
+    """Undrain a host, and request the migrations of these VMs to it. Raises `VmError`.
+
+    Return whether the host was drained, and sentences about the VMs.
+    """
+    if away and (known := (await read_inventory(client)).hosts.get(host)) and not known.ready:
+        # Undraining forgets which VMs should return.
+        raise VmError(f"{host} is not running, so it stays drained", hint="start it, and try again")
+    was_drained, returning, remarks = await undrain(client, host), [], []
+    for vm in away:
+        try:
+            await migrate(client, vm, host)
+            returning.append(vm)
+        except VmError as error:
+            remarks.append(f"{vm} does not return: {error}")
+    return was_drained, [f"Migrations back were requested for {', '.join(returning)}"] * bool(returning) + remarks
 
 
 def evacuated_from(inventory: Inventory, host: str, moves: Iterable[tuple[str, Move]]) -> tuple[str, ...]:

@@ -10,12 +10,12 @@ from typing import Annotated, Final
 from urllib.parse import quote, unquote, unquote_plus
 
 import msgspec
-from litestar import Response, get, post, put
+from litestar import Response, delete, get, post, put
 from litestar.datastructures import Cookie
 from litestar.params import PathParameter, QueryParameter
 from litestar.response import Stream
 
-from plasmacloud.base.problems import INVALID, Problem
+from plasmacloud.base.problems import CONFLICT, INVALID, Problem
 from plasmacloud.base.validation import pattern
 from plasmacloud.common.audit.requests import describe
 from plasmacloud.common.http_api.guard import caller_of, lists
@@ -25,7 +25,7 @@ from plasmacloud.console.server.responses import AnyRequest
 from plasmacloud.console.server.viewers.object_store import LONGEST_S, NEEDS_KEY, ObjectStore, attachment, presign
 
 KEY_COOKIE: Final = "plasma-s3-key"
-_PAGE_KEYS: Final = 200
+_PAGE_KEYS: Final = 1000
 _SHORTEST_S: Final = 900
 _MEDIA_TYPE: Final = re.compile(r"[\w.+-]+/[\w.+-]+", re.ASCII)
 _INERT: Final = {
@@ -71,6 +71,25 @@ async def list_buckets(request: AnyRequest, objects: ObjectStore) -> BucketListi
     async with objects.connect(await _account(request, objects)) as s3:
         found = parse(await s3.ask("GET", S3Path(""))).iterfind("Buckets/Bucket")
     return BucketListing([BucketEntry(each.findtext("Name", ""), each.findtext("CreationDate", "")) for each in found])
+
+
+@put("/buckets/{bucket:str}", status_code=204, opt=lists("s3.admin"))
+async def create_bucket(request: AnyRequest, objects: ObjectStore, bucket: _Bucket) -> None:
+    """Create a bucket in the project that LightningStor chooses for the user."""
+    _audit_as(request, f"s3.admin create bucket {bucket}")
+    async with objects.connect(await _account(request, objects)) as s3:
+        own = parse(await s3.ask("GET", S3Path(""), b"", None, prefix=bucket)).iterfind("Buckets/Bucket/Name")
+        if bucket in (each.text for each in own):  # S3 would report success.
+            raise Problem(CONFLICT, f"the bucket {bucket} already exists")
+        await s3.ask("PUT", S3Path(bucket))
+
+
+@delete("/buckets/{bucket:str}", opt=lists("s3.admin"))
+async def delete_bucket(request: AnyRequest, objects: ObjectStore, bucket: _Bucket) -> None:
+    """Delete a bucket, unless it has objects or old versions."""
+    _audit_as(request, f"s3.admin delete bucket {bucket}")
+    async with objects.connect(await _account(request, objects)) as s3:
+        await s3.ask("DELETE", S3Path(bucket))
 
 
 @get("/buckets/{bucket:str}", opt=lists("s3.read"))
@@ -119,6 +138,18 @@ async def upload_object(request: AnyRequest, objects: ObjectStore, bucket: _Buck
         await s3.upload(S3Path(bucket, key), _body(request), request.content_length, headers)
 
 
+@delete("/buckets/{bucket:str}/object", opt=lists("s3.write"))
+async def delete_object(request: AnyRequest, objects: ObjectStore, bucket: _Bucket, key: _Key) -> None:
+    """Delete an object, or an empty folder. A bucket with versioning keeps the object as an old version."""
+    _audit_as(request, f"s3.write delete {S3Path(bucket, key)}")
+    async with objects.connect(await _account(request, objects)) as s3:
+        if key.endswith("/"):
+            query = {"list-type": "2", "prefix": key, "start-after": key, "max-keys": "1", "encoding-type": "url"}
+            if parse(await s3.ask("GET", S3Path(bucket), b"", None, **query)).find("Contents") is not None:
+                raise Problem(CONFLICT, "the folder is not empty", hint="delete its objects first")
+        await s3.ask("DELETE", S3Path(bucket, key))
+
+
 @post("/buckets/{bucket:str}/link", status_code=200, opt=lists("s3.read"))
 async def create_link(
     request: AnyRequest,
@@ -156,7 +187,10 @@ async def use_access_key(request: AnyRequest, objects: ObjectStore, data: S3Acce
     return Response(None, status_code=204, cookies=[cookie])
 
 
-BUCKET_ROUTES: Final = (list_buckets, list_objects, download_object, upload_object, create_link, use_access_key)
+BUCKET_ROUTES: Final = (
+    *(list_buckets, create_bucket, delete_bucket, use_access_key),
+    *(list_objects, download_object, upload_object, delete_object, create_link),
+)
 
 
 async def _account(request: AnyRequest, objects: ObjectStore, lasts_s: int = _SHORTEST_S) -> S3Account:

@@ -11,7 +11,7 @@ from typing import Final
 from urllib.parse import quote, urlencode
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.base.problems import FORBIDDEN, INVALID, NOT_FOUND, Problem, ProblemKind, ProblemOutcome
+from plasmacloud.base.problems import CONFLICT, FORBIDDEN, INVALID, NOT_FOUND, Problem, ProblemKind, ProblemOutcome
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.common.http_api.http_client import client_tls, fetch, parse_url
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
@@ -31,6 +31,9 @@ _KINDS: Final = {
     "InvalidToken": FORBIDDEN,
     "InvalidAccessKeyId": NEEDS_KEY,
     "SignatureDoesNotMatch": NEEDS_KEY,
+    "BucketAlreadyExists": CONFLICT,
+    "BucketAlreadyOwnedByYou": CONFLICT,
+    "BucketNotEmpty": CONFLICT,
     "NoSuchBucket": NOT_FOUND,
     "NoSuchKey": NOT_FOUND,
 }

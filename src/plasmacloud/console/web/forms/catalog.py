@@ -8,6 +8,7 @@ import msgspec
 
 from plasmacloud.base.markup import Markup, el
 from plasmacloud.console.web.forms.backup_deletion_forms import BACKUP_DELETION_FORMS
+from plasmacloud.console.web.forms.bucket_forms import BUCKET_FORMS
 from plasmacloud.console.web.forms.host_forms import HOST_FORMS
 from plasmacloud.console.web.forms.iam_forms import IAM_FORMS
 from plasmacloud.console.web.forms.job_forms import JOB_FORMS
@@ -27,6 +28,7 @@ FORMS: Final[Mapping[str, Form]] = {
         *BACKUP_DELETION_FORMS,
         *JOB_FORMS,
         *NETWORK_FORMS,
+        *BUCKET_FORMS,
         *HOST_FORMS,
         *IAM_FORMS,
     )

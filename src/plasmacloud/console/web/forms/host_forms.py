@@ -40,11 +40,14 @@ HOST_FORMS: Final = (
         command="host undrain",
         button="Undrain",
         title="Undrain {name}",
-        about="The host accepts VMs again. Only automatic repair moves running VMs to it.",
+        about="The host accepts VMs again.",
         action="host.drain",
         target=Target.CLUSTER,
         route="POST /v1/hosts/{name}/undrain",
-        fields=(_HOST,),
+        fields=(
+            _HOST,
+            Field("bring_back", "Live-migrate its former VMs back", Kind.CHECKBOX, "--bring-back", query="bring_back"),
+        ),
         done="{name} accepts VMs again",
     ),
     Form(

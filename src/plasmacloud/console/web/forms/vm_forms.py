@@ -23,6 +23,7 @@ from plasmacloud.console.web.forms.vm_setting_fields import (
 )
 
 WAIT: Final = "wait=30s"
+_ENTRY: Final = (subject("entry", in_project=False), Field("label", kind=Kind.FIXED))
 
 
 def _control(verb: str, about: str, *fields: Field) -> Form:
@@ -151,26 +152,27 @@ VM_FORMS: Final = (
     Form(
         command="trash restore",
         button="Restore",
-        title="Restore the trash entry {entry}",
+        title="Restore {label} from the trash",
         about="A VM returns stopped, with its settings and snapshots. A disk returns detached.",
         action="vm.put",
         target=Target.NEW_OBJECT,
         route="POST /v1/trash/{entry}/restore",
         fields=(
-            subject("entry", in_project=False),
+            *_ENTRY,
             Field("as", "Name", option="--as", query="as", empty="the former name"),
         ),
-        done="Restored it from the trash",
+        done="Restored {label} from the trash",
     ),
     Form(
         command="trash purge",
         button="Purge",
-        title="Purge the trash entry {entry}",
+        title="Purge {label} from the trash",
         warning="This permanently deletes its data.",
         action="vm.delete",
         target=Target.NEW_OBJECT,
         route="DELETE /v1/trash/{entry}",
-        fields=(subject("entry", in_project=False),),
-        done="Purged it from the trash",
+        retype="label",
+        fields=_ENTRY,
+        done="Purged {label} from the trash",
     ),
 )

@@ -1,43 +1,74 @@
 // The bucket browser. The open folder is kept in the URL's fragment, so links and the Back button work.
 
-import { bytes, call, element, failure, table, tableRow, urlOf, visible } from "./widgets.js";
+import { askAndRun } from "./bucket_dialog.js";
+import { bytes, call, element, failure, table, urlOf, visible } from "./widgets.js";
 
+const ROWS = 200, PAGES_AT_ONCE = 5;
 const folderLink = (text, place) => element("a", { href: `#${new URLSearchParams(place)}` }, text);
 const pathOf = (bucket, rest = "") => `/buckets/${encodeURIComponent(bucket)}${rest}`;
 
 function button(text, label, onclick) {
-  return element("button", { type: "button", ariaLabel: `${text} ${label}`.trim(), onclick }, text);
+  return element("button", { type: "button", className: text === "Delete" ? "risky" : "", ariaLabel: `${text} ${label}`.trim(), onclick }, text);
 }
 
 export function start(section, signal) {
   const part = (name) => section.querySelector(`[data-part=${name}]`);
   const status = part("status"), chooser = part("chooser"), keyForm = part("key"), dialog = part("link");
-  let bucket = "", prefix = "", turn = 0;
+  let bucket = "", prefix = "", turn = 0, entries = [], next = "", shownRows = ROWS;
 
-  function objectRow({ name, modified, size }) {
-    const text = visible(name.slice(prefix.length));
-    if (!bucket) return [folderLink(name, { bucket: name }), localTime(new Date(modified))];
-    if (!modified) return [folderLink(text, { bucket, prefix: name }), "", "", ""];
-    const download = element("a", { href: urlOf(pathOf(bucket, "/object"), { key: name }), download: "" }, text), from = bucket;
-    return [download, bytes(size), localTime(new Date(modified)), part("share") ? button("Share", text, () => share(from, name)) : ""];
+  const buttons = (...all) => element("div", { className: "acts" }, ...all.map((each) => each || null));
+
+  // The list is read again even after a failure, whose outcome may be unknown.
+  const change = (method, path, query, notice) => call(path, query, { method }).then(() => notice).finally(() => list());
+
+  function deleteButton(text, noun, warning, path, query = {}) {
+    const title = `Delete the ${noun} ${text}`;
+    return button("Delete", text, () => askAndRun({ title, warning, button: "Delete", run: () => change("DELETE", path, query, `Deleted ${text}.`) }));
   }
 
-  async function list(after = "") {
-    const own = ++turn;
+  function objectRow({ name, modified, size }) {
+    const text = visible(name.slice(prefix.length)), from = bucket, object = pathOf(bucket, "/object");
+    if (!bucket) {
+      const remove = part("create") && deleteButton(name, "bucket", "The bucket must be empty. Its settings are lost, and anybody can then take its name.", pathOf(name));
+      return [folderLink(name, { bucket: name }), localTime(new Date(modified)), buttons(remove)];
+    }
+    if (!modified) return [folderLink(text, { bucket, prefix: name }), "", "", buttons(chooser && deleteButton(text, "folder", "The folder must be empty.", object, { key: name }))];
+    const download = element("a", { href: urlOf(object, { key: name }), download: "" }, text);
+    const remove = chooser && deleteButton(text, "object", "It is permanently deleted, unless the bucket keeps old versions.", object, { key: name });
+    return [download, bytes(size), localTime(new Date(modified)), buttons(part("share") && button("Share", text, () => share(from, name)), remove)];
+  }
+
+  function show() {
+    const wanted = part("find").value, actions = element("span", { className: "vh" }, "actions");
+    const found = entries.filter(({ name }) => bucket ? name !== prefix : name.startsWith(wanted));
+    found.sort((one, other) => Boolean(one.modified) - Boolean(other.modified)); // folders first
+    const rows = found.slice(0, shownRows).map(objectRow), heads = bucket ? ["name", "size", "modified", actions] : ["bucket", "created", actions];
+    part("list").replaceChildren(rows.length ? table(bucket ? "Objects" : "Buckets", heads, rows) : "");
+    const more = button("Show more", "", () => {
+      shownRows += ROWS;
+      if (next && shownRows > found.length) list(next);
+      else show();
+    });
+    const count = element("span", { className: "soft" }, ` ${rows.length} of ${next ? "more than " : ""}${found.length.toLocaleString("en")}`);
+    part("more").replaceChildren(...next || found.length > rows.length ? [more, count] : []);
+    const none = wanted ? `No name begins with “${visible(wanted)}”.` : bucket ? "This folder is empty." : "You have no buckets.";
+    status.textContent = rows.length || next ? "" : none;
+  }
+
+  async function list(after = "") { // S3 lists folders among the objects, so several pages are read before sorting.
+    const own = ++turn, loaded = after ? [...entries] : [];
     try {
-      const page = await call(bucket ? pathOf(bucket) : "/buckets", bucket ? { prefix, after } : {});
-      if (own !== turn) return;
-      const rows = page.entries.filter((entry) => !bucket || entry.name !== prefix).map(objectRow);
-      const heads = bucket ? ["name", "size", "modified", element("span", { className: "vh" }, "actions")] : ["bucket", "created"];
-      if (after) part("list").querySelector("tbody").append(...rows.map(tableRow));
-      else part("list").replaceChildren(rows.length || page.next ? table(bucket ? "Objects" : "Buckets", heads, rows) : "");
-      part("more").replaceChildren(page.next ? button("Show more", "", () => list(page.next)) : "");
-      const none = bucket ? "This folder is empty." : "You have no buckets. Create one with an S3 client: aws s3 mb s3://NAME";
-      status.textContent = rows.length || after ? "" : none;
-      keyForm.hidden = true;
+      for (let pages = 0; pages < PAGES_AT_ONCE && (after || !pages); pages++) {
+        const page = await call(bucket ? pathOf(bucket) : "/buckets", bucket ? { prefix: prefix + part("find").value, after } : {});
+        if (own !== turn) return;
+        loaded.push(...page.entries);
+        after = page.next;
+      }
+      [entries, next, keyForm.hidden] = [loaded, after, true];
+      show();
     } catch (error) {
       if (own !== turn) return;
-      if (!after) for (const name of ["list", "more"]) part(name).replaceChildren();
+      for (const name of ["list", "more"]) part(name).replaceChildren();
       status.textContent = `Cannot list: ${error.message}.`;
       keyForm.hidden = !error.type?.endsWith(":access-key-required");
     }
@@ -51,7 +82,9 @@ export function start(section, signal) {
     for (const name of prefix.split("/").slice(0, -1)) crumbs.push(" / ", folderLink(visible(name) || "(empty)", { bucket, prefix: above += `${name}/` }));
     part("path").replaceChildren(...crumbs);
     part("list").replaceChildren();
-    if (chooser) part("upload").hidden = !bucket;
+    if (chooser) part("upload").hidden = part("new-folder").hidden = !bucket;
+    if (part("create")) part("create").hidden = Boolean(bucket);
+    [part("find").value, shownRows] = ["", ROWS];
     list();
   }
 
@@ -61,8 +94,8 @@ export function start(section, signal) {
     const cancel = button("Cancel", visible(file.name), () => request.abort());
     const stay = (event) => event.preventDefault();
     try {
-      const { entries } = await call(pathOf(into), { prefix: key });
-      if (entries.some((entry) => entry.name === key) && !confirm(`Replace ${visible(key)} in the bucket ${into}?`)) return;
+      const { entries: there } = await call(pathOf(into), { prefix: key });
+      if (there.some((entry) => entry.name === key) && !confirm(`Replace ${visible(key)} in the bucket ${into}?`)) return;
       part("uploads").append(element("li", {}, element("span", {}, visible(file.name)), progress, state, cancel));
       addEventListener("beforeunload", stay);
       await new Promise((done, failed) => {
@@ -108,6 +141,21 @@ export function start(section, signal) {
     seconds.onchange();
   }
 
+  if (part("create")?.dataset.help) {
+    part("create").onclick = () => askAndRun({ title: "Create a bucket", button: "Create bucket", label: "Name", help: part("create").dataset.help,
+      run: (name) => change("PUT", pathOf(name), {}, `Created the bucket ${name}.`) });
+  }
+  part("new-folder")?.addEventListener("click", () => {
+    const path = pathOf(bucket, "/object"), above = prefix;
+    askAndRun({ title: "Create a folder", button: "Create folder", label: "Name", run: async (name) => {
+      const key = `${above}${name.replace(/\/+$/, "")}/`;
+      if (key === `${above}/`) throw new Error("Name must have a character other than a slash");
+      if ((await call(path.replace(/\/object$/, ""), { prefix: key })).entries.length) throw new Error(`The folder ${visible(name)} already exists`);
+      return change("PUT", path, { key }, `Created the folder ${visible(name)}.`);
+    } });
+  });
+  part("find").addEventListener("input", () => { shownRows = ROWS; list(); });
+  document.addEventListener("request-done", () => list(), { signal });
   part("upload")?.addEventListener("click", () => chooser.click());
   chooser?.addEventListener("change", async () => {
     const files = [...chooser.files], into = bucket, folder = prefix;

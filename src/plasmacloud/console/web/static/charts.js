@@ -7,6 +7,7 @@ const DARK = matchMedia("(prefers-color-scheme: dark)");
 const BINARY_STEPS = Array.from({ length: 60 }, (_, power) => 2 ** power);
 const number = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 4 });
 const FORMATS = { "cores": (value) => `${Number(value.toFixed(2))}`, "bytes": bytes, "bytes/s": (value) => `${bytes(value)}/s`, "": number.format };
+const exact = new Intl.NumberFormat("en", { maximumSignificantDigits: 15 }); // The axis rounds, but the legend does not.
 const LEAST_TOP = { "cores": 1, "bytes": 1024, "bytes/s": 1024 };
 
 const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(name);
@@ -46,7 +47,7 @@ class ChartView {
         ...chart.lines.map((line, index) => ({
           label: visible(line.label), stroke: () => lineColour(index), width: 1.5, dash: line.dashed ? [6, 4] : undefined,
           points: { show: false, filter: isolatedPoints, size: 4, fill: () => lineColour(index) },
-          value: (plot, value, series, at) => (value = at === null ? latest(plot, series) : value) === null ? "–" : format(value) + suffix,
+          value: (plot, value, series, at) => (value = at === null ? latest(plot, series) : value) === null ? "–" : (chart.unit ? format : exact.format)(value) + suffix,
         })),
       ],
     }, [[], ...chart.lines.map(() => [])], holder);
