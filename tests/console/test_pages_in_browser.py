@@ -110,6 +110,7 @@ def test_the_pages_of_a_failover_and_of_a_project_are_accessible(tab, tmp_path: 
 
 
 def test_the_header_fits_a_desktop(tab, tmp_path: Path) -> None:
+    tab.set_viewport_size({"width": 1280, "height": 900})
     show(tab, scene_file(tmp_path, seen_by(two_projects(), "root"), "/"))
     tops = tab.locator("header > :not(nav, output)").evaluate_all("all => all.map((each) => each.offsetTop)")
     assert max(tops) - min(tops) < 15, "the header's controls are on one line"

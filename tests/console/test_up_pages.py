@@ -147,7 +147,7 @@ def test_the_storage_page_lists_each_drive_with_its_real_size(cluster: UpCluster
 
 def test_undrain_brings_a_vm_back_and_a_stopping_vm_is_powered_off(cluster: UpCluster, admin_page: Page) -> None:
     page = admin_page
-    cluster.plasma.ok("vm", "create", "ticker", "homing")
+    cluster.plasma.ok("vm", "create", "blank", "homing", "--disk", "4MiB")
     (home,) = cluster.qemus("homing")
     cluster.plasma.ok("host", "drain", home, "--keep-disks")
     cluster.wait_until(lambda: home not in cluster.qemus("homing"), "its QEMU has left")

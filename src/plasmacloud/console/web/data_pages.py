@@ -102,7 +102,7 @@ def _bucket_browser(scene: PageContext) -> Markup:
         hidden=True,
     )
     path = el("nav", aria_label="Folder", data_part="path")
-    label = "Find by the beginning of the name"
+    label = "Find by prefix"
     find = el("input", type="search", placeholder=label, aria_label=label, autocapitalize="off", data_part="find")
     buttons = [_create_bucket_button(scene), upload if scene.projects("s3.write") else None]
     return el(
