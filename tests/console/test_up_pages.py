@@ -87,7 +87,7 @@ def test_a_projects_admin_manages_buckets_folders_and_objects(cluster: UpCluster
             submit(open_form(page, f"Delete {name}"), f"Deleted {name}")
         assert keys_in(s3, "photos") == ["m/1"]
         page.get_by_role("link", name="All buckets").click()
-        refused(open_form(page, "Delete photos"), "not empty")
+        refused(open_form(page, "Delete photos"), "photos still has objects")
         s3(lambda client: client.ask("DELETE", S3Path("photos", "m/1")))
         submit(open_form(page, "Delete photos"), "Deleted photos")
         assert "photos" not in projects()
