@@ -49,7 +49,7 @@ def test_a_user_with_one_project_deletes_and_restores_a_vm_through_an_https_prox
         dialog.locator("[name=cpus]").fill("1")
         submit(dialog, "Created till@solo")
         find(page, "till console")
-        expect(page.locator(".serial .xterm-rows")).to_contain_text("tick")  # The WebSocket passes the proxy.
+        expect(page.locator(".serial .xterm-rows")).to_contain_text("T0000")  # The WebSocket passes the proxy.
         expect(page.locator("#console")).to_contain_text("The graphical screen is off")
         (host,) = cluster.qemus("till@solo")
         expect(page.locator("#state")).to_contain_text(f"running on {host}")
