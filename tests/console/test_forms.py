@@ -22,7 +22,7 @@ from plasmacloud.cli.main import cli
 from plasmacloud.common.http_api.access import make_access
 from plasmacloud.console.web.forms.catalog import FORMS
 from plasmacloud.console.web.forms.dialog import render_dialog
-from plasmacloud.console.web.forms.model import Entry, Form, Kind
+from plasmacloud.console.web.forms.model import YES, Entry, Form, Kind
 from plasmacloud.console.web.pages import draw
 from plasmacloud.console.web.search import search
 from plasmacloud.iam.api.app import make_app as make_iam_api
@@ -179,3 +179,8 @@ def test_no_route_explains_a_constraint_with_a_regular_expression(apis: dict[str
         ):
             allowed = describe(msgspec.inspect.StrType(pattern=json.loads(regex)))
             assert "matches" not in allowed, "declare it with `plasmacloud.base.validation.pattern`"
+
+
+def test_a_token_never_expires_only_if_its_box_is_ticked() -> None:
+    bodies = (Entry(FORMS["token create"], SCENE, values).request().body for values in ({}, {"no_expiry": YES}))
+    assert [json.loads(body) for body in bodies] == [{}, {"lifetime_s": 0}]

@@ -8,6 +8,8 @@ from project_scenes import seen_by, two_projects
 from shown_pages import page_file, scene_file
 from stories import Story, store
 
+from plasmacloud.console.web.forms.catalog import FORMS
+from plasmacloud.console.web.forms.dialog import render_dialog
 from plasmacloud.console.web.navigation import SECTIONS
 from support.browser import chromium, needs_chromium, new_page
 
@@ -142,6 +144,21 @@ def test_the_search_is_disabled_until_its_script_has_loaded(tab, tmp_path: Path)
     assert tab.is_disabled("#search")
     tab.add_script_tag(url=script.as_uri())
     assert tab.is_enabled("#search")
+
+
+def test_a_refusal_names_the_labels_of_the_form_instead_of_options_and_api_fields(tab, tmp_path: Path) -> None:
+    scene = seen_by(two_projects(), "root")
+    show(tab, scene_file(tmp_path, scene, "/vms"))
+    tab.evaluate("showDialog", render_dialog(FORMS["vm create"], scene, {}))
+
+    def shown(**problem: str) -> str:
+        tab.evaluate("(problem) => showRefusal(dialog.firstElementChild, new Refusal(400, problem))", problem)
+        return tab.inner_text("dialog .problem")
+
+    assert shown(detail="memory_mib must be 16", field="memory_mib", rule="must be 16MiB") == "Memory must be 16MiB."
+    assert shown(detail="'--cpus' lacks memory_mib", hint="give it a --network, or run plasma vm set --cpus 1") == (
+        "'--cpus' lacks “Memory”. Give it a “Network”, or run plasma vm set --cpus 1."
+    )
 
 
 def test_times_are_in_the_time_zone_of_the_browser(browser, tmp_path: Path) -> None:

@@ -6,8 +6,8 @@ function showRefusal(form, error) {
   const labelOf = (control) => control.labels[0].textContent.split(":")[0];
   const invalid = field?.split(".").reverse().map((name) => controls.find((each) => each.dataset.api === name)).find(Boolean);
   const text = invalid ? new Refusal(400, { detail: `${labelOf(invalid)} ${rule}`, hint }).message : error.message;
-  // A quoted command keeps its options, and a quoted value stays as it was typed.
-  form.querySelector(".problem").textContent = text.replace(/`[^`]*`|(?<!\w)'[^']*'|(?<![\w-])(--[a-z][\w-]*|[a-z]+(_[a-z]+)+\b)/g, (word) => {
+  // A command keeps its options, and a quoted value stays as it was typed.
+  form.querySelector(".problem").textContent = text.replace(/`[^`]*`|\bplasma .*|(?<!\w)'[^']*'|(?<![\w-])(--[a-z][\w-]*|[a-z]+(_[a-z]+)+\b)/g, (word) => {
     const control = controls.find(({ dataset }) => word === dataset.option || word === dataset.api);
     return control ? `“${labelOf(control)}”` : word;
   });
