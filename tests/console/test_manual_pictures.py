@@ -54,9 +54,11 @@ def fleet() -> PageContext:
     for name in (f"{kind}-{number + 1:02}" for kind, count in KINDS.items() for number in range(count)):
         size = {"memory_mib": choose([2, 2, 2, 4, 4, 8]) * GIB, "cpus": choose([1, 2, 2, 4]), "disk_bytes": 40 << 30}
         is_test = name.startswith("test")
-        cluster.launch(name, running=not is_test, segment="bridge:br0", tags=("prod",) * (not is_test), **size)
-        cluster.put(records.VMS + name, replace(cluster.vm(name).spec, image="debian", segment=""))
+        cluster.launch(name, running=not is_test, tags=("prod",) * (not is_test), **size)
+        cluster.put(records.VMS + name, replace(cluster.vm(name).spec, image="debian"))
         cluster.settle()
+    pool = story.snapshot().inventory.pools["default"]
+    cluster.put(records.POOLS + "default", replace(pool, images=("debian", "ubuntu")))
     story.serve_disks("s1", "s2")
     for server, host in (("s1", "h1"), ("s2", "h2")):
         space = {"free_bytes": 3 << 40, "total_bytes": 4 << 40}
@@ -93,7 +95,7 @@ def serve(route: Route, scene: PageContext) -> None:
         asked = msgspec.json.decode(route.request.post_data or "", type=FormQuestion)
         form = FORMS[asked.command]
         plan = Plan(dialog=render_dialog(form, scene, asked.values), command=Entry(form, scene, asked.values).command())
-        kind, body = "application/json", msgspec.json.encode(plan)
+        kind, body = "application/json", msgspec.json.encode(plan, enc_hook=lambda markup: "".join(markup))
     elif (page := draw(path, scene)) is not None:
         kind, body = "text/html", document(page, scene).encode()
     else:

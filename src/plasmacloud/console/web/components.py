@@ -220,7 +220,7 @@ def _advice(scene: PageContext, advice: Advice) -> Markup:
     return el(
         "li",
         el("b", f"{sign} ", _subject(scene, advice.subject), class_=level),
-        f" {advice.says}.",
+        [el("code", part) if at % 2 else part for at, part in enumerate(f" {advice.says}.".split("`"))],
         el("br"),
         command(scene, advice.command),
     )

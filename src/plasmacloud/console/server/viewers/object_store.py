@@ -74,7 +74,9 @@ class ObjectStore:
             async with S3Client(account, attempts=3, internal=self._tls.context if self._tls else client_tls()) as s3:
                 yield s3
         except S3Failed as error:
-            raise _problem(error.code, str(error).rpartition(f"{error.code}: ")[2] if error.code else str(error)) from None
+            raise _problem(
+                error.code, str(error).rpartition(f"{error.code}: ")[2] if error.code else str(error)
+            ) from None
 
     async def _first_answer(self, method: str, path: str, body: bytes | None) -> tuple[int, bytes, str]:
         why, headers = "no LightningStor server is running", {"content-type": "application/x-www-form-urlencoded"}
