@@ -32,14 +32,15 @@ _CAP_DAC_OVERRIDE, _CAPABILITY_VERSION_3 = 1, 0x20080522
 
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
 _EXECUTE, _WRITE_FILE, _READ_FILE, _READ_DIR, _REMOVE_FILE = 1, 1 << 1, 1 << 2, 1 << 3, 1 << 5
-_MAKE_REG, _MAKE_SOCK, _TRUNCATE = 1 << 8, 1 << 9, 1 << 14
+_REMOVE_DIR, _MAKE_DIR, _MAKE_REG, _MAKE_SOCK, _TRUNCATE = 1 << 4, 1 << 7, 1 << 8, 1 << 9, 1 << 14
 _FILE_RIGHTS = _EXECUTE | _WRITE_FILE | _READ_FILE | _TRUNCATE
 _READ = _EXECUTE | _READ_FILE | _READ_DIR
 _WRITE = _READ_FILE | _WRITE_FILE | _TRUNCATE | _REMOVE_FILE | _MAKE_REG | _MAKE_SOCK
 _SCOPE_SOCKETS_AND_SIGNALS = 3
 
+_SOCKET_X86_64, _CONNECT_X86_64 = 41, 42
 _DENIED_X86_64 = (
-    *(41, 42, 101, 310, 311, 425),  # socket, connect, ptrace, process_vm_readv, process_vm_writev, io_uring_setup
+    *(101, 310, 311, 425),  # ptrace, process_vm_readv, process_vm_writev, io_uring_setup
     *(90, 268, 452, 92, 94, 260, 76),  # the chmod and chown calls that take a path, and truncate
     *(188, 189, 197, 198, 463, 466),  # setxattr and removexattr with a path
     *(165, 272, 308, 321, 248, 250),  # mount, unshare, setns, bpf, add_key, keyctl
@@ -84,6 +85,18 @@ def sandbox_command(
     options += [f"user={':'.join(map(str, user))}"] if user else []
     options += ["owner-access="] * owner_access + ["offline="] * offline
     return [sys.executable, "-I", "-S", __file__, *options, "--", *argv]
+
+
+def confine_self(*, read: "list[str]", write: "list[str]", scratch: str, user: "list[int]") -> None:
+    """Confine this process, which must have one thread, and its future children. Raises `OSError`.
+
+    This suits a library that starts programs and talks to them. It is offline apart from Unix sockets, and may do
+    anything in the directory ``scratch``. If it stays root, it may also create sockets below /tmp, as libguestfs does.
+    """
+    more = [(scratch, _READ_DIR | _WRITE | _MAKE_DIR | _REMOVE_DIR)]
+    more += [("/tmp", _MAKE_DIR | _MAKE_SOCK)] if not user and os.geteuid() == 0 else []
+    _restrict(_ruleset([*SYSTEM_FILES, *read], ["/dev/null", *write], more), user, [])
+    _go_offline(unix_sockets=True)
 
 
 def landlock_version() -> int:
@@ -152,7 +165,7 @@ def _prctl(*arguments: object) -> None:
     _checked(_libc.prctl(*_words((*arguments, 0, 0, 0, 0)[:5])), f"prctl {arguments[0]}")
 
 
-def _ruleset(read: list[str], write: list[str]) -> int:
+def _ruleset(read: list[str], write: list[str], more: list[tuple[str, int]]) -> int:
     """Return a Landlock ruleset that allows only these paths, or -1 if the kernel has no Landlock."""
     version = landlock_version()
     if not version:
@@ -160,7 +173,7 @@ def _ruleset(read: list[str], write: list[str]) -> int:
     handled = (1 << {1: 13, 2: 14}.get(version, 15)) - 1
     attributes = struct.pack("QQQ", handled, 0, _SCOPE_SOCKETS_AND_SIGNALS if version >= 6 else 0)
     ruleset = _checked(_syscall(_CREATE_RULESET, attributes, len(attributes), 0), "Landlock")
-    for paths, rights in ((read, _READ), (write, _WRITE)):
+    for paths, rights in ((read, _READ), (write, _WRITE), *(([path], rights) for path, rights in more)):
         for path in paths:
             try:
                 file = os.open(path, os.O_PATH | os.O_CLOEXEC)
@@ -196,13 +209,30 @@ def _become(user: list[int], private_files: list[str]) -> None:
         _prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE, _CAP_DAC_OVERRIDE)
 
 
-def _go_offline() -> None:
+def _restrict(ruleset: int, user: list[int], private_files: list[str]) -> None:
+    """Change the user and enforce a ruleset. A process that was to die with its parent still does."""
+    parent, death_signal = os.getppid(), ctypes.c_int()
+    _prctl(_PR_GET_PDEATHSIG, ctypes.byref(death_signal))
+    _prctl(_PR_SET_NO_NEW_PRIVS, 1)
+    _become(user, private_files)
+    if death_signal.value:  # The kernel clears it when the user changes.
+        _prctl(_PR_SET_PDEATHSIG, death_signal.value)
+        if os.getppid() != parent:
+            sys.exit(1)
+    if ruleset >= 0:
+        _checked(_syscall(_RESTRICT_SELF, ruleset, 0), "Landlock")
+
+
+def _go_offline(*, unix_sockets: bool = False) -> None:
     """Install the seccomp filter. Calls through other system call tables than that of x86-64 are all denied."""
     if os.uname().machine != "x86_64":
         return
-    load, equal, at_least, answer, count = 0x20, 0x15, 0x35, 0x06, len(_DENIED_X86_64)
+    load, equal, at_least, answer = 0x20, 0x15, 0x35, 0x06
+    denied = _DENIED_X86_64 if unix_sockets else (_SOCKET_X86_64, _CONNECT_X86_64, *_DENIED_X86_64)
+    by_family = [(equal, 0, 2, _SOCKET_X86_64), (load, 0, 0, 16), (equal, 0, 1, _socket.AF_UNIX)] * unix_sockets
+    count = len(denied) + len(by_family)
     program = [(load, 0, 0, 4), (equal, 0, count + 3, 0xC000003E), (load, 0, 0, 0), (at_least, count + 1, 0, 1 << 30)]
-    program += [(equal, count - index, 0, number) for index, number in enumerate(_DENIED_X86_64)]
+    program += [(equal, count - index, 0, number) for index, number in enumerate(denied)] + by_family
     program += [(answer, 0, 0, 0x7FFF0000), (answer, 0, 0, 0x50000 | errno.EPERM)]
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *instruction) for instruction in program))
     _prctl(_PR_SET_SECCOMP, 2, struct.pack("HP", len(program), ctypes.addressof(code)))
@@ -212,8 +242,6 @@ def _launch(options: list[str], argv: list[str]) -> None:
     def values(name: str) -> list[str]:
         return [option.partition("=")[2] for option in options if option.startswith(f"{name}=")]
 
-    parent, death_signal = os.getppid(), ctypes.c_int()
-    _prctl(_PR_GET_PDEATHSIG, ctypes.byref(death_signal))
     taps = [tap.split(":", 2) for tap in values("tap")]
     names = [name for _, _, name in taps]
     for number, header, name in taps:
@@ -231,16 +259,9 @@ def _launch(options: list[str], argv: list[str]) -> None:
     for limit in values("locked"):
         _checked(_libc.setrlimit(_RLIMIT_MEMLOCK, struct.pack("QQ", int(limit), int(limit))), "RLIMIT_MEMLOCK")
     read, write = values("read"), values("write")
-    ruleset = _ruleset([*SYSTEM_FILES, argv[0], *read], ["/dev/null", *write])
+    ruleset = _ruleset([*SYSTEM_FILES, argv[0], *read], ["/dev/null", *write], [])
     private_files = [path for path in (*read, *write) if os.access(path, os.F_OK)] if values("owner-access") else []
-    _prctl(_PR_SET_NO_NEW_PRIVS, 1)
-    _become([int(number) for user in values("user") for number in user.split(":")], private_files)
-    if death_signal.value:  # The kernel clears it when the user changes.
-        _prctl(_PR_SET_PDEATHSIG, death_signal.value)
-        if os.getppid() != parent:
-            sys.exit(1)
-    if ruleset >= 0:
-        _checked(_syscall(_RESTRICT_SELF, ruleset, 0), "Landlock")
+    _restrict(ruleset, [int(number) for user in values("user") for number in user.split(":")], private_files)
     if values("offline"):
         _go_offline()
     os.umask(0o077)
