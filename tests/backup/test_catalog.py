@@ -81,7 +81,7 @@ class Cloud:
     async def plan(self, vm, **request):
         return await Restore(
             await find_backups(self.client, Destinations(), vm), LATEST, RestoreRequest(**request)
-        ).plan()
+        ).plan(self.client)
 
     async def findings(self):
         advice = run_checks(await gather_inputs(self.client, None))

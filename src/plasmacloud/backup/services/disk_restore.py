@@ -85,7 +85,7 @@ async def attach_disk(upload: VolumeUpload, disk: str, vm: str, name: str, say: 
     client, volume = upload.client, volume_named(upload.sizes, disk, "the backup")
     spec, _ = await read_spec(client, vm)
     if name in disks_of(spec):
-        raise ConfigError(f"{vm} already has a disk {name!r}", hint="choose another name with --name")
+        raise ConfigError(f"{vm} already has a disk {name!r}", hint="choose another name for the new disk")
     blank = Configuration(disks={**disks_of(spec), name: WantedDisk(size_bytes=upload.sizes[volume])})
     await vm_service.change(client, vm, configuration=blank, dry_run=True)  # Refuse before the upload.
     async with recording(client, "restore", vm, uuid=spec.uuid) as task:

@@ -14,11 +14,13 @@ from plasmacloud.backup.services.first_start import await_start
 from plasmacloud.backup.services.live_restore import LiveSource
 from plasmacloud.backup.services.restore_plan import (
     LATEST,
+    RESTORED,
     RestorePlan,
     RestoreRequest,
     choose_backup,
     make_plan,
     skipped_backups,
+    unused_disk_name,
 )
 from plasmacloud.backup.services.vm_restore import VmRestore
 from plasmacloud.backup.services.volume_upload import Lost, VolumeUpload
@@ -26,6 +28,7 @@ from plasmacloud.base.errors import StorageError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.service.snapshots.operations import read_spec
 
 
 class Restore:
@@ -48,8 +51,12 @@ class Restore:
         job._request = msgspec.structs.replace(self._request, no_undo=True)
         return job
 
-    async def plan(self) -> RestorePlan:
+    async def plan(self, client: Client) -> RestorePlan:
         """Return what `run` does. The disks are those of the manifest, which the key authenticates."""
+        if self._request.mode == "new-disk" and self._request.disk_name == RESTORED:
+            spec, _ = await read_spec(client, self._request.target(self._history.vm))
+            name = unused_disk_name({volume.name for volume in spec.volumes})
+            self._request = msgspec.structs.replace(self._request, disk_name=name)
         volumes: tuple[str, ...] = (ROOT,)
         if self.chosen.backup.layout or self._request.mode != "new-vm":
             async with open_chunks(*self._source, self.chosen.folder) as reader:

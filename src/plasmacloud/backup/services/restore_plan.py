@@ -1,5 +1,6 @@
 """Decides what the restore of a VM does: which backup it reads, and which disks it replaces and keeps. No I/O."""
 
+import itertools
 from collections.abc import Collection, Iterable, Iterator
 from datetime import UTC, datetime
 from typing import Final, Literal
@@ -18,6 +19,8 @@ from plasmacloud.vmc.service.vms import check_name
 LATEST: Final = "latest"
 """In place of a backup's name, this selects the newest verified one."""
 
+RESTORED: Final = "restored"
+
 Mode = Literal["new-vm", "in-place", "new-disk"]
 
 
@@ -29,8 +32,9 @@ class RestoreRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """What to restore. By default, the backup becomes the new VM ``name`` in ``pool``, which default to the original's.
 
     ``in_place`` overwrites the stopped VM's disks instead, or only ``disk``. Without ``in_place``, a copy of ``disk``
-    is added to the existing VM ``name`` as ``disk_name``. ``destination`` admits only the backups there. With
-    ``trust_disk``, a restore in place does not read the unchanged blocks to find damage.
+    is added to the existing VM ``name`` as ``disk_name``, whose default gets a number if it is in use.
+    ``destination`` admits only the backups there.
+    With ``trust_disk``, a restore in place does not read the unchanged blocks to find damage.
     With ``live``, the VM starts at once, and its data follows in the background.
     A restore in place keeps the overwritten data in a snapshot for a day, unless ``no_undo`` is set.
     """
@@ -40,7 +44,7 @@ class RestoreRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     start: bool = False
     in_place: bool = False
     disk: str = ""
-    disk_name: str = "restored"
+    disk_name: str = RESTORED
     destination: str = ""
     trust_disk: bool = False
     live: bool = False
@@ -80,6 +84,11 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
 def disk_names(volumes: Iterable[str]) -> list[str]:
     """Return the names by which users know a backup's volumes, without the CDs."""
     return [volume or ROOT_DISK for volume in sorted(volumes) if not volume.startswith(CD_PREFIX)]
+
+
+def unused_disk_name(taken: Collection[str]) -> str:
+    names = itertools.chain([RESTORED], (f"{RESTORED}-{number}" for number in itertools.count(2)))
+    return next(each for each in names if each not in taken)
 
 
 def choose_backup(history: VmBackups, name: str, request: RestoreRequest, *, partial: bool = False) -> Located:

@@ -128,7 +128,7 @@ def _restore(
         restore = Restore(history, name or LATEST, request, lost if allow_damaged else None)
         if request.mode == "new-disk" or (request.mode == "new-vm" and "@" not in request.name):
             await _check_project(client, restore.chosen.backup, vm)
-        return restore, await restore.plan()
+        return restore, await restore.plan(client)
 
     restore, plan = settings.run(prepare)
     show_plan(plan, settings.output, dry_run=dry_run)
