@@ -5,6 +5,7 @@ from typing import Final
 _NEEDS_OVN: Final = "It acts on OVN's own processes, which the storm's machines do not run."
 EXEMPT_ROUTES: Final = {
     "POST /v1/images/{name}/download": "The storm has no web server. The image is stored like an upload.",
+    "POST /v1/vms/{name}/disks/{disk}/replace": "It joins an export and a restore in place, which the storm uses.",
     **dict.fromkeys(
         [
             *(f"POST /v1/s3/buckets/{{name}}/{verb}" for verb in ("compare", "promote", "demote", "failback")),

@@ -56,6 +56,7 @@ REQUESTS = [
         ["vm.export web@shop", "vm.put new@zebra", "vm.start new@zebra"],
     ),
     (f"POST {WEB}/image", {"name": "new@zebra", "replace": True}, ["image.put new@zebra", "image.delete new@zebra"]),
+    (f"POST {WEB}/disks/root/replace", {"from_vm": "db@zebra", "from_disk": "root"}, ["vm.export db@zebra"]),
     (f"POST {WEB}/snapshots/old/rollback?force=true", None, ["vm.stop web@shop", "vm.start web@shop"]),
     (f"POST {WEB}/snapshots/old/rollback?start=true", None, ["vm.start web@shop"]),
     (

@@ -9,7 +9,7 @@ from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.confirmation import yes_option
-from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import Columns, emit, print_listing, print_result, safe, table
 from plasmacloud.cli.common.settings import Size, duration_option
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 @click.group(
     cls=LazyGroup,
+    lazy={"replace": Lazy("plasmacloud.cli.vm.disk_replacement:replace", "Overwrite a disk with a repaired copy.")},
     epilog=examples(
         "plasma vm disk create db1 100GiB --name data",
         "plasma vm disk grow db1 root +10GiB",

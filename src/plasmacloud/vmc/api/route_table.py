@@ -8,6 +8,7 @@ VM_ROUTES: Final[dict[str, tuple[str, ...]]] = {
     "plasmacloud.vmc.api.change_routes": ("vm-checks", "vms"),
     "plasmacloud.vmc.api.console_routes": ("vms",),
     "plasmacloud.vmc.api.device_routes": ("vms",),
+    "plasmacloud.vmc.api.disk_replacement_route": ("vms",),
     "plasmacloud.vmc.api.events": ("events",),
     "plasmacloud.vmc.api.host_routes": ("hosts", "what-if"),
     "plasmacloud.vmc.api.image_routes": ("images",),

@@ -70,7 +70,7 @@ async def request_rollback(
     refuse_if_protected(spec)
     check_writable(spec)
     snapshot = await find_snapshot(client, spec, name)
-    runs = not await _is_stopped(client, vm)
+    runs = not await is_stopped(client, vm)
     if runs and not force:
         hint = f"stop {vm} first, or force the rollback, which powers it off and starts it again"
         raise vms.VmRuns(f"{vm} is running", hint=hint)
@@ -131,7 +131,7 @@ async def _keeping_state(
         return
     deadline = time.monotonic() + _STOP_S
     async with watching(client, OWNERS + spec.name) as changed:
-        while not await _is_stopped(client, spec.name):
+        while not await is_stopped(client, spec.name):
             if time.monotonic() > deadline:
                 raise _still_stopping(spec.name)
             await changed()
@@ -165,7 +165,7 @@ async def _request_once_stopped(
             if now.uuid != spec.uuid or now.running or is_outdated:
                 raise vms.Busy(f"{vm} was started or replaced meanwhile, and has not been rolled back")
             refuse_if_protected(now)
-            if await _is_stopped(client, vm):
+            if await is_stopped(client, vm):
                 _, copies = await find_copies(client, now)
                 latest = max(now.rollback, copies.restoring, copies.restored, key=rollback_number)
                 rollback = next_rollback(latest, source_id, time.time_ns() // 10**6)
@@ -245,6 +245,6 @@ async def _check(client: "Client", spec: VmSpec, snapshot: Snapshot, tls: "TlsFi
     await on_primary(client, spec, tls, attempt)
 
 
-async def _is_stopped(client: "Client", vm: str) -> bool:
+async def is_stopped(client: "Client", vm: str) -> bool:
     stored = (await client.get(OWNERS + vm)).first
     return stored is None or decode_record(stored.value, Owner).phase in (Phase.STOPPED, Phase.FAILED)

@@ -13,14 +13,19 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, Txn, put
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import VmSpec, Volume
 from plasmacloud.vmc.model.snapshots import Snapshot, imported_snapshot_id, snapshot_image
 from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.service.disk_reader import find_copies
+from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.pool_capacity import check_upload, judge_capacity
+from plasmacloud.vmc.service.snapshots.operations import NoSuchSnapshot, delete_snapshot
 from plasmacloud.vmc.service.vms import read_allocator
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
+from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import LEASE_S, temporary_name
 from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint, ask
 from plasmacloud.vmc.storage.shared.images.protocol import FindUpload, ImageRefused, ImportSnapshot, WriteExtents
 from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES
@@ -65,6 +70,29 @@ async def upload_for_new_vm(
     async with upload_snapshot(primary, spec, content) as snapshot:
         record = put(snapshot.key, msgspec.json.encode(replace(snapshot, deleted=True)))
         yield created_from(spec, snapshot.id, content.sizes), Txn().then(record)
+
+
+@contextlib.asynccontextmanager
+async def as_temporary_snapshot(
+    client: Client, spec: VmSpec, tls: TlsFiles | None, content: SnapshotData, checkpoint: str = ""
+) -> AsyncIterator[Snapshot]:
+    """Yield the content as a snapshot of an existing VM, which ends with the block or with this process."""
+    _, copies = await find_copies(client, spec)
+    servers = (await image_servers(client, spec.pool, tls))[spec.pool]
+    if not (primary := [each for each in servers if each.server == copies.server]):
+        raise ImageRefused(f"the storage server {copies.server} is offline")
+    placement = (await read_allocator(client, spec.project)).placement
+    check_upload(placement, spec.pool, copies.complete, content.data_bytes)
+    async with contextlib.AsyncExitStack() as stack:
+        async with upload_snapshot(primary[0], spec, content) as uploaded:
+            lease = await stack.enter_async_context(client.lease(LEASE_S))
+            snapshot = replace(uploaded, name=temporary_name(lease.id), checkpoint=checkpoint)
+            await client.put(snapshot.key, msgspec.json.encode(snapshot))
+        try:
+            yield snapshot
+        finally:
+            with contextlib.suppress(NoSuchSnapshot):  # The lease may have expired.
+                await delete_snapshot(client, spec.name, snapshot.name)
 
 
 @contextlib.asynccontextmanager
