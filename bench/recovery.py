@@ -3,7 +3,8 @@
 Both programs encrypt, and restic reads its first backup again, as `plasma backup run` does. Our times include a backup
 and a test restore of the store, so a small --size favours restic. A restore in place is compared with restic's full
 restore. Every command ends with a sync, and the restored disks are compared with the original. Live restores are timed
-until a real guest runs, on three machines with two replicas.
+until a real guest runs, on three machines with two replicas. Single files are fetched from ext4 and from XFS on LVM.
+The first listing includes the boot of the appliance, but not its build, which happens once.
 """
 
 import argparse
@@ -11,6 +12,7 @@ import asyncio
 import shutil
 from pathlib import Path
 
+from bench._file_restore import show_file_restores
 from bench._filled_disk import PAGE_BYTES, filled_disk, measure
 from bench._live_restore import show_live_restores
 from bench.harness import BenchError, busy_machine
@@ -25,15 +27,19 @@ def main() -> None:
     parser.add_argument("--size", type=int, default=2048, metavar="MIB", help="the size of the disk, which is full")
     parser.add_argument("--directory", type=Path, help="where to put the data; it needs six times its size")
     parser.add_argument("--only-live", action="store_true", help="measure only the live restores")
+    parser.add_argument("--only-files", action="store_true", help="measure only the restores of single files")
     arguments = parser.parse_args()
     if arguments.size < 10:
         parser.error("--size must be at least 10 MiB")
-    if not arguments.only_live and not shutil.which("restic"):
+    if not (arguments.only_live or arguments.only_files) and not shutil.which("restic"):
         raise BenchError("restic is not installed")
     if warning := busy_machine():
         print(warning)
-    asyncio.run(show_live_restores(arguments.directory, arguments.size))
-    if arguments.only_live:
+    if not arguments.only_live:
+        show_file_restores(arguments.directory, arguments.size)
+    if not arguments.only_files:
+        asyncio.run(show_live_restores(arguments.directory, arguments.size))
+    if arguments.only_live or arguments.only_files:
         return
     with filled_disk(arguments.directory, arguments.size) as disk:
 

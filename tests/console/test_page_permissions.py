@@ -59,6 +59,7 @@ def assert_needs(permission, is_shown):
         ("owner", "/vms/web@shop/console", 'class="viewers"', "vm.console web@shop"),
         ("owner", "/vms/web@shop", "web@shop/console", "vm.console web@shop"),
         ("owner", "/vms/web@shop/backups", 'class="vm-backups"', "backup.read web@shop"),
+        ("owner", "/vms/web@shop/backups", "backup-files", "vm.export web@shop"),
         ("root", "/vms/web@shop/backups", "data-may-hold", f"backup.delete {WHOLE_CLUSTER}"),
         ("owner", "/vms/web@shop/cloud-init", "vm-cloud-init", "vm.read-cloud-init web@shop"),
         ("root", "/backups", "/mnt/nas", f"cluster.admin {WHOLE_CLUSTER}"),

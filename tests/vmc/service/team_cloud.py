@@ -80,7 +80,7 @@ class Cloud:
             await self.client.put(kv.key, records.encode_record(msgspec.structs.replace(host, tunnels=True)))
 
 
-async def _add_people(client: Client) -> dict[str, str]:
+async def add_people(client: Client) -> dict[str, str]:
     tokens, written = {}, {iam.REALM: iam.Realm(issuer="test")}
     for user, project in ROLES.items():
         token, binding = make_token(API), iam.Binding(project=project, subject=user, role=iam.Role.ADMIN)
@@ -97,7 +97,7 @@ async def _add_people(client: Client) -> dict[str, str]:
 async def _cloud(store: Store) -> AsyncIterator[Cloud]:
     async with Client(store.endpoints, timeout=DEADLINE_S) as client:
         await client.delete("/", prefix=True)
-        tokens = await _add_people(client)
+        tokens = await add_people(client)
         async with ScriptedPlane(client, lease_s=30) as plane, open_verifier(client) as verifier, share_mirror(client):
             app = make_app(client, Waits(), Access(Address("127.0.0.1", 7380)), verifier)
             async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1:7380") as http:

@@ -135,7 +135,7 @@ class ChunkReader:
             async for chunk, extents in self._by_chunk(name, only, lost, span):
                 for batch in grouped(extents, CHUNK_BYTES):  # Equal data is stored once, so it may exceed its chunk.
                     if (position := position + sum(each[1] for each in batch)) > skip_bytes:
-                        yield self._read_extents(chunk, batch, lost)
+                        yield self.read_extents(chunk, batch, lost)
 
         if lacking := [part for each in self.manifest.bad_ranges.get(name, ()) for part in only(*each)]:
             with _reporting(lost, lacking):
@@ -163,7 +163,8 @@ class ChunkReader:
         for each in shared.items():
             yield each
 
-    async def _read_extents(self, chunk: Chunk, extents: list[Extent], lost: OnLoss) -> tuple[list[Range], bytes]:
+    async def read_extents(self, chunk: Chunk, extents: list[Extent], lost: OnLoss) -> tuple[list[Range], bytes]:
+        """Return the ranges of some extents of one chunk, and their joined bytes. Few frames are fetched alone."""
         ranges, parts = [each[:2] for each in extents], [(at, size) for _, size, _, at in extents]
         spans, data = [(*divmod(at, FRAME_BYTES), size) for at, size in pieces(parts, FRAME_BYTES)], b""
         numbers = {number for number, _, _ in spans}

@@ -202,6 +202,8 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
         "restore-all": Lazy("plasmacloud.cli.backup.restore:restore_all", "Restore all data after a disaster."),
         "resume": Lazy("plasmacloud.cli.backup.resume:resume", "End the silence of a restored cluster."),
         "fetch": Lazy("plasmacloud.cli.backup.restore:fetch", "Write a backup's contents to a file."),
+        "browse": Lazy("plasmacloud.cli.backup.files:browse", "List the files in a VM's backup."),
+        "fetch-files": Lazy("plasmacloud.cli.backup.files:fetch_files", "Copy files from a VM's backup."),
     },
     epilog=examples(
         "plasma backup job create nightly --at 02:30",

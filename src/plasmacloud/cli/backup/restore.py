@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import shutil
 import time
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
 _STORE_CHECK_S = 2.0
 
 
-def _find_backup(
+def find_backup(
     where: str, of: str, name: str | None, key_file: Path | None, s3_credentials: Path | None
 ) -> "tuple[BackupDestination, Backup, bytes | None]":
     """Return the location, record and key of the named backup, or of the newest verified one. Raises `PlasmaError`."""
@@ -46,6 +47,25 @@ def _find_backup(
 
     place, chosen = asyncio.run(choose_for_restore(open_place(None, where, s3_credentials), of, name, errors.say))
     return place, chosen, None if key_file is None else read_key(key_file)
+
+
+@contextlib.asynccontextmanager
+async def holding_if_configured(
+    settings: Settings, place: "BackupDestination", backup: "Backup", holder: str
+) -> AsyncIterator[None]:
+    """Hold a backup during the block, if the command has a cluster that answers."""
+    from plasmacloud.backup.holds import holding
+    from plasmacloud.backup.ownership import CLUSTER
+    from plasmacloud.client import ClientError
+
+    async with contextlib.AsyncExitStack() as stack:
+        if client := client_if_configured(settings):
+            try:
+                await (await stack.enter_async_context(client)).get(CLUSTER, timeout=_STORE_CHECK_S)
+                await stack.enter_async_context(holding(client, place, backup, holder))
+            except ClientError as error:
+                errors.say(f"cannot hold {backup.name}, so a prune may remove it meanwhile: {error}")
+        yield
 
 
 @click.command(
@@ -81,7 +101,7 @@ def restore_store(
     from plasmacloud.base.store_keys import UNREVIEWED_ACCESS
     from plasmacloud.control.silence import SILENT
 
-    _, chosen, _ = found = _find_backup(place, "", name, **files)
+    _, chosen, _ = found = find_backup(place, "", name, **files)
     done = asyncio.run(
         restoring.restore(*found, member=member, data_dir=data_dir.absolute(), listen_peer=listen_peer, silent=True)
     )
@@ -222,14 +242,11 @@ def fetch(
     cluster, and uses one only to hold the backup and to record its task.
     """
     from plasmacloud.backup.export import export_item
-    from plasmacloud.backup.holds import holding
-    from plasmacloud.backup.ownership import CLUSTER
     from plasmacloud.backup.reading import fetched, open_chunks
     from plasmacloud.cli.storage.bad_blocks import check_exported
-    from plasmacloud.client import ClientError
 
     of = of.strip("/")
-    _, chosen, _ = found = _find_backup(place, of, name, **files)
+    _, chosen, _ = found = find_backup(place, of, name, **files)
 
     async def work() -> None:
         if chosen.layout:
@@ -246,14 +263,10 @@ def fetch(
                 shutil.copyfileobj(source, output)
 
     async def recorded() -> None:
-        async with contextlib.AsyncExitStack() as stack:
-            task = await stack.enter_async_context(recording_if_configured(settings, "fetch", of or "store", "backup"))
-            if client := client_if_configured(settings):
-                try:
-                    await (await stack.enter_async_context(client)).get(CLUSTER, timeout=_STORE_CHECK_S)
-                    await stack.enter_async_context(holding(client, *found[:2], "fetch"))
-                except ClientError as error:
-                    errors.say(f"cannot hold {chosen.name}, so a prune may remove it meanwhile: {error}")
+        async with (
+            recording_if_configured(settings, "fetch", of or "store", "backup") as task,
+            holding_if_configured(settings, *found[:2], "fetch"),
+        ):
             await work()
             task.result = f"wrote {chosen.name} to a file"
 

@@ -24,7 +24,11 @@ T = TypeVar("T")
 
 @click.group(
     cls=LazyGroup,
-    lazy={"delete": Lazy("plasmacloud.cli.backup.delete:delete_of_vm", "Delete one backup.")},
+    lazy={
+        "delete": Lazy("plasmacloud.cli.backup.delete:delete_of_vm", "Delete one backup."),
+        "browse": Lazy("plasmacloud.cli.backup.files:browse_of_vm", "List the files in a backup."),
+        "fetch-files": Lazy("plasmacloud.cli.backup.files:fetch_files_of_vm", "Copy files from a backup."),
+    },
     epilog=examples("plasma vm backup create web1", "plasma vm backup list web1"),
 )
 def backup() -> None:
@@ -88,7 +92,7 @@ def create(settings: CloudSettings, vm: str) -> int:
 @click.option("--start", is_flag=True, help="Start the VM after restoring it.")
 @click.option("--live", is_flag=True, help="Start the VM at once, while its data follows in the background.")
 @click.option("--in-place", is_flag=True, help="Overwrite the disks of the stopped VM, and keep its settings.")
-@click.option("--disk", default="", help="Restore only this disk: in place, or else as the further disk `restored`.")
+@click.option("--disk", default="", help="Restore only this disk: in place, or else as a further, new disk.")
 @TRUST_DISK
 @no_undo_option
 @click.option("--destination", default="", metavar="NAME", help="Use only the backups at this destination.")

@@ -27,6 +27,7 @@ def backups_panel(scene: PageContext, vm: str) -> Markup:
         "div",
         backup_actions(scene, vm),
         el("div", el("p", "Loading the backups…", class_="soft"), class_="rows"),
+        el("div", class_="backup-files stack") if scene.may("vm.export", vm) else None,
         class_="vm-backups",
         data_vm=vm,
         data_may_hold="true" if scene.may_in("backup.delete", EVERYWHERE) else None,

@@ -1,5 +1,6 @@
 """The complete public API, which `plasma vm serve` and the console serve."""
 
+from plasmacloud.backup.files.sessions import FileSessions
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.audit.writer import Audit
@@ -26,5 +27,5 @@ def make_app(
 ) -> FollowedRequests:
     """Build the application. ``backups`` takes the place of the cluster's default backup destination."""
     routes = list(load_routes(OPERATIONS_ROUTES))
-    values = {"backups": Backups(backups), "own_site": OwnSite(access, pool_tls)}
+    values = {"backups": Backups(backups), "file_sessions": FileSessions(), "own_site": OwnSite(access, pool_tls)}
     return FollowedRequests(make_vm_api(client, waits, access, verifier, audit, pool_tls, routes=routes, values=values))

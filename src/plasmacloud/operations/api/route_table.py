@@ -13,6 +13,7 @@ OPERATIONS_ROUTES: Final[dict[str, tuple[str, ...]]] = {
     "plasmacloud.operations.api.backup_catalog_routes": ("backup-catalog", "backup-destinations"),
     "plasmacloud.operations.api.backup_coverage_routes": ("backup-coverage",),
     "plasmacloud.operations.api.backup_deletion_routes": ("backup-catalog", "vms"),
+    "plasmacloud.operations.api.backup_file_routes": ("vms",),
     "plasmacloud.operations.api.backup_job_routes": ("backup-jobs", "snapshot-jobs"),
     "plasmacloud.operations.api.backup_routes": ("vms",),
     "plasmacloud.operations.api.cluster_routes": ("cluster",),

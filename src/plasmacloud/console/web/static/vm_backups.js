@@ -1,5 +1,6 @@
 // The table of a VM's backups. Its buttons open the restore form with that backup.
 
+import { browse } from "./backup_files.js";
 import { bytes, call, element, table, visible } from "./widgets.js";
 
 const FORM = "vm backup restore";
@@ -29,6 +30,10 @@ function holdCell(backup, mayHold) {
   return element("div", { className: "acts" }, visible(text.join("; ")), ...mayHold && backup.available ? [button, remove] : []);
 }
 
+function filesButton(backup, section) {
+  return backup.available ? element("button", { type: "button", onclick: () => browse(section, backup) }, "Browse") : "";
+}
+
 function cells(backup) {
   const notes = [backup.disks?.join(", ") ?? "not recorded"];
   if (backup.excluded_disks.length) notes.push(`without ${backup.excluded_disks.join(", ")}`);
@@ -40,7 +45,7 @@ function cells(backup) {
 }
 
 export function start(panel, signal) {
-  document.addEventListener("request-done", (event) => /\/backups\/[^/]+(\/hold)?$/.test(event.detail) && load(panel), { signal });
+  document.addEventListener("request-done", (event) => /\/backups\/[^/]+(\/hold)?(\?|$)/.test(event.detail) && load(panel), { signal });
   return load(panel);
 }
 
@@ -48,11 +53,13 @@ async function load(panel) {
   const show = (content) => panel.querySelector(".rows").replaceChildren(content);
   const say = (text) => show(element("p", { className: "soft" }, text));
   const mayRestore = panel.querySelector(`[data-form="${FORM}"]`) !== null;
+  const files = panel.querySelector(".backup-files");
   try {
     const backups = await call(`/v1/vms/${encodeURIComponent(panel.dataset.vm)}/backups`);
     if (!backups.length) return say("This VM has no backups.");
-    const heads = ["taken", "destination", "disks", "size", "test restore", "held", ...mayRestore ? ["restore"] : []];
-    show(table("Backups", heads, backups.map((each) => [...cells(each), holdCell(each, panel.dataset.mayHold), ...mayRestore ? [each.available ? restoreButtons(each, panel.dataset.locked) : ""] : []])));
+    const heads = ["taken", "destination", "disks", "size", "test restore", "held", ...files ? ["files"] : [], ...mayRestore ? ["restore"] : []];
+    show(table("Backups", heads, backups.map((each) => [...cells(each), holdCell(each, panel.dataset.mayHold),
+      ...files ? [filesButton(each, files)] : [], ...mayRestore ? [each.available ? restoreButtons(each, panel.dataset.locked) : ""] : []])));
   } catch (error) {
     say(`The backups cannot be listed: ${error.message}.`);
   }
