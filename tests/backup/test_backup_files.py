@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import errno
 import io
 import os
 import random
@@ -107,6 +108,24 @@ def test_damaged_and_lacking_ranges_fail_and_never_read_as_zeros(tmp_path):
             assert parts[0] is None
             assert 17 <= disks.failures == list(parts.values()).count(None) <= 18
             assert (disks.problem.startswith("the backup is damaged"), disks.is_broken) == (True, False)
+
+    asyncio.run(check())
+
+
+@pytest.mark.parametrize(("code", "is_broken"), [(errno.EIO, False), (errno.ESTALE, True)])
+def test_an_error_of_the_destination_is_not_called_damage(tmp_path, monkeypatch, code, is_broken):
+    backup = (disk := Disk(tmp_path, MIB)).back_up()
+
+    async def fail(*_):
+        raise StorageError("cannot read") from OSError(code, "")
+
+    async def check():
+        async with opened(disk, backup) as disks:
+            with monkeypatch.context() as patch:
+                patch.setattr(FolderBlobs, "read", fail)
+                assert await disks.read("root", 0, 512) is None
+            assert disks.problem == "the destination failed: cannot read"
+            assert (disks.may_recover, disks.is_broken) == (True, is_broken)
 
     asyncio.run(check())
 

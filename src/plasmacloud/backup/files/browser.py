@@ -82,7 +82,7 @@ class FileBrowser:
 
     @property
     def is_usable(self) -> bool:
-        return not (self._appliance.has_failed or self._disks.is_broken)
+        return not (self._appliance.has_failed or self._disks.may_recover)
 
     async def listing(self, path: list[bytes], after: bytes = b"") -> FileListing:
         """Return a page of a directory's entries, beginning after a name, or the entry of a file."""

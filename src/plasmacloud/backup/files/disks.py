@@ -8,7 +8,7 @@ from typing import Final, Generic, TypeVar
 
 from plasmacloud.backup.chunks.codec import FRAME_BYTES
 from plasmacloud.backup.chunks.manifest import Chunk, Page
-from plasmacloud.backup.chunks.reader import ChunkDamaged, ChunkReader
+from plasmacloud.backup.chunks.reader import ChunkDamaged, ChunkReader, ChunkUnreadable
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.tasks import cancel_all, retrieve_exception
 from plasmacloud.vmc.model.devices import CD_PREFIX, ROOT_DISK, TPM_VOLUME, VARIABLES_VOLUMES
@@ -42,7 +42,7 @@ class BackupDisks:
     """The disks of an opened backup, by the names that users know.
 
     ``failures`` counts the failed reads, and ``problem`` is the cause of the last. ``is_broken`` means that a read has
-    failed for another reason than damage, so that what the reader has concluded from it may be wrong.
+    failed for a reason that concerns more than one chunk.
     """
 
     def __init__(self, reader: ChunkReader) -> None:
@@ -53,6 +53,11 @@ class BackupDisks:
         self._pages, self._frames, self._chunks = _Cache[Page](32), _Cache[bytes](128), _Cache[bytes | None](8)
         self.failures, self.problem, self.is_broken = 0, "", False
 
+    @property
+    def may_recover(self) -> bool:
+        """Whether a read has failed that may succeed after the backup has been opened again."""
+        return self.is_broken or bool(self._reader.unreadable)
+
     async def aclose(self) -> None:
         await cancel_all(*self._pages.tasks.values(), *self._frames.tasks.values(), *self._chunks.tasks.values())
 
@@ -62,9 +67,10 @@ class BackupDisks:
             return await self._read(self._volumes[disk], offset, offset + length)
         except (PlasmaError, OSError) as error:
             reason = str(error) or f"it has not answered for {_READ_S:g} s"
-            is_damage = isinstance(error, ChunkDamaged)
+            is_of_one_chunk = isinstance(error, ChunkDamaged)
+            is_damage = is_of_one_chunk and not isinstance(error, ChunkUnreadable)
             self.problem = f"the backup is damaged: {reason}" if is_damage else f"the destination failed: {reason}"
-            self.failures, self.is_broken = self.failures + 1, self.is_broken or not is_damage
+            self.failures, self.is_broken = self.failures + 1, self.is_broken or not is_of_one_chunk
             return None
 
     async def _read(self, volume: str, start: int, end: int) -> bytes:
