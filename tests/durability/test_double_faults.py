@@ -226,6 +226,16 @@ async def test_a_secondary_that_died_in_a_failed_sync_takes_over_only_with_a_res
         assert (state.was_secondary, state.intact, state.condition) == (True, False, Condition.SOUND)
 
 
+def test_an_error_that_a_killed_process_has_not_seen_fails_its_successors_flushes(tmp_path):
+    files, volume = flushed(tmp_path, OLD)
+    assert not write(files.group, 0, NEW)
+    successor = open_files(tmp_path).group.volumes[""]
+    with intercepted("fdatasync", volume.path, failing()), pytest.raises(OSError, match="injected"):
+        successor.file()
+    with pytest.raises(OSError, match="injected"):
+        successor.sync()
+
+
 def evict_lost_page(path):
     with path.open("r+b") as file:
         os.pwrite(file.fileno(), OLD, 0)

@@ -1,7 +1,8 @@
 """What a guest's NBD request or a replication step has confirmed survives a power cut of every replica."""
 
 import asyncio
-from unittest.mock import AsyncMock, Mock
+import errno
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from disk_rig import DISK, SIZE, DiskServer, first_bytes, open_files
@@ -11,6 +12,7 @@ from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.model.bad_blocks import Resolution
 from plasmacloud.vmc.model.scrubs import ScrubSubject
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import Adopt
 from plasmacloud.vmc.storage.builtin.replication.resync import finish
 from plasmacloud.vmc.storage.builtin.scrub.bad_blocks import examine
@@ -109,6 +111,35 @@ def test_a_server_that_stops_also_syncs_the_writes_of_its_killed_predecessor(cra
         asyncio.run(start_and_stop())
         crashes.acknowledge("a...")
     crashes.verify(lambda: first_bytes(volume.path))
+
+
+def test_a_secondary_that_stops_also_syncs_the_writes_of_its_killed_predecessor(crashes):
+    async def start_and_stop():
+        async with DiskServer(crashes.root):
+            pass
+
+    files = open_files(crashes.root)
+    volume = files.create("", SIZE)
+    files.write_metadata(boot_id=boot_id(), copied=True)
+    with crashes.recording("...."):
+        volume.write(0, 1, b"a")
+        asyncio.run(start_and_stop())
+        crashes.acknowledge("a...")
+    crashes.verify(lambda: first_bytes(volume.path))
+
+
+def test_a_record_that_is_saved_on_a_full_drive_is_whole_and_durable(crashes):
+    def record(epoch):
+        return Copies(vm="web", uuid="01234567", pool="default", epoch=epoch, server="a")
+
+    directory = open_files(crashes.root).directory
+    directory.write_record(DISK, record(1))
+    full = patch.object(directory, "write_beside", side_effect=OSError(errno.ENOSPC, "full"))
+    with full, crashes.recording(1):
+        for epoch in (2, 3):
+            directory.write_record(DISK, record(epoch))
+            crashes.acknowledge(epoch)
+    crashes.verify(lambda: directory.read_beside(DISK, ".history", Copies).epoch)
 
 
 def test_the_zeros_that_an_operator_writes_over_a_bad_block_survive(crashes):
