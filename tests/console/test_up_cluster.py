@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from form_steps import find, open_form, row, submit
 from https_proxy import https_proxy
-from playwright.sync_api import Page, expect
+from playwright.sync_api import Locator, Page, expect
 from up_cluster import UpCluster
 
 from support.browser import click
@@ -68,3 +68,85 @@ def test_a_user_with_one_project_deletes_and_restores_a_vm_through_an_https_prox
         submit(open_form(row(page, "trash", "till@solo"), "Purge", retype="till@solo"), "Purged till@solo")
         cluster.wait_until(lambda: not cluster.replicas("till@solo"), "the pool has deleted the disk")
     assert cluster.script_errors == []
+
+
+def test_a_change_is_pending_until_qemu_has_it(cluster: UpCluster, admin_page: Page) -> None:
+    page = admin_page
+    cluster.plasma.ok("vm", "create", "ticker", "pending", "--memory", "96MiB")
+    page.goto(f"{cluster.url}/vms/pending")
+    submit(open_form(page, "Edit", memory="128MiB"), "Saved pending")
+    expect(page.locator("#facts")).to_contain_text("Memory: 96MiB → 128MiB")
+    expect(page.locator("#facts")).to_contain_text("1 vCPU, 96 MiB")
+    assert cluster.qemu_option("pending", "-m").startswith("size=96M")
+    assert cluster.admin.json("vm", "show", "pending")["needs_restart"] == ["size"]
+
+    submit(open_form(page, "Stop", force=True), "pending is stopped")
+    cluster.plasma.ok("vm", "start", "pending")
+    expect(page.locator("#facts")).to_contain_text("1 vCPU, 128 MiB")
+    expect(page.locator("#facts")).not_to_contain_text("→")
+    assert cluster.qemu_option("pending", "-m").startswith("size=128M")
+    cluster.plasma.ok("vm", "stop", "--force", "pending")
+
+
+def test_a_repeated_submission_adds_one_disk_and_activity_says_who_did_what(
+    cluster: UpCluster, admin_page: Page
+) -> None:
+    page = admin_page
+    cluster.plasma.ok("vm", "create", "ticker", "former", "--stopped")
+    page.goto(f"{cluster.url}/vms/former/hardware")
+    dialog = open_form(page, "Add disk", size="1MiB")
+    page.route("**/v1/vms/former/disks", lambda route: (route.fetch(), route.abort()), times=1)
+    dialog.locator("[type=submit]").click()
+    expect(dialog.get_by_role("alert")).to_contain_text("may have taken effect")
+    dialog.locator("[type=submit]").click()
+    expect(page.locator("#answer")).to_contain_text("Added a disk")
+    assert list(cluster.plasma.json("vm", "show", "former")["disks"]) == ["disk1"]
+
+    page.goto("about:blank")  # The page of a name that is gone reloads itself.
+    cluster.admin.ok("vm", "rename", "former", "present")
+    page.goto(f"{cluster.url}/activity?q=present")
+    change = page.locator("#history tr").filter(has_text="disk1: none → 1.0 MiB")
+    expect(change).to_contain_text("former (now present)")
+    expect(change).to_contain_text("ann (console)")
+    page.get_by_label("Search the audit log").fill("former rename")
+    page.get_by_role("button", name="Show entries").click()
+    expect(page.locator("#audit tbody tr")).to_contain_text(["ann"])
+
+
+def test_an_upload_is_called_cancelled_only_if_the_image_is_unchanged(
+    cluster: UpCluster, admin_page: Page, tmp_path: Path
+) -> None:
+    page, file = admin_page, tmp_path / "swap.img"
+
+    def stored() -> set[int]:
+        return {path.stat().st_size for path in cluster.up.data.glob("h?/pool/images/swap*") if path.suffix != ".json"}
+
+    def upload(size_bytes: int) -> Locator:
+        file.write_bytes((bytes(range(1, 256)) * 2 + b"\x55\xaa") * (size_bytes // 512))
+        dialog = open_form(page, "Upload image", file=file)
+        dialog.locator("summary").click()
+        for option in ("replace", "data_disk"):
+            dialog.locator(f"[name={option}]").check()
+        dialog.locator("[type=submit]").click()
+        return dialog
+
+    page.goto(f"{cluster.url}/images")
+    page.evaluate(
+        "new MutationObserver(() => /no longer be cancelled/.test(dialog.textContent) && dialog.close())"
+        ".observe(dialog, {childList: true, subtree: true})"
+    )
+    upload(1 << 20)
+    expect(page.locator("#answer")).to_contain_text("Uploaded swap")
+    before = stored()
+    assert before
+
+    page.reload()
+    network = page.context.new_cdp_session(page)
+    conditions = {"offline": False, "latency": 0, "downloadThroughput": -1}
+    network.send("Network.emulateNetworkConditions", conditions | {"uploadThroughput": 64 << 10})
+    dialog = upload(32 << 20)
+    cluster.wait_until(lambda: "upload" in cluster.plasma.ok("task", "list").stdout, "the upload is a task")
+    dialog.get_by_role("button", name="Cancel").click()
+    expect(page.locator("#answer")).to_contain_text("The upload was cancelled. Nothing was changed.")
+    network.detach()
+    assert stored() == before

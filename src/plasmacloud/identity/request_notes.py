@@ -1,9 +1,21 @@
-"""What the service layer has learned about the current request, from which its audit entry is built."""
+"""What the service layer has learned about the current request, for its entries in the audit log and the history."""
 
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from typing import NamedTuple
+
+
+class Change(NamedTuple):
+    """A change that a request has made, with the fields of its entry in the task history."""
+
+    kind: str
+    subject: str
+    subject_type: str
+    text: str
+    uuid: str
+    at_ns: int
 
 
 @dataclass
@@ -14,6 +26,11 @@ class RequestNotes:
     details: str = ""
     dry_run: bool = False
     on_admission: Callable[[str], Awaitable[None]] | None = None
+    key: str = ""
+    """Its ``Idempotency-Key``, by which its sender finds its tasks."""
+    is_in_history: bool = False
+    """Whether a task or one of its ``changes`` accounts for it."""
+    changes: list[Change] = field(default_factory=list)
 
 
 _notes: ContextVar[RequestNotes | None] = ContextVar("request notes", default=None)

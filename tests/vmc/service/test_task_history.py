@@ -14,7 +14,7 @@ from plasmacloud.client import OutcomeUnknown
 from plasmacloud.cluster.records import MACHINES
 from plasmacloud.common.tasks import store
 from plasmacloud.common.tasks.origin import Origin, set_origin
-from plasmacloud.common.tasks.recorder import recording
+from plasmacloud.common.tasks.recorder import TaskRecorder, recording
 from plasmacloud.common.tasks.records import (
     ALIVE,
     DONE,
@@ -33,6 +33,7 @@ from plasmacloud.operations.task_recording import recording_in_cloud
 from plasmacloud.vmc.controller.drain import lapse_s
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.drives import DriveStatus, VolumeMove, drain_key
+from plasmacloud.vmc.model.live_restores import ARRIVALS, LiveRestore, RestoreProgress
 from plasmacloud.vmc.model.replica_status import REBALANCES
 from plasmacloud.vmc.model.scrubs import (
     SCRUB_REQUESTS,
@@ -389,3 +390,37 @@ def test_maintenance_is_recorded_only_in_the_store_of_a_cloud(vm_store):
         assert [task.subject for task in await read_history(client, TaskFilter(kind="heal"), 9)] == ["cloud"]
 
     with_client(vm_store, main)
+
+
+def test_a_live_restore_runs_with_its_total_until_all_data_has_arrived():
+    cluster, rollback = TrackedCluster(), f"1:{LiveRestore('nightly-1', 'web', '', ('',), 'default')}"
+    cluster.request("restore", rollback=rollback, last_rollback=rollback)
+    spec = cluster.vm("web").spec
+    copies = Copies(vm="web", uuid=spec.uuid, pool="default", epoch=1, server="s1", restored=rollback)
+    cluster.put(records.COPIES + spec.disk, msgspec.structs.replace(copies, volumes={ARRIVALS: 1}))
+    cluster.report(restores={spec.disk: RestoreProgress(rollback=rollback, done_bytes=29, total_bytes=100)})
+    assert cluster.results() == []
+    (task,) = history_in(cluster.store.view)
+    assert (task.state, task.done_bytes, task.total_bytes) == ("running", 29, 100)
+    cluster.put(records.COPIES + spec.disk, copies)
+    assert cluster.results() == ["restore succeeded"]
+
+
+def test_a_forced_stop_says_so_and_is_not_credited_to_the_shutdown_that_it_has_replaced():
+    cluster = TrackedCluster()
+    cluster.request("stop", running=False)
+    cluster.request("stop", force=True)
+    cluster.decide()
+    cluster.guest_ends("web", records.POWER_CUT, clean=True)
+    assert cluster.results() == ["stop cancelled", "stop succeeded"]
+    assert "powered off without a guest shutdown" in [task.message for task in history_in(cluster.store.view)]
+
+
+def test_a_task_that_the_cluster_continues_stays_open_with_its_goal():
+    recorder = TaskRecorder(OpenTask(new_task("restore", "web", "vm")))
+    recorder.expect(100)
+    recorder.count(29)
+    assert (recorder.entry.task.done_bytes, recorder.entry.task.total_bytes) == (29, 100)
+    recorder.continue_with({"type": "vm"})
+    assert (recorder.finish(None).task.state, recorder.finish(None).goal) == ("running", {"type": "vm"})
+    assert recorder.finish(PlasmaError("no space")).task.state == "failed"

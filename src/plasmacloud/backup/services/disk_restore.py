@@ -22,6 +22,7 @@ from plasmacloud.vmc.service.snapshots.undo import check_undo
 from plasmacloud.vmc.service.vm_devices import add_disk
 from plasmacloud.vmc.service.vms.errors import NO_UNDO, check_writable, refuse_if_protected
 from plasmacloud.vmc.storage.shared.images.protocol import NoSpace
+from plasmacloud.vmc.tasks.goals import follow_live_restore
 
 _STALLED_S: Final = 600.0
 
@@ -73,6 +74,7 @@ async def restore_in_place(
                 requested = await request_rollback(
                     client, vm, snapshot.name, upload.tls, start=start, undo=undo, say=say
                 )
+        follow_live_restore(task, requested)
         for kept in sorted(disks_of(spec).keys() - upload.sizes.keys()):
             say(f"the disk {kept} is not in the backup, and keeps its data")
         await await_rollback(client, requested, _STALLED_S, say)

@@ -24,11 +24,17 @@ from plasmacloud.backup.services.restore_plan import (
 )
 from plasmacloud.backup.services.vm_restore import VmRestore
 from plasmacloud.backup.services.volume_upload import Lost, VolumeUpload
-from plasmacloud.base.errors import StorageError
+from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
+from plasmacloud.vmc.model.configuration import disks_of
+from plasmacloud.vmc.model.settings import Configuration, WantedDisk
+from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.service.snapshots.operations import read_spec
+from plasmacloud.vmc.service.disk_reader import find_copies
+from plasmacloud.vmc.service.snapshots.operations import read_spec, volume_named
+from plasmacloud.vmc.service.snapshots.rollback import check_volumes
+from plasmacloud.vmc.service.vms import VmError, change, check_name, read_inventory
 
 
 class Restore:
@@ -63,6 +69,33 @@ class Restore:
                 volumes = reader.manifest.volumes
         plan = make_plan(self._history, self.chosen, self._request, volumes)
         return msgspec.structs.replace(plan, summary=[*self._skipped, *plan.summary])
+
+    async def obstacle(self, client: Client) -> str:
+        """Return why the name or a disk's size would make `run` fail now, or an empty string."""
+        request, vms = self._request, (await read_inventory(client)).vms
+        target = request.target(self._history.vm)
+        spec = vms[target].spec if target in vms else None
+        try:
+            if request.mode == "new-vm":
+                return f"VM {target} already exists" if check_name(target) in vms else ""
+            if spec is None:
+                return f"there is no VM {target}"
+            async with open_chunks(*self._source, self.chosen.folder) as reader:
+                sizes = {volume: file.size_bytes for volume, file in reader.manifest.files.items()}
+            if request.disk:
+                volume = volume_named(sizes, request.disk, "the backup")
+                sizes = {volume: sizes[volume]}
+            if request.in_place:
+                planned = Snapshot(id="", name="in the backup", uuid="", disk="", pool="", taker="", sizes=sizes)
+                check_volumes(spec, planned, (await find_copies(client, spec))[1])
+            elif request.disk_name in disks_of(spec):
+                return f"{target} already has a disk {request.disk_name!r}"
+            else:
+                disks = disks_of(spec) | {request.disk_name: WantedDisk(size_bytes=sum(sizes.values()))}
+                await change(client, target, configuration=Configuration(disks=disks), dry_run=True)
+        except (ConfigError, VmError) as error:
+            return str(error)
+        return ""
 
     async def run(
         self,

@@ -44,6 +44,7 @@ from plasmacloud.vmc.model.trash import TRASH
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.adoption import list_orphans, network_warnings
 from plasmacloud.vmc.service.vms.memberships import reassociate
+from plasmacloud.vmc.tasks.goals import follow_live_restore
 
 _OLD_DISK_S: Final = 15.0
 
@@ -75,6 +76,7 @@ class VmRestore:
         self._known_as, self._site, self._live = known_as, site, live
         self._lost = lost
         self._exempt = exempt
+        self._expect: Callable[[int], None] = lambda _: None
         self._recovering = recovering
         self._client, self._tls, self._say, self._progress, self._pool = client, tls, say, progress, pool
 
@@ -94,9 +96,11 @@ class VmRestore:
             task.result = f"{'began a live restore' if self._live else 'restored'} from {backup.name}"
             job = copy.copy(self)
             job._say, job._progress = task.tee(self._say), task.tee_bytes(self._progress)
-            job._lost = warning_of_loss(task, self._lost)
+            job._lost, job._expect = warning_of_loss(task, self._lost), task.expect
             spec = await job._restore(place, backup, key, vm, name, start=start)
             task.identify(spec.uuid)
+            if self._live is not None:
+                follow_live_restore(task, spec)
             return spec
 
     async def _restore(
@@ -112,6 +116,7 @@ class VmRestore:
             if self._live is not None:
                 return await self._create(saved, *await self._live.for_new_vm(spec, reader.manifest))
             upload = VolumeUpload(self._client, reader, self._tls, self._progress, self._lost)
+            upload.expect = self._expect
             async with upload.for_new_vm(spec, self._say) as (spec, record):
                 return await self._create(saved, spec, record)
 

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from plasmacloud.base.problems import INVALID, KEY_REUSED, Problem, ProblemOutcome
+from plasmacloud.identity.request_notes import current_notes
 
 _KEPT = 256
 _MAX_KEY_CHARS = 128
@@ -48,7 +49,7 @@ class IdempotencyCache:
         elif known[0] != digest:
             raise Problem(KEY_REUSED, f"the key {key!r} was already used for a different request")
         else:
-            task = known[1]
+            task, current_notes().is_in_history = known[1], True
         return await asyncio.shield(task)
 
     def _forget_refusal(self, key: str, task: "asyncio.Task[Any]") -> None:

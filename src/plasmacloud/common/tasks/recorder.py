@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
@@ -38,6 +38,8 @@ class TaskRecorder:
     def __init__(self, entry: OpenTask) -> None:
         self._entry = entry
         self._progress = ""
+        self._done_bytes = self._total_bytes = 0
+        self._goal: dict[str, Any] | None = None
         self.result = ""
         self.discarded = False
         self._outcome: tuple[TaskState, str] | None = None
@@ -45,7 +47,7 @@ class TaskRecorder:
     @property
     def entry(self) -> OpenTask:
         """The task's present record."""
-        task = self._entry.task
+        task = replace(self._entry.task, done_bytes=self._done_bytes, total_bytes=self._total_bytes)
         return replace(self._entry, task=replace(task, message=sanitize(self._progress) or task.message))
 
     def identify(self, uuid: str) -> None:
@@ -59,6 +61,20 @@ class TaskRecorder:
     def progress(self, text: str) -> None:
         """Replace the progress message without adding to the log."""
         self._progress = text
+
+    def expect(self, total_bytes: int) -> None:
+        """Set the total of the byte counts that follow. It is 0 if it is unknown."""
+        self._done_bytes, self._total_bytes = 0, total_bytes
+
+    def count(self, done_bytes: int, verb: str = "copied") -> None:
+        """Show how many of the expected bytes are done."""
+        self._done_bytes, self._total_bytes = done_bytes, self._total_bytes and max(self._total_bytes, done_bytes)
+        total = f" of {format_size(self._total_bytes)}" if self._total_bytes else ""
+        self.progress(f"{format_size(done_bytes)}{total} {verb}")
+
+    def continue_with(self, goal: dict[str, Any]) -> None:
+        """Leave the task running after its block has succeeded, until the cluster has reached ``goal``."""
+        self._goal = goal
 
     def tee(self, report: Callable[[str], object] | None) -> Callable[[str], None]:
         """Return a function that logs a line and passes it on to ``report``."""
@@ -74,7 +90,9 @@ class TaskRecorder:
         """Return a function that shows a byte count, and optionally its total, and passes both on to ``report``."""
 
         def show_and_report(*counts: int) -> None:
-            self.progress(" of ".join(map(format_size, counts)) + " copied")
+            if len(counts) > 1:
+                self.expect(counts[1])
+            self.count(counts[0])
             report(*counts)
 
         return show_and_report
@@ -84,7 +102,7 @@ class TaskRecorder:
         received_bytes = 0
         async for part in data:
             received_bytes += len(part)
-            self.progress(f"{format_size(received_bytes)} received")
+            self.count(received_bytes, "received")
             yield part
 
     def warn(self, text: str) -> None:
@@ -103,7 +121,9 @@ class TaskRecorder:
         self._outcome = TaskState.CANCELLED, text
 
     def finish(self, error: BaseException | None) -> OpenTask:
-        """Return the task's final record."""
+        """Return the task's last record of this process."""
+        if self._goal is not None and not (error or self._outcome):
+            return replace(self._entry.with_line(self.result, time.time_ns()), goal=self._goal)
         state, message = _outcome_of(error) if error else self._outcome or (TaskState.SUCCEEDED, self.result)
         return self.entry.with_result(state, message, time.time_ns())
 
@@ -139,22 +159,27 @@ async def recording(
         failure = error
         raise
     finally:
-        conclusion: Txn | None = saving(recorder.finish(failure))
+        last = recorder.finish(failure)
+        conclusion: Txn | None = saving(last)
         if recorder.discarded:
             is_listed = time.monotonic() >= published_from_s
             conclusion = Txn().then(ops.delete(OPEN + recorder.entry.task.id)) if is_listed else None
             publisher.cancel()
         # A web server cancels every further await of a request whose client has disconnected.
-        await asyncio.shield(_conclude(client, conclusion, publisher))
+        await asyncio.shield(_conclude(client, conclusion, publisher, is_open=last.goal is not None))
 
 
-async def _conclude(client: "Client", conclusion: Txn | None, publisher: "asyncio.Task[None]") -> None:
+async def _conclude(
+    client: "Client", conclusion: Txn | None, publisher: "asyncio.Task[None]", *, is_open: bool
+) -> None:
     """Write the result before the lease ends, so that a finished task never appears to be interrupted."""
     try:
         if conclusion is not None:
             await commit(client, conclusion)
     finally:
         await cancel_all(publisher)
+    if is_open and conclusion is not None:  # The publisher may have overwritten the goal.
+        await commit(client, conclusion)
 
 
 async def _publish(client: "Client", recorder: TaskRecorder, delay_s: float) -> None:

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from plasmacloud.base import store_keys
 from plasmacloud.common.tasks.origin import Origin, current_origin
+from plasmacloud.identity.request_notes import RequestNotes, current_notes
 from plasmacloud.identity.secret_tokens import without_secrets
 
 PREFIX: Final = store_keys.TASKS
@@ -60,9 +61,12 @@ class LogLine(msgspec.Struct, frozen=True):
 class TaskRecord(msgspec.Struct, frozen=True, kw_only=True):
     """A running or finished task.
 
-    ``subject_type`` is vm, image, host, pool, bucket, tenant, backup or cluster. ``via`` is cli, api, console, ec2,
-    schedule or cluster. ``message`` is the progress of a running task, and the result of a finished one. ``ended_ns``
+    ``subject_type`` is vm, image, host, pool, bucket, tenant, backup, network, quota or cluster.
+    ``via`` is cli, api, console, ec2, schedule or cluster.
+    ``message`` is the progress of a running task, and the result of a finished one. ``ended_ns``
     is 0 while the end is unknown. ``uuid`` is that of a VM, or empty if the task's writer did not record it.
+    A running task has copied ``done_bytes`` of ``total_bytes``, if that is not 0. ``request`` is the
+    `request_digest` of the request that has started it.
     """
 
     id: str
@@ -76,6 +80,9 @@ class TaskRecord(msgspec.Struct, frozen=True, kw_only=True):
     started_ns: int = 0
     ended_ns: int = 0
     uuid: str = ""
+    done_bytes: int = 0
+    total_bytes: int = 0
+    request: str = ""
 
     @property
     def started_by(self) -> str:
@@ -112,7 +119,7 @@ class OpenTask(TaskDetails, frozen=True):
 
     def with_result(self, state: TaskState, message: str, at_ns: int) -> "OpenTask":
         """Return the finished task."""
-        ended = replace(self.task, state=state, message=sanitize(message), ended_ns=at_ns)
+        ended = replace(self.task, state=state, message=sanitize(message), ended_ns=at_ns, done_bytes=0, total_bytes=0)
         return replace(self.with_line(message, at_ns), task=ended)
 
 
@@ -127,7 +134,8 @@ def new_task(
     uuid: str = "",
 ) -> TaskRecord:
     """Return a running task. Observers of one event get the same ID if they pass the same ``identity``."""
-    user, via = origin or current_origin()
+    (user, via), notes = origin or current_origin(), RequestNotes() if origin else current_notes()
+    notes.is_in_history = True
     return TaskRecord(
         id=hashlib.sha256(identity.encode()).hexdigest()[:12] if identity else secrets.token_hex(6),
         kind=kind,
@@ -137,7 +145,13 @@ def new_task(
         via=via,
         started_ns=at_ns or time.time_ns(),
         uuid=uuid,
+        request=request_digest(notes.key),
     )
+
+
+def request_digest(key: str) -> str:
+    """Return what a task stores of an ``Idempotency-Key``, which other users must not learn."""
+    return key and hashlib.sha256(key.encode()).hexdigest()[:16]
 
 
 def sanitize(text: str) -> str:

@@ -22,12 +22,14 @@ from plasmacloud.common.http_api.application import make_application
 from plasmacloud.common.http_api.guard import OPEN, lists, log_request, still_admitted
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.console.server.audience import audience_of
+from plasmacloud.console.server.audit_routes import list_audit_entries
 from plasmacloud.console.server.browser_sessions import (
     with_identity,
 )
 from plasmacloud.console.server.error_pages import ERROR_PAGES
 from plasmacloud.console.server.form_routes import FORM_ROUTES
 from plasmacloud.console.server.live import LivePages
+from plasmacloud.console.server.repeated_requests import RepeatedRequests
 from plasmacloud.console.server.responses import AnyRequest, html
 from plasmacloud.console.server.session_routes import SESSION_ROUTES
 from plasmacloud.console.server.sign_in import IdentityService
@@ -126,7 +128,7 @@ class ConsoleApp:
 
     def __init__(self, pages: ASGIApp, api: ASGIApp) -> None:
         self._pages = pages
-        self._api = api
+        self._api = RepeatedRequests(api)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == ScopeType.HTTP:
@@ -165,7 +167,7 @@ def make_app(
     pages = make_application(
         title="PlasmaCloud console",
         description="The web console. Programs should use the VM API, which is served at the same address.",
-        routes=[show_page, follow_page, send_asset, *FORM_ROUTES, *VIEWER_ROUTES, *SESSION_ROUTES],
+        routes=[show_page, follow_page, send_asset, list_audit_entries, *FORM_ROUTES, *VIEWER_ROUTES, *SESSION_ROUTES],
         values=values,
         max_body_bytes=_MAX_BODY_BYTES,
         guards=[Callers(access, verifier).admit],

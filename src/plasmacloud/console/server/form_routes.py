@@ -14,6 +14,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.problems import INVALID, NOT_FOUND, Problem
 from plasmacloud.common.audit.requests import mark_recorded
 from plasmacloud.common.http_api.guard import IDENTIFIED
+from plasmacloud.common.tasks.records import TaskRecord, request_digest
 from plasmacloud.console.server.audience import audience_of
 from plasmacloud.console.server.live import LivePages
 from plasmacloud.console.server.responses import HEADERS, AnyRequest
@@ -108,6 +109,16 @@ def find(request: AnyRequest, data: FormQuestion, live: LivePages, verifier: Ver
     return search(_scene(request, data, live, verifier), data.text)
 
 
+@post("/forms/tasks", status_code=200, opt=IDENTIFIED)
+async def tasks_of_request(
+    request: AnyRequest, data: FormQuestion, live: LivePages, verifier: Verifier | None
+) -> list[TaskRecord]:
+    """Return the tasks that the request with the ``Idempotency-Key`` in ``text`` has started."""
+    await live.catch_up()
+    scene, digest = _scene(request, data, live, verifier), request_digest(data.text)
+    return [task for task in scene.tasks() if task.request == digest] if digest else []
+
+
 @route("/iam/{rest:path}", http_method=["POST", "PUT", "PATCH", "DELETE"], opt=IDENTIFIED)
 async def forward_to_iam(
     request: AnyRequest, identities: IdentityService, verifier: Verifier | None
@@ -125,4 +136,4 @@ async def forward_to_iam(
     return Response(answer.body, status_code=answer.status, media_type="application/json", headers=HEADERS)
 
 
-FORM_ROUTES: Final = (open_dialog, plan_form, find, forward_to_iam)
+FORM_ROUTES: Final = (open_dialog, plan_form, find, tasks_of_request, forward_to_iam)

@@ -1,13 +1,13 @@
-"""The activity page: running tasks, the task history, events and drills."""
+"""The activity page: running tasks, the task history, the audit log, events and drills."""
 
 from plasmacloud.base.markup import Child, Markup, el, join
 from plasmacloud.base.units import format_elapsed
 from plasmacloud.common.tasks.records import TaskState
-from plasmacloud.console.web import components, paging
+from plasmacloud.console.web import components, paging, viewers
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
-from plasmacloud.console.web.task_pages import history_table
+from plasmacloud.console.web.task_pages import history_table, progress_of
 from plasmacloud.identity.records import EVERYWHERE
 from plasmacloud.vmc.service.tasks import DERIVED_KINDS, Task, find_tasks
 
@@ -47,7 +47,9 @@ def activity_page(scene: PageContext) -> Page:
         and (task.kind, task.subject) not in listed
         if not task.in_project or scene.selects(task.subject)
     ]
-    tasks += [[components.link("tasks", each.id, f"{each.kind}/{each.subject}"), each.message, ""] for each in recorded]
+    tasks += [
+        [components.link("tasks", each.id, f"{each.kind}/{each.subject}"), progress_of(each), ""] for each in recorded
+    ]
     running = len(found) + len(recorded)
     drills: list[list[Child]] = [
         [
@@ -63,11 +65,13 @@ def activity_page(scene: PageContext) -> Page:
         title="Activity",
         at="/activity",
         said=said,
+        assets=viewers.ASSETS,
         top={
             "verdict": components.heading("Activity", said),
             "tasks": components.listing("Running", ["task", "progress", components.ACTIONS], tasks),
             "tools": components.panel("History", paging.search_box(scene, "Search by task, object, user or result")),
             "history": history_table(scene),
+            "audit": _audit_panel(scene),
         },
         columns=(
             {"events": components.panel("Events", components.event_list(events[:_EVENTS], now.now_ns))},
@@ -78,6 +82,16 @@ def activity_page(scene: PageContext) -> Page:
             },
         ),
     )
+
+
+def _audit_panel(scene: PageContext) -> Markup:
+    """Render the frame that ``audit_log.js`` fills in. Only a cluster with IAM has an audit log."""
+    if scene.directory is None or not scene.may_in("audit.read", EVERYWHERE):
+        return Markup()
+    label = "Search the audit log by user, action or object"
+    box = el("input", type="search", name="words", placeholder=label, aria_label=label)
+    form = el("form", box, el("button", "Show entries"), class_="search")
+    return components.panel("Audit log", el("div", form, el("div", class_="rows"), class_="audit-log"))
 
 
 def _cancel(scene: PageContext, task: Task) -> Markup:

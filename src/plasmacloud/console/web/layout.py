@@ -82,8 +82,8 @@ def _html(
         el("link", rel="icon", id="icon", href=icon_of(level or Level.PASS)),
         el("link", rel="stylesheet", href=asset_url("console.css")),
         *(el("link", rel="stylesheet", href=asset_url(name)) for name in assets if name.endswith(".css")),
-        *(el("script", src=asset_url(name), defer=True) for name in ("session.js", "console.js", "forms.js")),
-        *(el("script", src=asset_url(name), defer=True) for name in ("field_errors.js", "search.js")),
+        *(el("script", src=asset_url(name), defer=True) for name in ("session.js", "console.js", "notices.js")),
+        *(el("script", src=asset_url(name), defer=True) for name in ("forms.js", "field_errors.js", "search.js")),
         *(el("script", src=asset_url(name), type="module") for name in assets if name.endswith(".js")),
     ]
     live = "yes" if level is not None else None

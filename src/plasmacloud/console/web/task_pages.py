@@ -22,16 +22,32 @@ _COLUMNS: Final = ("task", "object", "user", "started", "duration", "result", "m
 
 
 def history_table(scene: PageContext) -> Markup:
-    """Render one page of the chosen project's tasks."""
+    """Render one page of the chosen project's tasks. A search finds a VM's tasks by any of its names."""
+    names = _names_by_uuid(scene)
     return paging.paged_table(
         scene,
         "Task history",
         _COLUMNS,
         [task for task in scene.tasks() if not task.in_project or scene.selects(task.subject)],
-        words=lambda task: (task.kind, task.subject, task.started_by, task.state, task.message),
+        words=lambda task: (
+            task.kind,
+            task.subject,
+            task.started_by,
+            task.state,
+            task.message,
+            *names.get(task.uuid, ()),
+        ),
         row=lambda task: _row(scene, task),
         nothing="No task has been recorded yet.",
     )
+
+
+def _names_by_uuid(scene: PageContext) -> dict[str, set[str]]:
+    names = {vm.spec.uuid: {vm.name} for vm in scene.snapshot.inventory.vms.values() if vm.spec}
+    for task in scene.tasks():
+        if task.uuid:
+            names.setdefault(task.uuid, set()).add(task.subject)
+    return names
 
 
 def tasks_panel(scene: PageContext, subject_type: str, name: str, limit: int = _SHOWN) -> Markup:
@@ -54,8 +70,15 @@ def _row(scene: PageContext, task: TaskRecord) -> list[Child]:
         el("b", f"{level.sign} {task.state}", class_=level.value)
         if level
         else components.state("stopped" if task.ended_ns else "starting", task.state),
-        task.message,
+        progress_of(task),
     ]
+
+
+def progress_of(task: TaskRecord) -> Child:
+    """Render a task's message, after a bar if it has a total."""
+    if task.state is TaskState.RUNNING and task.total_bytes:
+        return components.gauge(min(1.0, task.done_bytes / task.total_bytes), task.message)
+    return task.message
 
 
 def _subject(scene: PageContext, task: TaskRecord) -> Child:
@@ -63,6 +86,11 @@ def _subject(scene: PageContext, task: TaskRecord) -> Child:
     vm = inventory.vms.get(task.subject) if task.subject_type == "vm" else None
     if vm is not None and (vm.spec is None or is_task_of(task, vm.spec)):
         return components.link("vms", task.subject)
+    renamed = (
+        it.name for it in inventory.vms.values() if it.spec and it.spec.uuid == task.uuid and not it.spec.staging
+    )
+    if task.uuid and (name := next(renamed, "")):
+        return [task.subject, " (now ", components.link("vms", name), ")"]
     if task.subject_type == "host" and task.subject in inventory.hosts:
         return components.host_link(scene, task.subject)
     return task.subject

@@ -21,11 +21,13 @@ from plasmacloud.client import Client
 from plasmacloud.common.http_api.guard import requirement_of, resource_of
 from plasmacloud.common.http_api.problems import invalid_problem
 from plasmacloud.common.http_api.route_loading import load_routes
-from plasmacloud.identity.request_notes import format_check, note_check
+from plasmacloud.common.tasks.changes import record_changes
+from plasmacloud.identity.request_notes import current_notes, format_check, note_check
 from plasmacloud.operations.api.follower import SCOPE_KEY, Follower
 from plasmacloud.operations.api.local_audit import audited
 from plasmacloud.operations.api.long_requests import IN_COMMAND
 from plasmacloud.operations.api.route_table import OPERATIONS_ROUTES
+from plasmacloud.vmc.api.change_history import record_request
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.api.route_table import VM_ROUTES
 from plasmacloud.vmc.api.vm_actions import VmActions
@@ -74,7 +76,10 @@ async def serve_request(
             await stack.enter_async_context(audited(client, format_check(*check), f"{method} {unquote(path)}"))
             if not required.any_project:  # Otherwise, only the handler knows the object.
                 note_check(*check)
+            stack.push_async_callback(record_changes, client, current_notes())  # It may fail after a change.
         result = await handler.fn(**arguments)
+        if method != "GET" and not arguments.get("dry_run"):
+            await record_request(client, current_notes(), handler, path, in_path)
     return msgspec.json.encode(result.content if isinstance(result, Response) else result)
 
 

@@ -21,6 +21,7 @@ from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.routes import NETWORK_ROUTES, answer_network_refusal
 from plasmacloud.identity.verifier import Verifier
 from plasmacloud.vmc.api.auth import Callers
+from plasmacloud.vmc.api.change_history import RecordedChanges
 from plasmacloud.vmc.api.metrics import Metrics
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.api.problems import answer_refusal
@@ -101,4 +102,5 @@ def make_app(
         metrics.count(method, scope, status)
         log_request(log, method, scope, status, took_s)
 
-    return IdentifiedRequests(app if audit is None else AuditedRequests(app, audit), answered)
+    recorded = RecordedChanges(app, client)
+    return IdentifiedRequests(recorded if audit is None else AuditedRequests(recorded, audit), answered)

@@ -3,9 +3,11 @@
 Each answers as soon as the change is stored. ``GET /v1/vms/NAME?wait=30s`` then waits for its effect.
 """
 
+import functools
 from typing import Any
 
-from litestar import Request, patch, post
+from litestar import Request, Response, patch, post
+from litestar.openapi.datastructures import ResponseSpec
 from litestar.types import Scope
 
 from plasmacloud.base.problems import CONFLICT, INVALID, NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem
@@ -13,9 +15,11 @@ from plasmacloud.client import Client
 from plasmacloud.common.http_api.guard import lists, needs, require
 from plasmacloud.common.http_api.problems import refusals
 from plasmacloud.identity.request_notes import current_notes
+from plasmacloud.vmc.api.vm_actions import VmActions, Wait
 from plasmacloud.vmc.model.settings import WantedNic
 from plasmacloud.vmc.model.spec import WantedVm
 from plasmacloud.vmc.service import apply, vm_devices, vms
+from plasmacloud.vmc.service.convergence import has_devices
 from plasmacloud.vmc.service.requests import vm_requests
 from plasmacloud.vmc.service.requests.vm_requests import DiskPatch, NewDisk, VmChange
 from plasmacloud.vmc.service.vms import creation
@@ -26,6 +30,7 @@ MAX_CHECKED_VMS = 5000
 _MAX_CHECKED_OBJECTS = 40 * MAX_CHECKED_VMS
 _REFUSALS = refusals(NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
 _CHANGE: dict[str, Any] = {"responses": _REFUSALS, "tags": ["vms"]}
+_PENDING = {202: ResponseSpec(VmChange, generate_examples=False, description="The guest does not have the change yet.")}
 
 
 @post("/v1/vms", summary="Create a VM", opt=lists("vm.put"), **_CHANGE)
@@ -55,12 +60,25 @@ async def add_disk(name: str, data: NewDisk, client: Client) -> VmChange:
     return VmChange(name=name, uuid=spec.uuid, device=disk, warnings=warnings)
 
 
-@patch("/v1/vms/{name:str}/disks/{disk:str}", summary="Grow, attach or detach a disk", opt=needs("vm.put"), **_CHANGE)
-async def patch_disk(name: str, disk: str, data: DiskPatch, client: Client) -> VmChange:
+@patch(
+    "/v1/vms/{name:str}/disks/{disk:str}",
+    summary="Grow, attach or detach a disk",
+    opt=needs("vm.put"),
+    **_CHANGE | {"responses": _REFUSALS | _PENDING},
+)
+async def patch_disk(
+    name: str, disk: str, data: DiskPatch, client: Client, orders: VmActions, wait: Wait = ""
+) -> Response[VmChange]:
     """Make one change to an existing disk. The root disk is called ``root``."""
     warnings: list[str] = []
-    spec = await vm_requests.patch_disk(client, name, disk, data, warnings.append)
-    return VmChange(name=name, uuid=spec.uuid, warnings=warnings)
+    order = functools.partial(vm_requests.patch_disk, client, name, disk, data, warnings.append)
+    if not wait:
+        return Response(VmChange(name=name, uuid=(await order()).uuid, warnings=warnings))
+    answer = await orders.carry_out(name, order, wait, has_devices)
+    vm = answer.content
+    warnings += [vm.status.reason] if answer.status_code == 202 and vm.status.reason else []
+    warnings += ["The guest gets the change at its next start"] if "disks" in vm.status.needs_restart else []
+    return Response(VmChange(name=name, uuid=vm.uuid or "", warnings=warnings), status_code=answer.status_code)
 
 
 @post("/v1/vms/{name:str}/nics", summary="Add a NIC", opt=needs("vm.put"), **_CHANGE)

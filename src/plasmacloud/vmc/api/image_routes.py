@@ -10,6 +10,7 @@ from litestar.openapi.spec import OpenAPIFormat, OpenAPIMediaType, OpenAPIType, 
 from litestar.params import QueryParameter
 from litestar.types import Scope
 
+from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.problems import CONFLICT, INVALID, NOT_FOUND, STORE, Problem
 from plasmacloud.base.validation import pattern
 from plasmacloud.client import Client
@@ -144,6 +145,12 @@ def streamed_body(request: Request[Any, Any, Any]) -> AsyncIterator[bytes]:
     return request.scope["state"].get("upload") or _received_body(request)
 
 
+class _Abandoned(Problem):
+    """The sender has given up, so its task is cancelled rather than failed."""
+
+    exit_code = ExitCode.INTERRUPTED
+
+
 async def _received_body(request: Request[Any, Any, Any]) -> AsyncIterator[bytes]:
     """Yield the request body. Raises `Problem` if it stalls or is cut off, so that no partial image is accepted."""
     parts = request.stream()
@@ -154,7 +161,7 @@ async def _received_body(request: Request[Any, Any, Any]) -> AsyncIterator[bytes
         except TimeoutError:
             raise Problem(INVALID, f"no data has arrived for {_IDLE_S:.0f} s") from None
         except InternalServerException:  # Litestar's report of a closed connection
-            raise Problem(INVALID, "the connection closed before the upload was complete") from None
+            raise _Abandoned(INVALID, "the connection closed before the upload was complete") from None
         if part is None:
             return
         if part:

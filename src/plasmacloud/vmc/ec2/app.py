@@ -18,6 +18,7 @@ from plasmacloud.common.audit.requests import discloses
 from plasmacloud.common.audit.writer import UNRECORDED, Audit
 from plasmacloud.common.http_api.guard import actor_for
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
+from plasmacloud.common.tasks.changes import note_change, record_changes
 from plasmacloud.common.tasks.origin import Origin, set_origin
 from plasmacloud.identity.projects import PROJECT_PATTERN, short_name
 from plasmacloud.identity.records import DEFAULT_PROJECT
@@ -162,7 +163,13 @@ class Ec2Api:
             request.call.authorize()
         elif self._audit is not None and not request.call.dry_run:
             request.intent = await self._audit.begin(_event(request, self._audit.service, None))
-        return render_response(request.action, scope["state"]["request_id"], await action.handler(request.call, asked))
+        try:
+            result = await action.handler(request.call, asked)
+            if not (is_read_only(request.action) or request.call.dry_run or request.notes.is_in_history):
+                note_change("ec2", request.project, "cluster", request.action)
+        finally:
+            await record_changes(self._client, request.notes)
+        return render_response(request.action, scope["state"]["request_id"], result)
 
     async def _record(self, request: _Request, error: Ec2Error | None) -> bool:
         """Log and audit a request as the HTTP API does. Return whether its response may be sent."""

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from plasmacloud.client import Txn, missing
 from plasmacloud.client.ops import delete
+from plasmacloud.common.tasks.changes import note_change
 from plasmacloud.common.tasks.records import new_task
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records
@@ -46,6 +47,8 @@ async def drain(client: "Client", host: str, *, reason: str = "", disks: bool = 
         vms = tuple(vm.name for vm in inventory.vms.values() if vm.owner is not None and vm.owner.host == host)
         description = f"drain requested: {reason}" if reason else "drain requested"
         await record_request(client, new_task("drain", host, "host"), DrainGoal(since_ns, vms), description)
+    else:
+        note_change("drain", host, "host", "")
     return inventory.hosts[host].drained
 
 
@@ -55,6 +58,9 @@ async def undrain(client: "Client", host: str) -> bool:
     if host not in inventory.hosts:
         raise no_such_host(host, inventory.hosts)
     await client.txn(Txn().then(delete(records.DRAINS + host), delete(HISTORIES + host)))
+    note_change(
+        "undrain", host, "host", "it accepts VMs again" if inventory.hosts[host].drained else "it was not drained"
+    )
     return inventory.hosts[host].drained
 
 

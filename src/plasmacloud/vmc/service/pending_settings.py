@@ -1,7 +1,7 @@
 """The changes to a VM that wait for its next start. Every interface shows this list."""
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -11,8 +11,9 @@ from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.network_names import requested_network
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.running_settings import RESTART_FIELDS, running_spec
+from plasmacloud.vmc.model.setting_texts import describe_value
 from plasmacloud.vmc.model.settings import SETTINGS
-from plasmacloud.vmc.model.spec import WantedVm, default_text
+from plasmacloud.vmc.model.spec import WantedVm
 from plasmacloud.vmc.service.vms.logins import APPLIED, APPLYING, login_state
 
 _SIZE: Final = ("cpus", "memory_mib")
@@ -42,7 +43,7 @@ def pending_settings(vm: Vm) -> list[PendingSetting]:
     return [
         PendingSetting(name, "as at its start", "changed")
         if name == "cloud_init"
-        else PendingSetting(name, _text(name, getattr(now, name)), _text(name, getattr(then, name)))
+        else PendingSetting(name, describe_value(name, getattr(now, name)), describe_value(name, getattr(then, name)))
         for name in names
     ]
 
@@ -86,17 +87,3 @@ def _changed_devices(vm: Vm, running: VmSpec) -> Iterator[str]:
     if has_hot_plug(running.hardware):
         has = hot_plugged(has, wanted, wanted.drive_volumes, running.hardware)
     yield from (it for it in Devices.__struct_fields__ if it in SETTINGS and getattr(has, it) != getattr(wanted, it))
-
-
-def _text(name: str, value: Any) -> str:
-    setting = SETTINGS[name]
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    if isinstance(value, dict):  # These are the further disks or NICs.
-        attached = {key: each for key, each in value.items() if getattr(each, "attached", True)}
-        value = tuple(f"{key} on {each.bus if name == 'disks' else each.network}" for key, each in attached.items())
-    if isinstance(value, tuple):
-        return ", ".join(value) or "none"
-    if value == "":
-        return "host" if name == "cpu_model" else default_text(setting)
-    return setting.unit.to_text(value) if setting.unit else str(value)

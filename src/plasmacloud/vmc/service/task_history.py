@@ -36,8 +36,14 @@ from plasmacloud.vmc.tasks.goals import goal_of
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-_BACKUP_KINDS: Final = ("backup", "restore", "verify", "prune", "fetch")
-_SERVICE_ACTIONS: Final = {"bucket": ["s3.read"], "tenant": ["metrics.read"]}
+_BACKUP_KINDS: Final = ("backup", "restore", "verify", "prune", "fetch", "delete-backup", "put-hold", "delete-hold")
+_SERVICE_ACTIONS: Final = {
+    "bucket": ["s3.read"],
+    "tenant": ["metrics.read"],
+    "backup": ["backup.read"],
+    "network": ["network.read"],
+    "quota": ["quota.read"],
+}
 _RESULT_S: Final = 2.0
 """How long a reader waits for the tracker, which stores a result after a pause of one second."""
 _POLL_S: Final = 0.1
@@ -95,6 +101,7 @@ def current_tasks(view: View, now_ns: int) -> list[TaskDetails]:
             seen = observe(view, reader, task, goal)
             if seen.state is not TaskState.CANCELLED:  # Only the tracker knows whether it had finished before.
                 task = replace(task, state=seen.state, message=sanitize(seen.progress or seen.text) or task.message)
+                task = replace(task, done_bytes=seen.done_bytes, total_bytes=seen.total_bytes)
                 log = entry.with_line(seen.text, now_ns).log
         tasks.append(TaskDetails(task, log))
     return tasks
@@ -138,7 +145,16 @@ async def read_history(
     spec_key = VMS + qualify(wanted.subject, "" if wanted.project == EVERYWHERE else wanted.project)
     view = await _read_with_results(client, actor, OPEN, ALIVE, DONE, *([spec_key] if wanted.subject else []))
     vm = decode_or_none(view.get(spec_key), VmSpec)
-    return [task for task in visible_tasks(history_in(view), actor, view) if wanted.matches(task, vm)][:limit]
+    tasks = visible_tasks(history_in(view), actor, view)
+    if vm is None and wanted.subject:  # It may be a former name.
+        uuids = {
+            task.uuid
+            for task in tasks
+            if task.uuid and TaskFilter(project=wanted.project, subject=wanted.subject).matches(task)
+        }
+        unnamed = replace(wanted, subject="")
+        return [task for task in tasks if (unnamed if task.uuid in uuids else wanted).matches(task)][:limit]
+    return [task for task in tasks if wanted.matches(task, vm)][:limit]
 
 
 async def read_running(client: "Client", actor: Actor = UNRESTRICTED) -> list[TaskRecord]:

@@ -6,10 +6,12 @@ import msgspec
 
 from plasmacloud.common.tasks.records import OpenTask, TaskRecord, new_task
 from plasmacloud.common.tasks.store import commit, saving
+from plasmacloud.vmc.model.live_restores import parse_live_restore
 from plasmacloud.vmc.model.records import VmSpec
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
+    from plasmacloud.common.tasks.recorder import TaskRecorder
 
 _RECORD_S: Final = 2.0
 """The longest that the history may delay the response to a request, which clients time out after five seconds."""
@@ -24,6 +26,11 @@ class VmGoal(msgspec.Struct, frozen=True, tag="vm"):
     restarts: int
     migrations: int
     rollback: str
+    force: bool | None = None
+
+    @classmethod
+    def of(cls, spec: VmSpec) -> "VmGoal":
+        return cls(spec.uuid, spec.running, spec.starts, spec.restarts, spec.migrations, spec.rollback, spec.force)
 
 
 class MoveGoal(msgspec.Struct, frozen=True, tag="move"):
@@ -118,8 +125,13 @@ async def record_request(client: "Client", task: TaskRecord, goal: Goal, descrip
     await commit(client, saving(with_goal(task, goal, description)), _RECORD_S)
 
 
+def follow_live_restore(task: "TaskRecorder", spec: VmSpec) -> None:
+    """Keep a restore's task running until all data has arrived, if ``spec`` requests a live restore."""
+    if parse_live_restore(spec.rollback):
+        task.continue_with(msgspec.to_builtins(VmGoal.of(spec)))
+
+
 async def record_vm_request(client: "Client", kind: str, spec: VmSpec, description: str) -> VmSpec:
     """Record the request that has written ``spec``, and return the spec."""
-    goal = VmGoal(spec.uuid, spec.running, spec.starts, spec.restarts, spec.migrations, spec.rollback)
-    await record_request(client, new_task(kind, spec.name, "vm", uuid=spec.uuid), goal, description)
+    await record_request(client, new_task(kind, spec.name, "vm", uuid=spec.uuid), VmGoal.of(spec), description)
     return spec

@@ -15,3 +15,5 @@ class Observation(NamedTuple):
     state: TaskState = TaskState.RUNNING
     progress: str = ""
     is_stalled: bool = False
+    done_bytes: int = 0
+    total_bytes: int = 0

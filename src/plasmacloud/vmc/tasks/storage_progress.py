@@ -20,7 +20,7 @@ from plasmacloud.vmc.tasks.goals import (
 from plasmacloud.vmc.tasks.observation import Observation
 
 
-def _server(view: View, pool: str, name: str) -> DiskServer | None:
+def server_in(view: View, pool: str, name: str) -> DiskServer | None:
     key = f"{SERVERS}{pool}/{name}"
     return decode_or_none(latest_version(view, key, view[key]), DiskServer) if key in view else None
 
@@ -34,9 +34,12 @@ def observe_resync(view: View, goal: ResyncGoal) -> Observation:
         return Observation(f"the replica on {goal.target} is in sync", TaskState.SUCCEEDED)
     if copies.joining != goal.target:
         return Observation(f"the pool abandoned the sync to {goal.target}", TaskState.CANCELLED)
-    primary = _server(view, copies.pool, copies.server)
+    primary = server_in(view, copies.pool, copies.server)
     resync = primary.resyncs.get(goal.disk) if primary else None
-    return Observation(progress=f"syncing a replica to {goal.target}{format_progress(resync)}" if resync else "")
+    if resync is None:
+        return Observation()
+    progress = f"syncing a replica to {goal.target}{format_progress(resync)}"
+    return Observation(progress=progress, done_bytes=resync.done_bytes, total_bytes=resync.total_bytes)
 
 
 def observe_rebalance(view: View, pool: str, goal: RebalanceGoal) -> Observation:
@@ -55,7 +58,7 @@ def _latest_scrub_request(view: View, pool: str) -> str:
 
 def observe_scrub(view: View, pool: str, goal: ScrubGoal) -> Observation:
     """Judge a scrub. It fails if damage remains."""
-    reports = {name: server.scrub for name in goal.servers if (server := _server(view, pool, name)) and server.scrub}
+    reports = {name: server.scrub for name in goal.servers if (server := server_in(view, pool, name)) and server.scrub}
     text = "; ".join(
         f"{name}: {describe_scrub(reports[name]) if name in reports else 'offline'}" for name in goal.servers
     )
@@ -78,7 +81,7 @@ def observe_drive_drain(view: View, pool: str, goal: DriveDrainGoal) -> Observat
     """Judge the drain of a drive."""
     if drain_key(goal.server, goal.path) not in view:
         return Observation("the drive was undrained", TaskState.CANCELLED)
-    server = _server(view, pool, goal.server)
+    server = server_in(view, pool, goal.server)
     if server is None:
         return Observation(f"waiting for {goal.server}, which is offline")
     drive = next((drive for drive in server.drives if drive.path == goal.path), None)
@@ -91,7 +94,7 @@ def observe_drive_drain(view: View, pool: str, goal: DriveDrainGoal) -> Observat
 
 def observe_volume_move(view: View, goal: VolumeMoveGoal) -> Observation:
     """Judge the move of a volume between two drives."""
-    server = _server(view, goal.pool, goal.server)
+    server = server_in(view, goal.pool, goal.server)
     if server is None:
         return Observation(f"{goal.server} went offline", TaskState.INTERRUPTED)
     if (move := server.moving) and (move.disk, move.volume, move.target) == (goal.disk, goal.volume, goal.path):
@@ -112,7 +115,7 @@ def observe_drive_class(view: View, vm: str, goal: DriveClassGoal) -> Observatio
     if copies is None or not goal.drive_class:
         return Observation("nothing had to move", TaskState.SUCCEEDED)
     for name in copies.complete:
-        if (server := _server(view, copies.pool, name)) is None:
+        if (server := server_in(view, copies.pool, name)) is None:
             return Observation(f"waiting for {name}, which is offline")
         if (move := server.moving) and (move.disk, move.volume) == (goal.disk, goal.volume):
             text = f"moving to {move.target} on {name}"

@@ -94,7 +94,7 @@ class Tracker:
         names = {part for key in keys for part in key.split("/")}
         for task_id, goal in list(self._goals.items()):
             task = self._open[task_id].task
-            reads_one_vm = isinstance(goal, goals.VmGoal | goals.MoveGoal) and task.kind != "rollback"
+            reads_one_vm = isinstance(goal, goals.VmGoal | goals.MoveGoal) and task.kind not in vm_progress.OF_DISKS
             if task_id not in before or not reads_one_vm or task.subject in names:
                 self._advance(task_id, observe(view, self._reader, task, goal), now_ns)
         self._revision = max([self._revision, *(view[key].mod_revision for key in keys if key in view)])

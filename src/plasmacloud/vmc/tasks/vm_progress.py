@@ -8,14 +8,18 @@ from plasmacloud.vmc.controller.drain import progress
 from plasmacloud.vmc.controller.migration import was_booted
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Inventory, View
+from plasmacloud.vmc.model.live_restores import parse_live_restore
 from plasmacloud.vmc.model.records import Departure, Move, Owner, Phase, Report, VmSpec
-from plasmacloud.vmc.model.replica_status import replica_status_in
+from plasmacloud.vmc.model.replica_status import ReplicaStatus, replica_status_in
 from plasmacloud.vmc.model.shutdowns import NOT_SHUT_DOWN, has_missed_shutdown
 from plasmacloud.vmc.model.storage_records import Copies, Export
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 from plasmacloud.vmc.tasks.goals import DrainGoal, MoveGoal, VmGoal
 from plasmacloud.vmc.tasks.observation import Observation
+from plasmacloud.vmc.tasks.storage_progress import server_in
 
+OF_DISKS: Final = ("rollback", "restore")
+"""The kinds of request whose progress is in the records of the disk."""
 _REPLACED: Final = Observation("a later request replaced it", TaskState.CANCELLED)
 _GONE: Final = Observation("the VM was deleted or renamed", TaskState.CANCELLED)
 _NOT_SHUT_DOWN: Final = Observation(NOT_SHUT_DOWN, TaskState.FAILED)
@@ -37,9 +41,9 @@ def observe_request(view: View, kind: str, vm: str, goal: VmGoal) -> Observation
         return _step(view, vm, owner) if owner and owner.host else Observation("removing its disks")
     if spec.deleted:
         return _GONE
-    if kind == "rollback":
+    if kind in OF_DISKS:
         return _rollback(view, spec, goal)
-    if spec.running != goal.running:
+    if spec.running != goal.running or (kind == "stop" and spec.force and goal.force is False):
         return _REPLACED
     if kind == "stop" and has_missed_shutdown(spec, owner, decode_or_none(view.get(records.REPORTS + vm), Report)):
         return _NOT_SHUT_DOWN
@@ -56,6 +60,8 @@ def _stop_result(spec: VmSpec, owner: Owner | None) -> Observation | None:
         return None
     if owner is not None and owner.reason == records.POWER_CUT and not spec.force:
         return Observation(_POWERED_OFF, TaskState.WARNING)
+    if owner is not None and owner.reason == records.POWER_CUT:
+        return Observation("powered off without a guest shutdown", TaskState.SUCCEEDED)
     return Observation("stopped", TaskState.SUCCEEDED)
 
 
@@ -99,11 +105,26 @@ def _rollback(view: View, spec: VmSpec, goal: VmGoal) -> Observation:
     export = decode_or_none(view.get(records.EXPORTS + spec.name), Export)
     is_cleared = not spec.rollback and spec.last_rollback == goal.rollback  # Every pool clears a finished request.
     if copies.restored == goal.rollback if copies else is_cleared:
-        return Observation("rolled back", TaskState.SUCCEEDED)
+        source = parse_live_restore(goal.rollback)
+        if source is None:
+            return Observation("rolled back", TaskState.SUCCEEDED)
+        return (copies and _live_restore(view, copies)) or Observation(
+            f"restored from {source.backup_name}", TaskState.SUCCEEDED
+        )
     if spec.rollback != goal.rollback:
         return _REPLACED
     problem = export.problem if export else ""
     return Observation(problem) if export and export.rollback_fails else Observation(progress=problem)
+
+
+def _live_restore(view: View, copies: Copies) -> Observation | None:
+    """Describe the arrival of a disk's data, or return None once it no longer depends on its backup."""
+    primary = server_in(view, copies.pool, copies.server)
+    status = ReplicaStatus({primary.name: primary} if primary else {}, {})
+    if (restore := status.restore(copies)) is None:
+        return None
+    progress = status.describe_restore(copies)
+    return Observation(progress=progress, done_bytes=restore.done_bytes, total_bytes=restore.total_bytes)
 
 
 def _step(view: View, vm: str, owner: Owner | None) -> Observation:
@@ -128,7 +149,12 @@ def _step(view: View, vm: str, owner: Owner | None) -> Observation:
             sent = decode_or_none(view.get(records.DEPARTURES + vm), Departure)
             if sent is None or sent.generation != owner.next_generation:
                 return Observation(text)
-            return Observation(text, progress=f"{text}: {sent.left_bytes >> 20} MiB left")
+            return Observation(
+                text,
+                progress=f"{text}: {sent.left_bytes >> 20} MiB left",
+                done_bytes=sent.copied_bytes,
+                total_bytes=sent.copied_bytes + sent.left_bytes,
+            )
     return Observation()
 
 

@@ -48,7 +48,7 @@ def _footer(form: Form) -> Markup:
     """Render the buttons and the outcome, which stay in view while the fields scroll."""
     return el(
         "div",
-        el("progress", aria_label="Upload progress", hidden=True),
+        el("progress", aria_label="Progress", hidden=True),
         el("p", role="status", class_="progress soft"),
         el("p", role="alert", class_="problem"),
         el(

@@ -83,6 +83,6 @@ HOST_FORMS: Final = (
         target=Target.NEW_OBJECT,
         route="POST /v1/tasks/{id}/cancel",
         fields=(Field("id", kind=Kind.FIXED, option=ARGUMENT, segments=2),),
-        done="Cancelled {id}",
+        done="Requested the cancellation of {id}",
     ),
 )

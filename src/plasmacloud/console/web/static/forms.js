@@ -1,8 +1,8 @@
 // Dialogs. The console's server turns values into a request, and this script sends it to the API.
 "use strict";
 
-const dialog = $("dialog"), notice = $("answer");
-const sentence = (text) => text && `${text}${/[.!?]$/.test(text) ? "" : "."}`;
+const dialog = $("dialog");
+const newKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 
 class Refusal extends Error {
   constructor(status, problem) {
@@ -23,27 +23,26 @@ function transfer({ method, path, headers = {}, body }, { signal, progress } = {
     for (const [name, value] of Object.entries(headers)) request.setRequestHeader(name, value);
     if (progress) request.upload.onprogress = (event) => progress(event.loaded, event.total);
     request.onload = () => resolve(request);
-    request.onerror = () => reject(new Error("The connection to the console failed. Check whether the request took effect before you repeat it."));
-    request.onabort = () => reject(new Error("The upload was cancelled."));
+    request.onerror = () => reject(new Error("The connection to the console failed. The request may have taken effect."));
+    request.onabort = () => reject(Object.assign(new Error("The upload was interrupted."), { wasAborted: true }));
     signal?.addEventListener("abort", () => request.abort());
     request.send(body);
   });
 }
 
-async function send(request, options) {
+async function exchange(request, options) {
   let reply = await transfer(request, options);
   if (reply.status === 401 && await renew()) reply = await transfer(request, options);
   if (reply.status >= 400) throw new Refusal(reply.status, reply.response);
-  return reply.response ?? {};
+  return reply;
+}
+
+async function send(request) {
+  return (await exchange(request)).response ?? {};
 }
 
 function ask(what, question) {
   return send({ method: "POST", path: `/forms/${what}`, body: JSON.stringify({ project: document.body.dataset.project, ...question }) });
-}
-
-function say(text, failed = false) {
-  notice.textContent = text;
-  notice.classList.toggle("failed", failed);
 }
 
 async function execute(plan, file, options) {
@@ -56,15 +55,27 @@ async function execute(plan, file, options) {
 }
 
 async function carryOut(plan, file, options) {
-  const { result, message } = await sendPlan(plan, file, options);
-  if (plan.then) await visit(plan.then, message);
-  else say(message);
+  const { result, message, notes } = await sendPlan(plan, file, options);
+  const task = plan.request.path.startsWith("/v1/") && unfinishedOf(await tasksOf(options.key));
+  const outcome = task ? { key: options.key, task, done: plan.done, message: notes } : { message };
+  if (plan.then) await visit(plan.then, outcome);
+  else announce(outcome);
   return result;
 }
 
+// The server may have had the whole file before the upload was aborted, so only its task knows what happened.
+async function announceAbort(key, done) {
+  const undone = "The upload was cancelled. Nothing was changed.";
+  say("Cancelling the upload…");
+  await pause(1000);
+  const tasks = await tasksOf(key);
+  if (!tasks) say("The upload was interrupted, and its outcome is unknown.", true);
+  else announce({ key, task: tasks[0], done: `It was too late to cancel. ${done}`, undone, message: tasks.length ? "" : undone });
+}
+
 async function sendPlan(plan, file, options) {
-  const headers = { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-"), ...plan.request.headers };
-  const result = await send({ ...plan.request, headers, body: file ?? plan.request.body }, options);
+  const headers = { "Idempotency-Key": options?.key ?? newKey(), ...plan.request.headers };
+  const reply = await exchange({ ...plan.request, headers, body: file ?? plan.request.body }, options), result = reply.response ?? {};
   document.dispatchEvent(new CustomEvent("request-done", { detail: plan.request.path }));
   const status = result.status?.state ? result.status : null, notes = [...result.warnings ?? [], ...result.remarks ?? []];
   if (result.start_problem) throw new Error(sentence(result.start_problem));
@@ -73,12 +84,14 @@ async function sendPlan(plan, file, options) {
   if (status?.stayed && plan.request.path.includes("/migrate")) throw new Error(sentence(`${result.name} was not migrated: ${status.stayed}`));
   if (status?.powered_off && /\/(stop|restart)\?/.test(plan.request.path)) notes.push("It was powered off, because the guest did not shut down");
   const state = status && `${result.name} is ${status.state}${status.reason ? `: ${status.reason}` : ""}`;
-  return { result, message: [plan.done, state, ...notes].filter(Boolean).map(sentence).join(" ") };
+  const done = reply.status === 202 && /[?&]wait=/.test(plan.request.path) ? "Requested, but not finished yet" : plan.done;
+  const joined = (parts) => parts.filter(Boolean).map(sentence).join(" ");
+  return { result, message: joined([done, state, ...notes]), notes: joined(notes) };
 }
 
-async function visit(path, message) { // the console learns of a new object a moment after the API has stored it
-  for (let tries = 0; tries < 25 && (await fetch(BASE + path)).status === 404; tries++) await new Promise((done) => setTimeout(done, 200));
-  sessionStorage.setItem("plasma-notice", message);
+async function visit(path, outcome) { // the console learns of a new object a moment after the API has stored it
+  for (let tries = 0; tries < 25 && (await fetch(BASE + path)).status === 404; tries++) await pause(200);
+  sessionStorage.setItem("plasma-notice", JSON.stringify(outcome));
   source.close();
   location.assign(BASE + path);
 }
@@ -147,7 +160,8 @@ function showDialog(html) {
   const submit = form.querySelector("[type=submit]"), cancel = form.querySelector(".cancel"), upload = new AbortController();
   const equivalent = form.querySelector("#equivalent"); // `showSecret` may remove it while a preview is on its way
   const { textContent: label, className: style } = submit;
-  let timer, asked = 0, clicks = 0, isConfirmed = false;
+  let timer, asked = 0, clicks = 0, isConfirmed = false, isStoring = false;
+  let key = newKey(); // It stays while the values do, so that a repeated submission is carried out once.
   const askToConfirm = (loss) => { // A confirmation holds only for the values whose loss was shown.
     isConfirmed = Boolean(loss);
     Object.assign(submit, loss ? { textContent: "Save and delete", className: "danger" } : { textContent: label, className: style });
@@ -165,6 +179,7 @@ function showDialog(html) {
     const name = form.elements.name, file = event.target.files?.[0];
     if (file && name && !name.value) name.value = file.name.toLowerCase().replace(/(\.(img|iso|qcow2|raw|vmdk|vhdx?|vdi|ova|xz|gz|zst|bz2))+$/, "").replace(/[^a-z0-9_.-]+/g, "-");
     if (isConfirmed) askToConfirm("");
+    key = newKey();
     guardOverwrite(form);
     checkRetyped();
     clearTimeout(timer);
@@ -174,32 +189,41 @@ function showDialog(html) {
   if (form.elements.project && form.querySelector("[data-suggested]")) form.elements.project.onchange = () => loadProject(form).then(preview, (error) => { problem.textContent = error.message; });
   submit.onclick = (event) => { clicks = event.detail; };
   cancel.onclick = () => dialog.close();
-  dialog.onclose = () => { clearTimeout(timer); upload.abort(); };
+  dialog.onclose = () => { clearTimeout(timer); if (!isStoring) upload.abort(); };
   form.addEventListener("invalid", (event) => event.target.closest("details")?.setAttribute("open", ""), true);
   form.addEventListener("submit", async (event) => {
     event.preventDefault();
+    if (submit.disabled) return;
     if (isConfirmed && clicks > 1) return; // the second half of a double click has not seen the question
     const file = form.querySelector("[type=file]")?.files[0], meter = form.querySelector("progress"), status = form.querySelector(".progress");
     const progress = (sent, total) => {
       Object.assign(meter, { max: total, value: sent });
-      status.textContent = sent < total ? `Uploaded ${(sent / 2 ** 20).toFixed(0)} of ${(total / 2 ** 20).toFixed(0)} MiB` : "Checking and storing the image…";
+      status.textContent = sent < total ? `Uploaded ${(sent / 2 ** 20).toFixed(0)} of ${(total / 2 ** 20).toFixed(0)} MiB` : "Checking and storing the image. This can no longer be cancelled.";
+      if (isStoring = sent >= total) cancel.textContent = "Close";
     };
+    const sentKey = key;
+    let plan, isPending = true;
     [submit.disabled, meter.hidden, problem.textContent, status.textContent] = [true, !file, "", "Working…"];
     if (file) window.onbeforeunload = (leaving) => leaving.preventDefault();
     else cancel.textContent = "Close"; // the request continues, and its result appears on the page
     try {
-      const plan = await planOf(form, true);
+      plan = await planOf(form, true);
       if (plan.problem) throw new Refusal(400, plan.problem);
       if (isConfirmed) plan.request.path += `${plan.request.path.includes("?") ? "&" : "?"}yes=true`;
       if (file) await renew(); // so that the file is not sent with a token that has expired
-      const result = await execute(plan, file, file && { signal: upload.signal, progress });
+      if (file && upload.signal.aborted) return say("The upload was cancelled. Nothing was changed.");
+      if (!file) showProgress(sentKey, meter, status, () => isPending && form.isConnected && dialog.open);
+      const result = await execute(plan, file, { key: sentKey, ...file && { signal: upload.signal, progress } });
       if (plan.secret) return showSecret(form, result[plan.secret]);
       if (form.isConnected) dialog.close();
     } catch (error) {
-      if (!form.isConnected || !dialog.open) say(error.loss ? `Nothing was changed. ${error.loss}` : error.message, true);
+      if (error instanceof Refusal) key = newKey(); // The tasks of this attempt are not those of the next.
+      if (error.wasAborted) announceAbort(sentKey, plan.done);
+      else if (!form.isConnected || !dialog.open) say(error.loss ? `Nothing was changed. ${error.loss}` : error.message, true);
       else if (error.loss) askToConfirm(error.loss);
       else showRefusal(form, error);
     } finally {
+      isPending = isStoring = false;
       [submit.disabled, meter.hidden, status.textContent, window.onbeforeunload] = [false, true, "", null];
     }
   });
@@ -242,9 +266,3 @@ $("project")?.addEventListener("change", (event) => {
   document.cookie = `plasma-project=${encodeURIComponent(event.target.value)}; path=${BASE || "/"}; max-age=31536000; samesite=lax`;
   location.assign(document.querySelector("nav [aria-current]")?.href ?? `${BASE}/`);
 });
-
-if (notice) {
-  say(sessionStorage.getItem("plasma-notice") ?? "");
-  sessionStorage.removeItem("plasma-notice");
-  notice.addEventListener("click", () => getSelection().isCollapsed && say(""));
-}

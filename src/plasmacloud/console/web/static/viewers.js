@@ -4,6 +4,7 @@ const WIDGETS = {
   ".viewer > .serial": () => import("./terminal.js"),
   ".viewer > .screen": () => import("./screen.js"),
   ".graphs": () => import("./graphs.js"),
+  ".audit-log": () => import("./audit_log.js"),
   ".buckets": () => import("./buckets.js"),
   ".vm-backups": () => import("./vm_backups.js"),
   ".vm-cloud-init": () => import("./vm_cloud_init.js"),

@@ -12,7 +12,6 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError, reported_as
-from plasmacloud.base.units import format_size
 from plasmacloud.client.errors import after_commit
 from plasmacloud.common.tasks.recorder import TaskRecorder, recording
 from plasmacloud.vmc.controller.capacity import host_capacities, where_now
@@ -107,6 +106,7 @@ async def import_vm(
         written = {*disks, VARIABLES_VOLUMES.get(spec.devices.firmware) if header.uefi_variables else None}
         sizes = {ROOT: spec.disk_bytes} | {it.name: it.size_bytes for it in spec.volumes if it.name in written}
         async with recording(client, "import", name, uuid=spec.uuid) as task:
+            task.expect(header.data_bytes)
             content = SnapshotData(
                 sizes, header.data_bytes, _writes(stream, task), "import", "temporary, from an import"
             )
@@ -127,8 +127,10 @@ def _why_no_host(spec: VmSpec, inventory: Inventory) -> str:
 
 
 async def _writes(stream: ByteStream, task: TaskRecorder) -> AsyncIterator[Write]:
+    written_bytes = 0
     while (write := await _read_message(stream, DiskWrite)) is not None:
-        task.progress(f"writing the disk {write.disk} at {format_size(write.offset)}")
+        task.count(written_bytes, f"written, now to the disk {write.disk}")
+        written_bytes += write.length
         volume = ROOT if write.disk == ROOT_DISK else write.disk
         yield WriteExtents(volume=volume, extents=((write.offset, write.length),)), await _read(stream, write.length)
 

@@ -185,7 +185,8 @@ class _Move:
 
             def advanced() -> None:
                 self._progress(disk.bytes_read, total_bytes)
-                self._task.progress(f"copied {format_size(disk.bytes_read)} of {format_size(total_bytes)}")
+                self._task.expect(total_bytes)
+                self._task.count(disk.bytes_read)
 
             self._say(f"copying {format_size(total_bytes)} to the pool {self._pool}")
             writes = _writes(disk, extents, advanced)

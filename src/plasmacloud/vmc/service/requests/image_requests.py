@@ -89,6 +89,7 @@ async def upload_image(
         and await default_cloud_init(client, upload.pool, upload.name),
     )
     async with recording(client, "upload", upload.name, "image") as task:
+        task.expect(upload.size_bytes)
         imported = await import_file(places, request, task.counting(data), upload.max_bytes)
         for image in imported.images:
             await until_known(client, upload.pool, image.name, image)

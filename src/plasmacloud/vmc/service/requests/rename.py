@@ -18,6 +18,7 @@ from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off, uncha
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import KINDS, Topology
 from plasmacloud.common.network_model.validation import members_named
+from plasmacloud.common.tasks.changes import note_change
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.identity.projects import project_of, qualify
 from plasmacloud.vmc.model import records, replica_status
@@ -46,15 +47,20 @@ async def rename(client: "Client", name: str, new_name: str) -> VmSpec:
             networks, view = await read_state(client), await _read(client, name)
             there = InventoryReader().read(view).vms.get(new_name)
             if sent is not None and there is not None and there.spec is not None and there.spec.uuid == sent.uuid:
-                return there.spec  # Only the response was lost.
+                return _renamed(name, there.spec)  # Only the response was lost.
             sent, txn = plan_rename(view, networks, name, new_name)
         try:
             with still_unknown(unknown):
                 if (await client.txn(txn)).succeeded:
-                    return sent
+                    return _renamed(name, sent)
         except OutcomeUnknown as error:
             unknown = error
     raise unknown or vms.Busy(f"the rename of {name} kept conflicting with concurrent changes", hint="try again")
+
+
+def _renamed(former_name: str, spec: VmSpec) -> VmSpec:
+    note_change("rename", former_name, "vm", f"renamed to {spec.name}", spec.uuid)
+    return spec
 
 
 async def _read(client: "Client", name: str) -> dict[str, KeyValue]:

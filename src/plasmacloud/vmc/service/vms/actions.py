@@ -7,6 +7,7 @@ import msgspec
 
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Txn
+from plasmacloud.common.tasks.changes import note_change
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.hardware import has_hot_plug
 from plasmacloud.vmc.model.records import (
@@ -33,24 +34,40 @@ if TYPE_CHECKING:
 async def start(client: "Client", name: str) -> VmSpec:
     """Start a VM, resume it if it is paused, or withdraw a stop that has failed. Raises `VmError`."""
 
-    def started(spec: VmSpec, _owner: Owner | None) -> VmSpec:
+    was_running = False
+
+    def started(spec: VmSpec, owner: Owner | None) -> VmSpec:
+        nonlocal was_running
+        was_running = spec.running and not spec.paused and owner is not None and owner.phase is Phase.RUNNING
         return msgspec.structs.replace(
             spec, running=True, force=False, power_off_late=False, paused=False, starts=spec.starts + 1
         )
 
     written = await update_spec(client, name, started)
+    if was_running:
+        return _noted("start", written, "it was already running, so nothing changed")
     return await record_vm_request(client, "start", written, "start requested")
 
 
 async def pause(client: "Client", name: str, *, paused: bool = True) -> VmSpec:
     """Pause a VM until it is resumed, started or restarted. With ``paused=False``, resume it. Raises `VmError`."""
 
+    (kind, state), was_so = ("pause", "paused") if paused else ("resume", "running"), False
+
     def stands(spec: VmSpec, _owner: Owner | None) -> VmSpec:
+        nonlocal was_so
+        was_so = spec.paused == paused
         if not spec.running:
             raise VmStopped(f"{name} is stopped", hint=f"start it with `plasma vm start {name}`")
         return msgspec.structs.replace(spec, paused=paused)
 
-    return await update_spec(client, name, stands)
+    written = await update_spec(client, name, stands)
+    return _noted(kind, written, f"it was already {state}, so nothing changed" if was_so else f"{kind} requested")
+
+
+def _noted(kind: str, spec: VmSpec, text: str) -> VmSpec:
+    note_change(kind, spec.name, "vm", text, spec.uuid)
+    return spec
 
 
 def _with_shutdown_terms(spec: VmSpec, owner: Owner | None, timeout_s: float, *, power_off_late: bool) -> VmSpec:
@@ -90,7 +107,7 @@ async def reset(client: "Client", name: str) -> VmSpec:
         serial = next_serial(max(spec.reset.serial if spec.reset else 0, report.guest.reset_serial), time.time_ns())
         return msgspec.structs.replace(spec, reset=ResetRequest(started_ns=report.started_ns, serial=serial)), Txn()
 
-    return await write_spec(client, name, requested)
+    return _noted("reset", await write_spec(client, name, requested), "reset without a guest shutdown requested")
 
 
 async def migrate(
@@ -151,13 +168,19 @@ async def stop(
     If it only stops ``with_cluster``, a promotion at a second site still starts it.
     """
 
+    was_stopped = False
+
     def stopped(spec: VmSpec, owner: Owner | None) -> VmSpec:
+        nonlocal was_stopped
+        was_stopped = not spec.running and (owner is None or owner.phase is Phase.STOPPED)
         if spec.site is not None and spec.site.role is Role.PRIMARY:
             spec = msgspec.structs.replace(spec, site=msgspec.structs.replace(spec.site, resume=with_cluster))
         spec = _with_shutdown_terms(spec, owner, shutdown_timeout_s, power_off_late=power_off_late)
         return msgspec.structs.replace(spec, running=False, force=force)
 
     written = await update_spec(client, name, stopped)
+    if was_stopped:
+        return _noted("stop", written, "it was already stopped, so nothing changed")
     return await record_vm_request(client, "stop", written, "power-off requested" if force else "shutdown requested")
 
 

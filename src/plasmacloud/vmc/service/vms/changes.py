@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from plasmacloud.client import Txn, put
+from plasmacloud.common.tasks.changes import note_change
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.identity.projects import project_of
 from plasmacloud.vmc.model import records
@@ -19,6 +20,7 @@ from plasmacloud.vmc.model.guest_network import has_network_settings
 from plasmacloud.vmc.model.hardware_changes import keep_nic_address
 from plasmacloud.vmc.model.quotas import image_refusals
 from plasmacloud.vmc.model.records import CloudInit, Owner, VmSpec
+from plasmacloud.vmc.model.setting_texts import describe_changes
 from plasmacloud.vmc.model.settings import BASIC_SETTINGS, CHANGEABLE_SETTINGS, Configuration
 from plasmacloud.vmc.model.user_data import seed_warnings
 from plasmacloud.vmc.service.projects.allocation import in_turn, snapshot_projects
@@ -134,7 +136,10 @@ async def change(
     if "hardware" in wanted:
         wanted["hardware"] = check_hardware(wanted["hardware"])
 
+    replaced: list[VmSpec] = []
+
     async def changed(before: VmSpec, owner: Owner | None) -> tuple[VmSpec, Txn]:
+        replaced.append(before)
         now = await read_allocator(client, project)  # It is read after the spec, so it has every volume of the spec.
         copies = now.placement.places.copies.get(before.disk)
         spec = msgspec.structs.replace(before, **wanted)
@@ -178,7 +183,10 @@ async def change(
         return spec, join_transactions(txn, nics, now.transaction(spec), also(spec) if also else Txn())
 
     async with in_turn(client):
-        return await write_spec(client, name, changed, dry_run=dry_run)
+        written = await write_spec(client, name, changed, dry_run=dry_run)
+    if not dry_run:
+        note_change("change", name, "vm", describe_changes(replaced[-1], written), written.uuid)
+    return written
 
 
 def _with_managed_network(before: VmSpec, spec: VmSpec, seed: CloudInit | None) -> tuple[VmSpec, CloudInit | None]:
