@@ -119,7 +119,7 @@ def test_an_upload_is_called_cancelled_only_if_the_image_is_unchanged(
     page, file = admin_page, tmp_path / "swap.img"
 
     def stored() -> set[int]:
-        return {path.stat().st_size for path in cluster.up.data.glob("h?/pool/images/swap*") if path.suffix != ".json"}
+        return {path.stat().st_size for path in cluster.up.data.glob("h?/pool/images/.stored/*/swap.raw")}
 
     def upload(size_bytes: int) -> Locator:
         file.write_bytes((bytes(range(1, 256)) * 2 + b"\x55\xaa") * (size_bytes // 512))
@@ -145,7 +145,7 @@ def test_an_upload_is_called_cancelled_only_if_the_image_is_unchanged(
     conditions = {"offline": False, "latency": 0, "downloadThroughput": -1}
     network.send("Network.emulateNetworkConditions", conditions | {"uploadThroughput": 64 << 10})
     dialog = upload(32 << 20)
-    cluster.wait_until(lambda: "upload" in cluster.plasma.ok("task", "list").stdout, "the upload is a task")
+    cluster.wait_until(lambda: "upload" in cluster.plasma.ok("task", "list"), "the upload is a task")
     dialog.get_by_role("button", name="Cancel").click()
     expect(page.locator("#answer")).to_contain_text("The upload was cancelled. Nothing was changed.")
     network.detach()

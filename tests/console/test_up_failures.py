@@ -74,9 +74,7 @@ def test_a_lost_machine_stays_listed_and_its_failover_outlives_the_vm(cluster: U
         incident = page.locator("#incidents tr").filter(has_text=f"{host} died")
         expect(incident).to_contain_text("1 of 1")
         before = incident.inner_text()
-        cluster.wait_until(
-            lambda: '"back"' in cluster.plasma.ok("kv", "get", "--prefix", INCIDENTS).stdout, "it is stored"
-        )
+        cluster.wait_until(lambda: '"back"' in cluster.plasma.ok("kv", "get", "--prefix", INCIDENTS), "it is stored")
         cluster.plasma.ok("vm", "delete", "--force", "--yes", "victim")
         page.reload()
         assert incident.inner_text() == before
