@@ -20,8 +20,8 @@ from plasmacloud.vmc.storage.builtin.files.crc_file import write_record
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.builtin.replication.resync import Progress, VolumeResync
+from plasmacloud.vmc.storage.builtin.replication.volume_walk import walk_volume
 from plasmacloud.vmc.storage.builtin.scrub.checksummer import checksum_volume
-from plasmacloud.vmc.storage.builtin.scrub.walks import walk_volume
 from plasmacloud.vmc.storage.shared.chunks import digest, split_chunks
 from plasmacloud.vmc.storage.shared.nbd import wire
 

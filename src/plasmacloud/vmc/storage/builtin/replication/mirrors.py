@@ -35,7 +35,7 @@ from plasmacloud.vmc.storage.builtin.engine.volume_repair import share_findings
 from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
 from plasmacloud.vmc.storage.builtin.replication.resync import PROGRESS_S, Progress, VolumeResync, finish
 from plasmacloud.vmc.storage.builtin.replication.verification import mark_all
-from plasmacloud.vmc.storage.builtin.scrub.walks import walk_volume
+from plasmacloud.vmc.storage.builtin.replication.volume_walk import walk_volume
 from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.tls import PoolTls, parse_server
 from plasmacloud.vmc.storage.shared.workers import in_thread, spawn

@@ -7,7 +7,7 @@ from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.engine.link import Link
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog
-from plasmacloud.vmc.storage.builtin.scrub.walks import Walk, walk_volume
+from plasmacloud.vmc.storage.builtin.replication.volume_walk import Walk, walk_volume
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
 
