@@ -88,6 +88,8 @@ async def test_hold_ends_with_its_time_or_with_its_live_restore(vm):
     await vm.client.put(COPIES + "a-u", encode_record(replace(copies, volumes={ARRIVALS: 1})))
     await vm.client.put(VMS + "a", encode_record(VmSpec(name="a", uuid="u", image="")))
     assert await vm.prune() == 0
+    await vm.client.put(COPIES + "a-u", encode_record(replace(copies, volumes={ARRIVALS: 1}, deleted=True)))
+    assert not await read_holds(vm.client)
     await vm.client.put(COPIES + "a-u", encode_record(copies))
     assert await vm.prune() == 1
     assert not (await vm.client.get(holds._HOLDS, prefix=True)).kvs
@@ -106,6 +108,27 @@ async def test_interrupted_restore_keeps_its_hold_until_it_is_repeated(vm, error
     async with holding(vm.client, vm.place, backup, "restore of a", resumable=True):
         pass
     assert not await read_holds(vm.client)
+
+
+@asynchronous
+async def test_operators_hold_ends_at_the_requested_time(vm, monkeypatch):
+    await hold_backup(vm.client, vm.place, await vm.back_up(), "audit", 3600)
+    assert await read_holds(vm.client)
+    later_ns = time.time_ns() + 3601 * 10**9
+    monkeypatch.setattr(time, "time_ns", lambda: later_ns)
+    assert not await read_holds(vm.client)
+
+
+@asynchronous
+async def test_reader_that_cannot_resume_ends_its_own_hold_and_no_other(vm):
+    backup = await vm.back_up()
+    async with holding(vm.client, vm.place, backup, "fetch"):
+        async with holding(vm.client, vm.place, backup, "fetch"):
+            pass
+        with pytest.raises(StorageError):
+            async with holding(vm.client, vm.place, backup, "fetch"):
+                raise StorageError("cut off")
+        assert len((await read_holds(vm.client))[holds.hold_id(backup)]) == 1
 
 
 @asynchronous
