@@ -330,9 +330,12 @@ class BackupCloud(DiskCloud):
         async def run() -> None:
             if released := self._held.pop("operator", None):
                 await self._run(lambda client: release_backup(client, released), None)
+            if len(self._restorable) < min(2, self._keep):
+                await self._run(self._take, None)
+                await self._check_backups()
             if self._restorable:
                 oldest = self._restorable[-1].backup
-                rival = rng.choice((self._take, prune)) if len(self._restorable) > 1 else self._take
+                rival = rng.choice((self._take, prune, prune)) if len(self._restorable) > 1 else self._take
                 await self._race((lambda client: hold(client, oldest), rival), rng)
                 await self._check_backups()
             if self._restorable and "operator" not in self._held:  # The prune may have come first.
@@ -455,7 +458,7 @@ class BackupCloud(DiskCloud):
         if not is_taken:
             raise Violation("backup-restores", "no backup succeeds after the faults have ended")
 
-    step_counts = (6, 16)
+    step_counts = (6, 14)
     pauses_s = (0.01, 0.1, 1.0, 3.0, 8.0)
     operations: ClassVar[tuple[str, ...]] = ("take-backup", "restore-in-place", "restore-as-new")
     essential: ClassVar[tuple[str, ...]] = ("take-backup",)
@@ -468,7 +471,7 @@ class BackupCloud(DiskCloud):
         "prune": (1, _prune),
         "delete-backup": (1.5, _delete),
         "copy-backups": (3, _copy),
-        "hold-backup": (2, _hold),
+        "hold-backup": (4, _hold),
         "verify-backups": (0.5, _verify),
         "restore-in-place": (4, _restore_in_place),
         "restore-as-new": (1, _restore_as_new),

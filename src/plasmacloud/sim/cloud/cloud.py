@@ -32,7 +32,7 @@ class Cloud(ABC):
     """The weight and the action of each kind of step."""
     essential: ClassVar[tuple[str, ...]] = ()
     """The kinds of step that every plan draws from, because the profile exists for them."""
-    step_counts: ClassVar[tuple[int, int]] = (6, 24)
+    step_counts: ClassVar[tuple[int, int]] = (6, 20)
     pauses_s: ClassVar[tuple[float, ...]] = (0.0, 0.01, 0.1, 1.0, 3.0, 8.0)
     """The upper bounds from which the pause before a step is drawn."""
 

@@ -226,8 +226,8 @@ class ServerCloud(Cloud):
             self._down_until_s[server] = self.kernel.world.now_s + lasts_s
         return f"{server.name} is {how} for {lasts_s} s"
 
-    async def _fail_at_sync(self, rng: random.Random, how: str) -> str:
-        """Begin an operation, and take a server out in the middle of one of the syncs that follow."""
+    async def _fail_at_sync(self, rng: random.Random, how: str, *, hits_all: bool = False) -> str:
+        """Begin an operation, and take one or all servers out in the middle of one of the syncs that follow."""
         kind, server, count = rng.choice(self.operations), choose_server(self, rng), int(50 ** rng.random() ** 0.7)
         choice = await self.steps[kind][1](self, rng)
 
@@ -235,13 +235,14 @@ class ServerCloud(Cloud):
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(storage_steps.hang_in_sync([server.machine], count, 0.2), _OPERATION_S)
                 self.note(f"{how}-in-sync")
-                self._take_out(server if how == "off" else choose_server(self, rng), how, duration_s(rng), rng)
+                for each in self.servers if hits_all else [server if how == "off" else choose_server(self, rng)]:
+                    self._take_out(each, how, duration_s(rng), rng)
 
         if kind.endswith("-server"):  # The resync begins when that server returns.
             await asyncio.sleep(min(_OPERATION_S, max(self._down_until_s.values()) - self.kernel.world.now_s))
         self._armed_until_s = self.kernel.world.now_s + _OPERATION_S
         self.in_background(cut())
-        return f"{how} in sync {count} of {server.name} after {kind} {choice or ''}"
+        return f"{'all ' * hits_all}{how} in sync {count} of {server.name} after {kind} {choice or ''}"
 
     async def _end_server(self, rng: random.Random, end: Callable[[Process], None]) -> str:
         await self._aim(rng)
@@ -392,6 +393,7 @@ class ServerCloud(Cloud):
         "power-cut-all": (2, _power_cut_all),
         "damaging-power-cut": (2, _damaging_power_cut),
         "cut-at-sync": (3, lambda cloud, rng: cloud._fail_at_sync(rng, "off")),
+        "cut-all-at-sync": (2, lambda cloud, rng: cloud._fail_at_sync(rng, "off", hits_all=True)),
         "fail-at-sync": (4, lambda cloud, rng: cloud._fail_at_sync(rng, rng.choice(OUTAGES[2:]))),
         "kill-server": (2, lambda cloud, rng: cloud._end_server(rng, Process.kill)),
         "stop-server": (2, lambda cloud, rng: cloud._end_server(rng, Process.terminate)),

@@ -25,15 +25,20 @@ _RETRANSMIT_S = 0.2
 
 
 class RequestDelay:
-    """Holds back the Nth request of a client for a few seconds, so that rivals and faults fall between two requests."""
+    """Holds back the Nth request of a client for a few seconds, so that rivals and faults fall between two requests.
+
+    Most delays count only the writes that follow a read, because what was read may be outdated by then.
+    """
 
     def __init__(self, rng: random.Random) -> None:
-        self._count, self._lasts_s = int(40 ** rng.random() ** 0.7), rng.uniform(0.5, 3.0)
+        self._counts_all, self._has_read = rng.random() < 0.3, False
+        self._count, self._lasts_s = int((40 if self._counts_all else 8) ** rng.random()), rng.uniform(0.5, 3.0)
         self.on_begin: Callable[[], object] = lambda: None
 
-    async def before_request(self) -> None:
-        self._count -= 1
-        if not self._count:
+    async def before_request(self, method: str) -> None:
+        counts, self._has_read = self._counts_all or (self._has_read and method != "Range"), method == "Range"
+        self._count -= counts
+        if counts and not self._count:
             self.on_begin()
             await asyncio.sleep(self._lasts_s)
 
@@ -95,8 +100,9 @@ class _Channel:
         return _WatchStream(self)
 
     async def unary(self, path: str, body: bytes, *, timeout: float, metadata: Metadata = ()) -> bytes:
+        method = path.rpartition("/")[2]
         if self.route.request_delay is not None:
-            await self.route.request_delay.before_request()
+            await self.route.request_delay.before_request(method)
         loop, boot = asyncio.get_running_loop(), self._boot
         outcome: asyncio.Future[bytes | RpcError] = loop.create_future()
 
@@ -111,7 +117,7 @@ class _Channel:
             result: bytes | RpcError
             try:
                 is_intact = self.connected and boot == self._boot
-                result = self.store.execute(path.rpartition("/")[2], body) if is_intact else _connection_lost()
+                result = self.store.execute(method, body) if is_intact else _connection_lost()
             except RpcRefusal as refusal:
                 result = RpcError(refusal.code, refusal.message)
             self._transmit(lambda: finish(result), self.route.delay_s())

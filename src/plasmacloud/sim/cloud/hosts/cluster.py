@@ -365,7 +365,7 @@ class HostCloud(ServerCloud):
         return self.stopped_vm(self.oracles) or super()._waiting_guest()
 
     operations = (*ServerCloud.operations, "migrate", "restart-vm", "drain", "hot-plug")
-    step_counts = (5, 16)
+    step_counts = (5, 13)
     pauses_s = (0.01, 1.0, 3.0, 3.0, 8.0, 20.0)
     steps: ClassVar[Mapping[str, tuple[float, Action]]] = {
         **{name: (it[0] / 2, it[1]) for name, it in ServerCloud.steps.items()},

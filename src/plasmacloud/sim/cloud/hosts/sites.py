@@ -380,7 +380,7 @@ class SiteCloud(Cloud):
                 raise Violation("standby-returns", f"the standby has not caught up after {_RECOVERY_S:g} s")
             await asyncio.sleep(5.0)
 
-    step_counts, pauses_s = (4, 12), HostCloud.pauses_s
+    step_counts, pauses_s = (4, 10), HostCloud.pauses_s
     steps: ClassVar[Mapping[str, tuple[float, Action]]] = {
         **{kind: _at_one_site(kind) for kind in _LOCAL_STEPS},
         "cut-link": (3, _cut_link),
