@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import json
 import random
 from collections.abc import AsyncIterator
 from typing import NamedTuple
@@ -13,12 +14,13 @@ from plasmacloud.sim.cloud.oracle import labelled
 from plasmacloud.sim.cloud.storage import DATA_DIR, StorageServer
 from plasmacloud.sim.kernel.drive import Inode
 from plasmacloud.sim.violation import Violation
-from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
+from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.service.images import delete_everywhere, image_servers, import_everywhere
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint
 from plasmacloud.vmc.storage.shared.images.protocol import ImportImage
 
 _POOL, _NAME = "default", "extra"
+_KEY = f"{IMAGES}{_POOL}/{_NAME}"
 _COMMAND_S = 20.0
 _ANSWER_S = 2.0
 """A deletion succeeds if any server confirms it. If it takes longer than this, another may still carry it out later."""
@@ -36,7 +38,7 @@ class Images:
         self._cloud, self._turn = cloud, asyncio.Lock()
         self._confirmed: _Confirmed | None = None
         self._has_open_command = False
-        self._catalog: dict[str, CatalogEntry] = {}  # at the time of the confirmation
+        self._entry = b""  # of the catalog, at the time of the confirmation
 
     async def change(self, rng: random.Random) -> str:
         """Begin a few commands. Some miss a server, as they do if it registers just after they have listed the pool."""
@@ -67,15 +69,13 @@ class Images:
             return
         cloud.note("image-imported" if data else "image-deleted")
         self._has_open_command |= not data and cloud.kernel.world.now_s > began_s + _ANSWER_S
-        self._catalog, names = self._read_catalog(), {place.server for place in places}
-        version = entry.version if (entry := self._catalog.get(_NAME)) else ""
+        self._entry, names = self._read_entry(), {place.server for place in places}
+        version = json.loads(self._entry or "{}").get("version", "")
         if self._is_certain or version == (hashlib.sha256(data).hexdigest() if data else ""):
             self._confirmed = _Confirmed(data, [server for server in cloud.servers if server.name in names])
 
-    def _read_catalog(self) -> dict[str, CatalogEntry]:
-        return {
-            name: it for name, it in self._cloud.records(f"{IMAGES}{_POOL}/", CatalogEntry).items() if name == _NAME
-        }
+    def _read_entry(self) -> bytes:
+        return self._cloud.store.records(_KEY).get(_KEY, b"")
 
     @property
     def _is_certain(self) -> bool:
@@ -83,7 +83,7 @@ class Images:
 
     def _still_counts(self) -> bool:
         """Return whether no late command and no older store has superseded the confirmed command."""
-        if not self._is_certain and self._read_catalog() != self._catalog:
+        if not self._is_certain and self._read_entry() != self._entry:
             self._confirmed = None
         return self._confirmed is not None
 
