@@ -12,6 +12,7 @@ from plasmacloud.client import ClientError
 from plasmacloud.sim.cloud.cloud import Cloud
 from plasmacloud.sim.cloud.oracle import labelled
 from plasmacloud.sim.cloud.storage import DATA_DIR, StorageServer
+from plasmacloud.sim.cloud.storage_steps import hang_in_sync
 from plasmacloud.sim.kernel.drive import Inode
 from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.model.image_catalog import IMAGES
@@ -41,22 +42,29 @@ class Images:
         self._entry = b""  # of the catalog, at the time of the confirmation
 
     async def change(self, rng: random.Random) -> str:
-        """Begin a few commands. Some miss a server, as they do if it registers just after they have listed the pool."""
+        """Begin a few commands, during each of which one server has a slow sync.
+
+        Some commands miss a server, as they do if it registers just after they have listed the pool.
+        """
 
         async def run() -> None:
             async with self._turn:
                 for data in versions:
+                    slow = [rng.choice(self._cloud.servers).machine]
+                    hang = asyncio.create_task(hang_in_sync(slow, rng.randint(1, 4), rng.uniform(0, 1)))
                     await self._command(data, rng)
-                    await asyncio.sleep(rng.random() * rng.choice((0.05, 0.5, 3.0)))
+                    self.check_recipients()
+                    await asyncio.sleep(rng.random() * rng.choice((0.05, 0.05, 0.5, 3.0)))
+                    self.check_recipients()
+                    hang.cancel()
 
-        sizes = rng.choices((0, 16 << 10, 128 << 10, 256 << 10), k=rng.randint(1, 4))
+        sizes = rng.choices((0, 16 << 10, 128 << 10, 256 << 10), k=rng.randint(2, 5))
         versions = [labelled(f"image {rng.getrandbits(32)}", 0, size_bytes) for size_bytes in sizes]
         self._cloud.in_background(run())
         return ", ".join("import" if data else "delete" for data in versions)
 
     async def _command(self, data: bytes, rng: random.Random) -> None:
         cloud, began_s = self._cloud, self._cloud.kernel.world.now_s
-        self.check_recipients()
         self._confirmed = None
         try:
             async with asyncio.timeout(_COMMAND_S), cloud.connect() as client:
