@@ -58,6 +58,7 @@ class ServerCloud(Cloud):
         self._down_until_s: dict[StorageServer, float] = {}
         self._committed = asyncio.Event()  # is set when a disk's record changes
         self._armed_until_s = 0.0  # A fault may still wait for its sync until then.
+        self._degraded_until_s = 0.0
         self._client = self.connect()
         self.store_delay_s = kernel.rng.choice((0.001, 0.001, 0.05))
         kernel.on_log.append(self._observe)
@@ -132,10 +133,11 @@ class ServerCloud(Cloud):
 
     async def degrade(self, rng: random.Random) -> str:
         """Often take one replica of redundant disks out, so that what follows meets its absence or its resync."""
-        if rng.random() < 0.4 or self._replicas < 2 or storage_steps.missing_redundancy(self, self._replicas):
+        if rng.random() < 0.3 or self._replicas < 2 or storage_steps.missing_redundancy(self, self._replicas):
             return ""
-        server, how = choose_server(self, rng), rng.choice(("stopped", "killed"))
-        outage = self._take_out(server, how, rng.choice((_DEGRADING_S, 20.0, 100.0)), rng)
+        server, how = choose_server(self, rng), rng.choice(("stopped", "killed", "read-only", "read-only"))
+        outage = self._take_out(server, how, lasts_s := rng.choice((_DEGRADING_S, 100.0, 100.0)), rng)
+        self._degraded_until_s = self.kernel.world.now_s + lasts_s
         for _ in range(4):
             for guest in self.guests():
                 guest.scatter()
@@ -203,7 +205,7 @@ class ServerCloud(Cloud):
         return f"{self._cut_power_of(servers, rng)}; {damage}"
 
     def _take_out(self, server: StorageServer, how: str, lasts_s: float, rng: random.Random) -> str:
-        """Begin one of the `OUTAGES`."""
+        """Begin one of the `OUTAGES`, or make the volumes of a server ``read-only``."""
         process, network = server.process, self.kernel.network
         if how == "off":
             self._cut_power_of([server], rng)
@@ -218,6 +220,8 @@ class ServerCloud(Cloud):
             storage_steps.fill(server, lasts_s, rng)
         elif how == "failing":
             storage_steps.inject_errors(self, server, lasts_s, rng)
+        elif how == "read-only":
+            storage_steps.fail_operations(self, server, lasts_s, rng, affected="write", share=1.0, only_volumes=True)
         elif how.startswith("cut off"):
             for other in self.kernel.machines.values() if how == "cut off" else (it.machine for it in self.servers):
                 network.cut(server.machine, other)

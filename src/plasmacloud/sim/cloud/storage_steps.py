@@ -102,7 +102,20 @@ async def fail_drive(cloud: Cloud, rng: random.Random) -> str:
 def inject_errors(cloud: Cloud, server: StorageServer, lasts_s: float, rng: random.Random) -> str:
     """Let all or some operations of one kind or of every kind end with I/O errors, on the volumes or on any file."""
     affected, share = rng.choice(("all", "all", "read", "write", "sync")), rng.choice((1.0, 1.0, 0.3, 0.05))
-    volumes = volume_files(cloud, server) if rng.random() < 0.4 else None
+    return fail_operations(cloud, server, lasts_s, rng, affected=affected, share=share, only_volumes=rng.random() < 0.4)
+
+
+def fail_operations(
+    cloud: Cloud,
+    server: StorageServer,
+    lasts_s: float,
+    rng: random.Random,
+    *,
+    affected: str,
+    share: float,
+    only_volumes: bool,
+) -> str:
+    volumes = volume_files(cloud, server) if only_volumes else None
     name, drive = choose_drive(server, rng)
 
     def fails(operation: str, inode: Inode) -> bool:

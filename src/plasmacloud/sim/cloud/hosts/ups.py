@@ -38,15 +38,19 @@ _WITNESS = "witness"
 
 
 class UpsCloud(HostCloud):
-    """Three or four hosts. Three machines are members of the store, and one of those may be a witness."""
+    """Two to four hosts. Three machines are members of the store, and one of those may be a witness.
+
+    With two hosts, no spare server replaces a failed replica, so a disk stays degraded for as long as its fault lasts.
+    """
 
     async def start(self) -> None:
         rng = self.kernel.rng
-        self.add_machines(rng.choice((3, 3, 4)), guests_per_host=4)
+        self.add_machines(rng.choice((2, 2, 3, 3, 4)), guests_per_host=4)
         self._machines = {host.name: host.machine for host in self.hosts}
-        self._voters = rng.sample(list(self._machines), 3)
-        if rng.random() < 0.3:
-            self._voters[0], self._machines[_WITNESS] = _WITNESS, self.kernel.add_machine(_WITNESS)
+        has_witness = len(self.hosts) < 3 or rng.random() < 0.3
+        self._voters = [*rng.sample(list(self._machines), 3 - has_witness), *[_WITNESS] * has_witness]
+        if has_witness:
+            self._machines[_WITNESS] = self.kernel.add_machine(_WITNESS)
         self._roles = {name: self._boot_roles(name) for name in self._machines}
         self._policy = rng.choice((HostStop.MIGRATE, HostStop.MIGRATE, HostStop.SHUTDOWN))
         await self._client.put(HOST_STOP_KEY, self._policy.record)
@@ -117,8 +121,7 @@ class UpsCloud(HostCloud):
         roles.needed = EVERYTHING
         machine.spawn("supervisor", lambda: self._follow_peers(name, intent))
         stopping = asyncio.create_task(self._stop_roles(machine, roles))
-        now_s = self.kernel.world.now_s  # A reboot also waits for a storage server that is out.
-        within_s = _STOP_S + max([0.0, *(it - now_s for it in self._down_until_s.values() if it < math.inf)])
+        within_s = _STOP_S + max(0.0, self._degraded_until_s - self.kernel.world.now_s)  # It may wait for a replica.
         await self.eventually("stop-ends", lambda: "" if stopping.done() else f"{name} is still stopping", within_s)
         stopping.result()
         self.kernel.trace.note(name, "is off")
@@ -212,7 +215,7 @@ class UpsCloud(HostCloud):
 
         await asyncio.gather(*map(reboot, names))
         await self._recover()
-        if self._policy is HostStop.MIGRATE:
+        if self._policy is HostStop.MIGRATE and any(host.name not in names for host in self.hosts):
             self.note("overlapping-reboots" if len(names) > 1 else "single-reboot")
             if self.guests() != guests:
                 raise Violation(
