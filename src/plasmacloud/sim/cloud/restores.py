@@ -1,15 +1,17 @@
 """The profile ``restores``: like ``backups`` and ``drives``, with live restores that are slow enough to meet faults.
 
 Two real feeders run on the machine that has the backups. They may be killed, frozen, cut off, or find no chunks.
+One of them may be unable to read the destination until the end of the run, and restores must finish all the same.
 """
 
 import asyncio
+import errno
 import functools
 import json
 import random
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 import msgspec
 
@@ -27,13 +29,24 @@ from plasmacloud.sim.cloud.oracle import AREAS, BLOCK_BYTES, locate
 from plasmacloud.sim.cloud.server_cloud import ServerCloud
 from plasmacloud.sim.cloud.storage import StorageServer
 from plasmacloud.sim.cloud.storage_steps import duration_s
-from plasmacloud.sim.kernel import Machine, Process
+from plasmacloud.sim.kernel import Machine, Process, current_process
+from plasmacloud.sim.kernel.descriptors import os_error
+from plasmacloud.sim.kernel.drive import Inode
+from plasmacloud.sim.kernel.threads import current_thread
 from plasmacloud.vmc.model.live_restores import ARRIVALS
 from plasmacloud.vmc.model.records import COPIES
 from plasmacloud.vmc.model.storage_records import Copies
 
 _TOP, _FEEDERS = "/backups", ("feeder1", "feeder2")
 _HEADER_BYTES, _REGION_BYTES = 64 << 10, 64 << 20
+
+
+class _BrokenMount(NamedTuple):
+    """One feeder's reads below ``path`` hang, as on a hard NFS mount, or else fail, as on a soft one."""
+
+    feeder: str = ""
+    path: str = ""
+    hangs: bool = False
 
 
 class RestoreCloud(BackupCloud, DriveCloud):
@@ -43,6 +56,8 @@ class RestoreCloud(BackupCloud, DriveCloud):
         self._pause_s = self._choice.choice((0.0, 1.0, 5.0, 15.0))
         self.kernel.patch(feeder._Transfer, "_yield_to_guests", lambda _: asyncio.sleep(self._pause_s))
         await super().start()
+        self._mount, drive = _BrokenMount(), self._machine.drive
+        self.kernel.patch(drive, "access", functools.partial(self._access_destination, drive.access))
         await self._run(lambda client: claim_home(client, FolderDestination(Path(_TOP)), "backup"), None)
         for name in _FEEDERS:
             await self._client.put(DESTINATIONS + name, '[""]')
@@ -92,6 +107,17 @@ class RestoreCloud(BackupCloud, DriveCloud):
                     self._feeders[name] = self._machine.spawn(name, functools.partial(feed, name))
             await asyncio.sleep(4.0)
 
+    def _access_destination(self, access: Callable[[str, Inode], None], operation: str, inode: Inode) -> None:
+        mount = self._mount
+        is_hit = operation == "read" and current_process().name == mount.feeder
+        if is_hit and (folder := inode.drive.find(mount.path)) and inode in folder.walk():
+            self.note("feeder-cannot-read")
+            if not mount.hangs:
+                raise os_error(errno.EIO)
+            while self._mount is mount:
+                current_thread().block(5.0)
+        access(operation, inode)
+
     def _unfinished(self) -> str:
         disks = (disk for disk, copies in self.records(COPIES, Copies).items() if ARRIVALS in copies.volumes)
         return next((f"{disk} still depends on its backup" for disk in disks), "")
@@ -116,6 +142,11 @@ class RestoreCloud(BackupCloud, DriveCloud):
             self.kernel.network.cut(self._machine, other)
             self._loop.call_later(lasts_s, self.kernel.network.heal, self._machine, other)
         return f"{how} for {lasts_s} s"
+
+    async def _break_mount(self, rng: random.Random) -> str:
+        """Keep one feeder from reading the chunks or the whole destination. This repairs the mount of the other."""
+        self._mount = _BrokenMount(rng.choice(_FEEDERS), rng.choice((f"{FOLDER}/chunks", _TOP)), rng.random() < 0.5)
+        return f"the reads of {self._mount.feeder} in {self._mount.path} {'hang' if self._mount.hangs else 'fail'}"
 
     async def _hide_chunks(self, rng: random.Random) -> None:
         """Let the destination lack all chunks, or everything, for a while. No command runs meanwhile."""
@@ -145,5 +176,6 @@ class RestoreCloud(BackupCloud, DriveCloud):
         "drain-drive": (2, DriveCloud._drain_drive),
         "take-backup": (1, BackupCloud._take_backup),
         "disturb-feeders": (4, _disturb_feeders),
+        "break-mount": (4, _break_mount),
         "hide-chunks": (1, _hide_chunks),
     }
