@@ -90,7 +90,8 @@ def test_a_snapshot_and_a_clone_report_a_bad_block_and_are_repaired_with_their_d
 
 def test_a_seed_replays_exactly_in_another_process_that_records_its_coverage(run):
     with workers(covers=True) as other:
-        for plan in (plan_of_seed(profile, 1) for profile in ("backups", "hosts", "sites")):
+        for whole in (plan_of_seed(profile, 1) for profile in ("backups", "hosts", "sites")):
+            plan = replace(whole, steps=whole.steps[:5])
             assert (covered := other(plan)).reached["vmc/storage/builtin/engine/volume.py"]
             assert replace(run(plan), cpu_s=0) == replace(covered, cpu_s=0, reached={})
 

@@ -99,7 +99,7 @@ async def _reboot_switch(cloud: "HostCloud", rng: random.Random, _delay_s: int) 
     """
     lasts_s, connected = rng.choice((8, 30, 120)), {cloud.store_machine}
     ports = [(rng.choice(_LATE_PORTS_S), number) for number in range(len(cloud.hosts))]
-    brief = [number for late_s, number in ports if late_s > _BRIEF_S and rng.random() < 0.5]
+    brief = [number for late_s, number in ports if late_s > _BRIEF_S and rng.random() < 0.7]
     toggles = sorted([*ports, *((at_s, it) for it in brief for at_s in (0.0, rng.uniform(1, _BRIEF_S)))])
     connect_only(cloud, set())
     cloud.store.stop()  # Its members have lost each other.
@@ -129,7 +129,7 @@ async def _add_second_links(cloud: "HostCloud", _rng: random.Random) -> None:
 
 STEPS: dict[str, tuple[float, Action]] = {
     "replug-cable": (0.7, harmless(_replug_cable)),
-    "reboot-switch": (0.4, harmless(_reboot_switch)),
+    "reboot-switch": (1.2, harmless(_reboot_switch)),
     "set-restart-delay": (1.5, _set_restart_delay),
     "add-second-links": (1, _add_second_links),
 }
