@@ -116,7 +116,7 @@ def test_the_manuals_pages_fit_a_desktop() -> None:
         "create-vm": (large, "/vms", 800),
         "vm": (large, "/vms/db-01", 800),
         "host": (large, "/hosts/h1", 800),
-        "failover": (small, f"/incidents/{small.overview.incidents[0].id}", 410),
+        "failover": (small, f"/incidents/{small.overview.incidents[0].id}", 345),
     }
     with chromium() as browser, new_page(browser) as page:
         for name, (scene, path, height) in pictures.items():
