@@ -5,6 +5,7 @@ from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.identity.records import EVERYWHERE
+from plasmacloud.operations.health.verdict import Level
 from plasmacloud.vmc.sites.records import Replicated
 from plasmacloud.vmc.sites.status import describe_lacks, site_status
 
@@ -39,7 +40,7 @@ def site_page(scene: PageContext) -> Page:
         said=f"Replicated items with a problem: {sum(bool(item.problem) for item in items)}",
         top={
             "verdict": components.heading("Second site", summary),
-            "pair": el("p", el("b", f"! {status.problem}", class_="warn")) if status.problem else Markup(),
+            "pair": el("p", components.status(Level.WARN, status.problem)) if status.problem else Markup(),
             "lacks": el("div", *(el("p", el("b", "! ", class_="warn"), text) for text in lacks)) if lacks else Markup(),
             "tools": el("div", paging.search_box(scene, "Search replicated data"), class_="tools"),
             "replicated": paging.paged_table(
