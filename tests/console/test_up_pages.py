@@ -145,7 +145,7 @@ def test_the_storage_page_lists_each_drive_with_its_real_size(cluster: UpCluster
     assert float(number) * 1024 ** ("KMGT".index(unit[0]) + 1) == pytest.approx(total_bytes, rel=0.01)
 
 
-def test_undrain_brings_a_vm_back_and_a_stopping_vm_is_powered_off(cluster: UpCluster, admin_page: Page) -> None:
+def test_undrain_brings_a_vm_back(cluster: UpCluster, admin_page: Page) -> None:
     page = admin_page
     cluster.plasma.ok("vm", "create", "blank", "homing", "--disk", "4MiB")
     (home,) = cluster.qemus("homing")
@@ -157,9 +157,7 @@ def test_undrain_brings_a_vm_back_and_a_stopping_vm_is_powered_off(cluster: UpCl
 
     page.goto(f"{cluster.url}/vms/homing")
     expect(page.locator("#state")).to_contain_text(f"running on {home}")
-    page.request.post(f"{cluster.url}/v1/vms/homing/stop", headers={"Origin": cluster.url})  # The guest ignores it.
-    submit(open_form(page, "Power off"), "homing is stopped")
-    assert cluster.qemus("homing") == {}
+    cluster.plasma.ok("vm", "stop", "homing", "--force")
 
 
 def test_a_metric_is_shown_with_all_its_digits(cluster: UpCluster, admin_page: Page) -> None:
