@@ -9,8 +9,9 @@ from msgspec.structs import replace
 from vm_cluster import Cluster
 
 from plasmacloud.vmc.controller.next_step import Rules
+from plasmacloud.vmc.controller.observed_times import Moment
 from plasmacloud.vmc.controller.reconciler import Controller
-from plasmacloud.vmc.controller.restart.absences import LastBeacon, Observer, Outage
+from plasmacloud.vmc.controller.restart.absences import Absences, LastBeacon, Observer, Outage
 from plasmacloud.vmc.controller.restart.rule import Absence, Beacon, Reason, Reply, restart_time
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.failover_settings import (
@@ -21,7 +22,7 @@ from plasmacloud.vmc.model.failover_settings import (
     Suspension,
 )
 from plasmacloud.vmc.model.inventory import InventoryReader
-from plasmacloud.vmc.model.records import HostLinks, HostRecord, Phase
+from plasmacloud.vmc.model.records import HostLinks, HostRecord, HostSetup, Phase
 from plasmacloud.vmc.service.what_if import outlook
 
 DEFAULT, PROMPT = FailoverSettings(), FailoverSettings(restart_delay_s=0)
@@ -57,6 +58,10 @@ def test_the_time_of_a_restart_with_the_default_delay_and_with_none(facts, defau
     absence = Absence(since_s=0, **{"beacon": Beacon.CEASED} | facts)
     assert restart_time(absence, DEFAULT, Rules()) == (default_s, reason)
     assert restart_time(absence, PROMPT, Rules()).at_s == prompt_s
+
+
+def test_a_long_lease_leaves_time_for_its_early_end_and_a_reconnection():
+    assert restart_time(Absence(since_s=0), FailoverSettings(lease_s=12, restart_delay_s=0), Rules()).at_s == 2 + 3
 
 
 _PAST = st.just(-math.inf) | st.floats(-100, 100)
@@ -99,14 +104,19 @@ class Room(Cluster):
         if delay_s is not None:
             self.put(RESTART_DELAY_KEY, RestartDelay(delay_s=delay_s))
         for host in self.lives:
-            self.set_links(host, HostLinks(nics, segment="1" if len(nics) > 1 else ""))
+            self.set_record(host, links=HostLinks(nics, segment="1" if len(nics) > 1 else ""))
         self.launch("web")
         self.settle()
         self.generation = self.owner("web").generation
 
-    def set_links(self, host, links):
+    def set_record(self, host, **fields):
         record = records.decode_record(self.store.view[records.HOSTS + host].value, HostRecord)
-        self.put(records.HOSTS + host, replace(record, links=links))
+        self.put(records.HOSTS + host, replace(record, **fields))
+
+    def observe(self, absences, observer=None, settings=DEFAULT):
+        """Let these `Absences` see the cluster, and return their delays."""
+        view, now = self.store.view, Moment(self.now_s, 0)
+        return absences.observe(view, InventoryReader().read(view), settings, observer or self._observer(), now)
 
     def new_controller(self):
         self.controller = Controller("h2", observer=self._observer, probe=self._probe)
@@ -118,6 +128,7 @@ class Room(Cluster):
         return Observer(rejoined_ago_s=ago_s, outage=outage, last_beacon=lambda _: self.beacon)
 
     def _probe(self, absent, _others):
+        assert None not in absent.values()
         return dict.fromkeys(absent, self.reply)
 
     def reboot_switch(self, *returning):
@@ -168,6 +179,21 @@ def test_the_absences_of_one_host_do_not_count_against_another():
     assert room.restarts_after(15)
 
 
+def test_a_host_that_has_booted_again_has_the_whole_delay():
+    room = Room()
+    room.lose("h1")
+    assert not room.has_restarted(14)
+    room.drain("h2")
+    room.drain("h3")
+    room.boot("h1")
+    room.settle()
+    room.undrain("h2")
+    assert room.where() == {"web": "running h1"}
+    room.generation = room.owner("web").generation
+    room.lose("h1")
+    assert room.restarts_after(15)
+
+
 @pytest.mark.parametrize("excuse", ["suspension", "switch reboot"])
 def test_an_absence_that_is_not_the_hosts_fault_leaves_it_the_whole_delay(excuse):
     room = Room()
@@ -199,6 +225,82 @@ def test_silence_is_no_evidence_unless_two_links_worked_and_carried_beacons(nics
     room.beacon = room.beacon._replace(links=heard)
     room.lose("h1")
     assert room.restarts_after(15)
+
+
+@pytest.mark.parametrize(("cluster_s", "host_s", "is_lost"), [(0, 3, False), (0, 30, True), (30, 3, True)])
+def test_the_last_beacon_of_a_dead_host_may_be_as_old_as_its_lease(cluster_s, host_s, is_lost):
+    room = Room()
+    room.reply, room.beacon = Reply.REFUSES, LastBeacon(35, 1, is_distress=False)
+    room.set_record("h1", setup=HostSetup(physical_mib=1, lease_s=host_s, stop_timeout_s=1))
+    room.lose("h1")
+    absences = Absences("h2", Rules(), room._probe)
+    for _ in range(2):
+        room.observe(absences, settings=FailoverSettings(lease_s=cluster_s))
+        room.now_s += 1
+    assert ("h1" in absences.lost) is is_lost
+
+
+def test_a_refusal_on_a_loopback_address_needs_no_beacons():
+    room = Room()
+    room.reply, room.beacon = Reply.REFUSES, None
+    room.set_record("h1", console="127.0.0.1:7390")
+    room.lose("h1")
+    assert room.restarts_after(0.2)
+
+
+@pytest.mark.parametrize("is_drained", [False, True])
+def test_a_host_without_a_record_loses_its_vms_after_the_delay(is_drained):
+    room = Room()
+    room.reply = Reply.REFUSES
+    for key in [key for key in room.store.view if "h1" in key.split("/")]:
+        room.store.delete(key)
+    if is_drained:
+        room.drain("h1")
+    room.lose("h1")
+    assert ("h1" in InventoryReader().read(room.store.view).hosts) is is_drained
+    assert room.restarts_after(15)
+
+
+def test_a_host_whose_lease_is_unreadable_is_not_absent():
+    room, absences = Room(), Absences("h2", Rules())
+    room.store.put(records.ALIVE + "h1", b"?")
+    room.observe(absences)
+    assert not absences.missing
+
+
+def test_a_host_is_probed_only_while_it_is_awaited_and_the_first_reply_is_collected_soon():
+    def probe(absent, others):
+        asked.append(([name for name, _ in absent], [record.name for record in others]))
+        return dict.fromkeys(absent, Reply.SILENT) if len(asked) > 1 else {}
+
+    room, absences, asked = Room(4), Absences("h2", Rules(), probe), []
+    room.lose("h1", "h4")
+    assert [min(room.observe(absences)) for _ in range(2)] == [0.05, 0.5]
+    room.observe(absences, settings=FailoverSettings(suspension=Suspension()))
+    room.now_s += 15
+    room.observe(absences)
+    assert asked == 2 * [(["h1"], ["h2", "h3"])]
+
+
+@pytest.mark.parametrize(
+    ("observer", "lost", "expected"),
+    [
+        (Observer(), ["h1"], False),
+        (Observer(), ["h1", "h3"], True),
+        (Observer(uptime_s=1), [], True),
+        (Observer(rejoined_ago_s=1), [], True),
+        (Observer(rejoined_ago_s=59, outage=Outage(1, 59)), [], True),
+        (Observer(rejoined_ago_s=61, outage=Outage(1, 61)), [], False),
+    ],
+)
+def test_the_cluster_is_recovering_after_a_shared_outage_or_one_of_the_controllers_host(observer, lost, expected):
+    room, absences = Room(), Absences("h2", Rules())
+    room.launch("db")
+    room.launch("mail")
+    room.settle()
+    room.lose(*lost)
+    room.observe(absences, observer)
+    assert absences.is_recovering(observer, Moment(room.now_s, 0)) is expected
 
 
 def test_a_machine_whose_firewall_stops_rejecting_at_the_last_moment_gets_time_for_its_lease():
@@ -238,6 +340,23 @@ def test_a_machine_that_answers_at_the_last_moment_gets_time_for_its_lease():
     assert room.restarts_after(5)
 
 
+def test_a_machine_that_has_answered_all_along_gets_no_extra_time():
+    room = Room(delay_s=0)
+    room.reply = Reply.ANSWERS
+    room.lose("h1")
+    assert room.restarts_after(0.2)
+
+
+def test_a_machine_gets_the_time_for_its_lease_only_once():
+    room = Room()
+    room.beacon = LastBeacon(0.1, 1, is_distress=True)
+    room.lose("h1")
+    for room.reply, lasts_s in ((Reply.SILENT, 1), (Reply.ANSWERS, 1), (Reply.REFUSES, 12)):
+        room.settle(lasts_s)
+    room.reply = Reply.ANSWERS
+    assert room.restarts_after(1)
+
+
 def test_silence_after_an_answer_is_no_evidence():
     room = Room(nics=("a", "b"))
     room.reply = Reply.ANSWERS
@@ -253,6 +372,19 @@ def test_redundant_links_are_no_evidence_if_another_host_fell_silent_too():
     room.settle()
     room.lose("h1", room.owner("db").host)
     assert room.restarts_after(15)
+
+
+def test_a_host_that_is_confirmed_dead_does_not_weaken_the_evidence_against_another():
+    room = Room(5, nics=("a", "b"))
+    room.launch("db")
+    room.settle()
+    room.lose("h1", other := room.owner("db").host)
+    room.put(records.DEATHS + other, records.ConfirmedDeath(operator="ann", reason="fire"))
+    absences = Absences("h3", Rules(), room._probe)
+    for _ in range(2):
+        room.observe(absences)
+        room.now_s += 1
+    assert absences.lost.keys() == {"h1", other}
 
 
 @pytest.mark.parametrize(("delay_s", "wait_s"), [(15, 60), (0, 60), (90, 90 + 3)])
@@ -301,6 +433,24 @@ def test_an_outage_of_the_controllers_own_host_is_not_a_shared_one():
     assert room.restarts_after(15)
 
 
+@pytest.mark.parametrize("have_expired", [False, True])
+def test_an_outage_is_shared_if_all_leases_or_none_have_expired(have_expired):
+    room = Room()
+    room.lose("h1", *(("h2", "h3") if have_expired else ()))
+    room.reboot_switch(*(("h2", "h3") if have_expired else ()))
+    assert room.restarts_after(59.9)
+
+
+def test_the_wait_after_a_shared_outage_ends_although_the_controllers_host_never_regains_its_lease():
+    room, absences = Room(), Absences("h2", Rules())
+    observer = Observer(rejoined_ago_s=0, outage=Outage(room.store.revision, 0))
+    room.lose("h1")
+    for step_s, lost in ((0, []), (59, []), (2, ["h1"])):
+        room.now_s += step_s
+        room.observe(absences, observer)
+        assert list(absences.lost) == lost
+
+
 def test_an_absence_that_the_controller_saw_in_an_earlier_term_does_not_count():
     room = Room()
     room.lose("h1")
@@ -345,6 +495,6 @@ def test_the_forecast_is_what_the_controller_does(delay_s, nics, wait_s, clause)
 @pytest.mark.parametrize("other", [HostLinks(("a",)), HostLinks(("a", "b")), HostLinks(("a", "b"), segment="2")])
 def test_the_forecast_promises_no_evidence_that_a_possible_controller_would_not_hear(other):
     room = Room(nics=("a", "b"))
-    room.set_links("h3", other)
+    room.set_record("h3", links=other)
     (forecast,) = outlook(InventoryReader().read(room.store.view), ["h1"], None).hosts
     assert forecast.restart.clause == "would restart about 19 s after a power cut"
