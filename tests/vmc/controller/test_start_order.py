@@ -7,6 +7,7 @@ from vm_cluster import Cluster
 from plasmacloud.vmc.controller.next_step import Rules
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import GuestStatus
+from plasmacloud.vmc.model.failover_settings import RESTART_DELAY_KEY, RestartDelay
 from plasmacloud.vmc.model.start_order import DEPENDENCY_WAIT_S
 from plasmacloud.vmc.model.storage_records import PoolRecord
 
@@ -242,3 +243,37 @@ def test_a_vm_waits_for_a_dependency_that_restarts() -> None:
     assert cluster.reason("app") == "db must restart first"
     cluster.settle()
     assert cluster.where()["app"] == "running h1"
+
+
+def test_a_dependency_that_keeps_crashing_before_its_check_passes_delays_a_vm_for_a_limited_time() -> None:
+    cluster = booting_database()
+    for _ in range(3):
+        cluster.settle(after_s=DEPENDENCY_WAIT_S / 3 - 1)
+        cluster.guest_ends("db", "the guest has panicked")
+        cluster.settle()
+        assert cluster.where() == {"db": "running h1", "app": "waiting"}
+    cluster.settle(after_s=4)
+    assert cluster.where()["app"] == "running h1"
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_after_a_power_cut_a_vm_waits_for_a_dependency_whose_host_boots_late(returns) -> None:
+    cluster = Cluster()
+    cluster.put(RESTART_DELAY_KEY, RestartDelay(delay_s=90))
+    cluster.launch("app", after=("db",))
+    cluster.settle()
+    cluster.launch("db", health_check="agent")
+    cluster.settle()
+    report_health(cluster, "db", "healthy")
+    cluster.lose(late := cluster.owner("db").host)
+    cluster.boot("h1")
+    cluster.new_controller()
+    cluster.settle(after_s=80)
+    assert cluster.reason("app").endswith("db must start first, and its host does not respond")
+    if returns:
+        cluster.boot(late)
+    cluster.settle(after_s=20)
+    assert cluster.reason("app").endswith("db must pass its health check first")
+    report_health(cluster, "db", "healthy")
+    cluster.settle()
+    assert cluster.state("app") == "running"

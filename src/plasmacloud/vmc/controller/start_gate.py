@@ -1,13 +1,14 @@
 """Decides which VMs must wait before they start. The rule is the same for requests, failovers and cold boots.
 
 A VM waits for its dependencies (`VmSpec.after`), but only while they are coming up: they are about to get a host, are
-restarting or booting, or have not yet passed their health check. Ordering is no reason to stay down, so that wait
-ends after `DEPENDENCY_WAIT_S`, and a dependency that is stopped, paused, failed, unplaceable or missing its disk blocks
-nothing. Circular dependencies are ignored. Each host starts a limited number of VMs at once, highest priority first.
+on a host that may still return, are restarting or booting, or have not yet passed their health check. Ordering is no
+reason to stay down, so that wait ends after `DEPENDENCY_WAIT_S`, and a dependency that is stopped, paused, failed,
+unplaceable or missing its disk blocks nothing. Circular dependencies are ignored. Each host starts a limited number of
+VMs at once, highest priority first.
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from enum import Enum
 
 from plasmacloud.vmc.controller.host_stops import shutdown_reason
@@ -23,6 +24,7 @@ _STARTING = (Phase.FENCING, Phase.STARTING)
 class _Progress(Enum):
     """How far a dependency has come. The value completes the reason of a VM that waits for it."""
 
+    ABSENT = "must start first, and its host does not respond"
     RESTARTING = "must restart first"
     STARTING = "must start first"
     UNCHECKED = "must pass its health check first"
@@ -36,13 +38,16 @@ class StartGate:
         self._since: FirstSeen[tuple[str, bool]] = FirstSeen()
         self._coming_up: dict[str, _Progress] = {}
 
-    def observe(self, inventory: Inventory, now: Moment) -> list[float]:
-        """Note the dependencies that are coming up, and return the delays after which they stop blocking."""
+    def observe(self, inventory: Inventory, awaited: Collection[str], now: Moment) -> list[float]:
+        """Note the dependencies that are coming up, and return the delays after which they stop blocking.
+
+        ``awaited`` are the hosts without a lease whose VMs may not restart yet.
+        """
         needed = {first for vm in inventory.vms.values() if vm.spec is not None for first in vm.spec.after}
         progress, attempts = {}, {}
         for name in sorted(needed & inventory.vms.keys()):
             vm = inventory.vms[name]
-            if vm.owner is not None and (stage := _progress(vm, inventory)):
+            if vm.owner is not None and (stage := _progress(vm, inventory, awaited)):
                 # A slow shutdown does not use up the time for the boot.
                 progress[name], attempts[name] = stage, (vm.owner.uuid, stage is _Progress.RESTARTING)
         since = self._since.look(attempts.values(), now)
@@ -68,11 +73,13 @@ class StartGate:
         return held
 
 
-def _progress(vm: Vm, inventory: Inventory) -> _Progress | None:
+def _progress(vm: Vm, inventory: Inventory, awaited: Collection[str]) -> _Progress | None:
     """Return how far a VM has come, or None if it is up or will not come up."""
     spec, owner = vm.spec, vm.owner
     if spec is None or owner is None or not spec.running or spec.paused or spec.deleted:
         return None
+    if owner.host in awaited:  # Its last report is stale. After a power cut, its host may just boot more slowly.
+        return _Progress.ABSENT
     if _is_starting(vm, inventory):
         return _Progress.STARTING
     if owner.phase is Phase.STOPPING:
