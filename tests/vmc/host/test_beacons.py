@@ -9,6 +9,7 @@ import pytest
 from plasmacloud.vmc.controller.restart.absences import LastBeacon
 from plasmacloud.vmc.host.checks.beacon_sockets import takes_down
 from plasmacloud.vmc.host.checks.beacons import Beacons
+from plasmacloud.vmc.host.protocol import GuestState, GuestView, View
 from support.wait import DEADLINE_S
 
 
@@ -31,6 +32,22 @@ def test_a_host_is_in_distress_exactly_while_it_lacks_its_lease():
     assert send(a, b, 1) == LastBeacon(1, 2, is_distress=False)
     assert send(a, b, 1.25, lacks_lease=True) == LastBeacon(0, 2, is_distress=True)
     assert send(a, b, 1.5) == LastBeacon(0, 2, is_distress=False)
+
+
+@pytest.mark.parametrize(
+    ("facts", "state", "expected"),
+    [
+        ({}, GuestState.ENDED, True),
+        ({"may_run": True}, GuestState.RUNNING, False),
+        ({"since_s": 0}, GuestState.ENDED, False),
+        ({"stopping": True}, GuestState.RUNNING, True),
+        ({"stopping": True}, GuestState.ENDED, False),
+    ],
+)
+def test_a_stopping_host_misses_its_lease_until_its_last_guest_has_ended(facts, state, expected):
+    guest = GuestView(vm="web", uuid="", generation=1, state=state, pid=1, started_ns=1)
+    view = View(incarnation="a", epoch=1, guests=(guest,), **{"may_run": False, "since_s": 1} | facts)
+    assert view.misses_lease is expected
 
 
 def test_a_host_that_takes_a_link_down_warns_over_the_other_until_its_record_is_current():

@@ -90,6 +90,12 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag_field="say", tag="view
     stopping: bool = msgspec.field(default=False, name="waits_for_slow_guests")
     """Whether the host has been told to stop. Under this name, supervisors of all releases give it more time."""
 
+    @property
+    def misses_lease(self) -> bool:
+        """Whether the host cannot renew a lease that it still needs. A stopping host needs it for its last guest."""
+        is_done = self.stopping and all(guest.state is GuestState.ENDED for guest in self.guests)
+        return bool(self.since_s) and not (self.may_run or is_done)
+
     def since_outage_s(self, now_s: float) -> float:
         """Return how long ago the host regained a lost lease: 0 while it is lost, and infinity if it never was."""
         if self.lease_lost:

@@ -145,8 +145,7 @@ async def run_agent(config: AgentConfig) -> None:
 
 def _lacks_lease(keeper: KeeperClient) -> bool:
     """Return whether the keeper wants the lease that it had, and cannot renew it."""
-    view = keeper.view
-    return bool(view.since_s) and not (view.may_run or view.stopping or keeper.gone.is_set())
+    return keeper.view.misses_lease and not keeper.gone.is_set()
 
 
 def _observer(view: View, beacons: Beacons) -> Observer:
