@@ -152,9 +152,12 @@ def test_an_outage_of_the_network_within_the_restart_delay_justifies_no_restart(
     assert causes.justify_restart("uuid", ["h1"], "host lost") is restart
 
 
-@pytest.mark.parametrize(("quiet_s", "restart"), [(1, True), (60, False)])
-def test_a_recent_absence_shortens_the_outage_that_justifies_a_restart(quiet_s, restart):
-    spent_s = Causes([(CABLE, ["h1"], 12)], restart_delay_s=15).spent_after(20)
+@pytest.mark.parametrize(
+    ("harm", "host", "quiet_s", "restart"),
+    [(CABLE, "h1", 1, True), (CABLE, "h1", 60, False), (CABLE, "h2", 1, False), (Harm.POWER_CUT, "h1", 1, False)],
+)
+def test_a_recent_absence_of_the_same_incarnation_justifies_an_earlier_restart(harm, host, quiet_s, restart):
+    spent_s = Causes([(harm, [host], 12)], restart_delay_s=15).spent_after(20)
     spent_s = Causes(restart_delay_s=15, spent_s=spent_s).spent_after(quiet_s)
     causes = Causes([(CABLE, ["h1"], 10)], restart_delay_s=15, spent_s=spent_s)
     assert causes.justify_restart("uuid", ["h1"], "host lost") is restart

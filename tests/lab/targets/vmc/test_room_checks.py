@@ -1,5 +1,8 @@
 """The verdicts on synthetic evidence of a replugged cable, and of a power cut beside other guests."""
 
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 from vm_handmade import BACK_MS, FAULT_MS, MS, TICK_MS, Story, check
 
@@ -7,6 +10,7 @@ from plasmacloud.guests.ticker import Tick
 from plasmacloud.lab.registry.suites import SUITES, headlines
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.observations import Interruption
+from plasmacloud.lab.targets.vmc.room import faults
 from plasmacloud.lab.targets.vmc.room.checks import resumed_ms
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.files import encode_lines
@@ -91,3 +95,12 @@ def test_the_stall_of_another_hosts_guest_is_limited(tmp_path, limit_ms, expecte
     result = story.judge(tmp_path / "x")
     assert objections(result) == expected
     assert result.distributions["others_ms"] == [pytest.approx(BACK_MS - FAULT_MS, abs=TICK_MS)]
+
+
+def test_further_passes_of_replugs_wait_until_the_earlier_absences_are_forgiven(monkeypatch):
+    monkeypatch.setattr(faults, "spread_guests", AsyncMock())
+    fault, rig, waits_s = faults.ReplugCable(), Mock(), {}
+    fault._wait = AsyncMock(side_effect=lambda seconds: waits_s.update({rig.progress.trial: seconds}))
+    for rig.progress.trial in range(1, 8):
+        asyncio.run(fault.arrange(rig))
+    assert waits_s == {4: 153, 7: 153}

@@ -22,6 +22,8 @@ SWITCH_REBOOTS_S: Final = ((30, 0), (5, 35), (120, 0), (5, 0), (30, 45), (120, 3
 """How long the switch is off in each trial, and how much later than the others one port begins to forward."""
 _RESTART_DUE_S: Final = DEFAULT_RESTART_DELAY_S + 6
 """The delay begins when the lease of 3 s ends, and a restarted guest needs a moment for its first write."""
+_FORGIVEN_S: Final = 10 * DEFAULT_RESTART_DELAY_S
+"""A host's absences add up. One pass through `UNPLUGGED_S` fits into the delay, and this long restores all of it."""
 _STEADY_S: Final = 4.0
 """How long the lab watches the guests after they have resumed, because a disk may still move."""
 
@@ -54,6 +56,10 @@ class ReplugCable(HostFault):
     _began_ns = 0
 
     async def arrange(self, rig: VmRig) -> None:
+        passes, step = divmod(rig.progress.trial - 1, len(UNPLUGGED_S))
+        if passes and not step and not self.hits_all:
+            rig.doing("waiting until the hosts have their whole restart delay again")
+            await self._wait(UNPLUGGED_S[-1] + _FORGIVEN_S)
         await spread_guests(rig)
 
     async def inject(self, rig: VmRig) -> int:

@@ -40,18 +40,19 @@ class Causes:
     starved: bool = False
     """Whether the computer may have been too slow for the cluster's timers, which is an interruption of its own."""
     restart_delay_s: float = 0
-    spent_s: float = 0
-    """How much of the restart delay a host may have used up before this interval."""
+    spent_s: dict[str, float] = field(default_factory=dict)
+    """How much of the restart delay each host may have used up before this interval."""
 
-    def spent_after(self, elapsed_s: float) -> float:
+    def spent_after(self, elapsed_s: float) -> dict[str, float]:
         """Return `spent_s` for the next interval, given the length of this one."""
-        own = [
-            (machines, s) for harm, machines, s in self.faults if harm & Harm.SILENCES_HOST and Harm.SHARED not in harm
-        ]
-        hosts = {host for machines, _ in own for host in machines}
-        absent_s = [sum(max(0, s - LEASE_S / 2) for machines, s in own if host in machines) for host in hosts]
-        before_s = max(0, self.spent_s - _FORGIVEN_PER_S * max(0, elapsed_s - self._seconds(Harm.SILENCES_HOST)))
-        return min(self.restart_delay_s, before_s + max(absent_s, default=0))
+        forgiven_s = _FORGIVEN_PER_S * max(0, elapsed_s - self._seconds(Harm.SILENCES_HOST))
+        spent_s = {host: max(0, before_s - forgiven_s) for host, before_s in self.spent_s.items()}
+        for harm, machines, seconds in self.faults:
+            # A shared outage is excused, and a host that has lost its guests returns as a new incarnation.
+            if harm & Harm.SILENCES_HOST and not harm & (Harm.SHARED | Harm.KILLS_GUESTS):
+                for host in machines:
+                    spent_s[host] = min(self.restart_delay_s, spent_s.get(host, 0) + max(0, seconds - LEASE_S / 2))
+        return spent_s
 
     def justify_restart(self, vm: str, hosts: Collection[str], stated_cause: str) -> bool:
         """Return whether a VM that was on these hosts had to restart. ``stated_cause`` is the cluster's reason."""
@@ -62,7 +63,7 @@ class Causes:
         if self.starved and stated_cause in ("host lost", "cut off from its disk"):
             return True
         # Faults on two machines can cost the store its quorum, and thereby every host its lease.
-        return self._seconds(Harm.SILENCES_HOST, hosts if len(self.faults) < 2 else None) > self._harmless_s()
+        return self._seconds(Harm.SILENCES_HOST, hosts if len(self.faults) < 2 else None) > self._harmless_s(hosts)
 
     def justify_copy(self, vm: str) -> bool:
         """Return whether a VM's disk had to be copied in full."""
@@ -70,14 +71,15 @@ class Causes:
             return True
         return self._seconds(Harm.SILENCES_STORAGE) > LEASE_S / 2
 
-    def _harmless_s(self) -> float:
+    def _harmless_s(self, hosts: Collection[str]) -> float:
         """Return the longest silence of a host, in total, that must restart none of its guests."""
         silences = [harm for harm, _, _ in self.faults if harm & Harm.SILENCES_HOST]
         if not self.restart_delay_s or not all(harm & Harm.ONLY_NETWORK for harm in silences):
             return LEASE_S / 2
         if all(harm & Harm.SHARED for harm in silences):
             return math.inf
-        return max(self.restart_delay_s - self.spent_s, LEASE_S / 2)
+        spent_s = max((self.spent_s.get(host, 0) for host in hosts), default=0)
+        return max(self.restart_delay_s - spent_s, LEASE_S / 2)
 
     def _seconds(self, harm: Harm, hosts: Collection[str] | None = None) -> float:
         return sum(
