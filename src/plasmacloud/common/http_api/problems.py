@@ -145,8 +145,8 @@ def _invalid_parameter(error: str, request: "Request[Any, Any, Any]") -> Invalid
 
 
 def _lacks_body(request: "Request[Any, Any, Any]") -> bool:
-    handler: Any = request.scope.get("route_handler")  # An unknown path has none.
-    takes_body = handler is not None and "data" in handler.parsed_fn_signature.parameters
+    scope: dict[str, Any] = dict(request.scope)  # For an unknown path, it has no handler.
+    takes_body = "route_handler" in scope and "data" in scope["route_handler"].parsed_fn_signature.parameters
     return takes_body and request.headers.get("content-length", "0") == "0"
 
 

@@ -8,6 +8,7 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from plasmacloud.client import Txn
+from plasmacloud.client.ops import Op
 from plasmacloud.common.tasks.records import OpenTask, TaskState, new_task
 from plasmacloud.common.tasks.store import commit, saving
 from plasmacloud.identity.request_notes import Change, RequestNotes, current_notes
@@ -31,7 +32,7 @@ async def record_changes(client: "Client", notes: RequestNotes) -> None:
     """Write the changes that a request has noted so far. This never fails."""
     changes, notes.changes = notes.changes, []
     for first in range(0, len(changes), _CHANGES_PER_TXN):
-        writes = []
+        writes: list[Op] = []
         for each in changes[first : first + _CHANGES_PER_TXN]:
             task = new_task(each.kind, each.subject, each.subject_type, at_ns=each.at_ns, uuid=each.uuid)
             writes += saving(OpenTask(task).with_result(TaskState.SUCCEEDED, each.text, each.at_ns)).success

@@ -48,7 +48,8 @@ def current_incidents(
     by_host: dict[str, list[Incident]] = {}
     for incident in sorted(stored, key=lambda each: each.detected_ns):
         by_host.setdefault(incident.host, []).append(incident)
-    losses, unplaced, found = _losses(moves), _unplaced(inventory), []
+    losses, unplaced = _losses(moves), _unplaced(inventory)
+    found: list[Incident] = []
     for name in sorted({*by_host, *losses, *unplaced, *inventory.hosts}):
         host, since_ns = inventory.hosts.get(name), lost_since_ns.get(name, 0)
         history = _History(name, inventory, by_host.get(name, []))
