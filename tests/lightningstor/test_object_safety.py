@@ -11,8 +11,10 @@ import pytest
 from memory_objects import Objects, begin_upload, enable_versioning
 from msgspec.structs import replace
 
+from plasmacloud.backup.redaction import redact_store
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.client.errors import LeadershipLost, OutcomeUnknown
+from plasmacloud.client.ops import put
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.garbage import advance_epoch
 from plasmacloud.lightningstor.data.healer import Healer
@@ -21,6 +23,7 @@ from plasmacloud.lightningstor.data.stripes import CODED_FROM_BYTES, STRIPE_BYTE
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.expiry import expire
 from plasmacloud.lightningstor.metadata.catalog import Catalog
+from plasmacloud.lightningstor.metadata.settings import write_settings
 from plasmacloud.lightningstor.recovery.catalog_sync import CatalogSync
 from plasmacloud.lightningstor.rules.values import iso_time
 from support.memory_store import MemoryClient, asynchronous
@@ -388,6 +391,29 @@ async def test_records_of_a_store_that_is_restored_during_a_pass_do_not_reach_th
         with pytest.raises(StorageError, match="restored or rebuilt"):
             await sync.push_all(objects.guard.copies.homes())
         assert await disk.read_entries(b"", b"\xff") == before
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+@asynchronous
+async def test_a_rebuild_after_an_unencrypted_backup_keeps_the_settings_on_the_disks(tmp_path, is_changed):
+    async def set_webhook(token):
+        webhook = msgspec.json.encode(records.Webhook(name="w", url="https://hook.test", token=token))
+        await write_settings(objects.client, [], [put(key, webhook)])
+        await objects.heal()
+        return webhook
+
+    key = records.WEBHOOKS + b"w"
+    async with Objects(tmp_path, "abc") as objects:
+        access_key = records.ACCESS_KEYS + (await objects.add_key("app")).id.encode()
+        newest = await set_webhook("first")
+        restored = objects.client.copy()
+        newest = await set_webhook("second") if is_changed else newest
+    restored.compact = mock.AsyncMock()
+    assert await redact_store(restored) == ["S3 access keys", "webhook tokens"]
+    async with Objects(tmp_path, "abc", client=restored) as objects:
+        assert (await objects.rebuild()).problem == ""
+        assert (await restored.get(key)).first.value == newest
+        assert (await restored.get(access_key)).kvs
 
 
 @asynchronous

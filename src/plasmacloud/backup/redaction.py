@@ -17,9 +17,11 @@ from plasmacloud.base import store_keys
 from plasmacloud.base.files.scratch import scratch_root
 from plasmacloud.client import Client
 from plasmacloud.client.transfer.snapshot_file import receive_snapshot
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.flaredb import records as flaredb
 from plasmacloud.identity import records as identity
 from plasmacloud.lightningstor import records as objects
+from plasmacloud.lightningstor.metadata.entries import SETTINGS
 from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS
 from plasmacloud.vmc.sites import records as sites
 
@@ -85,14 +87,27 @@ def _blank(record: object, path: list[str]) -> bool:
 
 async def redact_store(client: Client) -> list[str]:
     """Remove all secrets from a temporary store and its history. Return what the operator would have to enter again."""
-    labels = []
+    labels, revisions = [], []
     for secret in _SECRETS:
         for stored in [each async for each in client.scan(secret.prefix, prefix=True, page=50)]:
             if (value := redact_record(stored.key, stored.value)) != stored.value:
-                await (client.put(stored.key, value) if value and not stored.lease else client.delete(stored.key))
                 labels.append(secret.label)
+                if value is None or stored.lease:
+                    await client.delete(stored.key)
+                    continue
+                written = await client.put(stored.key, value)
+                revisions += [written.header.revision] if stored.key.startswith(SETTINGS) else []
+    await _distrust_object_settings(client, revisions)
     await client.compact((await client.put(store_keys.BACKUP + "redacted")).header.revision, physical=True)
     return list(filter(None, dict.fromkeys(labels)))
+
+
+async def _distrust_object_settings(client: Client, revisions: list[int]) -> None:
+    """Keep redacted buckets and webhooks from replacing their complete, and perhaps newer, entries on the disks."""
+    if revisions and (stored := (await client.get(objects.CATALOG)).first):
+        state = objects.decode_state(stored)
+        marked = msgspec.structs.replace(state, redacted=(*(state.redacted or ()), *revisions))
+        await client.put(objects.CATALOG, rewrite(stored, marked))
 
 
 async def redact_snapshot(file: BinaryIO, revision: int) -> str:

@@ -172,6 +172,8 @@ class CatalogState(msgspec.Struct, frozen=True, kw_only=True):
     base: int = 0
     hold: Hold = Hold.NONE
     trusted: int = 0
+    redacted: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The revisions at which a backup removed credentials from a record. The original store used them for others."""
 
 
 class Rebuild(msgspec.Struct, kw_only=True):

@@ -83,8 +83,10 @@ class CatalogSync:
         return missing
 
     def _stamp(self, kv: KeyValue) -> int:
-        """Return a record's stamp. One that was written during a hold, as by an import, loses to any entry."""
-        return 1 if self._state.hold and kv.mod_revision > self._state.trusted else self._state.base + kv.mod_revision
+        """Return a record's stamp. One that was redacted, or written during a hold (an import), loses to any entry."""
+        state = self._state
+        is_untrusted = (state.hold and kv.mod_revision > state.trusted) or kv.mod_revision in (state.redacted or ())
+        return 1 if is_untrusted else state.base + kv.mod_revision
 
     async def _check_base(self) -> None:
         """Make sure that the records that were just read belong to the base of ``state``.
