@@ -27,9 +27,9 @@ from plasmacloud.backup.jobs.model import JobSettings
 from plasmacloud.backup.jobs.store import BACKUP_JOBS, list_jobs
 from plasmacloud.backup.pruning import prune_source
 from plasmacloud.backup.reading import open_chunks
-from plasmacloud.backup.records import BY_COMMAND, read_report
+from plasmacloud.backup.records import BY_COMMAND, BY_SCHEDULE, read_report
 from plasmacloud.backup.restore import choose
-from plasmacloud.backup.schedule import Schedule, log_backup
+from plasmacloud.backup.schedule import JobRun, Schedule, log_backup
 from plasmacloud.backup.services import vms
 from plasmacloud.backup.services.disk_restore import restore_in_place
 from plasmacloud.backup.services.restore_plan import LATEST, RestoreRequest, choose_backup
@@ -254,6 +254,20 @@ async def test_a_job_encrypts_its_backups_and_applies_its_own_retention_only_to_
     long, short = await list_jobs(vm.client)
     kept = collections.Counter(each.series for each in await vm.place.backups() if each.sealed)
     assert kept == {long.series: 2, short.series: 1, BY_COMMAND: 1}
+
+
+@asynchronous
+async def test_the_requests_of_an_idle_run_do_not_grow_with_the_kept_backups(schedule, monkeypatch):
+    s3, client, counts = MemoryS3(monkeypatch), MemoryClient(), []
+    taking = replace(schedule, place=lambda: s3.top, keep={"last": 99}, every_s=600.0)
+    for _ in range(2):
+        for _ in range(8):
+            assert await taking.take_due(client, log_backup) == []
+        s3.requests, before = 0, set(s3.objects)
+        assert await replace(taking, job=JobRun("table", BY_SCHEDULE, 0)).take_due(client, log_backup) == []
+        assert set(s3.objects) == before
+        counts.append(s3.requests)
+    assert counts[0] == counts[1]
 
 
 @asynchronous

@@ -11,7 +11,7 @@ from plasmacloud.backup import selection
 from plasmacloud.backup.catalog.addition import KeyCopy, NewDestination, add_destination, confirm_key_copy
 from plasmacloud.backup.catalog.administration import find_destination, list_destinations
 from plasmacloud.backup.catalog.index import rescan
-from plasmacloud.backup.catalog.registry import Destination, Destinations
+from plasmacloud.backup.catalog.registry import SECRETS, Destination, Destinations
 from plasmacloud.backup.chunks.manifest import Manifest
 from plasmacloud.backup.cleartext import Cleartext
 from plasmacloud.backup.folder import Folder
@@ -223,3 +223,11 @@ async def test_an_existing_unencrypted_schedule_keeps_running_without_the_secret
     assert [each.warning for each in Folder(cloud.nas).backups()] == ["redacted", ""]
     assert [each.warning for each in Folder(cloud.directory / "n1/backup").backups()] == [""], "a complete one"
     assert "is not encrypted" in (await cloud.status()).gaps[-1]
+
+
+@asynchronous
+async def test_a_destination_whose_key_a_restore_has_lost_says_so_and_takes_the_key_again(cloud):
+    await cloud.client.delete(SECRETS + (await cloud.add_destination()).id)
+    with pytest.raises(ConfigError, match="lacks the key of the backup destination default"):
+        (await find_destination(cloud.client, "default")).read_key()
+    assert (await cloud.add_destination()).read_key().hex() == KEY

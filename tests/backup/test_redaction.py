@@ -1,9 +1,12 @@
 """An unencrypted backup of the store holds no secret, not even in its history, and still restores everything else."""
 
 import json
+import re
+from pathlib import Path
 
 import msgspec
 
+import plasmacloud
 from plasmacloud.backup.catalog.registry import SECRETS
 from plasmacloud.backup.folder import Folder
 from plasmacloud.backup.redaction import redact_record
@@ -33,6 +36,43 @@ RECORDS = {
     **{prefix + "x": HIDDEN for prefix in (identity.SIGNING_KEYS, identity.SECOND_FACTORS, flaredb.REMOTES)},
     **dict.fromkeys((flaredb.SECRET, sites.PEER, sites.INVITATION, store_keys.OVN_CREDENTIALS), HIDDEN),
 }
+
+WHOLE_RECORDS = {
+    "Secrets.key": SECRETS,
+    "AccessKey.secret": objects.ACCESS_KEYS.decode(),
+    "RemoteAccount.authorization": flaredb.REMOTES,
+    "SigningKey.pem": identity.SIGNING_KEYS,
+    "ProviderSecret.secret": identity.PROVIDER_SECRETS,
+    "Password.hashed": identity.PASSWORDS,
+    "SecondFactor.secret": identity.SECOND_FACTORS,
+    "Credentials.key": store_keys.OVN_CREDENTIALS,
+    "SiteAddress.secret": sites.PEER,
+}
+BLANKED = {"Installation.secret", "Webhook.token", "CephPool.key", "S3Account.secret_key", "S3Account.session_token"}
+"""The secret fields in `RECORDS`."""
+HARMLESS = {
+    "is not stored": ("Reply.key", "ReplicatedWrite.token"),
+    "identifies a machine's public key": ("MachineRecord.key", "MachineStatus.key", "TokenRecord.key"),
+    "is a name": ("Permission.key", "Record.client_token", "Sentinel.key"),
+    "is a hash that the guide lists as readable": ("CloudInit.password_hash", "User.password"),
+}
+SECRET_FIELD = re.compile(
+    r"^    ((?:\w+_)?(?:secret|password|passphrase|token|psk|pem)|(?:secret_|private_)?key|password_hash|hashed"
+    r"|authorization): (?:str|bytes)\b",
+    re.MULTILINE,
+)
+
+
+def test_every_field_of_a_record_that_looks_like_a_secret_is_redacted_or_known_to_be_harmless():
+    source, found = Path(plasmacloud.__file__).parent, set()
+    patterns = ("**/records.py", "*/model/*.py", "*/sites/*.py", "common/*_model/*.py", "common/s3_protocol/acc*.py")
+    for pattern in (*patterns, "prismnet/credentials.py", "backup/catalog/registry.py", "backup/jobs/model.py"):
+        for file in source.glob(pattern):
+            for name, body in re.findall(r"(?m)^class (\w+)\(msgspec\.Struct.*\n((?:(?: .*)?\n)+)", file.read_text()):
+                found.update(f"{name}.{field}" for field in SECRET_FIELD.findall(body))
+    known = {*WHOLE_RECORDS, *BLANKED}.union(*HARMLESS.values())
+    assert found == known, "add a new secret to backup/redaction.py, and then to this test"
+    assert {redact_record(prefix.encode(), b"{}") for prefix in WHOLE_RECORDS.values()} == {None}
 
 
 def test_an_unencrypted_backup_lacks_current_and_former_secrets_and_says_so(tmp_path):

@@ -93,6 +93,9 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
     def read_key(self) -> bytes | None:
         """Read the key from this machine's file. Raises `ConfigError` if that is missing or holds another key."""
         key = read_key(Path(self.key_file)) if self.key_file else (self.secrets.key or None) if self.secrets else None
+        if self.key_check and key is None:  # The store was restored from an unencrypted backup.
+            hint = "repeat the `plasma backup destination create` that added it"
+            raise ConfigError(f"the cluster lacks the key of the backup destination {self.label}", hint=hint)
         if self.key_check not in ("", key_check(key)):
             raise ConfigError(f"{self.key_file} is not the cluster's backup key", hint="copy it from another machine")
         return key
