@@ -11,10 +11,11 @@ from vm_cluster import Cluster
 
 from plasmacloud.base.boot_id import boot_id
 from plasmacloud.client.timeline import Timeline
-from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, SERVERS, VMS, VmSpec
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, SERVERS, VMS, VmSpec, decode_record, encode_record
 from plasmacloud.vmc.model.storage_records import Copies, DiskServer, Export, disk_name
 from plasmacloud.vmc.model.store_identity import ROLLBACK_MARK
 from plasmacloud.vmc.storage.builtin.decisions.state import Commit
+from plasmacloud.vmc.storage.builtin.decisions.volume_steps import clear_finished_rollback
 from plasmacloud.vmc.storage.builtin.server import grant_server
 from plasmacloud.vmc.storage.builtin.server.record_writer import RecordWriter
 from plasmacloud.vmc.storage.builtin.server.registration import Registration
@@ -79,6 +80,21 @@ def test_a_write_is_refused_if_its_record_changes_after_the_decision(step, key):
     server.disk.run.assert_not_called()
     server.disk.confirm.side_effect = None
     assert server.commits(step)
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_finished_rollback_is_not_cleared_if_another_is_requested_meanwhile(is_replaced):
+    server = Server()
+
+    def request(rollback):
+        server.store.put(VMS + "web", encode_record(VmSpec(name="web", uuid=UUID, image="", rollback=rollback)))
+        return server.rewrite(VMS + "web")
+
+    request("1:s")
+    (vm,) = server._records.vms("web")
+    server.disk.confirm.side_effect = (lambda: request("2:s")) if is_replaced else None
+    server.commits(clear_finished_rollback(vm.current_spec, replace(vm.copies, restored="1:s")))
+    assert decode_record(server.store.view[VMS + "web"].value, VmSpec).rollback == ("2:s" if is_replaced else "")
 
 
 def test_nothing_is_written_unless_the_worker_confirms_the_state_of_the_disk():
