@@ -63,10 +63,12 @@ class Restore:
 
     def __init__(self, monkeypatch, wanted, **reads):
         self.reads, self.wanted, self.missing = reads, wanted, set(range(REGIONS))
+        self.opening_s, self.filling_s = {}, 0  # by machine: the time to open the backup; the time to write a region
         self.claim, self.ever_lost = FeederClaim(ROLLBACK, time.monotonic()), set()
         self.client = VirtualClient({DESTINATIONS + name: ["nas"] for name in reads})
 
         async def feed(machine, primary, source, _disk, attempts):
+            await asyncio.sleep(self.opening_s.get(machine._machine, 0))
             mount = Mount(lambda region: self.reads[machine._machine](region))
             await feeder._Transfer(primary, mount, source.volumes, attempts).run()
 
@@ -92,6 +94,7 @@ class Restore:
             case feeding.ListMissing(_, offset, end, _):
                 missing = [(each * REGION, BLOCK) for each in sorted(self.missing) if offset <= each * REGION < end]
                 return feeding.Reply(missing=missing, end=end)
+        await asyncio.sleep(self.filling_s if call.data and not call.is_wanted else 0)
         self.missing -= {at // REGION for at, _ in call.ranges}
         return feeding.Reply()
 
@@ -174,8 +177,73 @@ async def test_machine_that_is_down_is_awaited_for_longer_than_a_reboot(monkeypa
         await asyncio.sleep(ABSENT_S - 10)
         assert (restore.missing, restore.ever_lost) == ({3}, set())
         assert restore.problem == "m1: cannot read 4.0 KiB of the backup: Input/output error"
-        await asyncio.sleep(30)
+        await asyncio.sleep(150)  # It must also miss the first turn after that time.
         assert restore.ever_lost == {3}
+
+
+@in_virtual_time
+async def test_machine_that_goes_down_after_its_first_call_is_not_awaited_for_ever(monkeypatch):
+    restore = Restore(monkeypatch, None, m1=failing(3), m2=HANGS)
+    async with running(restore._publish(), restore.boot(0, "m1")):
+        async with running(restore.boot(1, "m2")):
+            await asyncio.sleep(100)
+        await asyncio.sleep(ABSENT_S + 200)
+    assert restore.ever_lost == {3}
+
+
+@in_virtual_time
+async def test_machine_that_has_had_no_turn_during_a_long_restore_is_not_taken_for_down(monkeypatch):
+    restore = Restore(monkeypatch, None, m1=failing(0), m2=WORKS)
+    restore.filling_s, restore.opening_s = ABSENT_S / 4, {"m2": 2}
+    async with restore.running():
+        assert await restore.ends_within(2 * ABSENT_S)
+    assert not restore.ever_lost
+
+
+@in_virtual_time
+async def test_guest_does_not_wait_for_the_end_of_a_long_restore_once_a_rebooted_machine_is_back(monkeypatch):
+    restore = Restore(monkeypatch, 3, m1=failing(3), m2=None)
+    restore.filling_s = ABSENT_S / 2
+    async with restore.running():
+        await asyncio.sleep(100)
+        restore.reads["m2"] = WORKS
+        async with running(restore.boot(0, "m2")):
+            await asyncio.sleep(300)
+    assert 3 not in restore.missing
+
+
+@pytest.mark.parametrize("failing_machines", [1, 2])
+@in_virtual_time
+async def test_machine_that_is_slow_to_open_the_backup_gets_its_turn(monkeypatch, failing_machines):
+    restore = Restore(monkeypatch, None, **{f"m{number}": failing(3) for number in range(failing_machines)}, slow=WORKS)
+    restore.opening_s = {"slow": 10}
+    async with restore.running():
+        assert await restore.ends_within(ABSENT_S)
+    assert not restore.ever_lost
+
+
+@pytest.mark.parametrize("repaired", ["m0", "m1", "m2"])
+@in_virtual_time
+async def test_every_machine_keeps_getting_turns_after_all_have_failed(monkeypatch, repaired):
+    restore = Restore(monkeypatch, None, m0=FAILS, m1=FAILS, m2=FAILS)
+    async with restore.running():
+        await asyncio.sleep(200)
+        restore.opening_s = {"m1": 0.5, "m2": 1}
+        await asyncio.sleep(200)
+        restore.reads[repaired] = WORKS
+        assert await restore.ends_within(200)
+
+
+@in_virtual_time
+async def test_ranges_are_no_longer_lost_once_the_destination_delivers_one_of_them(monkeypatch):
+    restore = Restore(monkeypatch, None, m1=FAILS, m2=FAILS)
+    async with restore.running():
+        await asyncio.sleep(100)
+        assert restore.ever_lost == restore.missing
+        restore.filling_s, restore.reads = ABSENT_S, {"m1": WORKS, "m2": WORKS}
+        await asyncio.sleep(100)
+        assert len(restore.missing) == REGIONS
+        assert not any(restore.claim.lost.values())
 
 
 @in_virtual_time

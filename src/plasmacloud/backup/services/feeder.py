@@ -4,7 +4,7 @@ Every backup scheduler watches the storage servers' records for such disks, and 
 the disk knows what is missing, so any machine can continue another's work, and a running feeder needs no store.
 
 A restore belongs to the machine that delivers blocks. A feeder whose reads fail or hang resigns, and then lets the
-machines that have not failed go first.
+machines that have not failed go first, and after them those that have waited longest.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ from plasmacloud.vmc.model.records import SERVERS, decode_record
 from plasmacloud.vmc.model.storage_records import DiskServer
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.storage.shared.block_set import BlockSet, grouped, pieces
-from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, Range, joined
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, Range, intersection, joined
 from plasmacloud.vmc.storage.shared.images import feeding
 from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint
 from plasmacloud.vmc.storage.shared.images.protocol import (
@@ -58,12 +58,17 @@ _QUIET_S: Final = 0.2
 _MOST_YIELDED: Final = 3
 """It waits at most this many times as long as it has worked, so that a busy guest cannot keep it from finishing."""
 _RETRY_S: Final = 2.0
-_MOST_HANDICAPS: Final = 2
+_HANDICAPS_S: Final = (0.0, 2.0, 4.0)
+"""By the number of its failures: how long a machine leaves a free restore to the others."""
+_LOSS_HANDICAPS_S: Final = (*_HANDICAPS_S, 8.0, 16.0)
+"""Before a range may count as lost, a machine that is slow to open the backup must have had its turn too."""
 _FIRST_TIMEOUT_S: Final = 10.0
 """The time for one read. It doubles whenever it runs out, because the destination may be slow for every machine."""
 _STALLED_S: Final = 120.0
 _TURN_S: Final = 30.0
 """While only unreadable ranges are missing, the machines take turns at this interval, as any may be repaired."""
+_OFFER_S: Final = 240.0
+"""While a guest waits for an unreadable range, the restore is offered this often. Each turn begins with a scan."""
 
 _Piece = tuple[list[Range], bytes | None]
 
@@ -82,18 +87,40 @@ class _Attempts:
     """What a machine remembers of its earlier turns at one restore."""
 
     readers: tuple[str, ...] = ()
-    failures: int = 0  # since it last delivered data
+    failures: int = 0  # since it last delivered data without lacking any
+    turns_waited: int = 0  # the turns of other machines since its last failure
     timeout_s: float = _FIRST_TIMEOUT_S
     slow_at_s: float = 0.0  # when a read last took long
     lost: dict[str, list[Range]] = field(default_factory=dict)
     cause: str = ""  # of the latest addition to ``lost``
     declined: set[feeding.Wanted] = field(default_factory=set)  # the wanted spans for which it has resigned
+    declined_at_s: float = 0.0
     next_turn_s: float = 0.0
 
     @property
     def has_others(self) -> bool:
         """Whether another machine could try what this one has failed on."""
         return len(self.readers) > 1
+
+    @property
+    def handicap_s(self) -> float:
+        """How long it waits before it asks for the restore. This shrinks, so that no two machines shut out a third."""
+        handicaps_s = _LOSS_HANDICAPS_S if self.problem else _HANDICAPS_S
+        share = max(0.0, 1 - self.turns_waited / (2 * len(self.readers)))
+        return share * handicaps_s[min(self.failures, len(handicaps_s) - 1)]
+
+    def note_read(self, volume: str, ranges: list[Range]) -> None:
+        """Forget all failures if one of these ranges was among them, because an outage has then ended."""
+        if (lost := self.lost.get(volume)) and any(intersection(sorted(ranges), lost)):
+            self.lost = {}
+
+    def declines(self, span: feeding.Wanted) -> bool:
+        """Return whether to resign now for a span that a guest waits for and that this machine cannot read."""
+        if not self.has_others or (span in self.declined and time.monotonic() < self.declined_at_s + _OFFER_S):
+            return False
+        self.declined.add(span)
+        self.declined_at_s = time.monotonic()
+        return True
 
     @property
     def problem(self) -> str:
@@ -131,6 +158,8 @@ class Feeder:
                             attempts = {it.request: attempts.get(it.request, _Attempts()) for it in feeders}
                             _update_readers(attempts, mirror.view)
                             targets = {each for each, feeder in feeders.items() if feeder in ("", self._machine)}
+                            for target in (tasks.keys() & feeders.keys()) - targets:
+                                attempts[target.request].turns_waited += 1
                             await cancel_all(*[tasks.pop(each) for each in list(tasks) if each not in targets])
                             for target in sorted(targets - tasks.keys(), key=repr):
                                 tasks[target] = asyncio.create_task(self._persist(target, attempts[target.request]))
@@ -152,7 +181,7 @@ class Feeder:
         logged = ""
         while source := parse_live_restore(target.request.rollback):
             if attempts.has_others:
-                await asyncio.sleep(_RETRY_S * min(attempts.failures, _MOST_HANDICAPS))
+                await asyncio.sleep(attempts.handicap_s)
             async with contextlib.AsyncExitStack() as stack:
                 primary = None
                 try:
@@ -164,6 +193,7 @@ class Feeder:
                     pass
                 except Exception as error:
                     problem, attempts.failures = str(error) or "timeout", attempts.failures + 1
+                    attempts.turns_waited = 0
                     if problem != logged:
                         is_bug = not isinstance(error, PlasmaError | OSError)
                         facts = {"disk": target.request.disk, "problem": (logged := problem)}
@@ -262,8 +292,7 @@ class _Transfer:
             lost_bytes = await self._copy(volume, start, end, is_wanted=True)
         self._wanted_at = time.monotonic()
         if lost_bytes:
-            if self._attempts.has_others and (span := (volume, start, end - start)) not in self._attempts.declined:
-                self._attempts.declined.add(span)
+            if self._attempts.declines((volume, start, end - start)):
                 raise StorageError(self._attempts.problem)
             await asyncio.sleep(_RETRY_S)
             self._reader.retry_unreadable()
@@ -291,8 +320,11 @@ class _Transfer:
             listed = await self._primary.call(feeding.ListMissing(volume, offset, end, is_empty))
             async with contextlib.aclosing(_blocks(self._reader, volume, listed.missing, lost)) as stream:
                 while piece := await self._next(stream):
+                    if piece[1]:
+                        attempts.note_read(volume, piece[0])
                     await self._primary.call(feeding.Fill(volume, *piece, is_wanted))
-                    attempts.failures = 0 if piece[1] else attempts.failures
+                    if piece[1] and not any(attempts.lost.values()):
+                        attempts.failures = 0
                     if not is_wanted:
                         self._done_bytes += len(piece[1] or b"")
                         await self._yield_to_guests()

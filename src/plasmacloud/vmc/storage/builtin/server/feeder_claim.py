@@ -3,7 +3,9 @@
 A disk has one feeder at a time, until that resigns or falls silent. This only saves work: several would be safe.
 
 An operator may replace lost ranges by zeros. A machine's failure to read a range may be the fault of its own mount, so
-a range is lost only once every machine that has access to the destination has failed on it.
+a range is lost only once every machine that has access to the destination has failed on it. Other machines do not call
+while the claim is held, so silence proves nothing. A machine is absent only if it keeps missing its turns, that is,
+leaves the free claim to a machine that has already failed.
 """
 
 import functools
@@ -20,7 +22,7 @@ from plasmacloud.vmc.storage.shared.images.feeding import Poll
 from plasmacloud.vmc.storage.shared.images.protocol import FeederNotNeeded
 
 ABSENT_S: Final = 900.0
-"""How long after the first failure a machine that never calls is awaited. This outlasts a reboot."""
+"""How long a machine that misses its turns is awaited. This outlasts a reboot."""
 _SILENT_S: Final = 5.0
 _SUCCESSION_S: Final = 30.0
 _NO_FEEDER: Final = "no machine that can read the backup is sending it"
@@ -38,8 +40,8 @@ class FeederClaim:
         self._progress = RestoreProgress(rollback=rollback)
         self._expires_s = now_s + failure_timeout_s(_SILENT_S)
         self._is_unfed = False
-        self._failed: dict[str, _Ranges] = {}  # by machine that has called since the first failure
-        self._failing_since_s = now_s
+        self._failed: dict[str, _Ranges] = {}  # by machine
+        self._missed: dict[str, tuple[float, float]] = {}  # by machine: its first and last missed turn since it called
 
     def describe(self, now_s: float) -> RestoreProgress:
         """Return the progress, and end the claim of a silent feeder."""
@@ -55,8 +57,8 @@ class FeederClaim:
     def note(self, feeder: str, poll: Poll, now_s: float) -> None:
         """Take in a machine's report, and give it the claim unless it resigns. Raises `FeederNotNeeded`."""
         before = self._progress
+        self._missed.pop(feeder, None)
         if before.feeder not in ("", feeder):
-            self._failed.setdefault(feeder, {})
             raise FeederNotNeeded
         self._note_failures(feeder, poll, now_s)
         is_resolved = not poll.resigns and (poll.done_bytes > before.done_bytes or self._is_unfed)
@@ -71,11 +73,14 @@ class FeederClaim:
         self._is_unfed = False
 
     def _note_failures(self, feeder: str, poll: Poll, now_s: float) -> None:
-        if not any(self._failed.values()):
-            self._failed, self._failing_since_s = {}, now_s
         self._failed[feeder] = {volume: ranges for volume, ranges in poll.lost.items() if ranges}
-        is_overdue = now_s > self._failing_since_s + ABSENT_S
-        awaited = {feeder, *(name for name in poll.readers if name in self._failed or not is_overdue)}
+        if not any(self._failed.values()):
+            self._missed = {}
+        elif self._failed[feeder] and not (self._progress.feeder or poll.resigns):
+            for name in sorted(set(poll.readers) - {feeder}):
+                self._missed[name] = self._missed.get(name, (now_s, now_s))[0], now_s
+        absent = {name for name, (first_s, last_s) in self._missed.items() if last_s > first_s + ABSENT_S}
+        awaited = {feeder, *poll.readers} - absent
         failures = [self._failed.get(name, {}) for name in sorted(awaited)]
         self.lost = functools.reduce(_common, failures) if poll.readers else {}
 
