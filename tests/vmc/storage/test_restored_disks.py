@@ -70,6 +70,12 @@ def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
             await vms.change(pool.client, "web", hardware=3)
             pool.cli.ok("backup", "attach-disk", place, "web", "--disk", "data", "--to", "web")
             await until_replicated("web-*restored", b"Monday")
+            second = ("backup", "attach-disk", place, "web", "--to", "web")
+            assert "already has a disk 'data'" in pool.cli.fails(*second, "--name", "data")
+            assert "added the disk restored-2" in pool.cli.ok(*second)
+            await until_replicated("web-*restored-2", b"system")
+            replacing = ("vm", "disk", "replace", "web", "root", "--from-vm", "web", "--from-disk")
+            assert "has not been stopped" in pool.cli.fails(*replacing, "restored")
 
             await vms.stop(pool.client, "web")
             await pool.owner("web", 2, "", Phase.STOPPED)
@@ -88,6 +94,14 @@ def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
             assert sectors("web-????????") == [b"update"] * 2
             pool.cli.ok("vm", "snapshot", "delete", "web", undo.name)
             pool.cli.ok(*in_place, "--no-undo")
+            await until_replicated("web-????????", b"system")
+            assert "has no disk 'other'" in pool.cli.fails(*replacing, "other")
+            assert "cannot replace itself" in pool.cli.fails(*replacing, "root")
+            pool.cli.ok(*replacing, "restored")
+            assert sectors("web-????????") == [b"Monday"] * 2
+            (undo,) = await list_snapshots(pool.client, "web")
+            pool.cli.ok("vm", "snapshot", "rollback", "web", undo.name, "--no-undo")
+            pool.cli.ok("vm", "snapshot", "delete", "web", undo.name)
             await until_replicated("web-????????", b"system")
 
             sorted(place.glob("vms/web/chunks/*/*"))[-2].unlink()  # The last one is the page of this data.
