@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from simulated_disk import Disk
 
-from plasmacloud.backup.files.appliance_image import find_recipe
+from plasmacloud.backup.files.appliance_image import ensure_appliance, find_recipe
 from plasmacloud.backup.files.browser import browsing
 from plasmacloud.backup.files.entries import PAGE_ENTRIES, NoSuchPath, Unreadable, split_path
 from plasmacloud.backup.files.extraction import extract
@@ -154,6 +154,12 @@ def test_a_damaged_chunk_fails_only_the_file_that_needs_it(backup, tmp_path):
     assert os.readlink(tmp_path / "mixed/link") == "/etc"
     assert browser.is_usable
     assert wait(content(browser, r"/root.part1/mixed/caf\xe9 \x5c \x0a")) == b"odd"
+
+
+@pytest.mark.usefixtures("backup")
+def test_an_appliance_that_is_up_to_date_is_not_built_again():
+    first, second = ((asyncio.run(ensure_appliance()).directory / "root").stat().st_mtime_ns for _ in range(2))
+    assert first == second
 
 
 def test_qemu_is_confined_and_has_no_files_left(backup):

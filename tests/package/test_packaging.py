@@ -103,6 +103,7 @@ def test_purging_keeps_disks_keys_and_the_operators_settings(tmp_path: Path) -> 
     drop_ins = "etc/systemd/system/plasma.service.d"
     kept = ["var/lib/plasma/pool/disks/db1.raw", "etc/plasma/backup.key", f"{drop_ins}/override.conf"]
     generated = [f"{drop_ins}/10-plasma.conf", "usr/lib/plasmacloud/__pycache__/code.pyc"]
+    generated += ["var/cache/plasma-appliance/image/root"]
     for name in kept + generated:
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(name)

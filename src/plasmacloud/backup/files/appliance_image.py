@@ -1,6 +1,7 @@
 """Builds libguestfs's appliance from the installed packages, and caches it until they change."""
 
 import asyncio
+import fcntl
 import glob
 import os
 import shutil
@@ -42,10 +43,17 @@ def _cache() -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")).absolute() / "plasmacloud/appliance"
 
 
-def _create(cache: Path) -> None:
+def _prepare(cache: Path) -> None:
     cache.mkdir(parents=True, exist_ok=True)
     cache.chmod(0o755)
-    (cache / "supermin.log").unlink(missing_ok=True)
+    with (cache / "lock").open("a") as lock:
+        try:
+            fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except (BlockingIOError, PermissionError):  # supermin is running.
+            return
+        (cache / "supermin.log").unlink(missing_ok=True)
+        for unfinished in list(cache.glob("image.*")):  # Each interrupted build leaves hundreds of megabytes.
+            shutil.rmtree(unfinished, ignore_errors=True)
 
 
 async def ensure_appliance() -> ApplianceImage:
@@ -53,12 +61,14 @@ async def ensure_appliance() -> ApplianceImage:
     recipe, cache = find_recipe(), _cache()
     image, log = cache / "image", cache / "supermin.log"
     with reported_as(ConfigError, f"cannot build the appliance in {cache}", hint="it needs 500 MB of free space"):
-        await asyncio.to_thread(_create, cache)
+        await asyncio.to_thread(_prepare, cache)
         options = ["--build", "--if-newer", "--lock", str(cache / "lock"), "--copy-kernel", "--format", "ext2"]
         environment = {"PATH": f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin"}
         argv = ["sh", "-c", 'umask 022 && exec supermin "$@"', "sh", *options, recipe, "-o", str(image)]
         if await ManagedProcess("supermin", argv, log_path=log, env=environment).run(_BUILD_S):
             raise OSError(0, " ".join((await asyncio.to_thread(log.read_text, errors="replace")).split())[-500:])
+        # The copied kernel keeps its old time, for which supermin would build the appliance again on every call.
+        await asyncio.to_thread(os.utime, image / "kernel")
         await asyncio.to_thread((image / "README.fixed").touch)  # With this file, libguestfs builds none itself.
         chosen = os.environ.get(accelerator.VARIABLE, "")
         tested = await asyncio.to_thread(
