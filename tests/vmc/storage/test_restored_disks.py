@@ -84,6 +84,7 @@ def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
             stuck = replace((await read_spec(pool.client, "web"))[0], rollback=f"1:{'0' * 16}")
             await pool.client.put(VMS + "web", encode_record(stuck))
             await asyncio.to_thread(wait_until, lambda: "no longer exists" in pool.log())
+            assert "web is being rolled back" in pool.cli.fails(*replacing[:-2], "other", "--from-disk", "root")
             assert "keeps: root, restored" in pool.cli.ok(*in_place, "--disk", "data", "--dry-run")
             pool.cli.ok(*in_place, "--disk", "data")
             await until_replicated("web-*data", b"Monday")
@@ -119,6 +120,7 @@ def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
             await until_replicated("copy-????????", b"system")
             assert upload in [path.stat().st_ino for path in pool_files("disks/copy-*.raw")]
             assert "restore-" not in pool.cli.ok("image", "list")
+            assert "copy is using its disk" in pool.cli.fails(*replacing[:-2], "copy", "--from-disk", "root")
 
     asyncio.run(main())
 

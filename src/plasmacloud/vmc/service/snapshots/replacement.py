@@ -16,7 +16,7 @@ from plasmacloud.vmc.model.configuration import disks_of
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service import vms
-from plasmacloud.vmc.service.disk_reader import find_copies
+from plasmacloud.vmc.service.disk_reader import find_copies, refuse_during_rollback
 from plasmacloud.vmc.service.snapshots.copies import open_volume
 from plasmacloud.vmc.service.snapshots.operations import Progress, no_progress, read_spec, volume_named
 from plasmacloud.vmc.service.snapshots.rollback import await_rollback, is_stopped, request_rollback
@@ -51,6 +51,7 @@ async def replace_disk(
     if (vm, disk) == (source_vm, source_disk):
         raise vms.VmError("a disk cannot replace itself")
     volume, size_bytes = await _find_disk(client, spec, disk)
+    await refuse_during_rollback(client, spec)
     source, _ = await read_spec(client, source_vm)
     if (source_bytes := (await _find_disk(client, source, source_disk))[1]) > size_bytes:
         problem = f"the disk {source_disk} of {source_vm} has {format_size(source_bytes)}, which is more than {disk}"
@@ -66,6 +67,8 @@ async def replace_disk(
             async with open_volume(client, source_vm, tls, disk=source_disk) as (volumes, saved):
                 content = await _content(volumes, saved, volume, task.tee_bytes(progress))
                 snapshot = await stack.enter_async_context(as_temporary_snapshot(client, spec, tls, content))
+            # This request would supersede a rollback, which would leave the other disks half overwritten.
+            await refuse_during_rollback(client, (await read_spec(client, vm))[0])
             requested = await request_rollback(client, vm, snapshot.name, tls, undo=undo, say=say)
         with after_commit():
             await await_rollback(client, requested, _STALLED_S, say)
