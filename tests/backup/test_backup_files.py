@@ -6,6 +6,9 @@ import errno
 import io
 import os
 import random
+import stat
+import subprocess
+import sys
 import tarfile
 from types import SimpleNamespace
 
@@ -17,9 +20,10 @@ from simulated_disk import KEY, Disk
 
 from plasmacloud.backup.chunks.blobs import FolderBlobs
 from plasmacloud.backup.chunks.codec import FRAME_BYTES
-from plasmacloud.backup.files import appliance_image, sessions
+from plasmacloud.backup.files import appliance_image, protocol, sessions
+from plasmacloud.backup.files.browser import FileBrowser
 from plasmacloud.backup.files.disks import BackupDisks
-from plasmacloud.backup.files.entries import Failure, FileEntry, Unreadable, split_path, to_bytes, to_text
+from plasmacloud.backup.files.entries import PAGE_ENTRIES, Failure, FileEntry, Unreadable, split_path, to_bytes, to_text
 from plasmacloud.backup.files.extraction import extract
 from plasmacloud.backup.files.sessions import FileSessions, SessionKey, TooManySessions
 from plasmacloud.backup.files.streams import as_content, as_records, as_tar, decode_records
@@ -47,6 +51,42 @@ def test_a_missing_package_is_named(monkeypatch):
     with pytest.raises(ConfigError, match="needs libguestfs") as refusal:
         appliance_image.find_recipe()
     assert "libguestfs0" in refusal.value.hint
+
+
+def test_the_remains_of_an_interrupted_build_are_removed_unless_it_still_runs(tmp_path):
+    for name in ("image", "image.k3j9x0aa"):
+        (tmp_path / name).mkdir()
+    build = "import fcntl, sys; fcntl.lockf(lock := open('lock', 'a'), fcntl.LOCK_EX); print(flush=True); input()"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", build], cwd=tmp_path, **pipes) as running:
+        running.stdout.readline()
+        appliance_image._prepare(tmp_path)
+        during = sorted(os.listdir(tmp_path))
+        running.communicate(b"\n", timeout=60)
+    appliance_image._prepare(tmp_path)
+    assert (during, sorted(os.listdir(tmp_path))) == (["image", "image.k3j9x0aa", "lock"], ["image", "lock"])
+
+
+def test_a_large_directory_is_fetched_page_by_page_and_a_failed_page_names_its_files():
+    names, described = [b"%05d" % number for number in range(3 * PAGE_ENTRIES)], []
+
+    async def call(request, _kind):
+        if isinstance(request, protocol.Describe):
+            described.append(request.names[0])
+            if request.names[0] == names[PAGE_ENTRIES]:
+                raise OSError(errno.EUCLEAN, "")
+            return [protocol.Status(stat.S_IFREG, 0, 0, 0, 0)] * len(request.names)
+        return b"\0".join([*reversed(names), names[0]])
+
+    volumes = [protocol.Volume(name=b"root", device=b"sda", size_bytes=1, content="ext4")]
+    disks = SimpleNamespace(problem="", failures=0, is_broken=False)
+
+    async def walk():
+        browser = FileBrowser(SimpleNamespace(volumes=volumes, call=call), disks, "monday")
+        return [(it.name, bool(it.problem), len(described)) async for it in browser.fetch([b"root"])]
+
+    pages = {f"root/{name.decode()}": index // PAGE_ENTRIES + 1 for index, name in enumerate(names)}
+    assert asyncio.run(walk()) == [("root", False, 0), *((name, page == 2, page) for name, page in pages.items())]
 
 
 @contextlib.asynccontextmanager
@@ -213,6 +253,23 @@ def test_a_tar_archive_has_the_names_owners_and_links():
 def test_a_format_that_cannot_report_a_failure_ends_at_it(encode, failure):
     with pytest.raises(Unreadable, match="top/a: damaged"):
         joined(encode(stream(file("top/a")[0], b"da", failure)))
+
+
+@pytest.mark.parametrize(
+    "last",
+    [[directory("top/sub")], file("top/a"), file("top/a", bytes(512)), [file("top/a", bytes(1024))[0], bytes(512)]],
+)
+@pytest.mark.parametrize("failure", [Failure("damaged"), StorageError("gone")])
+def test_tar_rejects_an_archive_that_has_failed_anywhere(last, failure):
+    parts = []
+
+    async def receive():
+        async for part in as_tar(stream(directory("top"), *last, failure)):
+            parts.append(part)  # noqa: PERF401 - the loop ends with an error
+
+    with pytest.raises(StorageError):
+        asyncio.run(receive())
+    assert subprocess.run(["tar", "-t"], input=b"".join(parts), capture_output=True, check=False, timeout=60).returncode
 
 
 def test_the_records_of_a_download_end_with_the_error_of_its_source():

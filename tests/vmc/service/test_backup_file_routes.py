@@ -16,9 +16,11 @@ from plasmacloud.backup.destinations import FolderDestination
 from plasmacloud.backup.files import browser, protocol
 from plasmacloud.backup.holds import read_holds
 from plasmacloud.base.address import Address
+from plasmacloud.base.errors import StorageError
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.identity.verifier import open_verifier
 from plasmacloud.operations.api.app import make_app
+from plasmacloud.operations.api.backup_file_routes import _started
 from plasmacloud.operations.api.backup_routes import BackupTarget
 from plasmacloud.vmc.api.waits import Waits
 from support.memory_store import MemoryClient, asynchronous
@@ -97,3 +99,16 @@ async def test_files_need_the_permission_of_a_disk_download_and_are_held_while_t
                 with denied("vm.export web@shop"):
                     assert (await get(route)).status_code == 403
     assert (appliance.boots, await read_holds(client)) == (1, {})
+
+
+@asynchronous
+async def test_a_download_that_fails_after_its_start_sends_all_its_parts_and_then_aborts():
+    async def parts():
+        yield b"data"
+        yield b"mark of the failure"
+        raise StorageError("damaged")
+
+    download = await _started(parts())
+    assert [await anext(download), await anext(download)] == [b"data", b"mark of the failure"]
+    with pytest.raises(StorageError, match="damaged"):
+        await anext(download)

@@ -10,7 +10,7 @@ import errno
 import os
 import stat
 from collections.abc import AsyncGenerator, AsyncIterator
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -29,7 +29,6 @@ from plasmacloud.backup.files.entries import (
     Unreadable,
     is_name,
     join_path,
-    to_bytes,
     to_text,
 )
 from plasmacloud.backup.reading import open_chunks
@@ -53,6 +52,17 @@ _MOST_PATH_BYTES: Final = 4000
 """The appliance cannot open longer paths. This also ends the walk of a corrupt directory that contains itself."""
 _REPARSE_POINT: Final = b"unsupported reparse "
 """ntfs-3g shows a file that Windows has deduplicated or compacted as a link with this text."""
+
+
+class _Step(NamedTuple):
+    """An entry that a fetch has yet to yield, or a ``page`` of the names in that directory.
+
+    A page is described only when its turn comes, because a directory may have millions of entries.
+    """
+
+    inside: bytes
+    entry: FileEntry
+    page: list[bytes] | None = None
 
 
 @contextlib.asynccontextmanager
@@ -122,24 +132,33 @@ class FileBrowser:
     async def fetch(self, path: list[bytes]) -> AsyncGenerator[Record, None]:
         """Yield a file, or a directory with all below it. What cannot be read is reported, and the rest continues."""
         entry = await self.find(path)
-        waiting = [(await self._inside(path), entry)]
+        waiting = [_Step(await self._inside(path), entry)]
         while waiting:
-            inside, entry = waiting.pop()
+            inside, entry, page = waiting.pop()
+            if page:
+                waiting += reversed(await self._children(inside, entry, page))
+                continue
             yield entry
             try:
                 if entry.kind == "file":
                     async for data in self._content(inside, entry.size_bytes):
                         yield data
                 elif entry.kind == "directory":
-                    names, children = await self._names(inside), []
-                    for first in range(0, len(names), PAGE_ENTRIES):
-                        children += await self._describe(inside, names[first : first + PAGE_ENTRIES])
-                    waiting += [
-                        (inside + b"/" + to_bytes(each.name), replace(each, name=f"{entry.name}/{each.name}"))
-                        for each in reversed(children)
-                    ]
+                    names = await self._names(inside)
+                    starts = reversed(range(0, len(names), PAGE_ENTRIES))
+                    waiting += [_Step(inside, entry, names[first : first + PAGE_ENTRIES]) for first in starts]
             except Unreadable as error:
                 yield Failure(str(error))
+
+    async def _children(self, inside: bytes, parent: FileEntry, names: list[bytes]) -> list[_Step]:
+        try:
+            entries = await self._describe(inside, names)
+        except Unreadable as error:
+            entries = [FileEntry(name=to_text(name), kind="unknown", problem=str(error)) for name in names]
+        return [
+            _Step(inside + b"/" + name, replace(entry, name=f"{parent.name}/{entry.name}"))
+            for name, entry in zip(names, entries, strict=True)
+        ]
 
     async def _content(self, inside: bytes, size_bytes: int) -> AsyncIterator[bytes]:
         offset = 0
@@ -197,8 +216,9 @@ class FileBrowser:
             failures = self._disks.failures
             listed = await self._call(protocol.ListNames(directory), bytes)
             if self._disks.failures == failures:
-                self._last_listed = directory, sorted(set(filter(is_name, listed.split(b"\0"))))
-                return self._last_listed[1]
+                names = await asyncio.to_thread(_valid_names, listed)
+                self._last_listed = directory, names
+                return names
         raise Unreadable(self._disks.problem)
 
     async def _describe(self, directory: bytes, names: list[bytes]) -> list[FileEntry]:
@@ -235,3 +255,8 @@ class FileBrowser:
         finally:
             if self._disks.is_broken:
                 raise StorageError(self._disks.problem, hint="try again when the destination works")
+
+
+def _valid_names(listed: bytes) -> list[bytes]:
+    """Return the distinct valid names in order. A sort blocks every thread, so the worker has already done its work."""
+    return sorted(dict.fromkeys(filter(is_name, listed.split(b"\0"))))

@@ -38,7 +38,7 @@ class Mount(msgspec.Struct, frozen=True, tag=True):
 
 
 class ListNames(msgspec.Struct, frozen=True, tag=True):
-    """Return the names in a directory, each followed by a zero byte."""
+    """Return the sorted names in a directory, separated by zero bytes."""
 
     directory: bytes
 

@@ -11,6 +11,7 @@ from plasmacloud.backup.files.entries import Failure, FileEntry, Record, Unreada
 from plasmacloud.base.errors import PlasmaError, StorageError
 
 _TAR_TYPES: Final = {"file": tarfile.REGTYPE, "directory": tarfile.DIRTYPE, "link": tarfile.SYMTYPE}
+_INCOMPLETE: Final = FileEntry(name="DOWNLOAD-IS-INCOMPLETE", kind="file", size_bytes=tarfile.BLOCKSIZE, mode=0o644)
 
 
 class _Begin(msgspec.Struct, frozen=True, tag="begin"):
@@ -41,19 +42,33 @@ async def as_content(records: AsyncIterator[Record]) -> AsyncIterator[bytes]:
 
 
 async def as_tar(records: AsyncIterator[Record]) -> AsyncIterator[bytes]:
-    """Yield an archive with owners and modes, but without devices, sockets and FIFOs."""
-    padding = 0
-    async for record in _unless_failed(records):
-        if isinstance(record, bytes):
-            yield record
-        elif record.kind in _TAR_TYPES:
-            info = tarfile.TarInfo(to_bytes(record.name).decode(errors="surrogateescape"))
-            info.type, info.linkname = _TAR_TYPES[record.kind], to_bytes(record.link).decode(errors="surrogateescape")
-            info.size = record.size_bytes if record.kind == "file" else 0
-            info.mode, info.uid, info.gid, info.mtime = record.mode, record.uid, record.gid, record.modified_s
-            yield bytes(padding) + info.tobuf(tarfile.PAX_FORMAT, "utf-8")
-            padding = -info.size % tarfile.BLOCKSIZE
+    """Yield an archive with owners and modes, but without devices, sockets and FIFOs.
+
+    A failed archive always ends inside a file, because `tar` accepts one that ends between two as complete.
+    """
+    padding = missing_bytes = 0
+    try:
+        async for record in _unless_failed(records):
+            if isinstance(record, bytes):
+                missing_bytes -= len(record)
+                yield record
+            elif record.kind in _TAR_TYPES:
+                yield bytes(padding) + _tar_header(record)
+                missing_bytes = record.size_bytes if record.kind == "file" else 0
+                padding = -missing_bytes % tarfile.BLOCKSIZE
+    except PlasmaError:
+        if not missing_bytes:
+            yield bytes(padding) + _tar_header(_INCOMPLETE)
+        raise
     yield bytes(padding + 2 * tarfile.BLOCKSIZE)
+
+
+def _tar_header(entry: FileEntry) -> bytes:
+    info = tarfile.TarInfo(to_bytes(entry.name).decode(errors="surrogateescape"))
+    info.type, info.linkname = _TAR_TYPES[entry.kind], to_bytes(entry.link).decode(errors="surrogateescape")
+    info.size = entry.size_bytes if entry.kind == "file" else 0
+    info.mode, info.uid, info.gid, info.mtime = entry.mode, entry.uid, entry.gid, entry.modified_s
+    return info.tobuf(tarfile.PAX_FORMAT, "utf-8")
 
 
 async def as_records(records: AsyncIterator[Record]) -> AsyncIterator[bytes]:

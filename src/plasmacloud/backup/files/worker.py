@@ -96,7 +96,7 @@ def _list_names(guestfs: Guestfs, directory: bytes) -> bytes:
         guestfs.run("ls0", directory, os.fsencode(file.name))
         if len(names := file.read(protocol.MOST_MESSAGE_BYTES // 2)) == protocol.MOST_MESSAGE_BYTES // 2:
             raise OSError(0, "the directory has too many entries")
-    return names
+    return b"\0".join(sorted(names.split(b"\0")))
 
 
 def _describe(guestfs: Guestfs, request: protocol.Describe) -> list[Status | None]:

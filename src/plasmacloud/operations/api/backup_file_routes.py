@@ -18,7 +18,7 @@ from plasmacloud.backup.files.sessions import FileSessions, SessionKey, TooManyS
 from plasmacloud.backup.files.streams import as_content, as_records, as_tar
 from plasmacloud.backup.holds import hold_id, holding
 from plasmacloud.backup.services.restore_plan import NoSuchBackup, RestoreRequest, choose_backup
-from plasmacloud.base.errors import StorageError
+from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.problems import CONFLICT, NOT_FOUND, STORE, Problem
 from plasmacloud.client import Client
 from plasmacloud.common.http_api.guard import needs
@@ -143,17 +143,19 @@ async def _started(parts: AsyncGenerator[bytes, None]) -> AsyncIterator[bytes]:
     queue = asyncio.Queue[bytes | Exception | None](1)
 
     async def produce() -> None:
-        held, end = None, None
+        held, end, has_begun = None, None, False
         try:
             async with contextlib.aclosing(parts):
                 async for part in parts:
                     if held is not None:
                         await asyncio.wait_for(queue.put(held), _STALLED_S)
+                        has_begun = True
                     held = part
-            await asyncio.wait_for(queue.put(held or b""), _STALLED_S)
         except Exception as error:  # noqa: BLE001 - the consumer raises it
             end = error
         try:
+            if end is None or (has_begun and isinstance(end, PlasmaError)):  # This part may mark the failure.
+                await asyncio.wait_for(queue.put(held or b""), _STALLED_S)
             await asyncio.wait_for(queue.put(end), _STALLED_S)
         except TimeoutError as error:
             queue.get_nowait()
