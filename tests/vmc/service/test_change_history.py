@@ -8,6 +8,7 @@ import pytest
 
 from plasmacloud.common.audit import store as audit_store
 from plasmacloud.common.audit.entries import AuditOutcome, Event
+from plasmacloud.common.http_api.authentication import CLIENT_CERTIFICATE_SCOPE_KEY
 from plasmacloud.console.server.audit_routes import read_page
 from plasmacloud.console.server.repeated_requests import RepeatedRequests
 from support.memory_store import VirtualClient
@@ -63,6 +64,8 @@ def test_a_change_that_no_service_describes_is_named_after_its_route(plane, plas
         (200, {b"body": b"other"}, 2),
         (200, {b"idempotency-key": b"2"}, 2),
         (200, {b"authorization": b"bob"}, 2),
+        (200, {b"certificate": b"bob"}, 2),
+        (200, {b"origin": b""}, 2),
     ],
 )
 def test_only_the_same_successful_request_is_replayed(status: int, second: dict[bytes, bytes], executions: int) -> None:
@@ -75,8 +78,10 @@ def test_only_the_same_successful_request_is_replayed(status: int, second: dict[
         await send({"type": "http.response.body", "body": b"%d" % len(executed)})
 
     async def request(middleware: RepeatedRequests, changes: dict[bytes, bytes]) -> int:
-        headers, sent = {b"idempotency-key": b"1", b"authorization": b"ann"} | changes, asyncio.Queue()
+        headers = {b"idempotency-key": b"1", b"authorization": b"ann", b"host": b"h1", b"origin": b"https://h1"}
+        headers, sent = headers | changes, asyncio.Queue()
         scope = {"type": "http", "method": "POST", "path": "/", "query_string": b"", "headers": headers.items()}
+        scope["extensions"] = {CLIENT_CERTIFICATE_SCOPE_KEY: headers.pop(b"certificate", None)}
         body = {"type": "http.request", "body": headers.pop(b"body", b"")}
         await middleware(scope, AsyncMock(return_value=body), sent.put)
         return sent.get_nowait()["status"]

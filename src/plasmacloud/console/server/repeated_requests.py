@@ -8,16 +8,22 @@ from typing import Final, cast
 from litestar.enums import ScopeType
 from litestar.types import ASGIApp, Message, Receive, ReceiveMessage, Scope, Send
 
+from plasmacloud.common.http_api.authentication import client_certificate
+from plasmacloud.console.server.browser_sessions import is_our_page
+
 _KEPT: Final = 256
 _MAX_REQUEST_BYTES: Final = 256 << 10
 _MAX_RESPONSE_BYTES: Final = 64 << 10
 
 
 def _is_repeatable(headers: dict[bytes, bytes]) -> bool:
-    """Return whether a request has a key, and a body that is small enough to be compared. An upload is not."""
+    """Return whether a page has sent a request with a key, and with a body that can be compared. An upload cannot.
+
+    A replay precedes authentication, and programs choose predictable keys. So their requests always reach the API.
+    """
     length = headers.get(b"content-length", b"0")
     is_small = length.isdigit() and int(length[:20]) <= _MAX_REQUEST_BYTES and b"transfer-encoding" not in headers
-    return is_small and bool(headers.get(b"idempotency-key"))
+    return is_small and bool(headers.get(b"idempotency-key")) and is_our_page(headers)
 
 
 class RepeatedRequests:
@@ -39,7 +45,7 @@ class RepeatedRequests:
         while parts[-1].get("more_body"):
             parts.append(await receive())
         request = scope["method"], scope["path"], scope["query_string"], headers.get(b"authorization")
-        digest = hashlib.sha256(repr((*request, headers[b"idempotency-key"])).encode())
+        digest = hashlib.sha256(repr((*request, client_certificate(scope), headers[b"idempotency-key"])).encode())
         for part in parts:
             digest.update(part["body"] if part["type"] == "http.request" else b"")
         while (earlier := self._responses.get(digest.digest())) is not None:

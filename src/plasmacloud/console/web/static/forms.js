@@ -9,6 +9,7 @@ class Refusal extends Error {
     const hint = problem?.hint && problem.hint.replace(/^(?!plasma)./, (first) => first.toUpperCase());
     super([problem?.detail ?? `The server answered with status ${status}`, hint].filter(Boolean).map(sentence).join(" "));
     this.problem = problem;
+    this.isUnanswered = status >= 500 && !problem?.type; // A proxy has given up, and the console may still be working.
     this.loss = problem?.type?.endsWith(":confirmation-required") ? sentence(problem.detail.replace(/^./, (first) => first.toUpperCase())) : "";
   }
 }
@@ -23,7 +24,7 @@ function transfer({ method, path, headers = {}, body }, { signal, progress } = {
     for (const [name, value] of Object.entries(headers)) request.setRequestHeader(name, value);
     if (progress) request.upload.onprogress = (event) => progress(event.loaded, event.total);
     request.onload = () => resolve(request);
-    request.onerror = () => reject(new Error("The connection to the console failed. The request may have taken effect."));
+    request.onerror = () => reject(Object.assign(new Error("The connection to the console failed. The request may have taken effect."), { isUnanswered: true }));
     request.onabort = () => reject(Object.assign(new Error("The upload was interrupted."), { wasAborted: true }));
     signal?.addEventListener("abort", () => request.abort());
     request.send(body);
@@ -217,7 +218,7 @@ function showDialog(html) {
       if (plan.secret) return showSecret(form, result[plan.secret]);
       if (form.isConnected) dialog.close();
     } catch (error) {
-      if (error instanceof Refusal) key = newKey(); // The tasks of this attempt are not those of the next.
+      if (plan?.request && !error.isUnanswered) key = newKey(); // After any answer, submitting again is a new attempt.
       if (error.wasAborted) announceAbort(sentKey, plan.done);
       else if (!form.isConnected || !dialog.open) say(error.loss ? `Nothing was changed. ${error.loss}` : error.message, true);
       else if (error.loss) askToConfirm(error.loss);
