@@ -172,6 +172,12 @@ def test_a_list_accepts_the_commas_with_which_pages_show_it_but_an_ssh_key_keeps
     assert (body["tags"], body["cloud_init"]["ssh_keys"]) == (["db", "eu", "old"], [key])
 
 
+def test_a_comma_does_not_separate_a_firewall_rule_from_its_source() -> None:
+    rule = "tcp/22, tcp/443 from 10.0.0.0/8"
+    entry = Entry(FORMS["network group create"], SCENE, {"name": "web", "allow": rule, "allow-out": rule})
+    assert entry.request().body.count(rule) == 2
+
+
 def test_no_route_explains_a_constraint_with_a_regular_expression(apis: dict[str, Litestar]) -> None:
     for api in apis.values():
         for regex in re.findall(

@@ -109,8 +109,9 @@ NETWORK_FORMS: Final = (
     *_forms(
         *("group", "network group", "security group", "security-groups"),
         _list("members", "Member VMs", "member"),
-        _list("allow", "Inbound rules", "allow", _RULES.format("from")),
-        _list("allow-out", "Outbound rules", "allow-out", _RULES.format("to"), empty="any"),
+        # Split at its comma, "tcp/22, tcp/443 from office" would open port 22 to everybody.
+        _list("allow", "Inbound rules", "allow", _RULES.format("from"), has_commas=True),
+        _list("allow-out", "Outbound rules", "allow-out", _RULES.format("to"), empty="any", has_commas=True),
     ),
     *_forms(
         *("router", "network router", "router", "routers"),
