@@ -10,8 +10,10 @@ from plasmacloud.client import Txn
 from plasmacloud.console.web.layout import document
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.pages import draw
+from plasmacloud.console.web.vm_list_page import uptime_of
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.devices import GuestStatus
 from plasmacloud.vmc.model.drives import DriveStatus
 from plasmacloud.vmc.model.incidents import INCIDENTS, RecoveryState
 from plasmacloud.vmc.model.storage_records import DiskServer
@@ -135,6 +137,15 @@ def test_an_offline_server_stays_listed_until_it_is_replaced(capsys: pytest.Capt
     story.cluster.put(f"{records.SERVERS}default/new", replace(SERVER, name="new"))
     story.record()
     assert [server.name for server in story.snapshot().disks.listed] == ["new"]
+
+
+def test_the_uptime_begins_again_at_a_reset() -> None:
+    story = Recorded(db1=4)
+    story.pass_time(7200)
+    scene = PageContext(snapshot=story.snapshot(), overview=story.look())
+    vm = scene.snapshot.inventory.vms["db1"]
+    reset = replace(vm.report, guest=GuestStatus(rebooted_ns=scene.overview.now_ns - 300 * 10**9))
+    assert [uptime_of(scene, each) for each in (vm, replace(vm, report=reset))] == ["2 h", "5 min"]
 
 
 def test_the_verdict_is_not_green_before_the_store_has_been_asked_about_a_lost_host() -> None:
