@@ -30,7 +30,9 @@ MARKER = "zebra"
 OBSERVERS = {"owner": ("admin", "shop"), "neighbour": ("viewer", "default"), "auditor": ("viewer", "*")}
 """A policy keeps the auditor out of the second project."""
 FORBID = f'forbid(principal == User::"auditor", action, resource in Project::"{MARKER}");'
-OF_THE_CLUSTER = re.compile(r"/v1/(audit.*|log|users|groups|projects|bindings|policies|api-tokens)|/identity")
+OF_THE_CLUSTER = re.compile(
+    r"/v1/(audit.*|log|users|groups|projects|bindings|policies|api-tokens)|/identity|/audit-entries"
+)
 """What a global role shows whatever a policy says: policies do not govern IAM, and the audit log is complete."""
 OWN_NAMES = ("web@shop", "lan@shop", "front@shop", "web", "h1", "h2", "default")
 PARAMETERS = {

@@ -64,6 +64,7 @@ REQUESTS = [
         {"name": "new", "start": True},
         ["vm.put new@shop", "network.change new@shop", "vm.export web@shop", "vm.start new@shop"],
     ),
+    (f"GET {WEB}/backups/old/plan?target=new&disk=root", None, ["vm.read new@shop"]),
     (f"POST {WEB}/backups/old/restore", {"in_place": True}, ["vm.rollback web@shop"]),
     (f"POST {WEB}/backups/old/restore", {"name": "new", "live": True}, ["vm.start new@shop"]),
     (f"POST {WEB}/backups/old/restore", {"name": "new", "disk": "root"}, ["vm.put new@shop", "vm.export web@shop"]),
@@ -112,6 +113,7 @@ async def test_a_request_is_refused_to_a_user_who_lacks_only_one_of_its_permissi
     assert (
         "its own project" in (await cloud.send("root", "POST", f"{WEB}/backups/old/restore", {"name": "a@zebra"})).text
     )
+    assert "its own project" in (await cloud.send("root", "GET", f"{WEB}/backups/old/plan?target=db@zebra")).text
     assert [*await cloud.client.get(records.VMS, prefix=True)] == before
 
 
@@ -230,3 +232,21 @@ async def test_a_packet_trace_reveals_neither_another_project_nor_the_flows_of_t
     with mock.patch("plasmacloud.prismnet.ovn_trace.trace_flows", return_value=mock.Mock(delivered=False, text="all")):
         assert [(await cloud.ok(user, "GET", path))["flows"] for user in ("root", "bob")] == ["all", ""]
         assert (await cloud.send("ann", "GET", path)).is_client_error
+
+
+@with_cloud
+async def test_the_history_shows_a_network_change_only_to_its_project(cloud):
+    async def entries(user):
+        tasks = await cloud.ok(user, "GET", "/v1/tasks/history?kind=network")
+        return [task["message"] for task in tasks if task["subject"] == "fresh@zebra"]
+
+    for _ in range(2):
+        await cloud.ok("bob", "PUT", "/v1/networks/fresh@zebra", LAN)
+    assert [await entries(user) for user in ("bob", "ann")] == [["created the network"], []]
+
+
+@with_cloud
+async def test_a_parameter_that_the_route_ignores_does_not_keep_a_change_out_of_the_history(cloud):
+    await cloud.ok("root", "PATCH", "/v1/quotas/shop?dry_run=true", {"vms": 77})
+    tasks = await cloud.ok("root", "GET", "/v1/tasks/history?kind=change-quota")
+    assert [task["subject"] for task in tasks] == ["shop"]

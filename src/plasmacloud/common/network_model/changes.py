@@ -27,6 +27,7 @@ from plasmacloud.common.network_model.references import without_members
 from plasmacloud.common.network_model.state import NetworkState, read_state, trial_key
 from plasmacloud.common.network_model.topology import KINDS, Topology, differences
 from plasmacloud.common.network_model.validation import checked, members_named
+from plasmacloud.common.tasks.changes import note_change
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.identity.actor import UNRESTRICTED, Actor
 from plasmacloud.identity.project_limits import (
@@ -42,6 +43,8 @@ from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.identity.request_notes import current_notes
 
 MAX_BYTES: Final = 1 << 20
+_NOTED: Final = 40
+"""The number of resources that one change names in the task history."""
 
 
 class Change(msgspec.Struct, frozen=True):
@@ -90,6 +93,7 @@ async def change(
             txn = txn.when(*part.compares).then(*part.success)
         current_notes().details = "; ".join(made.differences)
         if dry_run or not (made.differences or also):
+            note_change("network", "", "network", "")
             return made
         if tried:
             lease, txn = (await client.lease_grant(trial_s)).id, txn.then(put(records.ALLOCATION, b""))
@@ -104,8 +108,19 @@ async def change(
             )
         txn = txn.then(*(put(key, value, lease=lease) for key, value in values.items()))
         if revision := await _write(client, txn, *values.popitem()):
+            _note_differences(made.differences, on_trial=tried)
             return msgspec.structs.replace(made, revision=revision, trial_s=trial_s if tried else 0)
     raise NetworkError("the network change kept conflicting with concurrent changes", hint="try again")
+
+
+def _note_differences(lines: list[str], *, on_trial: bool) -> None:
+    """Give each changed resource an entry in the task history, which the members of its project see."""
+    for line in lines[:_NOTED]:
+        kind, _, rest = line.partition(" ")
+        name, _, what = rest.partition(": ")
+        note_change("network", name, "network", f"{what} the {kind}{', on trial' * on_trial}")
+    if len(lines) > _NOTED:
+        note_change("network", "topology", "cluster", f"changed {len(lines) - _NOTED} more resources")
 
 
 def _rollback_event(state: NetworkState, wanted: Topology, project: str, trial_s: int) -> Event:

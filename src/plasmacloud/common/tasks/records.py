@@ -61,7 +61,7 @@ class LogLine(msgspec.Struct, frozen=True):
 class TaskRecord(msgspec.Struct, frozen=True, kw_only=True):
     """A running or finished task.
 
-    ``subject_type`` is vm, image, host, pool, bucket, tenant, backup, network, quota or cluster.
+    ``subject_type`` is vm, image, host, pool, bucket, tenant, backup, network, quota, project or cluster.
     ``via`` is cli, api, console, ec2, schedule or cluster.
     ``message`` is the progress of a running task, and the result of a finished one. ``ended_ns``
     is 0 while the end is unknown. ``uuid`` is that of a VM, or empty if the task's writer did not record it.
@@ -92,7 +92,7 @@ class TaskRecord(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def in_project(self) -> bool:
         """Whether the subject belongs to a project, as opposed to the cluster."""
-        return self.subject_type in ("vm", "image")
+        return self.subject_type in ("vm", "image", "network")
 
 
 class TaskDetails(msgspec.Struct, frozen=True):

@@ -27,7 +27,6 @@ _SUBJECT_TYPES: Final = {
     "hosts": "host",
     "pools": "pool",
     "quotas": "quota",
-    "topology": "network",
     "s3": "bucket",
     "flaredb": "tenant",
     "backup": "backup",
@@ -69,6 +68,12 @@ def _subject_of(resource: str, in_path: Mapping[str, str], notes: RequestNotes) 
     return "cluster" if subject_type in ("vm", "image") else subject_type, resource
 
 
+def _is_dry_run(scope: Scope, handler: HTTPRouteHandler) -> bool:
+    """Return whether a request was a dry run. A route without that parameter ignores it, and makes its change."""
+    value = parse_qs(scope["query_string"].decode("latin-1")).get("dry_run", [""])[0]
+    return value.lower() in ("true", "1") and "dry_run" in handler.parsed_fn_signature.parameters
+
+
 class RecordedChanges:
     """Middleware that writes a request's changes to the history before it is answered."""
 
@@ -82,12 +87,15 @@ class RecordedChanges:
             return
         notes, path = current_notes(), scope["path"]
         notes.key = dict(scope["headers"]).get(b"idempotency-key", b"").decode("latin-1")
-        is_dry_run = parse_qs(scope["query_string"].decode("latin-1")).get("dry_run", [""])[0].lower() in ("true", "1")
 
         async def send_recorded(message: Message) -> None:
             if message["type"] == "http.response.start":
                 handler = scope.get("route_handler")
-                if message["status"] < 300 and isinstance(handler, HTTPRouteHandler) and not is_dry_run:
+                if (
+                    message["status"] < 300
+                    and isinstance(handler, HTTPRouteHandler)
+                    and not _is_dry_run(scope, handler)
+                ):
                     await record_request(self._client, notes, handler, path, scope["path_params"])
                 else:  # It may have failed after a change.
                     await record_changes(self._client, notes)

@@ -166,7 +166,7 @@ class Ec2Api:
         try:
             result = await action.handler(request.call, asked)
             if not (is_read_only(request.action) or request.call.dry_run or request.notes.is_in_history):
-                note_change("ec2", request.project, "cluster", request.action)
+                note_change("ec2", request.project, "project", request.action)
         finally:
             await record_changes(self._client, request.notes)
         return render_response(request.action, scope["state"]["request_id"], result)

@@ -41,9 +41,10 @@ _SERVICE_ACTIONS: Final = {
     "bucket": ["s3.read"],
     "tenant": ["metrics.read"],
     "backup": ["backup.read"],
-    "network": ["network.read"],
     "quota": ["quota.read"],
+    "project": ["vm.read"],
 }
+_NAMED_AS_PROJECT: Final = ("tenant", "quota", "project")
 _RESULT_S: Final = 2.0
 """How long a reader waits for the tracker, which stores a result after a pause of one second."""
 _POLL_S: Final = 0.1
@@ -126,11 +127,18 @@ def visible_tasks(tasks: Iterable[TaskRecord], actor: Actor, view: View) -> list
 
     may, may_in = functools.cache(actor.may), functools.cache(actor.may_in)
 
+    denied_projects = functools.cache(actor.denied_projects)
+
     def sees(task: TaskRecord) -> bool:
         actions = ["backup.read"] if task.kind in _BACKUP_KINDS else []
         if not task.in_project:
             actions += _SERVICE_ACTIONS.get(task.subject_type, [])
-            return everywhere and all(may_in(action, EVERYWHERE) for action in actions)
+            if not (everywhere and all(may_in(action, EVERYWHERE) for action in actions)):
+                return False
+            if task.subject_type in _NAMED_AS_PROJECT:
+                return all(may_in(action, task.subject) for action in actions)
+            # The record of a bucket or of deleted backups does not say which project they belong to.
+            return task.subject_type not in _SERVICE_ACTIONS or not any(map(denied_projects, actions))
         if not everywhere and task.started_ns / 1e9 < created_s.get(project_of(task.subject), float("inf")):
             return False
         return all(may(action, task.subject) for action in (*actions, f"{task.subject_type}.read"))

@@ -17,6 +17,7 @@ from plasmacloud.client import Client
 from plasmacloud.common.http_api.confirmation import Yes, confirmation_required
 from plasmacloud.common.http_api.guard import actor_of
 from plasmacloud.common.http_api.service_reports import MetricsReport
+from plasmacloud.common.tasks.changes import note_change
 from plasmacloud.flaredb import operations
 from plasmacloud.flaredb.health import judge_metrics, region_rows
 from plasmacloud.flaredb.records import DEFAULT_TENANT, DRAINED, Rollup, Tenant
@@ -133,6 +134,7 @@ class FlareDbRoutes(Controller):
         copies = (await operations.read_map(client)).tenants.get(DEFAULT_TENANT, Tenant(name="")).copies
         if not await operations.create_tenant(client, Tenant(name=data.name, copies=copies, last_wins=data.last_wins)):
             raise ConfigError(f"tenant {data.name} already exists")
+        note_change("create-tenant", data.name, "tenant", "created")
         return data
 
     @patch("/tenants/{name:str}", summary="Change a tenant", **CHANGE)

@@ -14,6 +14,7 @@ from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Client
 from plasmacloud.common.http_api.guard import actor_of
 from plasmacloud.common.http_api.service_reports import AccessKeyRow, BucketRow
+from plasmacloud.common.tasks.changes import note_change
 from plasmacloud.common.tasks.recorder import TaskRecorder
 from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE, check_name
 from plasmacloud.identity.request_notes import current_notes
@@ -147,6 +148,7 @@ class S3Routes(Controller):
             await _catalog(store).create_bucket(
                 Bucket(created_ms=now_ms(), settings=settings_of_new_bucket(), **fields)
             )
+        note_change("create-bucket", data.name, "bucket", "created")
         return {"name": data.name}
 
     @patch("/buckets/{name:str}", summary="Change a bucket", **CHANGE)
