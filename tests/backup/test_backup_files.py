@@ -40,7 +40,7 @@ def test_every_name_has_a_printable_form_that_leads_back_to_it(name):
     assert to_bytes(to_text(name)) == name
 
 
-@pytest.mark.parametrize("path", ["/root/../etc", "/root/.", r"/root/\x2e\x2e", r"/root/a\x2fb", r"/root/a\x00"])
+@pytest.mark.parametrize("path", ["/data/../etc", "/data/.", r"/data/\x2e\x2e", r"/data/a\x2fb", r"/data/a\x00"])
 def test_a_path_that_could_leave_its_directory_is_refused(path):
     with pytest.raises(ConfigError, match="invalid path"):
         split_path(path)

@@ -27,7 +27,7 @@ class RequestNotes:
     dry_run: bool = False
     on_admission: Callable[[str], Awaitable[None]] | None = None
     key: str = ""
-    """Its ``Idempotency-Key``, by which its sender finds its tasks."""
+    """The request's ``Idempotency-Key``, by which its sender finds its tasks."""
     is_in_history: bool = False
     """Whether a task or one of its ``changes`` accounts for it."""
     changes: list[Change] = field(default_factory=list)

@@ -43,7 +43,7 @@ class Source:
 
 
 class ScriptedAppliance:
-    has_failed, volumes = False, (protocol.Volume(name=b"root", device=b"sda", size_bytes=1, content="ext4"),)
+    has_failed, volumes = False, (protocol.Volume(name=b"data", device=b"sda", size_bytes=1, content="ext4"),)
 
     def __init__(self, client):
         self.client, self.boots = client, 0
@@ -84,16 +84,16 @@ async def test_files_need_the_permission_of_a_disk_download_and_are_held_while_t
             async def get(path, user="ann"):
                 return await http.get(path, headers={"authorization": f"Bearer {tokens[user]}"})
 
-            entries = (await get(f"{FILES}?path=/root")).json()["entries"]
+            entries = (await get(f"{FILES}?path=/data")).json()["entries"]
             assert [(it["name"], it["kind"]) for it in entries] == [("broken", "file"), ("etc", "directory")]
-            download = await get(f"{FILES}/content?path=/root/etc/<b>.html")
+            download = await get(f"{FILES}/content?path=/data/etc/<b>.html")
             assert (download.content, download.headers["content-type"]) == (b"<script>", "application/octet-stream")
             assert download.headers["content-disposition"] == "attachment; filename*=UTF-8''%3Cb%3E.html"
-            with tarfile.open(fileobj=io.BytesIO((await get(f"{FILES}/content?path=/root/etc")).content)) as archive:
+            with tarfile.open(fileobj=io.BytesIO((await get(f"{FILES}/content?path=/data/etc")).content)) as archive:
                 assert archive.getnames() == ["etc", "etc/<b>.html"]
-            refused = {"/root/broken": 409, "/root/absent": 404, "/other": 404, "/root/..": 400, "/": 400}
+            refused = {"/data/broken": 409, "/data/absent": 404, "/other": 404, "/data/..": 400, "/": 400}
             assert {path: (await get(f"{FILES}/content?path={path}")).status_code for path in refused} == refused
-            for route in (FILES, f"{FILES}/content?path=/root/etc"):
+            for route in (FILES, f"{FILES}/content?path=/data/etc"):
                 assert (await get(route, "bob")).status_code == 403
                 assert (await get(route.replace("@shop", "@zebra"), "bob")).status_code == 404
                 with denied("vm.export web@shop"):

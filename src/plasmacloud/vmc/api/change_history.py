@@ -32,7 +32,7 @@ _SUBJECT_TYPES: Final = {
     "backup": "backup",
     "snapshot": "backup",
 }
-"""By the first word of a route's path. The type decides who sees the entry."""
+"""The first word of a route's path gives the subject's type, which decides who sees the entry."""
 _NOT_BY_ROUTE: Final = ("put_vm", "accept_site")
 """The first is in the history only if it finds a difference. The second is the other site's part of a pairing."""
 _READ_S: Final = 1.0

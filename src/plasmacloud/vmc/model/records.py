@@ -419,7 +419,7 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     last_rollback: str = ""
     """The latest ``rollback`` or promotion of a standby. It is never cleared, and the generation ID depends on it."""
     restore_bytes: tuple[tuple[str, int], ...] = ()
-    """By volume: the space that the latest live restore was promised on each replica. It lapses as the data arrives."""
+    """The latest live restore was promised this space for each volume and replica. It lapses as the data arrives."""
     original_name: str = ""
     """If the VM has been renamed or moved to another pool: the name under which its disk was created."""
     origin: str = ""
