@@ -252,6 +252,48 @@ def test_a_disk_that_no_other_machine_holds_does_not_wait_for_the_resyncs_of_oth
     assert [rule.decide(replace(ALONE, guests=guests), now_s).shut_down for now_s in (0, PATIENCE_S)] == [(), ("u",)]
 
 
+@pytest.mark.parametrize(
+    ("phase", "disk", "is_live"),
+    [
+        (Phase.FENCING, {"server": "offline"}, False),
+        (Phase.FENCING, {}, True),
+        (Phase.FENCING, {"server": "offline", "deleted": True}, True),
+        (Phase.RUNNING, {"server": "offline"}, True),
+    ],
+)
+def test_a_vm_on_a_live_host_is_down_only_while_it_waits_for_a_built_in_disk_to_start(phase, disk, is_live):
+    (guest,) = guests_with(phase, **disk)
+    assert (guest.is_live, guest.may_resume) == (is_live, False)
+
+
+@pytest.mark.parametrize(
+    ("disk", "is_replicated"),
+    [
+        ({"holders": ("sa",)}, False),
+        ({"holders": ("sa", "sb")}, True),
+        ({"holders": ("sa", "sb"), "backend": "Ceph"}, False),
+    ],
+)
+def test_a_disk_counts_as_replicated_if_another_server_holds_it(disk, is_replicated):
+    assert [it.is_replicated for it in guests_with(Phase.RUNNING, **disk)] == [is_replicated]
+
+
+def guests_with(phase, **changes):
+    """Return the guests of a store with one VM on the live host "c", whose disk's record has these changes."""
+    disk = replace(Copies(vm="db", uuid="u", pool="p", epoch=1, server="sa"), **changes)
+    owner = Owner(uuid="u", generation=1, phase=phase, host="c")
+    values = {
+        records.SERVERS + "a": DiskServer(name="sa", pool="p", address="", host="a"),
+        records.COPIES + disk.disk: disk,
+        records.OWNERS + "db": owner,
+        records.ALIVE + "c": records.HostLease(incarnation="1"),
+        "other/db": owner,
+    }
+    view = stored((key, msgspec.json.encode(it)) for key, it in values.items())
+    assert stop_records.leased_hosts(view) == {"c"}
+    return stop_records.guests_in(view, {"c"})
+
+
 def test_the_supervisor_and_the_vm_plane_read_each_others_records():
     disk = Copies(vm="db", uuid="u", pool="p", epoch=1, server="sa", replica="sb", in_sync=True, newcomer="sc")
     values = {records.SERVERS + it: DiskServer(name=f"s{it}", pool="p", address="", host=it) for it in "abc"}
