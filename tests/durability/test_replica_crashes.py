@@ -142,6 +142,16 @@ def test_a_record_that_is_saved_on_a_full_drive_is_whole_and_durable(crashes):
     crashes.verify(lambda: directory.read_beside(DISK, ".history", Copies).epoch)
 
 
+def test_a_crash_in_the_swap_with_the_spare_does_not_make_the_next_save_overwrite_the_record(tmp_path):
+    directory = open_files(tmp_path).directory
+    directory.write_record(DISK, record := Copies(vm="web", uuid="01234567", pool="default", epoch=1, server="a"))
+    saved = directory.path(DISK).with_suffix(".history")
+    saved.with_suffix(".history.new").hardlink_to(saved)
+    inode = saved.stat().st_ino
+    directory.write_record(DISK, record)
+    assert saved.stat().st_ino != inode
+
+
 def test_the_zeros_that_an_operator_writes_over_a_bad_block_survive(crashes):
     async def record():
         async with DiskServer(crashes.root) as server:

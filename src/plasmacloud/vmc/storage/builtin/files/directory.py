@@ -315,6 +315,7 @@ class PoolDirectory:
         """
         data, path = msgspec.json.encode(record).ljust(_RECORD_BYTES), self.path(disk)
         spare, saved, link = (path.with_suffix(suffix) for suffix in (".spare", ".history", ".history.new"))
+        link.unlink(missing_ok=True)  # After a crash, this draft may be a second name of the saved record.
         try:
             self.write_beside(disk, ".history", data)
         except OSError as error:
