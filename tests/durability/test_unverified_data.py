@@ -2,17 +2,28 @@
 
 import asyncio
 import contextlib
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from disk_rig import SIZE, DiskServer, open_files
 from msgspec.structs import replace
-from replica_rig import BLOCK, DATA, checksum, flip, write
+from replica_rig import BLOCK, DATA, OPEN, checksum, flip, write
 
+from plasmacloud.backup.services import differences
 from plasmacloud.vmc.model.bad_blocks import UNVERIFIED, Resolution
+from plasmacloud.vmc.model.snapshots import snapshot_image
 from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.storage.builtin.decisions.state import DeriveChecksums, Detach
+from plasmacloud.vmc.storage.builtin.disk import receiver
 from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
+from plasmacloud.vmc.storage.builtin.disk.rollback import restore_volume
+from plasmacloud.vmc.storage.builtin.engine import queries
+from plasmacloud.vmc.storage.builtin.files.crc_file import provenance_of
 from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
+from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
+from plasmacloud.vmc.storage.builtin.images.fetching import fetch_volume
+from plasmacloud.vmc.storage.builtin.replication import survey
+from plasmacloud.vmc.storage.builtin.replication.verification import mark_all
 from plasmacloud.vmc.storage.builtin.scrub import bad_blocks, offers
 from plasmacloud.vmc.storage.builtin.sites.sender import Sender
 from plasmacloud.vmc.storage.shared.images import rounds
@@ -122,3 +133,98 @@ async def test_unverified_data_is_reported_and_held_back_until_an_operator_accep
         report, _ = await bad_blocks.examine(primary.disk, RECORD, Resolution(action="accept"))
         assert (report.ranges, marks(primary)) == ([], {Provenance.ORIGINAL})
         await offers._check_verified(primary.disk, "b")
+
+
+@asynchronous
+async def test_a_backup_that_opens_a_volume_sees_its_mark(tmp_path):
+    async with after_the_loss(tmp_path, RECORD):
+        pass
+    async with DiskServer(tmp_path / "a") as restarted:
+        with contextlib.closing(restarted.files.group.capture([""], "", 0)) as moment:
+            assert moment.unverified == {""}
+
+
+def save_snapshot(server):
+    (path := SnapshotFiles(server.pool.files.directory).path("0" * 16, "")).parent.mkdir(parents=True)
+    with contextlib.closing(server.files.group.capture([""], "", 0)) as moment:
+        moment.save("", path)
+    return path
+
+
+async def roll_back(server, snapshot, checkpoint):
+    group = server.files.group
+    arguments = group, OPEN, group.volumes[""], snapshot, checkpoint, max, server.pool.stored
+    await asyncio.to_thread(restore_volume, *arguments)
+
+
+@asynchronous
+async def test_a_rollback_replaces_the_damage_in_blocks_that_were_not_written(tmp_path):
+    async with after_the_loss(tmp_path, RECORD, keeps_log=True) as (primary, intact):
+        assert 7 in primary.files.group.volumes[""].checkpoints()
+        snapshot, primary.pool.stored = save_snapshot(intact), intact.pool.stored
+        await roll_back(primary, snapshot, 7)
+        assert contents(primary) == {OLD}
+
+
+@pytest.mark.parametrize("unverified", [(), ("",)])
+@asynchronous
+async def test_a_restore_in_place_compares_all_data_of_an_unverified_disk(unverified):
+    async def nothing(*_, **__):
+        for each in ():
+            yield each
+
+    async def extents(_volume, *, changed, within):
+        return [] if changed else [within]
+
+    disk = Mock(sizes={"": BLOCK}, incremental={""}, unverified=unverified, extents=extents)
+    assert len(await differences._of_volume(disk, Mock(pages=nothing, read_allocated=nothing), "")) == len(unverified)
+
+
+@asynchronous
+async def test_a_snapshot_passes_the_mark_on_to_clones_copies_and_rolled_back_replicas(tmp_path):
+    async with after_the_loss(tmp_path, IN_SYNC) as (primary, intact):
+        snapshot = save_snapshot(primary)
+        await primary.pool.make_volume(primary.files, "clone", snapshot_image("0" * 16, ""), 0, str)
+        assert primary.files.group.volumes["clone"].provenance is Provenance.DERIVED
+        primary.files.remove_volume("clone")
+
+        holder = AsyncMock(sizes={"": SIZE}, unverified=("",), extents=AsyncMock(return_value=[]))
+        await fetch_volume(holder, "", tmp_path / "copy.raw", [], float)
+        assert provenance_of(tmp_path / "copy.raw") is Provenance.DERIVED
+
+        await compare(primary, intact)
+        assert marks(primary, intact) == {Provenance.ORIGINAL}
+        await roll_back(primary, snapshot, 0)
+        assert marks(primary, intact) == {Provenance.DERIVED}
+
+
+@asynchronous
+async def test_the_mark_can_be_lifted_beside_a_secondary_of_the_previous_release(tmp_path, monkeypatch):
+    decoder = queries._decoder
+
+    def decode(payload):
+        query = decoder.decode(payload)
+        return replace(query, provenance=None) if isinstance(query, queries.RecordDoubts) else query
+
+    class OldSurvey(survey.SecondarySurvey):
+        def __init__(self, *arguments):
+            super().__init__(*arguments)
+            self.reply = replace(self.reply, provenance=None)
+
+    monkeypatch.setattr(queries, "_decoder", Mock(decode=decode))
+    monkeypatch.setattr(receiver, "SecondarySurvey", OldSurvey)
+    async with after_the_loss(tmp_path, RECORD) as (primary, old):
+        await compare(primary, old)
+        volume = (group := primary.files.group).volumes[""]
+        await asyncio.to_thread(mark_all, group, volume, group.links(volume), Provenance.ORIGINAL)
+        assert marks(primary) == {Provenance.ORIGINAL}
+
+
+def test_an_upgrade_marks_only_the_volumes_whose_checksums_the_previous_release_derived(tmp_path):
+    files = open_files(tmp_path)
+    volumes = [files.create(name, SIZE) for name in ("", "data")]
+    volumes[1].file()
+    volumes[1].damage.unverified_blocks = 1
+    files.write_metadata(crcs="made")
+    files.open_volumes()
+    assert [each.provenance for each in volumes] == [Provenance.ORIGINAL, Provenance.DERIVED]

@@ -66,10 +66,11 @@ async def _of_volume(disk: RemoteVolumes, reader: ChunkReader, volume: str, bad:
     """Return the changes since the backup if the disk knows them, and otherwise compare the digests of its data."""
     bad = bad or BlockSet(unit_bytes=CHUNK_BYTES)
     listed = BlockSet(bad.bits, CHUNK_BYTES)
+    is_tracked = volume in disk.incremental and volume not in disk.unverified  # Damage is in no list of changes.
     for window in pieces([(0, disk.sizes.get(volume, 0))], _LISTED_BYTES):
-        for extent in await disk.extents(volume, changed=volume in disk.incremental, within=window):
+        for extent in await disk.extents(volume, changed=is_tracked, within=window):
             listed.add(*extent)
-    if volume in disk.incremental:
+    if is_tracked:
         return listed
     differing = BlockSet(listed.bits, CHUNK_BYTES)
     async for page in reader.pages(volume):

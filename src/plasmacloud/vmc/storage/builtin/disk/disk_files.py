@@ -168,7 +168,7 @@ class DiskFiles:
         before, had_power = self.metadata.crcs, self.has_kept_power
         for volume in self.group.volumes.values():
             volume.file()
-            if before == "made":
+            if before == "made" and volume.damage.unverified_blocks:  # The flag does not say which volume it means.
                 volume.damage.record_provenance(Provenance.DERIVED)
         if before in ("", "made"):
             with contextlib.suppress(OSError):  # A full drive must still serve its disks.

@@ -14,8 +14,10 @@ from plasmacloud.vmc.storage.builtin.engine.fingerprint import fingerprint
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.files.block_crcs import bad_blocks
+from plasmacloud.vmc.storage.builtin.files.crc_file import provenance_of
 from plasmacloud.vmc.storage.builtin.integrity.stored_file import StoredFile
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
+from plasmacloud.vmc.storage.builtin.replication.verification import mark_all
 from plasmacloud.vmc.storage.shared.block_set import BlockSet
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_CHUNKS, RUN_CHUNKS, Range, runs, sparse_parts
 from plasmacloud.vmc.storage.shared.images.protocol import DISK_CHANGED
@@ -52,6 +54,8 @@ def restore_volume(
         if errors:
             raise OSError(errors[0], os.strerror(errors[0]))
 
+    if (inherited := provenance_of(source)) > volume.provenance:
+        mark_all(group, volume, group.links(volume), inherited)
     with stored.open(source) as file:
         for percent, (offset, length) in _ranges(volume, file, changes):
             data, crcs = file.read_blocks(offset, length)
@@ -94,7 +98,8 @@ def _ranges(volume: Volume, file: StoredFile, changes: int | BlockSet) -> Iterat
             yield 100 * done_bytes // total_bytes, run
             done_bytes += run[1]
         return
-    since = changes if changes in volume.checkpoints() else 0
+    # Unverified data may be damaged where nothing was written.
+    since = changes if changes in volume.checkpoints() and not volume.provenance else 0
     damaged: dict[int, list[int]] = {}
     for chunk in volume.damage.unrepaired.copy():
         damaged.setdefault(chunk // REGION_CHUNKS, []).append(chunk)

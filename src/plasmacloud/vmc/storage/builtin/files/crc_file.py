@@ -11,6 +11,7 @@ A CRC is computed when its block arrives in the pool, and is then copied with th
 from its CRC, so a copy of a bad block is bad too.
 """
 
+import contextlib
 import itertools
 import os
 import struct
@@ -139,13 +140,25 @@ class CrcFile(SharedFile):
         os.fdatasync(self.fileno())
         write_record(self, 0, _SLOT_BYTES, _Progress(done_bytes, token))
 
-    def seal(self, data: os.stat_result, damage: dict[int, tuple[Problem, bytes]], *, is_derived: bool = False) -> None:
+    def seal(
+        self,
+        data: os.stat_result,
+        damage: dict[int, tuple[Problem, bytes]],
+        *,
+        is_derived: bool = False,
+        provenance: Provenance = Provenance.ORIGINAL,
+    ) -> None:
         """Record durably that the CRCs describe the synced file with this status, as for a cleanly closed volume."""
         self.truncate(file_bytes := crc_position(data.st_size))
         os.fdatasync(self.fileno())
         inode = os.fstat(self.fileno()).st_ino
         header = Header(
-            file_bytes=file_bytes, damage=damage, closed_ns=data.st_mtime_ns, inode=inode, is_derived=is_derived
+            file_bytes=file_bytes,
+            damage=damage,
+            closed_ns=data.st_mtime_ns,
+            inode=inode,
+            is_derived=is_derived,
+            provenance=provenance,
         )
         self.write_header(self.write_header(header))  # Both slots get it, so that damage to one does no harm.
         os.fdatasync(self.fileno())
@@ -205,3 +218,10 @@ class CrcFile(SharedFile):
             crcs = split(self.read(first * CHUNK_BYTES, BLOCK_BYTES // width * CHUNK_BYTES), width)
             nonzero.update(chunk for chunk, each in enumerate(crcs, first) if each != empty and chunk in chunks)
         return nonzero
+
+
+def provenance_of(path: Path) -> Provenance:
+    """Return the provenance that a snapshot's volume has inherited. `StoredFile` deals with lost checksums."""
+    with contextlib.suppress(OSError):
+        return CrcFile(crc_path(path), mode=os.O_RDONLY).header().provenance
+    return Provenance.ORIGINAL

@@ -7,6 +7,7 @@ then *unverified*, and so is every copy of it. Such data never replaces verified
 - Before a resync sends anything to a replica with a better provenance, `choose` judges each block that differs.
 - The other blocks have not been written on either replica since they were equal. Once that replica is in sync, they are
   compared too, and a difference can only be damage, so the better provenance wins. Only then is the mark lifted.
+- Snapshots inherit the mark, and pass it on to their copies, to clones, and to a volume that is rolled back.
 - A replaced replica is not deleted before it has been through such a resync.
 - Nothing is sent to a second site, backups count as incomplete, and scrubs fail, until the mark is lifted or an
   operator accepts the data.

@@ -17,6 +17,7 @@ from plasmacloud.base.files.sparse_files import clone_range
 from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.storage.builtin.files.block_crcs import bad_blocks, block_crcs
 from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path
+from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, is_zero, read_at, sparse_parts, write_at
 from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES
@@ -129,12 +130,12 @@ class SharingCopy:
         os.fdatasync(self.file.fileno())
         self.crcs.record_progress(done_bytes)
 
-    def finish(self, size_bytes: int = 0) -> None:
+    def finish(self, size_bytes: int = 0, provenance: Provenance = Provenance.ORIGINAL) -> None:
         """Extend the file to at least this size, and make it durable with its checksums."""
         if size_bytes > os.fstat(self.file.fileno()).st_size:
             self.file.truncate(size_bytes)
         os.fsync(self.file.fileno())
-        self.crcs.seal(os.fstat(self.file.fileno()), self._damage)
+        self.crcs.seal(os.fstat(self.file.fileno()), self._damage, provenance=provenance)
         sync_directory(self._folder)
         for cache in self._caches:
             cache.close()

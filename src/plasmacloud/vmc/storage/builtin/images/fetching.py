@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.shared.chunks import intersection
 from plasmacloud.vmc.storage.shared.images.connection import RemoteVolumes
@@ -25,4 +26,5 @@ async def fetch_volume(
         data, crcs = await source.read_blocks(volume, offset, await asyncio.to_thread(copy.guess, offset, length))
         await asyncio.to_thread(copy.complete, offset, data, crcs)
         await asyncio.sleep(rest_s(source.bytes_read - received_before))
-    await asyncio.to_thread(copy.finish)
+    provenance = Provenance.DERIVED if volume in source.unverified else Provenance.ORIGINAL
+    await asyncio.to_thread(copy.finish, provenance=provenance)

@@ -37,6 +37,7 @@ from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path, cr
 from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog
 from plasmacloud.vmc.storage.builtin.files.drive_reads import read_blocks, read_uncached
 from plasmacloud.vmc.storage.builtin.files.old_checksums import OldChecksums, old_checksum_path
+from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import CACHED_BYTES, SharingCopy
 from plasmacloud.vmc.storage.builtin.files.upload_link import is_taken
 from plasmacloud.vmc.storage.shared.chunks import (
@@ -280,7 +281,8 @@ class StoredFile:
                     copy.write(offset, *(intact or self._read_repaired(offset, length)))
                     left_bytes -= length
                 yield length, total_bytes
-        copy.finish(size_bytes)
+        # No command could lift the mark of an image, and every new disk would inherit it.
+        copy.finish(size_bytes, self._crcs.header().provenance if self._crcs and not strict else Provenance.ORIGINAL)
         cache.close()
 
     def find_bad_blocks(self) -> dict[int, bytes]:

@@ -65,9 +65,8 @@ def _judge_chunk(group: VolumeGroup, volume: Volume, link: Link, chunk: int, blo
 
 def mark_secondary(link: Link, provenance: Provenance) -> None:
     """Record a provenance durably on a secondary, unless it has to keep a worse one."""
-    if link.provenance != provenance and queries.send(link, queries.RecordDoubts({}, provenance=provenance)).decode(
-        bool
-    ):
+    request = queries.RecordDoubts({}, provenance=provenance)
+    if link.provenance != provenance and (not link.stores_provenance or queries.send(link, request).decode(bool)):
         link.provenance = provenance
 
 

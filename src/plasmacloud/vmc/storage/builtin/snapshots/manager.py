@@ -24,6 +24,7 @@ from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
+from plasmacloud.vmc.storage.builtin.files.crc_file import provenance_of
 from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.images.peers import Peers
@@ -101,8 +102,9 @@ class SnapshotManager:
             case ReadSnapshot():
                 with self.follower.in_use(request.id):
                     paths = self._paths(await self._find(request.id))
+                    unverified = [name for name, path in paths.items() if provenance_of(path)]
                     with FileSource(paths, self._verifier).uncached() as saved:
-                        await session.serve_volumes(saved)
+                        await session.serve_volumes(saved, unverified=unverified)
             case ReadDisk():
                 async with contextlib.aclosing(await self._capture(request.disk, since=request.since)) as source:
                     await session.serve_volumes(source, source.checkpoint, live=source)
@@ -180,7 +182,8 @@ class SnapshotManager:
                 if snapshot.is_patch and changed != []:
                     raise ImageRefused(DISK_CHANGED, hint="nothing was overwritten; repeat the restore")
                 data = await asyncio.to_thread(whole_chunks, await saved.extents(volume), saved.sizes[volume])
-                changed = None if snapshot.is_patch else changed
+                if snapshot.is_patch or volume in live.unverified or provenance_of(paths[volume]):
+                    changed = None
                 allocated = [] if reflinks else await live.extents(volume)
                 allocated = list(intersection(allocated, data)) if snapshot.is_patch else allocated
                 needed += rollback_bytes(data, allocated, changed, reflinks=reflinks)

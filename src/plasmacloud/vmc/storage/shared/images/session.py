@@ -2,7 +2,7 @@
 
 import asyncio
 import functools
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Iterable, Sequence
 from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
@@ -106,14 +106,16 @@ class Session:
             if not task.done():
                 await cancel_all(task)
 
-    async def serve_volumes(self, source: VolumeSource, checkpoint: str = "", live: LiveSource | None = None) -> None:
+    async def serve_volumes(
+        self, source: VolumeSource, checkpoint: str = "", live: LiveSource | None = None, unverified: Iterable[str] = ()
+    ) -> None:
         """Describe the volumes, and answer reads until the client disconnects. Raises the errors of ``source``."""
         opened = Answer(sizes=dict(source.sizes), tracked=tuple(sorted(source.incremental)), checkpoint=checkpoint)
         if live is not None:
             damaged = tuple(sorted(live.damaged))
             opened = msgspec.structs.replace(opened, narrows=True, batches=True, verifies=True, damaged=damaged)
-            opened = msgspec.structs.replace(opened, unverified=tuple(sorted(live.unverified)))
-        await self.respond(opened)
+            unverified = live.unverified
+        await self.respond(msgspec.structs.replace(opened, unverified=tuple(sorted(unverified))))
         while True:
             request = await self.receive(ListExtents | ReadRange | Narrow, _READER_IDLE_S)
             if request.volume not in source.sizes:
