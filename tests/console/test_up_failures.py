@@ -1,14 +1,16 @@
 """What the pages say on `plasma up --vms` during long work, and while a machine is lost."""
 
-import os
 import signal
+from pathlib import Path
 
 import pytest
 from form_steps import open_form, row, submit
 from playwright.sync_api import Page, expect
 from up_cluster import UpCluster
 
-from plasmacloud.base.process_tree import family, relations
+from plasmacloud.backup.jobs.store import DESTINATIONS
+from plasmacloud.base.process_info import pid_namespace, processes_of
+from plasmacloud.base.process_tree import send
 from plasmacloud.vmc.model.incidents import INCIDENTS
 from support.cloud import cloud_timeout
 
@@ -40,11 +42,16 @@ def test_a_disk_that_the_guest_does_not_release_is_detaching(cluster: UpCluster,
     cluster.plasma.ok("vm", "delete", "--purge", "--yes", "holder")
 
 
-def test_a_live_restore_is_reported_as_done_once_the_pool_has_its_data(cluster: UpCluster, admin_page: Page) -> None:
-    page = admin_page
+def test_a_live_restore_is_reported_as_done_once_the_pool_has_its_data(
+    cluster: UpCluster, admin_page: Page, tmp_path: Path
+) -> None:
+    page, key = admin_page, str(tmp_path / "backup.key")
+    cluster.plasma.ok("backup", "key", key)
+    cluster.plasma.ok("backup", "destination", "create", "default", str(tmp_path / "nas"), "--key-file", key)
+    cluster.wait_until(lambda: '""' in cluster.plasma.ok("kv", "get", "--prefix", DESTINATIONS), "a machine reads it")
     cluster.plasma.ok("vm", "create", "ticker", "saved")
-    page.goto(f"{cluster.url}/vms/saved/backups")
     cluster.admin.ok("vm", "backup", "create", "saved")
+    page.goto(f"{cluster.url}/vms/saved/backups")
     dialog = open_form(page.locator(".vm-backups tbody tr"), "As a copy", live=True)
     dialog.locator("[name=name]").fill("saved")
     expect(dialog.locator("#preview")).to_contain_text("it would fail: VM saved already exists")
@@ -64,9 +71,8 @@ def test_a_lost_machine_stays_listed_and_its_failover_outlives_the_vm(cluster: U
     cluster.wait_until(lambda: cluster.plasma.json("vm", "show", "victim")["protected"], "the VM is protected")
     (host,) = cluster.qemus("victim")
     page.goto(f"{cluster.url}/storage")
-    frozen = family(cluster.up.machine_pid(host), relations())  # After a power cut, it would reboot at once.
-    for pid in frozen:
-        os.kill(pid, signal.SIGSTOP)
+    # The machine is frozen, because it would reboot at once after a power cut.
+    send(signal.SIGSTOP, processes_of(pid_namespace(cluster.up.machine_pid(host))))
     try:
         expect(page.locator("#servers tr").filter(has_text="offline")).to_contain_text(host)
         assert [it["host"] for it in cluster.plasma.json("pool", "list")[0]["offline_servers"]] == [host]
