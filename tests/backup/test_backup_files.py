@@ -127,6 +127,9 @@ def test_a_small_read_fetches_one_frame_once_and_a_long_one_whole_chunks(tmp_pat
             await asyncio.gather(*(disks.read("root", 9 * MIB + at, 512) for at in range(0, FRAME_BYTES, 4096)))
             assert FRAME_BYTES < sum(sizes) < 2 * FRAME_BYTES
             sizes.clear()
+            await disks.read("root", 10 * MIB + 4096, MIB)
+            assert sum(sizes) < 2 * MIB
+            sizes.clear()
             await disks.read("root", 0, 8 * MIB)
             assert sum(sizes) < 12 * MIB
             assert len(sizes) < 8 * MIB // FRAME_BYTES

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Hashable
 from typing import Final, Generic, TypeVar
 
 from plasmacloud.backup.chunks.codec import FRAME_BYTES
-from plasmacloud.backup.chunks.manifest import Chunk, Page
+from plasmacloud.backup.chunks.manifest import Page
 from plasmacloud.backup.chunks.reader import ChunkDamaged, ChunkReader, ChunkUnreadable
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.tasks import cancel_all, retrieve_exception
@@ -17,8 +17,8 @@ from plasmacloud.vmc.storage.shared.block_set import pieces
 T = TypeVar("T")
 
 _READ_S: Final = 120.0
-_SEQUENTIAL_FRAMES: Final = 4
-"""After so many consecutive frames, the rest of their chunk is fetched in one request."""
+_SEQUENTIAL_FRAMES: Final = 8
+"""After so many consecutive frames, their chunk is fetched whole, and so are the next ones while the read continues."""
 
 
 class _Cache(Generic[T]):
@@ -84,10 +84,7 @@ class BackupDisks:
             for offset, length, index, position in page.extents[first:last]:
                 begin, stop = max(offset, low), min(offset + length, low + count)
                 for at, size in pieces([(position + begin - offset, stop - begin)], FRAME_BYTES):
-                    frame, target = (
-                        await self._frame(page.chunks[index], at // FRAME_BYTES),
-                        at - position + offset - start,
-                    )
+                    frame, target = await self._frame(page, index, at // FRAME_BYTES), at - position + offset - start
                     if len(part := frame[at % FRAME_BYTES : at % FRAME_BYTES + size]) != size:
                         raise StorageError(f"the chunk {page.chunks[index].name} is shorter than its extents")
                     data[target : target + size] = part
@@ -106,9 +103,11 @@ class BackupDisks:
 
         return await self._pages.get(region.page.name, fetch)
 
-    async def _frame(self, chunk: Chunk, number: int) -> bytes:
-        at, before = number * FRAME_BYTES, range(number - _SEQUENTIAL_FRAMES, number)
+    async def _frame(self, page: Page, index: int, number: int) -> bytes:
+        chunk, at, before = page.chunks[index], number * FRAME_BYTES, range(number - _SEQUENTIAL_FRAMES, number)
         is_sequential = all((chunk.name, each) in self._frames.tasks for each in before)
+        if index and number == 1 and (chunk.name, 0) in self._frames.tasks:
+            is_sequential = bool((previous := page.chunks[index - 1]).frames) and previous.name in self._chunks.tasks
         is_whole = is_sequential or not chunk.frames or chunk.name in self._chunks.tasks
         if is_whole and (whole := await self._chunks.get(chunk.name, lambda: self._reader.try_chunk(chunk))):
             return whole[at : at + FRAME_BYTES]
