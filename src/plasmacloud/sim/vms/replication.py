@@ -128,6 +128,7 @@ class Server(_State, frozen=True):
     record: bytes = b""  # stored on disk: the record that has this replica's history
     suspect: bool = False  # this field and the next are stored on disk
     unverified: bool = False
+    verified_by: frozenset[str] | None = None  # once it has derived checksums: the peers that have been resynced since
     incarnation: int = 0
     task: int = 0
     done: frozenset[int] = NOTHING  # the tasks that this process has finished as the primary
@@ -279,6 +280,8 @@ def _mirror_acts(world: World, number: int, mirror: Mirror) -> Iterator[tuple[st
             intact=True,
             suspect=False,
         )
+        if (compared := world.servers[number].verified_by) is not None:
+            copied = with_server(copied, number, verified_by=compared | {NAMES[mirror.peer]})
         yield f"{name} is complete", _with_mirror(copied, number, mirror._replace(state=MirrorState.READY, strict=True))
     will_connect = mirror.state is MirrorState.CONNECTING and _reaches(world, number, mirror.peer)
     will_open = peer.epoch < mirror.epoch and not (mirror.strict and peer.unverified)
@@ -338,6 +341,7 @@ def _decided(
             partial=server.exists and not server.usable,
         ),
         ailing=server.ailing,
+        verified_by=server.verified_by,
         shared=server.shared,
         term=server.term,
         mirrors={NAMES[each.peer]: MirrorView(each.epoch, each.state) for each in server.mirrors},
@@ -404,7 +408,7 @@ def apply_step(world: World, number: int, step: Step) -> Iterator[tuple[str, Wor
             yield name, with_server(world, number, shared=shared)
         case DeriveChecksums():
             refused = f"{name}, although another replica is in sync" * bool(world.store.copies.synced)
-            yield name, with_server(world, number, unverified=False)._replace(refused=refused)
+            yield name, with_server(world, number, unverified=False, verified_by=frozenset())._replace(refused=refused)
         case CloseIncoming(epochs):
             yield name, with_server(world, number, incoming=server.incoming - epochs, staged=False)
         case SaveHistory(record):
