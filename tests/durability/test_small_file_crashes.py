@@ -52,7 +52,7 @@ def install_unit(root):
 def begin_restore(root):
     results = {
         "open_for_reading": SimpleNamespace(backups=AsyncMock(return_value=[])),
-        "choose": SimpleNamespace(name="backup", identity="store"),
+        "choose": SimpleNamespace(name="backup", identity="store", warning=""),
         "read_owner": "cluster",
         "restore": None,
     }
