@@ -48,7 +48,9 @@ def test_a_live_restore_is_reported_as_done_once_the_pool_has_its_data(
     page, key = admin_page, str(tmp_path / "backup.key")
     cluster.plasma.ok("backup", "key", key)
     cluster.plasma.ok("backup", "destination", "create", "default", str(tmp_path / "nas"), "--key-file", key)
-    cluster.wait_until(lambda: '""' in cluster.plasma.ok("kv", "get", "--prefix", DESTINATIONS), "a machine reads it")
+    cluster.wait_until(
+        lambda: '""' in cluster.plasma("kv", "get", "--prefix", DESTINATIONS).stdout, "a machine reads it"
+    )
     cluster.plasma.ok("vm", "create", "ticker", "saved")
     cluster.admin.ok("vm", "backup", "create", "saved")
     page.goto(f"{cluster.url}/vms/saved/backups")
@@ -75,12 +77,14 @@ def test_a_lost_machine_stays_listed_and_its_failover_outlives_the_vm(cluster: U
     send(signal.SIGSTOP, processes_of(pid_namespace(cluster.up.machine_pid(host))))
     try:
         expect(page.locator("#servers tr").filter(has_text="offline")).to_contain_text(host)
-        assert [it["host"] for it in cluster.plasma.json("pool", "list")[0]["offline_servers"]] == [host]
+        assert [it["host"] for it in cluster.plasma.json("pool", "list")["pools"][0]["offline_servers"]] == [host]
         page.goto(f"{cluster.url}/incidents")
         incident = page.locator("#incidents tr").filter(has_text=f"{host} died")
         expect(incident).to_contain_text("1 of 1")
         before = incident.inner_text()
-        cluster.wait_until(lambda: '"back"' in cluster.plasma.ok("kv", "get", "--prefix", INCIDENTS), "it is stored")
+        cluster.wait_until(
+            lambda: '"back"' in cluster.plasma("kv", "get", "--prefix", INCIDENTS).stdout, "it is stored"
+        )
         cluster.plasma.ok("vm", "delete", "--force", "--yes", "victim")
         page.reload()
         assert incident.inner_text() == before
