@@ -4,7 +4,7 @@ import asyncio
 import itertools
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import msgspec
 from hypothesis import example, given, settings
@@ -68,7 +68,8 @@ def test_iam_records_with_nested_names_are_read_and_deleted_independently(names,
     for name in names:
         apply(plans.add_user, name, hashed="", machine=True, now_s=1.0)
         apply(plans.put_group, name, (name,))
-        apply(plans.put_project, name, "")
+        with patch.object(plans, "check_project", str):  # Projects of earlier releases have such names.
+            apply(plans.put_project, name, "")
     for project, kind, name in itertools.product(names, ("", GROUP), names):
         apply(plans.bind, project, kind + name, Role.VIEWER)
     deleted = data.draw(st.sampled_from(names))
