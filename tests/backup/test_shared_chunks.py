@@ -67,7 +67,9 @@ def stored_bytes(folder):
 
 
 @asynchronous
-async def test_ten_vms_that_are_backed_up_at_once_store_their_image_once(tmp_path):
+async def test_ten_vms_that_are_backed_up_at_once_store_their_image_once(tmp_path, monkeypatch):
+    # The order in which they finish decides who lends to whom, and a long chain of lenders would exceed the limit.
+    monkeypatch.setattr("plasmacloud.backup.templates._MOST_LENDERS", 10)
     client, names = MemoryClient(), [f"v{number}@shop" for number in range(10)]
     client.store.are_watches_stalled = False
     family = [Vm(client, FolderDestination(tmp_path), name, *(it for it in names if it != name)) for name in names]
