@@ -46,7 +46,7 @@ class FaultCase(NamedTuple):
 
 _MACHINE: Final = "{machine}"
 _EITHER: Final = "{machine}|{vm}"
-_LOST: Final = (_MACHINE, "lost|died|unreachable|cannot reach|probation")
+_LOST: Final = (_MACHINE, "lost|died|unreachable|cannot reach|does not answer: it is off|probation")
 _EVACUATED: Final = (expect.warns, expect.is_evacuated, expect.is_avoided)
 _PROBATION: Final = (expect.is_a_member, expect.is_on_probation, expect.is_avoided)
 _SYSTEM_DISK: Final = (_MACHINE, "system disk")
