@@ -49,13 +49,13 @@ def show(settings: CloudSettings, name: str) -> None:
 
     \b
     MOVES, newest first (the step columns may be hidden in terminals narrower than 120 columns)
-      PROOF  the evidence that no older instance could write when this one started
-      PLACE  time from detecting the cause to committing the new generation
-      FENCE  time until the pool had fenced all older generations from the disk
-      START  time until the host had started QEMU
-      BOOT   time until the guest's first instruction
-      STILL  downtime of a live migration; PLACE is then the memory copy
-      WHOLE  total time from the cause to the running guest
+      PROOF     the evidence that no older instance could write when this one started
+      PLACE     time from detecting the cause to committing the new generation
+      FENCE     time until the pool had fenced all older generations from the disk
+      START     time until the host had started QEMU
+      BOOT      time until the guest's first instruction
+      DOWNTIME  the pause of a live migration; PLACE is then the memory copy
+      TOTAL     time from the cause to the running guest
     """
     protections, moves, copies = settings.run(lambda cloud: _read(cloud, name))
     vm = protections.inventory.vms[name]
