@@ -124,7 +124,7 @@ KINDS = [  # Each may use the earlier ones.
         *("vm", "web", "ticker web --stopped --no-wait", "ticker web --cpus 8 --no-wait"),
         "--cpus 2|3 --memory 1GiB|2GiB --priority 1|2 --spread a|b --screen|--no-screen --replicas 1|2 --tag a|b "
         "--disk-iops 100|200 --disk-mibps 10|20 --freeze-timeout 2s|3s --watchdog|--no-watchdog --notes a|b "
-        "--stop-timeout 1m|2m --no-balance|--balance "
+        "--cpu-limit 0.5|2 --net-limit 10Mbit|1Gbit --stop-timeout 1m|2m --no-balance|--balance "
         "--deletion-protection|--no-deletion-protection",
         others=".*",  # One table declares the settings of VMs, and one function applies them all.
         routes="POST /v1/vms, PATCH /v1/vms/{name}",

@@ -16,6 +16,7 @@ SCENE = seen_by(STORY, "root")
 IN_SHOP = msgspec.structs.replace(SCENE, project="shop")
 BY_NAME = {"project": "shop", "mtu": "1400", "id": "migrate/web@shop", "sha256": "0" * 64, "subnet": "10.9.0.0/24"}
 BY_KIND = {Kind.NUMBER: "2", Kind.BYTES: "3GiB", Kind.MEBIBYTES: "3GiB", Kind.SECONDS: "1h", Kind.CHECKBOX: YES}
+BY_KIND |= {Kind.DECIMAL: "0.5", Kind.MEGABITS: "1Gbit"}
 EACH_FORM = pytest.mark.parametrize("form", FORMS.values(), ids=list(FORMS))
 
 

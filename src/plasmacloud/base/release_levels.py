@@ -29,6 +29,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "ciphertext-backups": 8,
     "unencrypted-destinations": 8,
     "shared-chunks": 8,
+    "vm-limits": 8,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

@@ -5,6 +5,7 @@ A bare number is refused.
 """
 
 import re
+from fractions import Fraction
 
 from plasmacloud.base.errors import ConfigError
 
@@ -25,6 +26,7 @@ _SIZE_UNITS: dict[str, int] = {
 }
 """Units in lower case. A single letter is binary, as in QEMU, virsh and Docker."""
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)(us|ms|s|m|h|d|w|y)")
+_BIT_RATE = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,12})?) ?([MmGg])(?:bit(?:/s)?|bps)")
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([A-Za-z]+)")
 
 
@@ -86,6 +88,18 @@ def parse_size(text: str) -> int:
     if match is None or match[2].lower() not in _SIZE_UNITS:
         raise ConfigError(f"{text!r} is not a size", hint="write a number with a unit, such as 512M, 4GiB or 1.5TB")
     return round(float(match[1]) * _SIZE_UNITS[match[2].lower()])
+
+
+def parse_bit_rate(text: str) -> int:
+    """Parse a rate such as ``100Mbit`` or ``2.5Gbit/s`` into whole Mbit/s. Raises `ConfigError`."""
+    if text == "0":
+        return 0
+    if (match := _BIT_RATE.fullmatch(text.strip())) is None:
+        raise ConfigError(f"{text!r} is not a rate in bits per second", hint="write it like 100Mbit or 2.5Gbit")
+    rate_mbit = Fraction(match[1]) * (1000 if match[2] in "Gg" else 1)
+    if rate_mbit.denominator != 1:
+        raise ConfigError(f"{text!r} is not a whole number of Mbit/s")
+    return int(rate_mbit)
 
 
 def format_size(size_bytes: int) -> str:

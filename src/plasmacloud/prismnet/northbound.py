@@ -8,7 +8,7 @@ from ipaddress import IPv6Address, ip_address
 from typing import Any, Final
 
 from plasmacloud.base.zones import spread_over_zones
-from plasmacloud.common.network_model.nics import derived_mac
+from plasmacloud.common.network_model.nics import burst_bytes, derived_mac
 from plasmacloud.common.network_model.rules import LINK_LOCAL
 from plasmacloud.common.network_model.state import Member, NetworkState
 from plasmacloud.common.network_model.topology import ETHERNET_MTU, LoadBalancer, Network, Router
@@ -26,6 +26,7 @@ _MOST_GATEWAYS: Final = 5
 _ROUTER_OPTIONS: Final = {"mac_binding_age_threshold": "300"}
 """Routers forget MAC addresses. OVN 23.03 also forgets those in use, and drops some packets while it asks again."""
 _NO_HOST: Final = "-"
+_METER_BURSTS: Final = 10
 _ADVERTISEMENTS: Final = {"address_mode": "dhcpv6_stateful", "send_periodic": "true", "max_interval": "60"}
 _HEALTH_CHECK: Final = {"interval": "1", "timeout": "1", "success_count": "1", "failure_count": "2"}
 
@@ -129,6 +130,7 @@ class _Builder:
         for called, member in members.items():
             if not member.is_shared:
                 self._guest_port(called, member)
+                self._limit(member)
             elif member.claimants:
                 self._virtual_port(called, member)
             records |= _names(called, self._project, *filter(None, (member.address, member.address6)))
@@ -145,6 +147,14 @@ class _Builder:
             options={"requested-chassis": ",".join(member.hosts) or _NO_HOST, "hostname": f'"{short_name(name)}"'},
             external_ids={"neutron:port_name": name},  # the one alias that ovn-nbctl and ovn-trace show
         )
+
+    def _limit(self, member: Member) -> None:
+        """Add the meters of a VM's network limit. They drop what exceeds it, so TCP needs a larger burst."""
+        bandwidth = {"rate": member.limit_mbit * 1000, "burst": _METER_BURSTS * burst_bytes(member.limit_mbit) // 125}
+        for direction, port in (("from-lport", "inport"), ("to-lport", "outport")) if member.limit_mbit else ():
+            match = f'{port} == "{member.interface}"'
+            rule = self._add("QoS", match, direction=direction, priority=100, match=match, bandwidth=bandwidth)
+            self._switch(member.network)["qos_rules"].append(rule)
 
     def _virtual_port(self, name: str, shared: Member) -> None:
         """Add a shared address. OVN binds it to the claimant that last announced it by ARP."""

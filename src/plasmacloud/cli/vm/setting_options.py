@@ -86,9 +86,11 @@ def _option(setting: DeclaredSetting, new_vm: bool, overrides: Mapping[str, Any]
     attributes: dict[str, Any] = {"metavar": setting.about.metavar}
     if setting.kind is bool:
         flag, attributes["default"] = f"{flag}/--no-{setting.key}", None
-    elif unit is not None:
+    elif unit is not None and unit is not Unit.MEGABITS:
         attributes |= {"metavar": "TIME"} if unit is Unit.SECONDS else {"metavar": "SIZE", "type": Size()}
-    elif setting.kind is int:
+    elif setting.kind is float:
+        attributes["type"] = click.FloatRange(*setting.bounds)
+    elif setting.kind is int and unit is None:
         attributes["type"] = click.IntRange(*setting.bounds)
     elif setting.choices:
         attributes["type"] = click.Choice(setting.choices, case_sensitive=False)
@@ -121,7 +123,7 @@ def _convert(setting: DeclaredSetting, value: Any) -> Any:
             is_decimal, value = value % (1 << 20), setting.parse(f"{value}B", setting.flag)
             if is_decimal:
                 errors.say(f"{setting.flag} is {value}MiB; GB and MB are decimal units, unlike GiB and MiB")
-        elif setting.unit is Unit.SECONDS:
+        elif setting.unit in (Unit.SECONDS, Unit.MEGABITS):
             value = setting.parse(value, setting.flag)
     except ConfigError as error:
         raise click.UsageError(f"{error}: {error.hint}" if error.hint else str(error)) from error

@@ -1,21 +1,25 @@
 """The thread that finds this machine's stalled TCP connections, probes their peers, and resets what `stalls` selects.
 
 It works through sock_diag(7), as ``ss --kill`` does, so it covers every role and QEMU, and needs neither the store nor
-the other machine's help. Only sockets of this process's cgroup count, which is that of the systemd unit. While no TCP
-timer expires, it only reads a counter. During an outage, it sends one probe per tick to each peer that is waited for.
+the other machine's help. Only sockets of this process's cgroup, which is that of the systemd unit, and of the guests'
+cgroups count. While no TCP timer expires, it only reads a counter. During an outage, it sends one probe per tick to
+each peer that is waited for.
 """
 
 import collections
 import contextlib
 import errno
+import functools
 import os
 import socket
 import struct
+import sys
 import threading
 from collections.abc import Iterator, Mapping
 from typing import Final
 
 from plasmacloud.base import netlink
+from plasmacloud.base.control_groups import guest_group_ids
 from plasmacloud.base.logging import get_logger
 from plasmacloud.cluster.links.stalls import TICK_S, Outages, Path, Stall, service_port
 
@@ -111,12 +115,16 @@ def _own_cgroup() -> bytes | None:
 
 
 def _stalls(cgroup: bytes | None) -> Iterator[Stall]:
+    guest_groups = functools.cache(guest_group_ids)
     for family, size in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
         for message in _dump(family, _ESTABLISHED):
             timer, unanswered, identity, wait_ms, uid = _MESSAGE.unpack_from(message)
-            if timer in _LEAST_UNANSWERED and unanswered >= _LEAST_UNANSWERED[timer] and _cgroup(message) == cgroup:
+            if timer in _LEAST_UNANSWERED and unanswered >= _LEAST_UNANSWERED[timer]:
+                is_guest = (owner := _cgroup(message)) != cgroup
+                if is_guest and int.from_bytes(owner or b"", sys.byteorder) not in guest_groups():
+                    continue
                 local_port, remote_port, *addresses = _SOCKET_ID.unpack_from(identity)
-                if port := service_port(local_port, remote_port, is_qemu=uid != os.geteuid()):
+                if port := service_port(local_port, remote_port, is_qemu=is_guest or uid != os.geteuid()):
                     path = Path(*(socket.inet_ntop(family, each[:size]).removeprefix("::ffff:") for each in addresses))
                     yield Stall(path, port, wait_ms / 1000, _REQUEST.pack(family, socket.IPPROTO_TCP, 0, identity))
 

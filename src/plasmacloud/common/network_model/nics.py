@@ -59,6 +59,11 @@ def vm_interface(vm_uuid: str) -> str:
     return VM_INTERFACE_PREFIX + vm_uuid[:8]
 
 
+def burst_bytes(limit_mbit: int) -> int:
+    """Return how much a NIC with this limit may transfer at once: 20 ms of traffic, or one unsegmented frame."""
+    return max(limit_mbit * 2500, 80 << 10)
+
+
 def port_interface(name: str) -> str:
     """Return the name of a port's host interface, within Linux's limit of 15 characters."""
     return f"{INTERFACE_PREFIX}p{hashlib.sha256(name.encode()).hexdigest()[:8]}"

@@ -140,6 +140,7 @@ class VmDevices(msgspec.Struct, frozen=True):
     """The part of a VM's devices that networks need."""
 
     nics: tuple[FurtherNic, ...] = ()
+    net_limit_mbit: int = 0
 
 
 class VmSummary(msgspec.Struct, frozen=True):

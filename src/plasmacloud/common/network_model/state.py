@@ -39,6 +39,7 @@ class Member(NamedTuple):
     moved: bool = False
     address6: str = ""
     claimants: tuple[str, ...] = ()
+    limit_mbit: int = 0
 
     @property
     def is_shared(self) -> bool:
@@ -205,7 +206,8 @@ class NetworkState:
                 hosts = tuple(filter(None, (vm.host, vm.next_host if moves else "")))
                 mac, interface = nics.mac_address(vm.uuid), nics.vm_interface(vm.uuid)
                 moved = 0 < vm.generation <= vm.next_generation
-                found[name] = Member(card.network, card.address, mac, interface, hosts, moved)
+                limit = self.vms.get(name, vm).devices.net_limit_mbit
+                found[name] = Member(card.network, card.address, mac, interface, hosts, moved, limit_mbit=limit)
         return found
 
     @cached_property

@@ -21,6 +21,7 @@ from pathlib import Path
 
 import msgspec
 
+from plasmacloud.base.control_groups import remove_unused_groups
 from plasmacloud.base.errors import ConfigError, reported_as
 from plasmacloud.base.process import ProcessError
 from plasmacloud.base.process_info import (
@@ -151,6 +152,10 @@ class Machines(NamespaceNetwork):
         if problem is not None:
             raise ConfigError(f"cannot simulate machines with namespaces: {problem}")
         super().open()
+
+    def close(self) -> None:
+        super().close()
+        remove_unused_groups()  # A host that is killed leaves those of its guests.
 
     def pid(self, host: str) -> int:
         """Return the outside PID of the host's first process. Sending it SIGKILL powers off the host."""

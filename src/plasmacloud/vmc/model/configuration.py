@@ -218,6 +218,11 @@ def _check_whole(spec: VmSpec) -> None:
             raise ConfigError(f"a VLAN tag must be from 1 to {stored.MAX_VLAN}")
         if nic.vlan and not bridge_of(nic.network):
             raise ConfigError(f"{nic.name}: a VLAN tag needs a bridge", hint="use a network such as bridge:br0")
+        if devices.net_limit_mbit and nic.network == "user":
+            raise ConfigError(
+                f"{nic.name}: a NIC on the network user cannot have a network limit",
+                hint="use a VM network or a bridge, or lift the limit with --net-limit 0",
+            )
         if nic.mac and is_on_ovn(nic.network):
             raise ConfigError(f"{nic.name}: a NIC on an OVN network cannot have a fixed MAC address")
     if len({nic.mac_address(spec.uuid) for nic in nics}) < len(nics):

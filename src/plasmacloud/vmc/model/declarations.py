@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.units import parse_duration, parse_size
+from plasmacloud.base.units import parse_bit_rate, parse_duration, parse_size
 from plasmacloud.base.validation import InvalidValue, convert
 
 _MIB: Final = 1 << 20
@@ -22,11 +22,14 @@ class Unit(Enum):
     BYTES = "_bytes"
     MEBIBYTES = "_mib"
     SECONDS = "_s"
+    MEGABITS = "_mbit"  # per second
 
     def parse(self, text: str, key: str) -> Any:
         """Convert text to a number, rounding up to whole MiB if that is the unit. Raises `ConfigError`."""
         if self is Unit.SECONDS:
             return 0.0 if text == "0" else parse_duration(text)
+        if self is Unit.MEGABITS:
+            return parse_bit_rate(text)
         if self is Unit.BYTES and not text:
             return 0
         size_bytes = parse_size(text)
@@ -43,6 +46,8 @@ class Unit(Enum):
                 if value and not value % seconds:
                     return f"{value / seconds:.0f}{unit}"
             return f"{value:f}".rstrip("0").rstrip(".") + "s"
+        if self is Unit.MEGABITS:
+            return f"{value:.0f}Mbit" if value % 1000 else f"{value / 1000:.0f}Gbit" if value else "0"
         size_bytes = int(value) * (_MIB if self is Unit.MEBIBYTES else 1)
         for unit in ("TiB", "GiB", "MiB", "GB", "MB", "B") if size_bytes else ():
             count, rest = divmod(size_bytes, parse_size(f"1{unit}"))

@@ -118,6 +118,8 @@ class Devices(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     nic_names: tuple[str, ...] = ()  # by slot: what a Linux guest calls the NIC; see `nic_names`
     disk_iops: int = 0  # the limit on each disk's requests per second; 0: none
     disk_mibps: int = 0  # the limit on each disk's MiB per second; 0: none
+    cpu_limit: float = 0.0  # the limit on all vCPUs together, in cores; 0: none
+    net_limit_mbit: int = 0  # the limit on each direction of each NIC, in Mbit/s; 0: none
     max_cpus: int = 0  # this and the next are the size to which a running guest can grow; see `board`
     max_memory_mib: int = 0
     host_devices: tuple[str, ...] = ()  # the name of each device that is passed through; see `host_devices`
@@ -148,6 +150,8 @@ class Devices(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             "a NIC name": bool(self.nic_names),
             "an SMBIOS UUID": bool(self.smbios_uuid),
             "a disk limit": bool(self.disk_iops or self.disk_mibps),
+            "a CPU limit": bool(self.cpu_limit),
+            "a network limit": bool(self.net_limit_mbit),
         }
         versions = ((FIRST_RESIZABLE, resizable), (FIRST_FOR_SERVERS, for_servers))
         return [(name, first) for first, in_use in versions for name in in_use if in_use[name] and hardware < first]
@@ -227,6 +231,7 @@ def hot_plugged(running: Devices, wanted: Devices, exported: Collection[str], ha
     drivers = wanted.driver_cdrom if wanted.driver_cdrom in exported and running.guest_type == "windows" else ""
     if hardware >= FIRST_FOR_SERVERS:
         running = msgspec.structs.replace(running, disk_iops=wanted.disk_iops, disk_mibps=wanted.disk_mibps)
+        running = msgspec.structs.replace(running, cpu_limit=wanted.cpu_limit, net_limit_mbit=wanted.net_limit_mbit)
     running = msgspec.structs.replace(running, disconnected_nics=wanted.disconnected_nics)
     return msgspec.structs.replace(running, disks=in_order(disks), cdrom=cdrom, driver_cdrom=drivers, nics=nics)
 

@@ -14,6 +14,8 @@ def describe_value(name: str, value: Any) -> str:
     setting = SETTINGS[name]
     if isinstance(value, bool):
         return "yes" if value else "no"
+    if isinstance(value, float) and not setting.unit:
+        return f"{value:g}"
     if isinstance(value, dict):
         value = tuple(f"{key} ({_describe_device(each)})" for key, each in value.items())
     if isinstance(value, tuple):

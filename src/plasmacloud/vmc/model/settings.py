@@ -36,6 +36,7 @@ Vlan = Annotated[int, Meta(ge=0, le=MAX_VLAN, description="0: untagged.")]
 
 _MAX_NOTES_CHARS: Final = 8192
 _MAX_TAGS: Final = 32
+_MIN_CPU_LIMIT: Final = 0.1
 _TAG: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:=/+-]{0,62}")
 
 
@@ -65,6 +66,12 @@ def _check_notes(text: str) -> str:
     if re.search(r"[\x00-\x08\x0b-\x1f\x7f\ud800-\udfff]", text):
         raise ConfigError("notes must be UTF-8 text without control characters")
     return text
+
+
+def _check_cpu_limit(cores: float) -> float:
+    if 0 < cores < _MIN_CPU_LIMIT:
+        raise ConfigError(f"a CPU limit must be at least {_MIN_CPU_LIMIT} cores", hint="0 means no limit")
+    return round(cores, 2)
 
 
 class WantedDisk(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -219,6 +226,16 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             comma_separated=True,
         ),
     ] = None
+    net_limit_mbit: Annotated[
+        Annotated[int, Meta(ge=0, le=400_000, description="In Mbit/s. 0: no limit.")] | None,
+        Setting(
+            "Network limit",
+            "The bandwidth of each NIC in each direction, such as 100Mbit or 1Gbit. 0 means no limit.",
+            Group.NETWORK,
+            metavar="RATE",
+            see="../vms/manage.md#limit-cpu-and-network",
+        ),
+    ] = None
     nic_names: Annotated[
         tuple[str, ...] | None,
         Setting(
@@ -341,6 +358,17 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             restart=True,
             check=parse_smbios_uuid,
             metavar="UUID",
+        ),
+    ] = None
+    cpu_limit: Annotated[
+        Annotated[float, Meta(ge=0, le=1024, description="In cores. 0: no limit.")] | None,
+        Setting(
+            "CPU limit (cores)",
+            "The most CPU time that all vCPUs use together, in cores, such as 0.5 or 2. 0 means no limit.",
+            Group.HARDWARE,
+            check=_check_cpu_limit,
+            metavar="CORES",
+            see="../vms/manage.md#limit-cpu-and-network",
         ),
     ] = None
     max_cpus: Annotated[

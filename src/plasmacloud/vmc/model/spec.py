@@ -71,6 +71,8 @@ def default_text(setting: DeclaredSetting) -> str:
         return setting.about.default_text
     if setting.unit is not None:
         return setting.unit.to_text(value)
+    if isinstance(value, float):
+        return f"{value:g}"
     if isinstance(value, int):
         return str(value).lower()
     return (",".join(value) if isinstance(value, tuple) else value) or "none"

@@ -131,7 +131,7 @@ def add_vlan_tap(tap: str, bridge: str, vlan: int, *, multiqueue: bool = False) 
 
 def default_vlan(bridge: str, vlan: int) -> int:
     """Return the VLAN that the bridge gives to new ports, or 0. Raises `ConfigError` if it cannot provide ``vlan``."""
-    (link,) = json.loads(_iproute("ip", "-json", "-details", "link", "show", "dev", bridge))
+    (link,) = json.loads(iproute("ip", "-json", "-details", "link", "show", "dev", bridge))
     settings = link["linkinfo"]["info_data"]
     if not settings.get("vlan_filtering"):  # The bridge would accept the settings below, and ignore them.
         raise ConfigError(
@@ -143,14 +143,15 @@ def default_vlan(bridge: str, vlan: int) -> int:
 def set_access_vlan(tap: str, vlan: int, default: int) -> None:
     """Move a new port from its bridge's `default_vlan` to ``vlan``. Raises `ConfigError`."""
     if default:
-        _iproute("bridge", "vlan", "del", "dev", tap, "vid", str(default))
-    _iproute("bridge", "vlan", "add", "dev", tap, "vid", str(vlan), "pvid", "untagged")
+        iproute("bridge", "vlan", "del", "dev", tap, "vid", str(default))
+    iproute("bridge", "vlan", "add", "dev", tap, "vid", str(vlan), "pvid", "untagged")
 
 
-def _iproute(program: str, *arguments: str) -> str:
+def iproute(program: str, *arguments: str) -> str:
+    """Run a program of iproute2, and return its output. Raises `ConfigError`."""
     path = shutil.which(program, path=search_path())
     if path is None:
-        raise ConfigError(f"VLANs need the program {program}; install the package iproute2")
+        raise ConfigError(f"the program {program} is missing; install the package iproute2")
     with reported_as(ConfigError, f"cannot run {program}", OSError, subprocess.SubprocessError):
         done = subprocess.run([path, *arguments], capture_output=True, text=True, timeout=_IPROUTE_S, check=False)
     if done.returncode:

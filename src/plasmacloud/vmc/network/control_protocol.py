@@ -37,6 +37,7 @@ class SwitchSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     guests: tuple[NicLink, ...] = ()
     hosts: dict[str, PeerSwitch] = {}
+    limits_mbit: dict[str, int] = {}  # by `NicLink.path`
 
 
 class Answer(msgspec.Struct, frozen=True):
@@ -44,6 +45,7 @@ class Answer(msgspec.Struct, frozen=True):
 
     port: int
     connected: tuple[str, ...] = ()
+    applies_limits: bool = False  # The switch of release 0.7.0, which outlives an upgrade, ignores them.
 
 
 class SwitchConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -69,6 +69,8 @@ class Switch:
     def apply(self, spec: SwitchSpec) -> None:
         """Apply a configuration: update the guest ports, and open or close tunnels."""
         self._connect_guests(frozenset(spec.guests))
+        for link, port in self._guests.items():
+            port.limit(spec.limits_mbit.get(link.path, 0))
         self._hosts = {host: switch for host, switch in spec.hosts.items() if host != self._host}
         for host, tunnel in tuple(self._tunnels.items()):
             if host not in self._hosts:

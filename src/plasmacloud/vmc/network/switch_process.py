@@ -55,7 +55,7 @@ async def _serve(config: SwitchConfig, keeper: int, orders: socket.socket) -> No
         try:
             async for line in reader:
                 switch.apply(msgspec.json.decode(line, type=SwitchSpec))
-                writer.write(msgspec.json.encode(Answer(port, switch.connected)) + b"\n")
+                writer.write(msgspec.json.encode(Answer(port, switch.connected, applies_limits=True)) + b"\n")
         except (OSError, ValueError) as error:
             log.warning("cannot read the agent's request", problem=str(error))
         finally:

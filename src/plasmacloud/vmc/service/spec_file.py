@@ -190,6 +190,9 @@ def _from_text(value: Any, annotation: Any) -> Any:
         for base in (10, 0):  # A leading zero does not select base 8, but 0x selects base 16.
             with contextlib.suppress(ValueError):
                 return int(value, base)
+    if isinstance(value, str) and kind is float:
+        with contextlib.suppress(ValueError):
+            return float(value)
     return value
 
 

@@ -1,5 +1,6 @@
 """What commands report while a guest has released a disk that QEMU has not closed yet."""
 
+import asyncio
 import contextlib
 from types import SimpleNamespace
 from unittest import mock
@@ -7,9 +8,11 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
+from plasmacloud.base import control_groups
 from plasmacloud.vmc.host.agent import hot_plug
 from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices, stem_of
 from plasmacloud.vmc.host.data_dir import DataDir
+from plasmacloud.vmc.host.guest_groups import GuestGroups
 from plasmacloud.vmc.host.passthrough.assignment import HostDevices
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.host.qemu import nbd_connection
@@ -20,7 +23,7 @@ from plasmacloud.vmc.model.hardware import NEWEST
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import Owner, Phase, Report, RunState, VmSpec, Volume
 from plasmacloud.vmc.model.storage_records import Export
-from plasmacloud.vmc.service.convergence import has_devices
+from plasmacloud.vmc.service.convergence import NotConverging, has_devices
 from plasmacloud.vmc.service.vm_devices import list_disks
 from plasmacloud.vmc.storage.shared.ceph.close_guard import ImageBusy
 from support.virtual_time import in_virtual_time
@@ -85,7 +88,7 @@ async def reconcile(directory, qemu, spec, boots_with=None, **situation):
     data_dir = DataDir(directory)
     data_dir.worker = SimpleNamespace(call=lambda work: work())
     plugged, connectors = PluggedDevices(data_dir, int), SimpleNamespace(open=mock.AsyncMock(return_value=qemu))
-    agent = hot_plug.HotPlug(directory, str, connectors, plugged, HostDevices())
+    agent = hot_plug.HotPlug(directory, str, connectors, plugged, HostDevices(), GuestGroups("tcg"))
     if boots_with:
         plugged.record(stem_of(GUEST), boots_with)
     for _ in range(4):
@@ -114,6 +117,18 @@ async def test_no_command_succeeds_until_a_released_disk_is_closed(tmp_path, qem
     qemu.is_busy = False
     assert outcome(await reconcile(tmp_path, qemu, spec)) == (True, f"{state}ed")
     assert bool(qemu.devices) == bool(qemu.nodes) == (spec is ATTACHED)
+
+
+def test_a_limit_that_the_host_cannot_apply_is_reported_as_not_in_effect(tmp_path, qemu, monkeypatch):
+    monkeypatch.setattr(control_groups, "MOUNT", tmp_path / "missing")
+    spec = replace(DETACHED, devices=Devices(cpu_limit=0.5, net_limit_mbit=10))
+    qemu.devices.add("nic0")  # It is on the network user until the guest restarts.
+    vm = asyncio.run(reconcile(tmp_path, qemu, spec, Plugged(devices=spec.devices)))
+    assert vm.running_devices == Devices()
+    with pytest.raises(NotConverging, match=r"network limit is not in effect.*CPU limit is not in effect"):
+        has_devices(vm, spec)
+    lifted = asyncio.run(reconcile(tmp_path, qemu, DETACHED))
+    assert lifted.report.plugged.problem == ""
 
 
 @in_virtual_time

@@ -3,6 +3,7 @@
 Nothing here decides whether a request is valid or permitted. The browser sends it to the public API, which does.
 """
 
+import re
 import shlex
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -13,7 +14,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.units import parse_duration, parse_size
+from plasmacloud.base.units import parse_bit_rate, parse_duration, parse_size
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.identity.projects import project_of, qualify
 from plasmacloud.identity.records import EVERYWHERE
@@ -33,9 +34,11 @@ class Kind(Enum):
     FIXED = auto()  # given by the button that opens the form
     TEXT = auto()
     NUMBER = auto()
+    DECIMAL = auto()
     BYTES = auto()
     MEBIBYTES = auto()
     SECONDS = auto()
+    MEGABITS = auto()  # per second
     CHOICE = auto()
     CHECKBOX = auto()
     LIST = auto()
@@ -45,7 +48,7 @@ class Kind(Enum):
     FILE = auto()
 
 
-_QUANTITIES: Final = (Kind.NUMBER, Kind.BYTES, Kind.MEBIBYTES, Kind.SECONDS)
+_QUANTITIES: Final = (Kind.NUMBER, Kind.DECIMAL, Kind.BYTES, Kind.MEBIBYTES, Kind.SECONDS, Kind.MEGABITS)
 
 
 class Target(Enum):
@@ -262,6 +265,12 @@ class Entry:
                     return parse_size(value)
                 case Kind.MEBIBYTES:
                     return -(-parse_size(value) >> 20)  # rounded up, as in the CLI
+                case Kind.DECIMAL if not re.fullmatch(r"[0-9]{0,12}\.?[0-9]{1,12}", value):
+                    raise ConfigError(f"{value!r} is not a number", hint="write it like 2 or 0.5")
+                case Kind.DECIMAL:
+                    return float(value)
+                case Kind.MEGABITS:
+                    return parse_bit_rate(value)
                 case Kind.SECONDS:
                     return parse_duration(value)
                 case Kind.CHECKBOX:

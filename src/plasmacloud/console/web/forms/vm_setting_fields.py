@@ -23,7 +23,9 @@ _KINDS: Final[Mapping[object, Kind]] = {
     Unit.BYTES: Kind.BYTES,
     Unit.MEBIBYTES: Kind.MEBIBYTES,
     Unit.SECONDS: Kind.SECONDS,
+    Unit.MEGABITS: Kind.MEGABITS,
     bool: Kind.CHECKBOX,
+    float: Kind.DECIMAL,
     int: Kind.NUMBER,
     str: Kind.TEXT,
     tuple: Kind.LIST,
@@ -104,6 +106,8 @@ def setting_text(setting: DeclaredSetting, value: Any) -> str:
         return setting.unit.to_text(value)
     if isinstance(value, tuple):
         return ("," if setting.about.comma_separated else "\n").join(value)
+    if isinstance(value, float):
+        return f"{value:g}"
     return YES * value if isinstance(value, bool) else str(value)
 
 

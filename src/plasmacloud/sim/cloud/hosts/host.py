@@ -159,7 +159,10 @@ def install(kernel: Kernel, hosts: Sequence[Host]) -> None:
             "has_ovn": _returning(False),
             **dict.fromkeys(("usable_bridges", "plain_bridges", "host_features"), _returning(())),
         },
-        guest_loop: {"GuestSandbox": _returning(SimpleNamespace(own_users=False, guest=lambda _, argv, *__: argv))},
+        guest_loop: {
+            "GuestSandbox": _returning(SimpleNamespace(own_users=False, guest=lambda _, argv, *__: argv)),
+            "GuestGroups": _returning(SimpleNamespace(covers=_nothing, keep_only=_nothing)),
+        },
         migration_source: {"shut_down_sockets": lambda *arguments: here().shut_down_sockets(*arguments)},
         host_checks: {"QemuCheck": _returning(list), "UplinkCheck": _returning(list), "check_kvm": list},
         setup: {"read_links": list},

@@ -18,6 +18,7 @@ from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS
 from plasmacloud.vmc.model.network_names import bridge_of, nics_of, tap_name
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.network.bridges import add_tap, add_vlan_tap, has_kernel_datapath, remove_tap
+from plasmacloud.vmc.network.tap_limits import remove_ifb
 from plasmacloud.vmc.sandbox import open_vhost
 
 _SLOT = re.compile(r"\.nic\d$")
@@ -72,8 +73,17 @@ def remove_nic_tap(vms: Path, vm: str, uuid: str, slot: int) -> None:
     """Remove a NIC's TAP interface if it has one. Raises `OSError` while QEMU has it open."""
     marker = _marker(vms, vm, uuid, slot)
     if marker.exists():
-        remove_tap(marker.read_text())
-        marker.unlink()
+        _remove(marker)
+
+
+def _remove(marker: Path) -> None:
+    tap = marker.read_text()
+    remove_tap(tap)
+    try:
+        remove_ifb(tap)
+    except ConfigError as error:
+        raise OSError(str(error)) from error
+    marker.unlink()
 
 
 def _marker(vms: Path, vm: str, uuid: str, slot: int) -> Path:
@@ -87,5 +97,4 @@ def remove_unused_taps(vms: Path, here: Collection[str], starting: tuple[str, ..
     """
     for file in vms.glob("*.tap"):
         if _SLOT.sub("", file.stem) not in here and not file.name.startswith(starting):
-            remove_tap(file.read_text())
-            file.unlink()
+            _remove(file)

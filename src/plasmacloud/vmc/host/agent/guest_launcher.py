@@ -83,7 +83,7 @@ class GuestLauncher:
             argv += tuple(passthrough_options(located, devices))
             assigned = tuple(each.device for each in located)
             plugged = Plugged(
-                devices=devices,
+                devices=replace(devices, cpu_limit=0.0, net_limit_mbit=0),  # until `hot_plug` has applied them
                 sizes=export.volumes,
                 taps=taps,
                 board=board,

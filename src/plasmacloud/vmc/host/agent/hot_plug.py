@@ -1,4 +1,4 @@
-"""Adds and removes the disks, NICs, CDs and USB devices of running guests, and adds vCPUs and memory.
+"""Adds and removes the disks, NICs, CDs and USB devices of running guests, adds vCPUs and memory, and applies limits.
 
 Each pass compares what QEMU has with what the guest should have, so it is safe to interrupt and repeat. Removing a PCI
 device needs the guest's cooperation, and is requested again until the guest releases it.
@@ -19,6 +19,7 @@ from plasmacloud.vmc.host.agent.bridge_nics import create_nic_tap, remove_nic_ta
 from plasmacloud.vmc.host.agent.disk_connectors import DiskConnectors
 from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices, stem_of
 from plasmacloud.vmc.host.agent.silenced_nics import outside_nics
+from plasmacloud.vmc.host.guest_groups import GuestGroups
 from plasmacloud.vmc.host.passthrough.assignment import HostDevices
 from plasmacloud.vmc.host.passthrough.qemu_devices import attach_usb
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
@@ -45,11 +46,14 @@ from plasmacloud.vmc.model.network_names import bridge_of, tap_name, uses_switch
 from plasmacloud.vmc.model.records import Owner, VmSpec
 from plasmacloud.vmc.model.running_settings import as_started
 from plasmacloud.vmc.model.storage_records import Export
+from plasmacloud.vmc.network.tap_limits import limit_tap, may_be_limited
 from plasmacloud.vmc.storage.shared.ceph.close_guard import ImageBusy
 
 RELEASE_WITHIN_S: Final = 20.0
 """After this time, a device that is still not removed is reported. The attempts continue."""
 _AGAIN_S: Final = 2.0
+_LIMITS_AGAIN_S: Final = 30.0
+"""CPU and network limits are kept outside QEMU, where other programs can remove them."""
 _FINALIZED_S: Final = 0.1
 """QEMU releases a device's block node a moment after the device has gone."""
 
@@ -66,7 +70,7 @@ class _Target(NamedTuple):
 
 
 class _Attempt(msgspec.Struct):
-    """The progress towards one set of devices. ``again_s`` is None once the guest has them."""
+    """The progress towards one set of devices. ``again_s`` is None once nothing remains to be checked."""
 
     stem: str
     target: _Target
@@ -84,7 +88,9 @@ class HotPlug:
         connectors: DiskConnectors,
         plugged: PluggedDevices,
         host_devices: HostDevices,
+        groups: GuestGroups,
     ) -> None:
+        self._groups = groups
         self._host_devices = host_devices
         self._vms = vms
         self._monitor_path = monitor_path
@@ -123,7 +129,7 @@ class HotPlug:
         again_s = attempt.again_s = time.monotonic() + _AGAIN_S
         async with connect(self._monitor_path(guest)) as monitor:
             connector = await self._connectors.open(monitor, guest, export)
-            work = _Pass(monitor, guest, connector, self._plugged, self._vms)
+            work = _Pass(monitor, guest, connector, self._plugged, self._vms, self._groups)
             await work.run(*attempt.target)
         problems = work.problems
         is_late = time.monotonic() > attempt.began_s + RELEASE_WITHIN_S
@@ -137,7 +143,8 @@ class HotPlug:
         if work.found_released:
             attempt.again_s = 0.0
         elif not problems and not work.awaited and not work.postponed and attempt.again_s == again_s:
-            attempt.again_s = None
+            has_limits = attempt.target.devices.cpu_limit or attempt.target.devices.net_limit_mbit
+            attempt.again_s = time.monotonic() + _LIMITS_AGAIN_S if has_limits else None
 
 
 class _Pass:
@@ -150,7 +157,9 @@ class _Pass:
         connector: nbd_connection.Connector,
         plugged: PluggedDevices,
         vms: Path,
+        groups: GuestGroups,
     ) -> None:
+        self._groups = groups
         self._monitor = monitor
         self._guest = guest
         self._connector = connector
@@ -192,10 +201,12 @@ class _Pass:
             ),
             ("the disk limits", self._limits(target)),
             *((f"nic{slot}", self._nic(slot, nics.get(slot))) for slot in NIC_SLOTS),
+            ("the network limit is not in effect", self._net_limit(target.net_limit_mbit)),
             ("the links of the NICs", self._links(target, silenced_nics)),
             ("the CD drive", self._cd(CD_DRIVE, "cdrom", target.cdrom)),
             ("the driver CD drive", self._cd(DRIVER_CD_DRIVE, "driver_cdrom", target.driver_cdrom)),
             (GROWTH_STEP, growth),
+            ("the CPU limit is not in effect", self._cpu_limit(target.cpu_limit)),
             *((target.host_devices[it], attach_usb(self._monitor, it, usb[it], self._present)) for it in usb),
         ]
         for what, step in steps:
@@ -248,6 +259,37 @@ class _Pass:
         limits = {"disk_iops": target.disk_iops, "disk_mibps": target.disk_mibps}
         await apply_disk_limits(self._monitor, msgspec.structs.replace(self._devices, **limits))
         await self._record(**limits)
+
+    async def _cpu_limit(self, cores: float) -> None:
+        if self._groups.covers(self._guest, cores):
+            threads = [cpu["thread-id"] for cpu in await self._monitor.execute("query-cpus-fast")]
+            try:
+                await asyncio.to_thread(self._groups.apply, self._guest, threads, cores)
+            except ConfigError as error:
+                if cores:
+                    await self._record(cpu_limit=0.0)
+                if cores or self._devices.cpu_limit:
+                    raise
+                log.warning("the guest has no CPU weight, only its niceness", vm=self._guest.vm, problem=str(error))
+        await self._record(cpu_limit=cores)
+
+    async def _net_limit(self, limit_mbit: int) -> None:
+        """Limit the NICs on bridges. The switch follows the record, and PrismNet follows the VM's spec."""
+        guest = self._guest
+        first = [Nic(slot=0, network=guest.segment or "user")] if guest.segment or "nic0" in self._present else []
+        nics = (*first, *self._devices.nics)
+        try:
+            for tap in (tap_name(guest.uuid, nic.network, nic.slot) for nic in nics if bridge_of(nic.network)):
+                if limit_mbit or may_be_limited(tap):
+                    await asyncio.to_thread(limit_tap, tap, limit_mbit)
+            for nic in nics:
+                if limit_mbit and nic.network == "user":
+                    raise ConfigError(f"the guest still has {nic.name} on the network user")
+        except ConfigError:
+            if limit_mbit:
+                await self._record(net_limit_mbit=0)
+            raise
+        await self._record(net_limit_mbit=limit_mbit)
 
     async def _nic(self, slot: int, wanted: Nic | None) -> None:
         guest, name = self._guest, f"nic{slot}"

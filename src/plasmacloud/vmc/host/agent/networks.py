@@ -98,11 +98,14 @@ class Networks:
                 while True:
                     revision, view = mirror.revision, self._keeper.view
                     self._gateways.changed.clear()
-                    guests = self._guests()
+                    limits = self._guests()
+                    guests = tuple(limits)
                     guests += self._gateways.links({guest.network for guest in guests})
                     used = used or bool(guests)
                     if used:
-                        await self._connect(SwitchSpec(guests=guests, hosts=self._others(mirror.view)), mirror.view)
+                        limits_mbit = {link.path: limit for link, limit in limits.items() if limit}
+                        spec = SwitchSpec(guests=guests, hosts=self._others(mirror.view), limits_mbit=limits_mbit)
+                        await self._connect(spec, mirror.view)
                     changes = (
                         mirror.changed(revision),
                         self._keeper.wait_for_new_view(view),
@@ -115,17 +118,17 @@ class Networks:
         finally:
             self._switch.close()
 
-    def _guests(self) -> tuple[NicLink, ...]:
-        """Return the switch links of all guests on VM networks, including migration targets."""
-        return tuple(
+    def _guests(self) -> dict[NicLink, int]:
+        """Return the switch links of all guests on VM networks, including migration targets, with their limits."""
+        return {
             NicLink(
                 link_path(f"vms/{stem_of(guest)}", nic), network_of(nic.network), address=interface_address(nic.network)
-            )
+            ): self._plugged.of(guest).devices.net_limit_mbit
             for guest in self._keeper.guests.values()
             if guest.state is not GuestState.ENDED
             for nic in (Nic(slot=0, network=guest.segment), *self._plugged.of(guest).devices.nics)
             if uses_switch(nic)
-        )
+        }
 
     def _others(self, view: Mapping[str, KeyValue]) -> dict[str, PeerSwitch]:
         """Return the switch addresses of the other live hosts."""

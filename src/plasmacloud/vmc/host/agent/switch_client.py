@@ -46,13 +46,18 @@ class SwitchClient:
         try:
             writer.write(msgspec.json.encode(spec) + b"\n")
             async with asyncio.timeout(_ANSWER_WITHIN_S):
-                return msgspec.json.decode(await reader.readline(), type=Answer)
+                answer = msgspec.json.decode(await reader.readline(), type=Answer)
         except (OSError, msgspec.DecodeError) as error:  # TimeoutError is an OSError
             if isinstance(error, TimeoutError):
                 log.error("the switch is not responding; killing it")
                 _kill(writer)
             self.close()
             raise SwitchGone("the switch has exited") from error
+        if spec.limits_mbit and not answer.applies_limits:
+            _kill(writer)
+            self.close()
+            raise SwitchGone("the switch of the previous release cannot limit NICs, and is being replaced")
+        return answer
 
     def close(self) -> None:
         """Close the connection. The switch keeps running."""

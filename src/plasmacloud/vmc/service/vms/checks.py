@@ -8,6 +8,7 @@ from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Txn
 from plasmacloud.common.network_model.addresses import Allocation, allocate
 from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.control.cluster_level import require
 from plasmacloud.identity.projects import PROJECT_PATTERN, PROJECT_RULE, is_full_name, project_of, qualify, short_name
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import (
@@ -93,6 +94,8 @@ async def admit(
     for refusal in () if exempt else bound_refusals(before, spec):
         raise VmError(refusal.problem, hint=refusal.hint)
     configure(spec, UNCHANGED)  # Some checks depend on the kind of network, which is known only now.
+    if _has_limits(spec) and not (before and _has_limits(before)):
+        await require(client, "vm-limits")  # A host of the previous release would ignore them.
     for refusal in () if exempt else allowance_refusals(before, spec, now.limits):
         raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
     for refusal in refusals(before, spec, now.inventory, needs_images=not exempt):
@@ -115,6 +118,10 @@ async def admit(
                 warn(warning)
     except PoolFull as error:
         raise VmError(str(error), hint=error.hint) from error
+
+
+def _has_limits(spec: VmSpec) -> bool:
+    return bool(spec.devices.cpu_limit or spec.devices.net_limit_mbit)
 
 
 def _check_selectors(now: Allocator, before: VmSpec | None, spec: VmSpec, warn: Warn, *, is_inherited: bool) -> None:
