@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import socketserver
 import threading
 from collections.abc import Iterator
@@ -63,6 +64,9 @@ class _MailRequest(socketserver.StreamRequestHandler):
                 self.wfile.write(b"354 go on\r\n")
                 lines = iter(self.rfile.readline, b".\r\n")
                 self.server.mails.put(b"".join(lines).decode())
+            if b"typo" in line:
+                self.wfile.write(b"550 no such user\r\n")
+                continue
             self.wfile.write(b"221 bye\r\n" if line.upper().startswith(b"QUIT") else b"250 good\r\n")
 
 
@@ -86,6 +90,10 @@ def test_a_test_notification_reports_whether_it_was_delivered(plasma: Cli, hook:
         mail = post.mails.get(timeout=DEADLINE_S)
         assert "Subject: PlasmaCloud: A test of plasma notify" in mail
         assert "To: ops@example.org" in mail
+        assert re.search(r"^Message-ID:\s+<\w+@[^>]+>", mail, re.MULTILINE)
+        partly = plasma("notify", "--test", "--mail", "typo@example.org, ops@example.org", "--smtp", address)
+        assert (partly.exit_code, partly.stdout) == (ExitCode.CONFIG, "mail to ops@example.org: delivered\n")
+        assert "refused typo@example.org: 550 no such user" in partly.stderr
         post.shutdown()
     refused = plasma("notify", "--test", "--mail", "ops@example.org", "--smtp", address)
     assert refused.exit_code == ExitCode.CONFIG

@@ -20,7 +20,9 @@ from support.wait import DEADLINE_S
 NOTICE = Notice(kind="down", subject="h1", text="h1 is down")
 
 
-def deliver(folder: Path, *, offers_tls: bool, trusted: bool) -> tuple[list[tuple[bool, bytes]], bool]:
+def deliver(
+    folder: Path, *, offers_tls: bool, trusted: bool, secret: str = "secret"
+) -> tuple[list[tuple[bool, bytes]], bool]:
     """Return each line that a mail server received, with whether it was encrypted, and whether the mail was sent."""
     pki.init_authority(folder)
     pki.issue(folder, "mail", ["127.0.0.1"])
@@ -50,8 +52,8 @@ def deliver(folder: Path, *, offers_tls: bool, trusted: bool) -> tuple[list[tupl
             ca = folder / "ca.crt" if trusted else None
             password = "before its rotation"
             login = "ann", lambda: password
-            mail = Mail(["ops@example.org"], "a@b", *server.sockets[0].getsockname(), login=login, ca=ca)
-            password = "secret"
+            mail = Mail("ops@example.org", "a@b", *server.sockets[0].getsockname(), login=login, ca=ca)
+            password = secret
             try:
                 await mail.send(NOTICE, datetime.now(UTC))
             except OSError:
@@ -61,10 +63,11 @@ def deliver(folder: Path, *, offers_tls: bool, trusted: bool) -> tuple[list[tupl
     return heard, asyncio.run(send())
 
 
-def test_mail_is_encrypted_before_the_login(tmp_path: Path) -> None:
-    heard, sent = deliver(tmp_path, offers_tls=True, trusted=True)
+@pytest.mark.parametrize("secret", ["secret", "Grüße"])
+def test_mail_is_encrypted_before_the_login(tmp_path: Path, secret: str) -> None:
+    heard, sent = deliver(tmp_path, offers_tls=True, trusted=True, secret=secret)
     assert sent
-    assert (True, b"AUTH PLAIN " + base64.b64encode(b"\0ann\0secret")) in heard
+    assert (True, b"AUTH PLAIN " + base64.b64encode(f"\0ann\0{secret}".encode())) in heard
     assert any(secure and b"h1 is down" in line for secure, line in heard)
 
 
@@ -74,7 +77,7 @@ def test_the_password_is_not_sent_to_an_unverified_server(tmp_path: Path, offers
     assert not sent
     assert not any(line.startswith(b"AUTH") for _, line in heard)
     with pytest.raises(ConfigError, match="unencrypted"):
-        Mail(["a@b"], "a@b", "mail.invalid", 25, security="none", login=("ann", "secret"))
+        Mail("a@b", "a@b", "mail.invalid", 25, security="none", login=("ann", "secret"))
 
 
 def test_a_lasting_outage_is_reported_once_and_so_is_its_end() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from plasmacloud.base.errors import ConfigError, reported_as
+from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.log_options import log_options
 from plasmacloud.cli.common.options import FILE, address_option, option
@@ -64,6 +64,7 @@ def notify(
     reach the store. Webhooks and the heartbeat use HTTPS_PROXY. Logs go to stderr.
     """
     from datetime import UTC, datetime
+    from email.utils import getaddresses
 
     from plasmacloud.base.address import parse_address
     from plasmacloud.base.logging import configure_logging
@@ -80,17 +81,26 @@ def notify(
     if recipients:
         login = (smtp_user, _current_password(smtp_password_file)) if smtp_user and smtp_password_file else None
         sender, server = mail_from or f"plasma@{machine}", parse_address(smtp, what="--smtp")
-        sinks.append(Mail(recipients, sender, *server, security=smtp_security, login=login, ca=smtp_ca))
+        addresses = dict.fromkeys(address for _, address in getaddresses(recipients) if address)
+        if not addresses:
+            raise click.BadParameter("it is not a mail address", param_hint="--mail")
+        sinks += [Mail(to, sender, *server, security=smtp_security, login=login, ca=smtp_ca) for to in addresses]
     beat = None if heartbeat is None else parse_url(heartbeat, what="--heartbeat")
     if not sinks and beat is None:
         raise ConfigError("no notification target given", hint="pass --webhook URL or --mail ADDRESS")
 
     async def try_out() -> None:
         notice = Notice(kind="news", subject="a test", text=f"A test of plasma notify on {machine}: all is well")
+        failures = []
         for sink in sinks:
-            with reported_as(ConfigError, sink.name, OSError):
+            try:
                 await sink.send(notice, datetime.now(UTC))
-            click.echo(f"{sink.name}: delivered")
+            except (PlasmaError, OSError) as error:
+                failures.append(f"{sink.name}: {error}")
+            else:
+                click.echo(f"{sink.name}: delivered")
+        if failures:
+            raise ConfigError("; ".join(failures))
         if beat is not None:
             if (status := (await fetch("GET", beat, timeout_s=SEND_S, external=True)).status) >= 300:
                 raise ConfigError(f"the heartbeat URL returned HTTP status {status}")

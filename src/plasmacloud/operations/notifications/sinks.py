@@ -1,10 +1,14 @@
 """The destinations of notifications: webhooks and mail."""
 
 import asyncio
+import base64
+import hashlib
 import smtplib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from datetime import datetime
 from email.message import EmailMessage
+from email.policy import SMTP
+from email.utils import parseaddr
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -16,6 +20,7 @@ from plasmacloud.common.http_api.http_client import Url, client_tls, fetch
 from plasmacloud.operations.notifications.rules import Notice
 
 SEND_S: Final = 10.0
+_AUTHENTICATED, _GO_ON = 235, 334
 
 
 class Sink(Protocol):
@@ -53,7 +58,7 @@ class Webhook:
 
 
 class Mail:
-    """Sends email through an SMTP server.
+    """Sends email through an SMTP server to one recipient, so that a refused address delays or repeats no other mail.
 
     ``security`` is ``tls``, ``starttls`` or ``none``. ``auto`` selects TLS on port 465, STARTTLS on port 587 or with a
     ``login``, and otherwise none. The server's certificate is verified against ``ca`` or the system's CAs.
@@ -61,7 +66,7 @@ class Mail:
 
     def __init__(
         self,
-        to: Sequence[str],
+        to: str,
         sender: str,
         host: str,
         port: int,
@@ -74,16 +79,20 @@ class Mail:
             security = "tls" if port == 465 else "starttls" if port == 587 or login else "none"
         if login and security == "none" and not is_loopback(host):
             raise ConfigError("the SMTP password would be sent unencrypted", hint="use --smtp-security starttls or tls")
-        self.name = f"mail to {', '.join(to)}"
+        self.name = f"mail to {to}"
         self._to, self._sender, self._host, self._port = to, sender, host, port
         self._security, self._login = security, login
         self._tls = None if security == "none" else client_tls(ca=ca)
 
     async def send(self, notice: Notice, at: datetime) -> None:
-        """Mail a notification. Raises ``OSError``, which includes smtplib's errors."""
-        message = EmailMessage()
+        """Mail a notification. Raises `PlasmaError` or ``OSError``, which includes smtplib's errors."""
+        message = EmailMessage(SMTP.clone(cte_type="7bit"))
         message["Subject"] = " ".join(f"PlasmaCloud: {notice.text}".split())[:200]
-        message["From"], message["To"], message["Date"] = self._sender, ", ".join(self._to), at
+        message["From"], message["To"], message["Date"] = self._sender, self._to, at
+        # A retry keeps its ID, by which the recipient's server recognises a duplicate.
+        unique = hashlib.sha256(f"{at.isoformat()} {self._to} {notice.text}".encode()).hexdigest()[:32]
+        message["Message-ID"] = f"<{unique}@{parseaddr(self._sender)[1].partition('@')[2] or 'localhost'}>"
+        message["Auto-Submitted"] = "auto-generated"  # RFC 3834: no automatic replies
         command = f"\n\n    {notice.command}" if notice.command else ""
         message.set_content(f"{notice.text}{command}\n")
         await asyncio.to_thread(self._deliver, message)
@@ -98,5 +107,27 @@ class Mail:
                 server.starttls(context=self._tls)
             if self._login is not None:
                 user, password = self._login
-                server.login(user, password if isinstance(password, str) else password())
-            server.send_message(message)
+                _log_in(server, user, password if isinstance(password, str) else password())
+            try:
+                refused = server.send_message(message)
+            except smtplib.SMTPRecipientsRefused as error:
+                refused = error.recipients
+        for address, (code, reason) in refused.items():
+            raise PlasmaError(f"the mail server has refused {address}: {code} {reason.decode(errors='replace')}")
+
+
+def _log_in(server: smtplib.SMTP, user: str, password: str) -> None:
+    """Authenticate. smtplib can send only ASCII, whereas RFC 4616 specifies UTF-8."""
+    if (user + password).isascii():
+        server.login(user, password)
+        return
+    server.ehlo_or_helo_if_needed()
+    plain, *lines = (base64.b64encode(it.encode()).decode() for it in (f"\0{user}\0{password}", user, password))
+    if "PLAIN" in server.esmtp_features.get("auth", "").upper().split():
+        code, reply = server.docmd("AUTH", f"PLAIN {plain}")
+    else:
+        code, reply = server.docmd("AUTH", "LOGIN")
+        while code == _GO_ON and lines:
+            code, reply = server.docmd(lines.pop(0))
+    if code != _AUTHENTICATED:
+        raise smtplib.SMTPAuthenticationError(code, reply)
