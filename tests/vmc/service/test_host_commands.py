@@ -167,6 +167,20 @@ def test_what_if_checks_the_loss_of_each_host(plane: RunningPlane, plasma: Plasm
     )
 
 
+def test_what_if_counts_the_vms_that_can_still_be_created(plane: RunningPlane, plasma: Plasma) -> None:
+    asked = plasma("host", "what-if", "--add", "1cpu,400MiB")
+    assert (asked.exit_code, asked.stdout.split()[10]) == (ExitCode.OK, "4"), asked.output
+    assert asked.stdout.splitlines()[1].startswith("memory ends first: with one more, a new VM would fit on no other")
+    for name in "abcd":
+        plasma("vm", "create", "ticker", name, "--memory", "400MiB")
+    assert plasma("host", "what-if").exit_code == ExitCode.OK
+    full = plasma("host", "what-if", "--add", "1cpu,400MiB", "-o", "json")
+    assert (full.exit_code, json.loads(full.stdout)["count"]) == (ExitCode.FAILED, 0)
+    for size in ("4GiB", "0cpu,1GiB", "1cpu,lots", "1cpu,1GiB,disk=big"):
+        assert plasma("host", "what-if", "--add", size).exit_code == ExitCode.USAGE
+    assert "'fast' is offline" in plasma("host", "what-if", "--add", "1cpu,1GiB,pool=fast").stderr
+
+
 def test_what_if_reports_a_lost_host_whose_vms_do_not_fit(plane: RunningPlane, plasma: Plasma) -> None:
     for name in ("a", "b", "c"):
         plasma("vm", "create", "ticker", name, "--memory", "900MiB")

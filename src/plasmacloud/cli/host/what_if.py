@@ -10,6 +10,7 @@ from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, safe, table
+from plasmacloud.cli.host.headroom import show_headroom
 from plasmacloud.cli.host.zone_loss import show_zone_loss
 from plasmacloud.identity.api_paths import at
 
@@ -19,26 +20,40 @@ if TYPE_CHECKING:
 
 @click.command(
     epilog=examples(
-        "plasma host what-if", "plasma host what-if h1", "plasma host what-if --zones", "plasma host what-if -o json"
+        "plasma host what-if",
+        "plasma host what-if h1",
+        "plasma host what-if --zones",
+        "plasma host what-if --add 2cpu,4GiB,disk=40GiB",
+        "plasma host what-if -o json",
     )
 )
 @click.argument("name", required=False, shell_complete=completion.hosts)
 @click.option("--zone", metavar="ZONE", help="Simulate the loss of all machines in this zone.")
 @click.option("--zones", "all_zones", is_flag=True, help="Simulate the loss of each zone in turn.")
+@click.option(
+    "--add", metavar="SIZE", help="Count the further VMs that fit, such as 2cpu,4GiB[,disk=40GiB][,pool=NAME]."
+)
 @cloud_command
-def what_if(settings: CloudSettings, name: str | None, zone: str | None = None, all_zones: bool = False) -> int:
+def what_if(
+    settings: CloudSettings, name: str | None, zone: str | None = None, all_zones: bool = False, add: str | None = None
+) -> int:
     """Show what would happen if the host NAME, or any one host, died now.
 
     Uses the same placement as a real failover. The whole machine counts: the exit code is 1 if a VM could not
     restart, if the only copy of a disk or an image would be lost, or if the store would lose quorum.
 
     For a zone, objects, metrics and networks count as well.
+
+    --add shows how many more VMs of a size fit while any one host may still die, and which resource ends first.
+    The exit code is 1 if none fits, or if a host must not die for another reason.
     """
     from plasmacloud.vmc.service.restart_outlook import describe_restarts
     from plasmacloud.vmc.service.what_if import Outlook
 
-    if (name is not None) + (zone is not None) + all_zones > 1:
-        raise click.UsageError("pass only one of NAME, --zone and --zones")
+    if (name is not None) + (zone is not None) + all_zones + (add is not None) > 1:
+        raise click.UsageError("pass only one of NAME, --zone, --zones and --add")
+    if add is not None:
+        return show_headroom(settings, add)
     if zone is not None or all_zones:
         return show_zone_loss(settings, zone)
     outlook = settings.call("GET", "/v1/what-if" if name is None else at("hosts", name, "what-if"), Outlook)

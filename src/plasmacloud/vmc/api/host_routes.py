@@ -1,9 +1,11 @@
 """The routes ``/v1/hosts`` and ``/v1/what-if``."""
 
-from typing import Any
+import asyncio
+from typing import Annotated, Any
 
 import msgspec
 from litestar import Controller, Request, delete, get, patch, post
+from litestar.params import QueryParameter
 from litestar.types import Scope
 
 from plasmacloud.base.problems import CONFLICT, FORBIDDEN, NOT_FOUND, OUTCOME_UNKNOWN, STORE, UNAUTHENTICATED
@@ -11,12 +13,15 @@ from plasmacloud.client import Client
 from plasmacloud.common.http_api.authentication import certificate_name, check_operator
 from plasmacloud.common.http_api.guard import actor_of, caller_of, lists, needs
 from plasmacloud.common.http_api.problems import refusals
+from plasmacloud.identity.records import EVERYWHERE
 from plasmacloud.vmc.api.bodies import DeathRequest, DrainAnswer
 from plasmacloud.vmc.service import hosts
 from plasmacloud.vmc.service.confirm_dead import confirm_dead
 from plasmacloud.vmc.service.evacuated_vms import read_evacuated_vms, undrain_and_bring_back
+from plasmacloud.vmc.service.headroom import Headroom, VmSize, headroom
 from plasmacloud.vmc.service.host_details import HostDetails, read_host
 from plasmacloud.vmc.service.host_status import DeathNote, HostStatus, host_statuses
+from plasmacloud.vmc.service.protection import read_protections
 from plasmacloud.vmc.service.requests.host_views import visible_host, visible_outlook
 from plasmacloud.vmc.service.vms import read_inventory
 from plasmacloud.vmc.service.what_if import Outlook, simulate_host_loss
@@ -123,3 +128,22 @@ class HostRoutes(Controller):
 async def what_if_any_host_dies(client: Client, scope: Scope) -> Outlook:
     """Return whether the cluster would survive the loss of each machine in turn."""
     return visible_outlook(await simulate_host_loss(client), actor_of(scope))
+
+
+@get(
+    "/v1/what-if/add",
+    summary="Count the further VMs that fit",
+    responses=refusals(NOT_FOUND, STORE),
+    opt=needs("vm.read", project=EVERYWHERE),
+    tags=["hosts"],
+)
+async def what_if_vms_are_added(
+    client: Client,
+    cpus: Annotated[int, QueryParameter(ge=1, le=1024)] = 1,
+    memory_mib: Annotated[int, QueryParameter(ge=1, le=1 << 30)] = 1024,
+    disk_bytes: Annotated[int, QueryParameter(ge=0, le=1 << 60)] = 0,
+    pool: str = "default",
+) -> Headroom:
+    """Return how many more VMs of this size fit while any one host may still die, and which resource ends first."""
+    size = VmSize(cpus=cpus, memory_mib=memory_mib, disk_bytes=disk_bytes, pool=pool)
+    return await asyncio.to_thread(headroom, (await read_protections(client)).losses, size)

@@ -1,7 +1,7 @@
 """The overcommit check for new and growing disks, the space check for restores, and rebalance requests."""
 
 import itertools
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -51,6 +51,27 @@ def judge_capacity(now: Placement, specs: Iterable[VmSpec]) -> list[str]:
         _judge_restore(then, spec)
     warnings = (warning for spec in needy for warning in (*_judge(then, spec), *_judge_classes(now, then, spec)))
     return list(dict.fromkeys(warnings))
+
+
+def count_admitted(now: Placement, specs: Sequence[VmSpec]) -> int:
+    """Return how many of these new VMs `judge_capacity` would admit in turn. They have one pool and no drive class."""
+    try:
+        judge_capacity(now, specs[:1])
+    except PoolFull:
+        return 0
+    if not specs or not (servers := now.places.active(specs[0].pool)):
+        return len(specs)
+    loads, shared = _with_specs(now, ()).loads(specs[0].pool), [name for name, it in servers.items() if it.backend]
+    size_bytes = promised_bytes(specs[0], None)
+    if all(server.total_bytes for server in servers.values()):  # Placing disks that cannot fit would only take time.
+        specs = specs[: int(sum(it.total_bytes * loads.overcommit // size_bytes for it in servers.values()))]
+    then = _with_specs(now, specs)
+    for count, spec in enumerate(specs):
+        chosen = then.order(spec.name)[: then.wanted(spec.name)]
+        loads.add(shared or chosen, size_bytes)
+        if not chosen or any(loads.exceeds_limit(servers[name], 0) for name in chosen):
+            return count
+    return len(specs)
 
 
 def needs_capacity(now: Placement, spec: VmSpec) -> bool:
