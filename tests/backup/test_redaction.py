@@ -1,15 +1,21 @@
 """An unencrypted backup of the store holds no secret, not even in its history, and still restores everything else."""
 
+import asyncio
 import json
 import re
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 
 import plasmacloud
 from plasmacloud.backup.catalog.registry import SECRETS
+from plasmacloud.backup.encryption import key_check
 from plasmacloud.backup.folder import Folder
-from plasmacloud.backup.redaction import redact_record
+from plasmacloud.backup.gaps import SEALING_KEY_GAP, read_setup
+from plasmacloud.backup.redaction import redact_record, redact_store
+from plasmacloud.backup.sealed_records import unseal_records
+from plasmacloud.backup.sealing import SEALING_KEYS, ensure_sealing_key, import_sealing_key
 from plasmacloud.base import store_keys
 from plasmacloud.common.s3_protocol.accounts import S3Account
 from plasmacloud.flaredb import records as flaredb
@@ -17,6 +23,9 @@ from plasmacloud.identity import records as identity
 from plasmacloud.lightningstor import records as objects
 from plasmacloud.lightningstor.recovery.store_guard import found_installation
 from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS, CephPool
+from plasmacloud.vmc.model.cloud_init import digest
+from plasmacloud.vmc.model.records import SEEDS, VMS, CloudInit, VmSpec
+from plasmacloud.vmc.model.vm_definitions import ORPHANS
 from plasmacloud.vmc.sites import records as sites
 from support.cli import Cli
 from support.memory_store import MemoryClient, asynchronous
@@ -26,10 +35,17 @@ HIDDEN = "hidden-5d1c0e"
 ACCOUNT = S3Account(endpoint="https://s3.test", access_key="a", secret_key=HIDDEN, session_token=HIDDEN)
 REMOTE = objects.RemoteBucket(ACCOUNT, "offsite", "", deletes=False)
 INSTALLATION = objects.Installation(id="kept-installation", secret=HIDDEN, copies=2)
+SEED = CloudInit(user_data=HIDDEN, meta_data=HIDDEN, network_config=HIDDEN, password_hash=HIDDEN)
 RECORDS = {
     objects.INSTALLATION: INSTALLATION,
     objects.BUCKETS + b"b": objects.Bucket(name="b", owner="kept-owner", created_ms=1, remote=REMOTE),
-    objects.WEBHOOKS + b"w": objects.Webhook(name="w", url="https://kept-hook.test", token=HIDDEN),
+    objects.WEBHOOKS + b"w": objects.Webhook(
+        name="w", url=f"https://{HIDDEN}.test", token=HIDDEN, authority="kept-hook"
+    ),
+    SEEDS + "web": SEED,
+    SEEDS + "public": CloudInit(user_data="", ssh_keys=("kept-public-key",)),
+    VMS + "web": VmSpec(name="web", uuid="u", image="", cloud_init=digest(SEED)),
+    ORPHANS + "s1/disk": HIDDEN,
     CEPH_POOLS + "c": CephPool(name="c", ceph_pool="kept-pool", user="u", key=HIDDEN, options={}),
     identity.USERS + "ann": "kept-user",
     objects.ACCESS_KEYS + b"k": HIDDEN,
@@ -39,6 +55,7 @@ RECORDS = {
 
 WHOLE_RECORDS = {
     "Secrets.key": SECRETS,
+    "CloudInit.password_hash": SEEDS,
     "AccessKey.secret": objects.ACCESS_KEYS.decode(),
     "RemoteAccount.authorization": flaredb.REMOTES,
     "SigningKey.pem": identity.SIGNING_KEYS,
@@ -54,7 +71,7 @@ HARMLESS = {
     "is not stored": ("Reply.key", "ReplicatedWrite.token"),
     "identifies a machine's public key": ("MachineRecord.key", "MachineStatus.key", "TokenRecord.key"),
     "is a name": ("Permission.key", "Record.client_token", "Sentinel.key"),
-    "is a hash that the guide lists as readable": ("CloudInit.password_hash", "User.password"),
+    "is a hash that the guide lists as readable": ("User.password",),
 }
 SECRET_FIELD = re.compile(
     r"^    ((?:\w+_)?(?:secret|password|passphrase|token|psk|pem)|(?:secret_|private_)?key|password_hash|hashed"
@@ -90,12 +107,47 @@ def test_an_unencrypted_backup_lacks_current_and_former_secrets_and_says_so(tmp_
             client.put(key, msgspec.json.encode(record))
         saved = back_up()
         assert json.loads(client.get(flaredb.SECRET).kvs[0].value) == HIDDEN
+        key = client.get(SEALING_KEYS, prefix=True).kvs[0].value
+        assert HIDDEN.encode() not in (second := back_up())
+        assert key not in second
     assert HIDDEN.encode() not in saved
-    assert all(f"kept-{each}".encode() in saved for each in ("installation", "owner", "hook", "pool", "user"))
+    assert all(f"kept-{each}".encode() in saved for each in ("installation", "owner", "hook", "pool", "user", "public"))
     member = ("--name", "n1", "--data-dir", tmp_path / "restored", "--listen-peer", "127.0.0.1:2380")
     result = plasma("backup", "restore-store", folder.path, folder.backups()[0].name, *member)
     assert result.exit_code == 0
-    assert "lacks second factors, S3 access keys, webhook tokens" in result.stderr
+    assert "lacks second factors, S3 access keys, " in result.stderr
+    assert "needs the cluster's sealing key for its webhook URLs and tokens, cloud-init data" in result.stderr
+
+
+@asynchronous
+async def test_sealed_records_return_with_their_key_unless_they_were_entered_again():
+    cluster, hook = MemoryClient(), objects.WEBHOOKS + b"w"
+    for key, record in (RECORDS | {objects.WEBHOOKS + b"x": RECORDS[hook]}).items():
+        await cluster.put(key, msgspec.json.encode(record))
+    restored = cluster.copy()
+    restored.compact = mock.AsyncMock()
+    await redact_store(restored, cluster)
+    await redact_store(restored, restored.copy())  # A backup of the restored cluster keeps what is sealed.
+    await restored.put(objects.WEBHOOKS + b"x", newer := b'{"name":"x","url":"https://newer.test"}')
+    await import_sealing_key(restored, bytes(32))
+    key, lacking = await ensure_sealing_key(cluster), await unseal_records(restored, None)
+    assert (lacking.restored, lacking.sealed[-1]) == ([], f"the cloud-init data of web (key {key_check(key)})")
+    await import_sealing_key(restored, key)
+    assert await unseal_records(restored, None) == (["the webhook w", "the cloud-init data of web"], [])
+    for name in (hook, SEEDS + "web"):
+        assert json.loads((await restored.get(name)).first.value) == json.loads((await cluster.get(name)).first.value)
+    assert (await restored.get(objects.WEBHOOKS + b"x")).first.value == newer
+
+
+@asynchronous
+async def test_the_sealing_key_is_created_once_and_is_a_gap_until_its_own_copy_is_shown():
+    client = MemoryClient()
+    assert not list((await read_setup(client)).gaps())
+    (key,) = set(await asyncio.gather(*(ensure_sealing_key(client) for _ in range(3))))
+    for shown, is_known, gaps in ((bytes(32), False, [SEALING_KEY_GAP]), (key, True, [])):
+        assert await import_sealing_key(client, shown) == is_known
+        assert list((await read_setup(client)).gaps()) == gaps
+        assert await ensure_sealing_key(client) == key
 
 
 @asynchronous

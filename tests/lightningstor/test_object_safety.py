@@ -409,7 +409,7 @@ async def test_a_rebuild_after_an_unencrypted_backup_keeps_the_settings_on_the_d
         restored = objects.client.copy()
         newest = await set_webhook("second") if is_changed else newest
     restored.compact = mock.AsyncMock()
-    assert await redact_store(restored) == ["S3 access keys", "webhook tokens"]
+    assert "lacks S3 access keys, and needs the cluster's sealing key" in await redact_store(restored, restored.copy())
     async with Objects(tmp_path, "abc", client=restored) as objects:
         assert (await objects.rebuild()).problem == ""
         assert (await restored.get(key)).first.value == newest

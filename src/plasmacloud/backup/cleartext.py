@@ -2,7 +2,7 @@
 
 A new destination needs a key or the operator's consent. The consent is kept as a file in the destination, so that it
 applies to all machines and commands. One that already has unencrypted backups of the store is older than this rule,
-and keeps getting backups. Neither kind gets anything that opens other data (`redaction`).
+and keeps getting backups. Neither kind gets anything that opens other data in clear (`redaction`, `sealing`).
 """
 
 import enum

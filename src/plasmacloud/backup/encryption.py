@@ -47,12 +47,12 @@ class OtherKey(SealBroken):
     """Not even the start of the file can be decrypted. If its checksum is right, it needs another key."""
 
 
-def make_key(path: Path) -> None:
-    """Durably create a key file that only its owner can read. Raises `ConfigError` on failure or if it exists."""
+def make_key(path: Path, key: bytes = b"") -> None:
+    """Durably create a private file with ``key`` or a new key. Raises `ConfigError` on failure or if it exists."""
     with reported_as(ConfigError, f"cannot create the key file {path}"):
         # `write_durably` would replace an existing key.
         with open(path, "x", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-            file.write(f"{secrets.token_hex(_KEY_BYTES)}\n")
+            file.write(f"{(key or secrets.token_bytes(_KEY_BYTES)).hex()}\n")
             file.flush()
             os.fdatasync(file.fileno())
         sync_directory(path.parent)
@@ -61,14 +61,28 @@ def make_key(path: Path) -> None:
 def read_key(path: Path) -> bytes:
     """Read a key file. Raises `ConfigError` if it is unreadable or invalid."""
     try:
-        key = bytes.fromhex(decode_text(path.read_bytes()))
+        key = parse_key(decode_text(path.read_bytes()))
     except OSError as error:
         raise ConfigError(f"cannot read the key file {path}: {error.strerror}") from error
     except ValueError:
-        key = b""
-    if len(key) != _KEY_BYTES:
+        key = None
+    if key is None:
         raise ConfigError(f"{path} is not a valid key file", hint="create one with `plasma backup key FILE`")
     return key
+
+
+def parse_key(text: str) -> bytes | None:
+    """Return the key that a key file with this text holds, or None if it is invalid."""
+    try:
+        key = bytes.fromhex(text)
+    except ValueError:
+        return None
+    return key if len(key) == _KEY_BYTES else None
+
+
+def key_check(key: bytes | None) -> str:
+    """Return a value that tells keys apart, and from which a key cannot be derived."""
+    return "" if not key else hmac.digest(key, b"plasma backup key check", "sha256").hex()[:16]
 
 
 def seal(plain: BinaryIO, sealed: BinaryIO, key: bytes, label: bytes = b"") -> None:

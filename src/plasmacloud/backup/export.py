@@ -25,6 +25,8 @@ async def export_item(reader: ChunkReader, item: str, output: BinaryIO) -> None:
     if is_vm and item == SETTINGS_ITEM and item not in files:
         output.write(format_settings(SavedVm.of(reader.manifest).spec).encode())
         return
+    if item in reader.manifest.sealed_parts:
+        raise ConfigError(f"the item {item!r} is sealed", hint="restore the VM in a cluster that has the sealing key")
     if item not in files:
         known = name_sources([name or ROOT_DISK for name in files if "\0" not in name]) or "nothing"
         known += f", and {SETTINGS_ITEM}" if is_vm else ""

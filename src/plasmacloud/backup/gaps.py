@@ -9,14 +9,14 @@ import msgspec
 from plasmacloud.backup.catalog.registry import PLACES, Destination, destinations_in
 from plasmacloud.backup.coverage import name_sources, unconfirmed_keys
 from plasmacloud.backup.jobs.model import JOBS, BackupJob, jobs_in
-from plasmacloud.backup.records import ACCESS, CONFIRMED_KEYS, RUNNERS, MachineAccess
+from plasmacloud.backup.records import ACCESS, CONFIRMED_KEYS, RUNNERS, UNCONFIRMED_SEALING_KEY, MachineAccess
 from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client import Client
 from plasmacloud.cluster.records import ALIVE, MachineStatus
 from plasmacloud.vmc.model.inventory import Inventory, View
 from plasmacloud.vmc.service.vms.reads import read_keys
 
-PREFIXES: Final = (JOBS, PLACES, ACCESS, RUNNERS, CONFIRMED_KEYS)
+PREFIXES: Final = (JOBS, PLACES, ACCESS, RUNNERS, CONFIRMED_KEYS, UNCONFIRMED_SEALING_KEY)
 """The key prefixes from which a `Setup` is built."""
 STORE: Final = "store"
 
@@ -33,6 +33,14 @@ class Gap(msgspec.Struct, frozen=True):
         return f"{self.subject} {self.says}"
 
 
+SEALING_KEY_GAP: Final = Gap(
+    "unencrypted backups",
+    "seal TPM states, cloud-init data and webhooks with a key of which no copy outside the cluster is confirmed",
+    "plasma backup sealing-key export FILE",
+    is_about_key=True,
+)
+
+
 class Setup(NamedTuple):
     """The jobs, the current destinations by name, and the ``machines`` that run backups now."""
 
@@ -40,6 +48,7 @@ class Setup(NamedTuple):
     destinations: Sequence[Destination] = ()
     machines: Sequence[MachineAccess] = ()
     unconfirmed: Sequence[str] = ()
+    is_sealing_key_unconfirmed: bool = False
 
     @classmethod
     def of(cls, view: View, statuses: Collection[MachineStatus]) -> "Setup":
@@ -57,6 +66,7 @@ class Setup(NamedTuple):
             current,
             [access.get(name, MachineAccess(machine=name)) for name in sorted(names)],
             unconfirmed_keys(view),
+            UNCONFIRMED_SEALING_KEY in view,
         )
 
     def jobs_of(self, source: str, inventory: Inventory) -> list[str]:
@@ -89,6 +99,8 @@ class Setup(NamedTuple):
             says = "has a key of which no copy outside the cluster is confirmed"
             command = f"plasma backup destination confirm-key {name}"
             yield Gap(f"the backup destination {name}", says, command, is_about_key=True)
+        if self.is_sealing_key_unconfirmed:
+            yield SEALING_KEY_GAP
         for each in self.destinations:
             if not each.is_encrypted and not each.unencrypted:
                 says = "is not encrypted, so it restores no credentials: set key-file or unencrypted under [backup]"

@@ -39,6 +39,8 @@ USAGE: Final = store_keys.BACKUP + "usage/"
 """The key prefix of the `Usage` records; the digest of the destination's place follows."""
 CONFIRMED_KEYS: Final = store_keys.BACKUP + "confirmed-keys/"
 """The key prefix of the encryption keys of which an operator has shown a copy; `Destination.key_check` follows."""
+UNCONFIRMED_SEALING_KEY: Final = store_keys.BACKUP + "unconfirmed-sealing-key"
+"""Holds the ID of the cluster's sealing key, from its creation until an operator has shown a copy. See `sealing`."""
 NAME: Final = re.compile(r"(store|vm|election|metrics|bucket|images|machine)-\d{8}T\d{6}Z")
 BY_SCHEDULE: Final = "schedule"
 BY_COMMAND: Final = "command"

@@ -21,6 +21,8 @@ from plasmacloud.backup.lost_disks import KINDS, LostSource, mark_lost, read_los
 from plasmacloud.backup.reading import BackupDamaged, fetched, open_chunks
 from plasmacloud.backup.records import EXCLUDED, LOST, UNSEARCHED, Backup
 from plasmacloud.backup.restore import by_preference
+from plasmacloud.backup.sealed_records import unseal_records
+from plasmacloud.backup.sealing import IMPORT_COMMAND, SealingKeyMissing
 from plasmacloud.backup.services.bucket_restore import restore_objects
 from plasmacloud.backup.services.election_and_metrics import MetricsSource
 from plasmacloud.backup.services.images import restore_images
@@ -34,6 +36,7 @@ from plasmacloud.common.tasks.recorder import TaskRecorder, recording
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.flaredb.operations import read_map
+from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.health import object_health
 from plasmacloud.lightningstor.operations import read_layout
 from plasmacloud.vmc.model import records as vm_records
@@ -44,7 +47,10 @@ _FIRST_START_S: Final = 120.0
 
 
 class Recovery:
-    """Restores everything that `declare_disks_lost` listed, from the backups in one destination."""
+    """Restores everything that `declare_disks_lost` listed, from the backups in one destination.
+
+    With ``accepts_loss``, a VM is restored without the parts for which the cluster lacks the sealing key.
+    """
 
     def __init__(
         self,
@@ -54,7 +60,10 @@ class Recovery:
         tls: TlsFiles | None,
         say: Callable[[str], None],
         metrics_token_file: Path | None = None,
+        *,
+        accepts_loss: bool = False,
     ) -> None:
+        self._accepts_loss = accepts_loss
         self._client, self._place, self._key, self._tls, self._say = client, place, key, tls, say
         self._metrics_token_file = metrics_token_file
         self._created: list[vm_records.VmSpec] = []
@@ -90,14 +99,24 @@ class Recovery:
                         self.left_out[name] = lost.successor
                     try:
                         await self._restore(name, lost)
+                    except SealingKeyMissing as error:
+                        self.failed[name] = f"{error}; run `{IMPORT_COMMAND}`"
                     except (PlasmaError, OSError) as error:
                         self.failed[name] = str(error)
                     else:
                         await unmark_lost(self._client, name)
+        await self._unseal_records()
         deadline_s = time.monotonic() + _FIRST_START_S
         for spec in self._created:
             if spec.running and not await runs_within(self._client, spec, deadline_s - time.monotonic()):
                 self._say(f"warning: {spec.name} has not started yet; see `plasma vm show {spec.name}`")
+
+    async def _unseal_records(self) -> None:
+        try:
+            for record in (await unseal_records(self._client, self._tls)).sealed:
+                self._say(f"warning: {record} stays missing until you run `{IMPORT_COMMAND}`")
+        except S3Error as error:
+            self._say(f"warning: cannot restore the webhooks: {error}; repeat `{IMPORT_COMMAND}` later")
 
     async def _newer_backups(self, kind: str, store: Backup) -> list[tuple[Backup, str]]:
         """Return the last backup and the folder of each source that was backed up after the store, newest first."""
@@ -222,8 +241,12 @@ class Recovery:
             if vm is not None and vm.spec is not None and vm.spec.uuid in (lost.identity, backup.identity):
                 self._created.append(vm.spec)  # An interrupted run has already restored it.
                 return
-            job = VmRestore(client, self._tls, self._say, recovering=True, exempt=True, site=lost.site)
+            gaps: list[str] = []
+            lacking = gaps.append if self._accepts_loss else None
+            job = VmRestore(client, self._tls, self._say, recovering=True, exempt=True, site=lost.site, lacking=lacking)
             self._created.append(await job.run(place, backup, self._key, folder.removeprefix("vms/"), name, start=None))
+            if gaps:
+                self.missing[source] = dict.fromkeys(gaps, "it is sealed")
         elif kind == "metrics":
             tenant = (await read_map(client)).tenants.get(name)
             async with fetched(place, backup, self._key) as file:
@@ -234,7 +257,9 @@ class Recovery:
                 open_chunks(place, backup, self._key, source) as reader,
                 object_metadata(client, self._tls) as metadata,
             ):
-                buckets = [f"buckets/{each}" for each in await restore_object_settings(metadata, reader.manifest)]
+                buckets = [
+                    f"buckets/{each}" for each in await restore_object_settings(client, metadata, reader.manifest)
+                ]
             await mark_lost(client, buckets, lost.point, self._tls)
         else:
             async with open_chunks(place, backup, self._key, source) as reader:

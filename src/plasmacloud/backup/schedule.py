@@ -18,6 +18,7 @@ from plasmacloud.backup.creation import take_recorded_backup
 from plasmacloud.backup.destinations import BackupDestination
 from plasmacloud.backup.encryption import OtherKey
 from plasmacloud.backup.folder import Busy
+from plasmacloud.backup.gaps import SEALING_KEY_GAP
 from plasmacloud.backup.integrity import due_for_scrub, scrub_backup
 from plasmacloud.backup.inventory import (
     Incarnation,
@@ -30,7 +31,15 @@ from plasmacloud.backup.jobs.sharing import DEFAULT_PARALLEL, Invitation, Shared
 from plasmacloud.backup.ownership import claim_home
 from plasmacloud.backup.pruning import RETENTION, prune_source, read_retention
 from plasmacloud.backup.reading import update_metadata
-from plasmacloud.backup.records import BY_COMMAND, BY_SCHEDULE, REPORTS, Backup, Report, read_report
+from plasmacloud.backup.records import (
+    BY_COMMAND,
+    BY_SCHEDULE,
+    REPORTS,
+    UNCONFIRMED_SEALING_KEY,
+    Backup,
+    Report,
+    read_report,
+)
 from plasmacloud.backup.reports import keeping_recent_sources, with_listings
 from plasmacloud.backup.retention import Retention, find_prunable, space_to_reserve
 from plasmacloud.backup.sources import Source, StoreSource
@@ -190,6 +199,9 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             run.problems.insert(0, error)
             run.aborted_ns = self.job.since_ns if self.job else 0
         await self._report(client, folder, run)
+        with contextlib.suppress(PlasmaError):
+            if self.key is None and run.taken and (await client.get(UNCONFIRMED_SEALING_KEY)).kvs:
+                self.notice(f"{SEALING_KEY_GAP}; run: {SEALING_KEY_GAP.command}")
         for source in sorted(run.taken) if self.trial else ():
             if due_for_scrub(run.listings[source], time.time_ns()):
                 with run.isolating(source):

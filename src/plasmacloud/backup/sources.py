@@ -82,7 +82,7 @@ class StoreSource:
             found = await run_plasma_json(["chainfire", "snapshot", "status", str(file.name)], _CHECK_S)
             facts = {"endpoint": endpoint, "revision": found["revision"], "keys": found["total_keys"]}
             return facts | {
-                "warning": await redact_snapshot(file, found["revision"]) if self._redacts else "",
+                "warning": await redact_snapshot(client, file, found["revision"]) if self._redacts else "",
                 "identity": f"{(await client.status(endpoint)).header.cluster_id:x}",
                 "restores_silent": is_marked,
             }

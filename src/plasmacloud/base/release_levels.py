@@ -30,6 +30,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "unencrypted-destinations": 8,
     "shared-chunks": 8,
     "vm-limits": 8,
+    "sealed-vm-secrets": 8,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

@@ -35,6 +35,8 @@ def test_a_restored_vm_keeps_its_identity_volumes_and_groups(store: Store, tmp_p
         assert "vms/erp has no recent backup" in plasma("doctor", exit_code=1)
 
         plasma("backup", "run", "--unencrypted", place, "--boot", "erp", "--boot-expect", "boot 0*2")
+        plasma("backup", "sealing-key", "export", tmp_path / "sealing.key")
+        plasma("backup", "sealing-key", "import", "--key-file", tmp_path / "sealing.key")
         assert "no recent backup" not in plasma("backup", "status")
         assert "boot-check" not in plasma("vm", "list") + plasma("image", "list")
         plasma("backup", "fetch", place, "--of", "vms/erp", "--item", "data", "--to", tmp_path / "data.qcow2")

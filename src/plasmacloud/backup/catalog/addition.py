@@ -10,14 +10,8 @@ from typing import Annotated, Final
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.backup.catalog.registry import (
-    PLACES,
-    SECRETS,
-    Destination,
-    Destinations,
-    Secrets,
-    key_check,
-)
+from plasmacloud.backup.catalog.registry import PLACES, SECRETS, Destination, Destinations, Secrets
+from plasmacloud.backup.encryption import key_check, parse_key
 from plasmacloud.backup.ownership import claim_home
 from plasmacloud.backup.records import CONFIRMED_KEYS
 from plasmacloud.base.errors import ConfigError, reported_as
@@ -129,9 +123,9 @@ async def _check_access(client: Client, known: Destinations, record: Destination
 
 
 def _parse_key(text: str) -> bytes:
-    if not re.fullmatch(r"[0-9a-fA-F]{64}", text.strip()):
+    if (key := parse_key(text)) is None:
         raise ConfigError("the key must have 64 hexadecimal digits", hint="create one with `plasma backup key FILE`")
-    return bytes.fromhex(text.strip())
+    return key
 
 
 def _secrets_of(new: NewDestination) -> Secrets:

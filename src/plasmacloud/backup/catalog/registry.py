@@ -7,7 +7,6 @@ secrets are in the store, under a prefix of their own that no route, page or sup
 
 import asyncio
 import hashlib
-import hmac
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
@@ -15,7 +14,7 @@ from typing import Any, Final, Self, TypeVar
 import msgspec
 
 from plasmacloud.backup.destinations import BackupDestination, BucketDestination, open_destination
-from plasmacloud.backup.encryption import read_key
+from plasmacloud.backup.encryption import key_check, read_key
 from plasmacloud.backup.ownership import find_home, read_identity, read_owner
 from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ConfigError, StorageError
@@ -99,11 +98,6 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
         if self.key_check not in ("", key_check(key)):
             raise ConfigError(f"{self.key_file} is not the cluster's backup key", hint="copy it from another machine")
         return key
-
-
-def key_check(key: bytes | None) -> str:
-    """Return a value that tells keys apart, and from which a key cannot be derived."""
-    return "" if not key else hmac.digest(key, b"plasma backup key check", "sha256").hex()[:16]
 
 
 def destinations_in(view: Mapping[str, KeyValue]) -> list[Destination]:

@@ -14,7 +14,7 @@ from plasmacloud.backup.chunks.chunk_set import ChunkSet, Masks
 from plasmacloud.backup.chunks.extents import Extent
 from plasmacloud.base.errors import StorageError, reported_as
 from plasmacloud.vmc.model.bad_blocks import UNVERIFIED_ADVICE, describe_bad_ranges
-from plasmacloud.vmc.model.devices import ROOT_DISK
+from plasmacloud.vmc.model.devices import ROOT_DISK, TPM_VOLUME
 
 LAYOUT: Final = "chunks-1"
 """The value of `Backup.layout` for a backup whose data file is a manifest."""
@@ -136,6 +136,9 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """The regions whose weekly turn had come by this time were compared with the disk. 0 means that none was yet."""
     full_read: str = ""
     """Why all data of a volume was read, instead of only its changes."""
+    sealed: bytes = b""
+    sealed_parts: tuple[str, ...] = ()
+    """The secrets that an unencrypted backup of a VM has in ``sealed``, and nowhere else. See `services.vm_secrets`."""
 
     @property
     def used(self) -> ChunkSet:
@@ -154,7 +157,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def volumes(self) -> tuple[str, ...]:
         """The value of `Backup.volumes`. The file names of other sources must stay encrypted."""
-        return tuple(self.files) if self.source.startswith("vms/") else ()
+        sealed = [each for each in self.sealed_parts if each == TPM_VOLUME and each not in self.files]
+        return (*self.files, *sealed) if self.source.startswith("vms/") else ()
 
     @property
     def incomplete(self) -> str:

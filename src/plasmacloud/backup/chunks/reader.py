@@ -64,6 +64,8 @@ class ChunkReader:
         self.intact = ChunkSet()
         self.damaged: dict[str, str] = {}
         self.unreadable: set[str] = set()
+        self.in_memory: dict[str, bytes] = {}
+        """The chunks that are not stored in files, because they came from the manifest's sealed part."""
         self._cache: dict[str, bytes] = {}
 
     def retry_unreadable(self) -> None:
@@ -241,6 +243,8 @@ class ChunkReader:
         return None
 
     async def _fetch(self, chunk: Chunk) -> bytes:
+        if chunk.name in self.in_memory:
+            return self.in_memory[chunk.name]
         try:
             if (packed := await self._blobs.read(f"chunks/{chunk.name}")) is None:
                 if not await self._blobs.names(""):

@@ -15,8 +15,9 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.backup.catalog.registry import PLACES, Destination, Destinations, key_check
+from plasmacloud.backup.catalog.registry import PLACES, Destination, Destinations
 from plasmacloud.backup.cleartext import Cleartext
+from plasmacloud.backup.encryption import key_check
 from plasmacloud.backup.jobs.model import TABLE_JOB, BackupJob, JobSettings, TableSettings
 from plasmacloud.backup.jobs.store import BACKUP_JOBS, list_jobs
 from plasmacloud.backup.ownership import claim_home

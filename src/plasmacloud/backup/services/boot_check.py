@@ -12,6 +12,7 @@ from websockets.exceptions import ConnectionClosed, InvalidHandshake
 
 from plasmacloud.backup.chunks.reader import ChunkReader
 from plasmacloud.backup.services.vm_restore import isolated
+from plasmacloud.backup.services.vm_secrets import open_vm_secrets
 from plasmacloud.backup.services.vms import SavedVm, VmSource
 from plasmacloud.backup.services.volume_upload import VolumeUpload
 from plasmacloud.base import store_keys
@@ -39,6 +40,7 @@ class BootedVmSource(VmSource):
 
     async def try_use(self, client: Client, reader: ChunkReader) -> None:
         saved = SavedVm.of(reader.manifest)
+        seed = await open_vm_secrets(client, reader, lacking=lambda _: None) or saved.seed
         name = BOOT_CHECK_PREFIX + hashlib.sha256(self._name.encode()).hexdigest()[:10]
         name = qualify(name, project_of(self._name))  # Only the VM's own project may see a copy of its data.
         async with client.lock(f"{store_keys.BACKUP}locks/{name}", ttl_s=60, timeout=3600.0):
@@ -46,7 +48,7 @@ class BootedVmSource(VmSource):
             spec = replace(isolated(saved.spec, name), image="")
             try:
                 async with VolumeUpload(client, reader, self._tls).for_new_vm(spec) as (spec, record):
-                    await vm_service.create(client, spec, saved.seed, also=lambda _: record, exempt=True)
+                    await vm_service.create(client, spec, seed, also=lambda _: record, exempt=True)
                 async with asyncio.timeout(self._timeout_s):
                     await self._watch_console(client, name)
             except TimeoutError:

@@ -27,6 +27,7 @@ from plasmacloud.backup.jobs.store import DESTINATIONS, machines_with_access
 from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.records import Backup
 from plasmacloud.backup.services.live_restore import hold_for_disk
+from plasmacloud.backup.services.vm_secrets import open_vm_secrets
 from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
@@ -224,6 +225,7 @@ class Feeder:
         with contextlib.suppress(PlasmaError):  # A restored store may have forgotten the hold.
             await self._client.txn(hold_for_disk(backup, disk))
         async with open_chunks(place, backup, each.read_key(), folder) as reader:
+            await open_vm_secrets(self._client, reader, source.volumes)
             await _Transfer(primary, reader, source.volumes, attempts).run()
 
 

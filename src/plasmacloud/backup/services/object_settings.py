@@ -8,7 +8,7 @@ from plasmacloud.backup.chunks.manifest import Manifest
 from plasmacloud.backup.chunks.reader import ChunkReader
 from plasmacloud.backup.chunks.writer import ChunkWriter
 from plasmacloud.backup.inventory import object_metadata
-from plasmacloud.backup.redaction import redact_record
+from plasmacloud.backup.redaction import SEALED_RECORDS, redact_record, seal_record
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, missing, put
 from plasmacloud.control.record_rewrite import rewrite
@@ -38,6 +38,9 @@ class ObjectSettingsSource:
         saved = {
             it.key: redact_record(it.key, it.value) if self._redacts else it.value for it in stored if not it.lease
         }
+        for each in (it for it in stored if self._redacts and not it.lease):
+            if sealed := await seal_record(client, each.key, each.value):
+                saved[sealed[0]] = sealed[1]
         settings = msgspec.json.encode([(key, value) for key, value in saved.items() if value is not None])
         return await writer.finish(Manifest(source=self.below, settings=settings), {})
 
@@ -45,10 +48,13 @@ class ObjectSettingsSource:
         """Do nothing: the records are only their bytes."""
 
 
-async def restore_object_settings(metadata: Client, manifest: Manifest) -> list[str]:
+async def restore_object_settings(client: Client, metadata: Client, manifest: Manifest) -> list[str]:
     """Write the backed-up records that the store lacks, and return the backed-up buckets. Raises `PlasmaError`."""
     saved = msgspec.json.decode(manifest.settings, type=list[tuple[bytes, bytes]])
     for key, value in saved:
+        if key.startswith(SEALED_RECORDS.encode()):
+            await client.put(key, value)
+            continue
         record = without_seeding(value) if key.startswith(records.BUCKETS) else value
         await write_settings(metadata, [missing(key)], [put(key, record)])
     return [records.decode_bucket(value).name for key, value in saved if key.startswith(records.BUCKETS)]

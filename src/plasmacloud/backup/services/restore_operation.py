@@ -23,11 +23,13 @@ from plasmacloud.backup.services.restore_plan import (
     unused_disk_name,
 )
 from plasmacloud.backup.services.vm_restore import VmRestore
+from plasmacloud.backup.services.vm_secrets import Lacking, open_vm_secrets
 from plasmacloud.backup.services.volume_upload import Lost, VolumeUpload
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.vmc.model.configuration import disks_of
+from plasmacloud.vmc.model.devices import TPM_VOLUME
 from plasmacloud.vmc.model.settings import Configuration, WantedDisk
 from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.model.storage_records import ROOT
@@ -40,8 +42,10 @@ from plasmacloud.vmc.service.vms import VmError, change, check_name, read_invent
 class Restore:
     """The restore of the backup ``name``. The caller authorizes it. All methods raise `PlasmaError`."""
 
-    def __init__(self, history: VmBackups, name: str, request: RestoreRequest, lost: Lost = None) -> None:
-        self._history, self._request, self._lost = history, request, lost
+    def __init__(
+        self, history: VmBackups, name: str, request: RestoreRequest, lost: Lost = None, lacking: Lacking = None
+    ) -> None:
+        self._history, self._request, self._lost, self._lacking = history, request, lost, lacking
         self.chosen = chosen = choose_backup(history, name, request, partial=lost is not None)
         if chosen.home is None:
             raise StorageError(
@@ -81,6 +85,7 @@ class Restore:
             if spec is None:
                 return f"there is no VM {target}"
             async with open_chunks(*self._source, self.chosen.folder) as reader:
+                await open_vm_secrets(client, reader, [request.disk or TPM_VOLUME], self._lacking)
                 sizes = {volume: file.size_bytes for volume, file in reader.manifest.files.items()}
             if request.disk:
                 volume = volume_named(sizes, request.disk, "the backup")
@@ -109,7 +114,15 @@ class Restore:
         live = LiveSource(client, self.chosen.backup, self.chosen.destination.label, say) if request.live else None
         if request.mode == "new-vm":
             job = VmRestore(
-                client, tls, say, progress, pool=request.pool or None, lost=self._lost, known_as=vm, live=live
+                client,
+                tls,
+                say,
+                progress,
+                pool=request.pool or None,
+                lost=self._lost,
+                lacking=self._lacking,
+                known_as=vm,
+                live=live,
             )
             spec = await job.run(*self._source, self.chosen.taken_as, target, start=start)
             if start:
@@ -119,6 +132,7 @@ class Restore:
             holding(client, *self._source[:2], f"restore of {target} {request.disk}".strip(), resumable=True),
             open_chunks(*self._source, self.chosen.folder) as reader,
         ):
+            await open_vm_secrets(client, reader, [request.disk or TPM_VOLUME], self._lacking)
             upload = VolumeUpload(client, reader, tls, progress, self._lost)
             if request.in_place:
                 await restore_in_place(

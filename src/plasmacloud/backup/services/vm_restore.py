@@ -16,6 +16,7 @@ from plasmacloud.backup.reading import fetched, open_chunks
 from plasmacloud.backup.records import Backup
 from plasmacloud.backup.services.live_restore import LiveSource
 from plasmacloud.backup.services.old_formats import converted
+from plasmacloud.backup.services.vm_secrets import Lacking, open_vm_secrets
 from plasmacloud.backup.services.vms import SavedVm
 from plasmacloud.backup.services.volume_upload import Lost, VolumeUpload, warning_of_loss
 from plasmacloud.base.errors import ConfigError
@@ -69,12 +70,13 @@ class VmRestore:
         recovering: bool = False,
         exempt: bool = False,
         lost: Lost = None,
+        lacking: Lacking = None,
         known_as: str = "",
         site: SiteLink | None = None,
         live: LiveSource | None = None,
     ) -> None:
         self._known_as, self._site, self._live = known_as, site, live
-        self._lost = lost
+        self._lost, self._lacking = lost, lacking
         self._exempt = exempt
         self._expect: Callable[[int], None] = lambda _: None
         self._recovering = recovering
@@ -107,7 +109,9 @@ class VmRestore:
         self, place: BackupDestination, backup: Backup, key: bytes | None, vm: str, name: str, *, start: bool | None
     ) -> VmSpec:
         async with _opened(place, backup, key, vm) as reader:
+            seed = await open_vm_secrets(self._client, reader, lacking=self._lacking)
             saved = SavedVm.of(reader.manifest)
+            saved = replace(saved, seed=seed or saved.seed)
             spec = await self._new_spec(saved, name, start=start)
             await self._check_limits(spec, {volume: it.size_bytes for volume, it in reader.manifest.files.items()})
             for volume in spec.volumes:

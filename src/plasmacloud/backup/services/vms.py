@@ -1,10 +1,11 @@
 """Incremental VM backups: all volumes at one point in time, with the settings, cloud-init data and security groups."""
 
 import asyncio
+import copy
 import functools
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import msgspec
 from msgspec.structs import replace
@@ -16,6 +17,7 @@ from plasmacloud.backup.chunks.writer import ChunkWriter
 from plasmacloud.backup.coverage import vms_with_disks
 from plasmacloud.backup.records import Backup
 from plasmacloud.backup.services.old_formats import converted
+from plasmacloud.backup.services.vm_secrets import seal_vm_secrets
 from plasmacloud.backup.templates import Family, family_of
 from plasmacloud.base.errors import StorageError, reported_as
 from plasmacloud.base.stored_json import decode_or_none
@@ -27,6 +29,7 @@ from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.control.cluster_level import allows
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.associations import read_associations
+from plasmacloud.vmc.model.cloud_init import without_secrets
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.ec2_records import read_ec2_records
 from plasmacloud.vmc.model.records import CloudInit, VmSpec, decode_record
@@ -70,7 +73,12 @@ class VmSource:
         self._excluded = excluded
         self.below = f"vms/{vm_service.check_name(name)}"
         self._name = name
-        self._tls = tls
+        self._tls, self._seals = tls, False
+
+    def without_secrets(self) -> Self:
+        source = copy.copy(self)
+        source._seals = True
+        return source
 
     async def family(self, client: Client) -> Family:
         """Return the VMs whose chunks it may share. Release 0.7.0 ignores loans, so there are none while it may run."""
@@ -94,6 +102,9 @@ class VmSource:
 
     async def _attempt(self, client: Client, writer: ChunkWriter) -> Manifest:
         saved = await self._settings(client)
+        seals, seed = self._seals and await allows(client, "sealed-vm-secrets"), saved.seed
+        if seals and seed is not None:
+            saved = replace(saved, seed=without_secrets(seed))
         since = checkpoint_of(writer.previous, saved.spec)
         _, copies = await find_copies(client, saved.spec)
         async with open_disk(client, saved.spec, self._tls, since=since) as disk:
@@ -113,6 +124,8 @@ class VmSource:
                 quiesced=disk.quiesced,
                 unverified=tuple(each for each in disk.unverified if each not in self._excluded),
             )
+            if seals:
+                head = await seal_vm_secrets(client, head, seed, disk)
             files = await save_volumes(disk, writer, head)
         return await writer.finish(replace(head, bad_ranges=disk.bad_ranges), files)
 
@@ -175,9 +188,10 @@ async def save_volumes(disk: RemoteVolumes, writer: ChunkWriter, head: Manifest)
         lacking = {name: joined(sorted([*old.get(name, ()), *new.get(name, ())])) for name in old | new}
         await writer.keep_progress(replace(head, bad_ranges=lacking), {**files, volume: file})
 
-    for volume in disk.sizes.keys() & head.excluded:
+    left_out = disk.sizes.keys() & {*head.excluded, *head.sealed_parts}
+    for volume in left_out:
         await disk.narrow(volume, disk.sizes[volume])
-    parts = [VolumeWriter(disk, volume, writer) for volume in disk.sizes if volume not in head.excluded]
+    parts = [VolumeWriter(disk, volume, writer) for volume in disk.sizes if volume not in left_out]
     for part in parts:
         await part.prepare()
     # In this order, new progress is stored only once it includes all of the previous attempt's.

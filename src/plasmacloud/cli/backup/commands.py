@@ -49,7 +49,7 @@ _KINDS = ("vms", "buckets", "metrics", "images")
 
 _taking_options = options(
     option("--key-file", type=FILE, help="Encrypt with this key, created by `plasma backup key`."),
-    option("--unencrypted", is_flag=True, help="Do without a key, and leave out all keys and credentials."),
+    option("--unencrypted", is_flag=True, help="Do without a key, and leave out or seal all secrets."),
     option("--vms", multiple=True, metavar="PATTERN", help="Select these VMs; '*' for all."),
     option("--buckets", multiple=True, metavar="PATTERN", help="Select these buckets."),
     option("--metrics", multiple=True, metavar="TENANT", help="Select these FlareDB tenants."),
@@ -187,6 +187,9 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
         "job": Lazy("plasmacloud.cli.backup.job:job", "Manage scheduled backups."),
         "catalog": Lazy("plasmacloud.cli.backup.contents:catalog", "List the sources that have backups."),
         "destination": Lazy("plasmacloud.cli.backup.catalog:destination", "Manage the cluster's destinations."),
+        "sealing-key": Lazy(
+            "plasmacloud.cli.backup.sealing_key:sealing_key", "Export or import the key of sealed secrets."
+        ),
         "verify": Lazy("plasmacloud.cli.backup.verify:verify", "Read back stored backups, and record any damage."),
         "prune": Lazy("plasmacloud.cli.backup.prune:prune", "Delete expired backups without taking one."),
         "delete": Lazy("plasmacloud.cli.backup.delete:delete", "Delete one backup."),

@@ -185,7 +185,8 @@ def restore_all(
     where, key = open_place(settings, place, s3_credentials), None if key_file is None else read_key(key_file)
 
     async def work(client: "Client") -> Recovery:
-        await (job := Recovery(client, where, key, settings.tls, errors.say, metrics_token_file)).run()
+        job = Recovery(client, where, key, settings.tls, errors.say, metrics_token_file, accepts_loss=accept_loss)
+        await job.run()
         for source in job.failed if accept_loss else ():
             await unmark_lost(client, source)
         if await is_silent(client):

@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 
 
 _ALLOW_DAMAGED = option(
-    "--allow-damaged", is_flag=True, help="Restore damaged data as zeros, list it, and exit with 7."
+    "--allow-damaged", is_flag=True, help="Restore the rest of a damaged or partly sealed backup, and exit with 7."
 )
 
 
 class _LostRanges:
-    """Prints the ranges that are restored as zeros."""
+    """Prints the ranges that are restored as zeros, and the sealed parts that are left out."""
 
     def __init__(self) -> None:
         self.exit_code = ExitCode.OK
@@ -36,6 +36,10 @@ class _LostRanges:
     def __call__(self, volume: str, span: tuple[int, int]) -> None:
         self.exit_code = ExitCode.STORAGE
         click.echo(f"NOT restored: {span[1]} bytes at offset {span[0]} of the disk {volume or 'root'}")
+
+    def lacks(self, part: str) -> None:
+        self.exit_code = ExitCode.STORAGE
+        click.echo(f"NOT restored: {part}")
 
 
 @click.command(epilog=examples("plasma backup restore-vm /mnt/nas/plasma web1 --as web1-of-monday --start"))
@@ -125,7 +129,7 @@ def _restore(
 
     async def prepare(client: "Client") -> "tuple[Restore, RestorePlan]":
         history = await find_backups_at(client, home, Destination.of(place, place, **files), vm)
-        restore = Restore(history, name or LATEST, request, lost if allow_damaged else None)
+        restore = Restore(history, name or LATEST, request, *((lost, lost.lacks) if allow_damaged else (None, None)))
         if request.mode == "new-disk" or (request.mode == "new-vm" and "@" not in request.name):
             await _check_project(client, restore.chosen.backup, vm)
         return restore, await restore.plan(client)

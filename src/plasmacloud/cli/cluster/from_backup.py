@@ -90,7 +90,7 @@ class ClusterBackup:
         asyncio.run(restore(self._place, chosen, self._key, member=machine.name, data_dir=directory, listen_peer=peer))
         click.echo(f"Restored the store from {chosen.name}.")
         if chosen.warning:
-            errors.say(f"Note that {safe(chosen.warning)}. The disaster recovery guide says how to enter them again.")
+            errors.say(f"Note that {safe(chosen.warning)}. The disaster recovery guide says how to get them back.")
 
 
 def saved_settings(files: dict[str, bytes]) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:

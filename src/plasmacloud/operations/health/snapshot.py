@@ -9,7 +9,7 @@ import msgspec
 
 from plasmacloud.backup.catalog.entries import CATALOG, ENTRIES, Entry
 from plasmacloud.backup.coverage import Coverage, unconfirmed_keys
-from plasmacloud.backup.records import CONFIRMED_KEYS, EXCLUDED, LOST, REPORTS, Report
+from plasmacloud.backup.records import CONFIRMED_KEYS, EXCLUDED, LOST, REPORTS, UNCONFIRMED_SEALING_KEY, Report
 from plasmacloud.backup.reports import with_catalog
 from plasmacloud.base.store_keys import BACKUP_PLACES
 from plasmacloud.base.stored_json import decode_or_none
@@ -53,6 +53,7 @@ PREFIXES: Final = (
     *ENTRIES,
     BACKUP_PLACES,
     CONFIRMED_KEYS,
+    UNCONFIRMED_SEALING_KEY,
     EXCLUDED,
     LOST,
     SILENT,
@@ -205,7 +206,7 @@ class SnapshotReader:
             statuses=tuple(statuses),
             interruptions=interruptions,
             backups=with_catalog(backups, entries, inventory),
-            unconfirmed_keys=unconfirmed_keys(view),
+            unconfirmed_keys=unconfirmed_keys(view) + ("sealed secrets",) * (UNCONFIRMED_SEALING_KEY in view),
             coverage=Coverage.of(view),
             drills=tuple(sorted(drills, key=lambda drill: drill.at_ns, reverse=True)),
         )

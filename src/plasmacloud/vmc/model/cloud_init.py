@@ -41,6 +41,11 @@ def digest(seed: CloudInit) -> str:
     return hashlib.sha256(msgspec.json.encode(seed)).hexdigest()[:16]
 
 
+def without_secrets(seed: CloudInit) -> CloudInit:
+    """Return only the user's name and public keys. Any of the files may hold passwords, private keys or tokens."""
+    return CloudInit(user_data="", ssh_keys=seed.ssh_keys, user=seed.user)
+
+
 def has_other_files(seed: CloudInit, before: CloudInit) -> bool:
     """Return whether the files differ, apart from line endings and byte-order marks."""
 
