@@ -58,7 +58,10 @@ class BackupDestination(Protocol):
     def taking(
         self, client: Client | None, kind: str, now_ns: int
     ) -> contextlib.AbstractAsyncContextManager[tuple[str, Path]]:
-        """Lock the destination, and yield the name and draft file of a new backup. Raises `Busy` if it is locked."""
+        """Lock the destination, and yield the name and draft file of a new backup. Raises `Busy` if it is locked.
+
+        Without a ``client``, the caller must exclude other machines, as `with_locked_copy` does.
+        """
 
     async def finish(self, backup: Backup, draft: Path) -> None:
         """Commit a draft as a complete backup."""
@@ -147,16 +150,17 @@ class FolderDestination:
     async def _exclude_other_machines(
         self, client: Client | None, stack: contextlib.AsyncExitStack, *, is_locked: bool
     ) -> None:
-        """Take the folder's lock in the store too. Without a cluster, or in a full store, the share's must do."""
-        if client is not None:
-            name, machine = await self._call(self._folder.identity), socket.gethostname().encode()
-            with contextlib.suppress(RequestRefused):
-                # On this machine, the folder's own lock shows that an earlier holder has ended.
-                holder = await client.lock(_lock_key(name)).holder() if is_locked else None
-                if holder is not None and holder.value == machine:
-                    await client.delete(holder.key)
-                await stack.enter_async_context(_store_lock(client, name, self, machine))
-                return
+        """Take the folder's lock in the store too. In a full store, the share's must do."""
+        if client is None:
+            return
+        name, machine = await self._call(self._folder.identity), socket.gethostname().encode()
+        with contextlib.suppress(RequestRefused):
+            # On this machine, the folder's own lock shows that an earlier holder has ended.
+            holder = await client.lock(_lock_key(name)).holder() if is_locked else None
+            if holder is not None and holder.value == machine:
+                await client.delete(holder.key)
+            await stack.enter_async_context(_store_lock(client, name, self, machine))
+            return
         if not is_locked:
             raise ConfigError(f"{self} does not support locks", hint="mount it with local locks, such as NFS's nolock")
 

@@ -1,4 +1,4 @@
-"""Detects a backup folder whose file system is not mounted, before anything is written to the disk underneath."""
+"""Identifies the file system of a backup folder, so that nothing is written to the disk below a missing mount."""
 
 import os
 import re
@@ -14,6 +14,7 @@ from plasmacloud.control.directory_identity import identity_key
 
 FSTAB = Path("/etc/fstab")
 _MOUNTED: Final = Path("/proc/self/mounts")
+_LOCAL_TYPES: Final = ("bcachefs", "btrfs", "ext2", "ext3", "ext4", "f2fs", "overlay", "tmpfs", "xfs", "zfs")
 
 
 async def claim_folder(client: Client, machine: str, folder: Path) -> None:
@@ -36,17 +37,27 @@ async def claim_folder(client: Client, machine: str, folder: Path) -> None:
 def check_mounted(folder: Path) -> None:
     """Raise `ConfigError` if the folder lies below a mount point of /etc/fstab on which nothing is mounted."""
     path = Path(os.path.realpath(folder))
-    for point in (_mount_points(FSTAB) - _mount_points(_MOUNTED)) & {path, *path.parents} - {Path("/")}:
+    for point in (_mount_points(FSTAB).keys() - _mount_points(_MOUNTED).keys()) & {path, *path.parents} - {Path("/")}:
         raise ConfigError(f"{point} is listed in {FSTAB} but is not mounted", hint=f"run: mount {point}")
 
 
-def _mount_points(table: Path) -> set[Path]:
+def is_local(folder: Path) -> bool:
+    """Return whether a folder, which need not exist, is known to be on a file system of this machine."""
+    path, types = Path(os.path.realpath(folder)), _mount_points(_MOUNTED)
+    return next((types[each] for each in (path, *path.parents) if each in types), "") in _LOCAL_TYPES
+
+
+def _mount_points(table: Path) -> dict[Path, str]:
+    """Return the type of the file system at each mount point."""
     try:
         rows = [line.split() for line in os.fsdecode(table.read_bytes()).splitlines()]
     except OSError:
-        return set()
-    points = [row[1] for row in rows if len(row) > 1 and not row[0].startswith("#")]
-    return {Path(re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), point)) for point in points}
+        return {}
+    return {
+        Path(re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), row[1])): "".join(row[2:3])
+        for row in rows
+        if len(row) > 1 and not row[0].startswith("#")
+    }
 
 
 def _is_unused(folder: Path) -> bool:

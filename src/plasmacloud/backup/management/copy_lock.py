@@ -1,12 +1,14 @@
 """Keeps two commands from changing one copy at once, which needs no cluster.
 
-A folder has its file lock. In S3, the holder of the lock rewrites an object regularly, and stops as soon as that fails
+A folder on a local file system has its file lock. S3 has no locks, and those of a share may be missing or local to each
+machine. There, the holder of the lock rewrites an object regularly, and stops as soon as that fails
 or the object names another holder. A contender takes over once it has watched the object stay unchanged for longer than
 a holder continues without a renewal. So neither synchronized clocks nor conditional writes nor deletions are needed.
 """
 
 import asyncio
 import contextlib
+import errno
 import hashlib
 import secrets
 import socket
@@ -18,7 +20,10 @@ from typing import Final, TypeVar
 from plasmacloud.backup.chunks.blobs import Blobs
 from plasmacloud.backup.destinations import BackupDestination, BucketDestination
 from plasmacloud.backup.folder import Busy
+from plasmacloud.backup.mounts import is_local
+from plasmacloud.backup.share_calls import on_share
 from plasmacloud.base.errors import PlasmaError, StorageError, reported_as
+from plasmacloud.base.files.durable_file import create_directory_durably
 from plasmacloud.base.tasks import run_until_first_ends
 
 _LOCK: Final = "copy.lock"
@@ -40,8 +45,12 @@ async def with_locked_copy(top: BackupDestination, work: Callable[[Path], Awaita
 
     results: list[T] = []
     if not isinstance(top, BucketDestination):
-        await run()
-        return results[0]
+        folder = Path(str(top))
+        if await on_share(folder, lambda: is_local(folder)):
+            await run()
+            return results[0]
+        with reported_as(StorageError, f"cannot create {folder}"):
+            await on_share(folder, lambda: create_directory_durably(folder, mode=0o700))
     with socket.socket(socket.AF_UNIX) as local:  # This refuses the other commands of this machine at once.
         with reported_as(Busy, f"another command is using {top}", hint="wait for it to finish"):
             local.bind(f"\0plasma-backup-copy-{hashlib.sha256(str(top).encode()).hexdigest()}")
@@ -61,6 +70,8 @@ class RenewedLock:
     def __init__(self, blobs: Blobs, place: str) -> None:
         self._blobs, self._place = blobs, place
         self._holder = f"{socket.gethostname()} {secrets.token_hex(8)} ".encode()
+        self._is_written = False
+        self._abandoned: bytes | None = None
 
     async def acquire(self) -> None:
         loop = asyncio.get_running_loop()
@@ -70,7 +81,8 @@ class RenewedLock:
             await asyncio.sleep(_RENEW_S / 3)
             seen = await self._blobs.read(_LOCK)
         began_s = loop.time()
-        await self._renew(first if seen else None)
+        self._abandoned = first if seen else None
+        await self._renew()
         # After a slow claim, another contender may have begun. It notices this claim at its next renewal.
         await asyncio.sleep(_SETTLE_S if loop.time() - began_s < _SETTLE_S else _RENEW_S + _ANSWER_S)
         await self._renew()
@@ -78,7 +90,7 @@ class RenewedLock:
     async def keep(self) -> None:
         """Renew the lock until it is lost."""
         while True:
-            await asyncio.sleep(_RENEW_S)
+            await asyncio.sleep(_RENEW_S if self._is_written else _SETTLE_S / 4)
             await self._renew()
 
     async def release(self) -> None:
@@ -87,13 +99,27 @@ class RenewedLock:
                 if (await self._blobs.read(_LOCK) or b"").startswith(self._holder):
                     await self._blobs.write(_LOCK, b"")
 
-    async def _renew(self, abandoned: bytes | None = None) -> None:
+    async def _renew(self) -> None:
         try:
             async with asyncio.timeout(_ANSWER_S):
                 seen = await self._blobs.read(_LOCK)
-                if seen and seen != abandoned and not seen.startswith(self._holder):
+                if seen and seen != self._abandoned and not seen.startswith(self._holder):
                     machine = seen[:80].partition(b" ")[0].decode(errors="replace")
                     raise Busy(f"a command on {machine!r} is using {self._place}", hint="wait for it to finish")
-                await self._blobs.write(_LOCK, self._holder + secrets.token_hex(8).encode())
+                await self._write()
         except TimeoutError:
             raise StorageError(f"{self._place} has not answered for {_ANSWER_S:.0f} s") from None
+
+    async def _write(self) -> None:
+        """Write the claim. A full share must still be pruned, so its holder continues without one.
+
+        It then looks so often that it has stopped before a contender's claim has settled.
+        """
+        try:
+            await self._blobs.write(_LOCK, self._holder + secrets.token_hex(8).encode())
+        except StorageError as error:
+            if getattr(error.__cause__, "errno", None) not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            self._is_written = False
+        else:
+            self._is_written = True
