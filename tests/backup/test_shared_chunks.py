@@ -67,9 +67,7 @@ def stored_bytes(folder):
 
 
 @asynchronous
-async def test_ten_vms_that_are_backed_up_at_once_store_their_image_once(tmp_path, monkeypatch):
-    # The order in which they finish decides who lends to whom, and a long chain of lenders would exceed the limit.
-    monkeypatch.setattr("plasmacloud.backup.templates._MOST_LENDERS", 10)
+async def test_ten_vms_that_are_backed_up_at_once_store_their_image_once(tmp_path):
     client, names = MemoryClient(), [f"v{number}@shop" for number in range(10)]
     client.store.are_watches_stalled = False
     family = [Vm(client, FolderDestination(tmp_path), name, *(it for it in names if it != name)) for name in names]
@@ -78,6 +76,34 @@ async def test_ten_vms_that_are_backed_up_at_once_store_their_image_once(tmp_pat
     assert Counter(each.layout for each in backups) == {"chunks-3": 1, "chunks-4": 9}
     assert stored_bytes(tmp_path) < SIZE + 19 * BLOCK, "each stores its own block, and the one that its lender changed"
     assert all([await each.is_restorable() for each in family])
+
+
+@asynchronous
+async def test_vms_from_one_image_all_borrow_from_the_one_that_stores_it(tmp_path):
+    client, top, names = MemoryClient(), FolderDestination(tmp_path), "abcdef"
+    for index, name in enumerate(names):
+        await Vm(client, top, name, *reversed(names[:index])).take()
+    assert [each.name for each in tmp_path.glob("vms/*/borrowed/*")] == ["a"] * 5
+
+
+@pytest.mark.parametrize(("limit", "most_blocks"), [(None, 5), (3, 11)])
+@asynchronous
+async def test_a_line_of_clones_stores_no_block_again_and_beyond_the_limit_only_the_fewest(
+    tmp_path, monkeypatch, limit, most_blocks
+):
+    if limit:
+        monkeypatch.setattr("plasmacloud.backup.templates._MOST_LENDERS", limit)
+    client, top, names = MemoryClient(), FolderDestination(tmp_path), "zabcde"
+    await (original := Vm(client, top, "z")).take()
+    for block, name in enumerate(names[1:]):
+        clone = Vm(client, top, name, names[block])
+        clone.data[:] = original.data
+        clone.data[block * BLOCK : (block + 1) * BLOCK] = clone.random.randbytes(BLOCK)
+        assert (await clone.take()).proven
+        original = clone
+    assert await original.is_restorable()
+    assert stored_bytes(tmp_path) < SIZE + (most_blocks + 1) * BLOCK
+    assert len(list(tmp_path.glob("vms/e/borrowed/*"))) <= (limit or 5)
 
 
 @asynchronous
@@ -212,6 +238,10 @@ def test_relatives_are_in_the_same_project_and_begin_with_the_original():
     clone = replace(vm("clone", snapshot_image(new_snapshot_id("old"), ""), 9), origin="debian")
     specs = [vm("old", "debian", 1), vm("new", "debian", 8), vm("foreign@b", "debian", 9), vm("x", "alpine", 9), clone]
     assert family_of(clone, specs).relatives == [Relative("old", "old", 9), Relative("new", "new")]
+    assert family_of(vm("newest", "debian", 10), specs)[1:] == (
+        [Relative(it, it) for it in ("old", "new", "clone")],
+        False,
+    )
     assert family_of(specs[2], specs).relatives == []
 
 

@@ -1,12 +1,14 @@
 """Finds the backup of a related VM from which a VM borrows the data that both have."""
 
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from plasmacloud.backup.chunks import loans
 from plasmacloud.backup.chunks.manifest import PAGED_LAYOUTS
 from plasmacloud.backup.chunks.names import BESIDE, as_borrowed, by_lender, folder_of, lender_of
+from plasmacloud.backup.chunks.reader import ChunkReader
 from plasmacloud.backup.chunks.template import Template
 from plasmacloud.backup.destinations import BackupDestination
 from plasmacloud.backup.reading import open_chunks
@@ -22,8 +24,8 @@ _FIRSTS: Final = store_keys.BACKUP + "first-of-family/"
 _FIRST_TTL_S: Final = 10
 _FIRST_WAIT_S: Final = 300.0
 _CANDIDATES: Final = 16
-_MOST_LENDERS: Final = 3
-"""Each lender costs every later backup a few requests."""
+_MOST_LENDERS: Final = 16
+"""Each lender costs every later backup a few requests. Only a long line of clones of clones has more than two."""
 
 log = get_logger("backup")
 
@@ -37,13 +39,15 @@ class Relative(NamedTuple):
 
 
 class Family(NamedTuple):
-    """The other VMs of a project that descend from one image or VM, the most similar first.
+    """The other VMs of a project that descend from one image or VM, in the order of preference.
 
-    The ``name`` is empty while chunks cannot be shared.
+    The ``name`` is empty while chunks cannot be shared. Unless the family ``is_ranked`` by similarity, any relative has
+    the image's data, and one that stores it itself is preferred. So all borrow from one VM, and form no chain.
     """
 
     name: str
     relatives: Sequence[Relative]
+    is_ranked: bool = False
 
 
 @runtime_checkable
@@ -55,7 +59,7 @@ class RelatedSource(Protocol):
 
 
 def family_of(spec: VmSpec, specs: Sequence[VmSpec]) -> Family:
-    """Return a VM's relatives in its project: its original, and then the others by the distance of their creation."""
+    """Return a VM's relatives in its project: by age, or for a clone its original and then the closest in age."""
     project = [each for each in specs if each.project == spec.project]
     clones = [each for each in project if parse_snapshot_image(each.image)]
     originals = {it.name: each for it in clones for each in project if is_snapshot_of(it.image, each.uuid)}
@@ -69,9 +73,10 @@ def family_of(spec: VmSpec, specs: Sequence[VmSpec]) -> Family:
 
     name, original = ancestor(spec), originals.get(spec.name)
     others = [each for each in project if each.name != spec.name and ancestor(each) == name]
-    others.sort(key=lambda each: (each is not original, abs(each.created_ns - spec.created_ns)))
+    is_clone = parse_snapshot_image(spec.image) is not None
+    others.sort(key=lambda each: (each is not original, abs(each.created_ns - is_clone * spec.created_ns)))
     relatives = [Relative(each.name, each.uuid, spec.created_ns if each is original else 0) for each in others]
-    return Family(f"{spec.project}/{name}", relatives)
+    return Family(f"{spec.project}/{name}", relatives, is_ranked=is_clone)
 
 
 async def find_templates(
@@ -110,7 +115,11 @@ async def _search(
 ) -> Mapping[str, Template]:
     async with place.blobs() as blobs:
         stored = set(await blobs.names(BESIDE, folders=True))
-    for relative in [each for each in family.relatives if each.name in stored][:_CANDIDATES]:
+        candidates = [each for each in family.relatives if each.name in stored][:_CANDIDATES]
+        if not family.is_ranked:
+            debts = {it: len(await blobs.names(folder_of(it.name) + loans.BORROWED)) for it in candidates}
+            candidates.sort(key=lambda each: debts[each])
+    for relative in candidates:
         try:
             if templates := await _borrow(place, relative, key, is_usable):
                 return templates
@@ -133,13 +142,23 @@ async def _borrow(
         return {}
     chosen = min(usable, key=lambda each: abs(each.taken_ns - relative.alike_ns))
     async with open_chunks(lender, chosen, key, f"vms/{relative.name}") as reader:
-        manifest = reader.manifest
+        manifest, lenders = reader.manifest, {relative.name, *await _main_lenders(reader)}
     used = as_borrowed(manifest.used, relative.name)
-    shares = by_lender(used)
-    lenders = {relative.name, *sorted(shares, key=lambda each: -len(shares[each]))[: _MOST_LENDERS - 1]}
     async with place.blobs() as blobs:
         lent = used.stored_by({each for each in used.backups if lender_of(each) in lenders - {blobs.name}})
         await loans.borrow(blobs, lent)
         if f"{chosen.name}.json" not in await blobs.names(folder_of(relative.name)):  # `loans` explains this check.
             return {}
     return {name: Template(relative.name, file.paging, lent) for name, file in manifest.files.items() if file.paging}
+
+
+async def _main_lenders(reader: ChunkReader) -> Collection[str]:
+    """Return the lenders of a backup. If they are too many, leave out those from which it has the fewest bytes."""
+    if len(lenders := by_lender(reader.manifest.used)) < _MOST_LENDERS:
+        return lenders
+    shares = Counter[str]()
+    for volume in reader.manifest.files:
+        async for page in reader.pages(volume, lost=lambda _: None):
+            for index, extents in page.by_chunk().items():
+                shares[lender_of(page.chunks[index].name)] += sum(length for _, length, _, _ in extents)
+    return sorted(lenders, key=lambda each: -shares[each])[: _MOST_LENDERS - 1]
