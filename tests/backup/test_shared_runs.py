@@ -1,16 +1,18 @@
 """Machines share the VMs of a job, within the destination's limit, and no VM waits for a large one."""
 
 import asyncio
+import time
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from memory_s3 import MemoryS3
 
 from plasmacloud.backup import schedule
 from plasmacloud.backup.chunks.manifest import Manifest
 from plasmacloud.backup.destinations import FolderDestination
 from plasmacloud.backup.jobs import runner, sharing
-from plasmacloud.backup.jobs.model import JobSettings
+from plasmacloud.backup.jobs.model import REPORTER, JobSettings
 from plasmacloud.backup.jobs.store import BACKUP_JOBS, list_jobs
 from plasmacloud.backup.records import read_report
 from plasmacloud.base.errors import StorageError
@@ -55,6 +57,25 @@ def vms(monkeypatch):
     for name in ("os.fsync", "os.fdatasync"):
         monkeypatch.setattr(name, lambda _: None)
     return sources
+
+
+@asynchronous
+async def test_a_table_that_finds_nothing_due_sends_no_request_to_s3(monkeypatch, vms):
+    async def run(since_ns):
+        s3.requests, job = 0, schedule.JobRun("server.toml", "schedule", since_ns)
+        subjects = mock.AsyncMock(return_value=[vms["a"]])
+        table = schedule.Schedule(place=lambda: s3.top, subjects=subjects, machine="n1", key=bytes(32), job=job)
+        assert not await table.take_due(client, lambda _place, source, _backup: taken.append(source.below))
+        return s3.requests
+
+    s3, client, taken = MemoryS3(monkeypatch), MemoryClient(), []
+    monkeypatch.setattr(schedule._Run, "identity_of", lambda *_: "")
+    vms["a"].released.set()
+    assert await run(1) > 0
+    assert (await run(1), taken) == (0, ["", "vms/a"])
+    assert set((await read_report(client, REPORTER + "server.toml")).others) == {"vms/a"}
+    await run(time.time_ns())
+    assert len(taken) == 4
 
 
 async def requested_job(folder):

@@ -91,7 +91,9 @@ async def claim_home(client: Client, top: BackupDestination, machine: str) -> tu
                 f"{top} is a copy with its own retention, so no cluster writes to it or prunes it",
                 hint="use another destination; `plasma backup copy` deletes the expired backups of a copy",
             )
-        if await blobs.read(_OWNER) is None and await find_home(top, cluster) is top:
+        if (owner := await blobs.read(_OWNER)) == cluster.id.encode():
+            return top, cluster.id
+        if owner is None and await find_home(top, cluster) is top:
             await blobs.create(_OWNER, cluster.id.encode())
         home, marker = await find_home(top, cluster), f"clusters/{cluster.id}/{_OWNER}"
         if home is not top and await blobs.read(marker) is None:

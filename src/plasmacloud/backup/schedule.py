@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from plasmacloud.backup.catalog.index import note_listing
+from plasmacloud.backup.catalog.index import entries_at, note_listing
 from plasmacloud.backup.catalog.registry import read_destinations
 from plasmacloud.backup.chunks.chunk_set import ChunkSet
 from plasmacloud.backup.chunks.reader import ChunkUnreadable
@@ -100,6 +100,7 @@ class _Run:
         self.read_bytes: dict[str, int] = {}
         self.cluster = self.store_id = ""
         self.place, self.is_destination, self.owns_top = "", False, False
+        self.trusts_catalog = False
         self.unpruned: list[str] = []
         self.incarnations: dict[str, Incarnation] = {}
         self.taken: set[str] = set()
@@ -234,6 +235,9 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
                 subject, ready_s = queue.popleft()
                 run.show_progress()
                 await asyncio.sleep(ready_s - time.monotonic())
+                if await self._is_current_in_catalog(client, subject.below, run):
+                    run.finished += 1
+                    continue
                 home = await self._open(client, run)  # for each source, because a mount can vanish at any time
                 with run.isolating(subject.below):
                     try:
@@ -248,7 +252,8 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         await finish_all(*(work() for _ in range(at_once)))
 
     async def _select(self, client: Client, run: _Run) -> list[Source]:
-        home = await self._open(client, run)
+        run.trusts_catalog = self.job is not None and self.place().is_metered
+        home = None if run.trusts_catalog and self.key else await self._open(client, run)
         subjects = list[Source]([StoreSource()])
         with run.isolating(""):
             run.is_destination = any(each.place == run.place for each in await read_destinations(client))
@@ -256,7 +261,20 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             run.store_id = f"{(await client.get(REPORTS)).header.cluster_id:x}"
             await drop_inherited_exclusions(client, run.incarnations)
             subjects += await self.subjects(client)
-        return subjects if self.key else await without_secrets(home, self.cleartext, subjects)
+        return subjects if self.key or home is None else await without_secrets(home, self.cleartext, subjects)
+
+    async def _is_current_in_catalog(self, client: Client, source: str, run: _Run) -> bool:
+        """Return whether a job can skip a source without any request to S3, where each listing costs money."""
+        if self.job is None or not run.trusts_catalog:
+            return False
+        current, identity = run.incarnations.get(source), run.identity_of(source)
+        for newest in (each.newest for each in await entries_at(client, run.place, source)):
+            is_own = newest.identity == identity and (current is None or current.owns(newest))
+            is_good = newest.series == self.series and newest.proven and not newest.failure
+            if is_own and is_good and not self.job.needs_backup([newest], time.time_ns()):
+                run.listings[source], run.errors[source] = [newest], ""
+                return True
+        return False
 
     async def _open(self, client: Client, run: _Run) -> BackupDestination:
         top = self.place()

@@ -9,7 +9,16 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.backup.catalog.entries import BY_FOLDER, BY_IDENTITY, CATALOG, UNLISTED, Entry, entry_of, place_digest
+from plasmacloud.backup.catalog.entries import (
+    BY_FOLDER,
+    BY_IDENTITY,
+    CATALOG,
+    ENTRIES,
+    UNLISTED,
+    Entry,
+    entry_of,
+    place_digest,
+)
 from plasmacloud.backup.catalog.registry import Destination, existing_home
 from plasmacloud.backup.destinations import stored_sources
 from plasmacloud.backup.records import USAGE, Backup
@@ -35,6 +44,11 @@ async def status_entries(client: Client) -> list[Entry]:
 
 async def entries_in(client: Client, folder: str) -> list[Entry]:
     return await _read(client, f"{BY_FOLDER}{folder}/")
+
+
+async def entries_at(client: Client, place: str, folder: str) -> list[Entry]:
+    """Return the entries of one folder of a place, including the unlisted ones."""
+    return [each for kind in ENTRIES for each in await _read(client, f"{kind}{folder}/{place_digest(place)}/")]
 
 
 async def entries_of(client: Client, identity: str) -> list[Entry]:

@@ -30,10 +30,13 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
+from plasmacloud.common.s3_protocol.accounts import is_s3
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.declarations import Unit
 
 _CHECK_EVERY_S: Final = 60.0
+_METERED_CHECK_EVERY_S: Final = 600.0
+"""A bucket that works is checked less often, because each machine pays for its requests."""
 
 log = get_logger("backup")
 
@@ -98,6 +101,7 @@ class MachineTable:
         self._job: BackupJob | None = None
         self._checked: object = None
         self._next_check_s = 0.0
+        self._trusted_until_s: dict[Destination, float] = {}
         self._refreshing = asyncio.Lock()
 
     def current(self) -> tuple[TableSettings, Destination, BackupJob | None]:
@@ -137,6 +141,9 @@ class MachineTable:
 
     async def _find_problem(self, client: Client, destination: Destination) -> str:
         try:
+            if time.monotonic() < self._trusted_until_s.get(destination, 0.0):
+                destination.read_key()
+                return ""
             await self.destinations.key_for_writing(client, destination)
             if destination in self.destinations.own:  # The other machines recognize it by this claim.
                 await self.destinations.with_deadline(
@@ -144,6 +151,8 @@ class MachineTable:
                 )
         except PlasmaError as error:
             return str(error)
+        if is_s3(destination.place):
+            self._trusted_until_s[destination] = time.monotonic() + _METERED_CHECK_EVERY_S
         return ""
 
     async def _publish(self, client: Client, problems: dict[Destination, str]) -> None:
