@@ -27,6 +27,7 @@ from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.model.storage_records import Copies, DiskServer, PoolRecord
 from plasmacloud.vmc.service.pool_capacity import POOL_ALLOCATIONS, PoolFull, check_upload, judge_capacity
 from plasmacloud.vmc.service.vms import read_allocator
+from plasmacloud.vmc.service.vms.errors import CannotUndo
 from plasmacloud.vmc.storage.builtin.decisions.state import ReplicaState
 from plasmacloud.vmc.storage.builtin.engine.arrivals import LOADING
 from plasmacloud.vmc.storage.builtin.server.feeder_sessions import FeederSessions
@@ -155,6 +156,22 @@ async def test_restore_in_place_needs_room_for_its_growth_before_it_gives_up_the
         await pool.source.overwrite(spec, pool.manifest(150), [""], undo=False)
     stored = decode_record((await pool.client.get(VMS + "db")).first.value, VmSpec)
     assert (bool(stored.rollback), stored.restore_bytes) == (fits, (("", 50 * MIB),) * fits)
+
+
+@pytest.mark.parametrize(("held", "data", "fits"), [(50, 50, True), (100, 50, False), (50, 100, False)])
+@asynchronous
+async def test_restore_in_place_counts_its_undo_snapshot_before_it_takes_it(monkeypatch, held, data, fits):
+    async def request(client, spec, source, admit, *_, **__):
+        return (await admit(replace(spec, rollback=ROLLBACK)))[0]
+
+    await (pool := Pool(900, 60)).publish(held)
+    await pool.client.put(VMS + "db", encode_record(spec := replace(SPEC, running=False, replicas=2)))
+    copies = replace(DURING, size_bytes=200 * MIB, volumes={}, restored="", replica="s2", in_sync=True)
+    await pool.client.put(COPIES + spec.disk, encode_record(copies))
+    monkeypatch.setattr("plasmacloud.backup.services.live_restore.request_live_restore", request)
+    await pool.source.overwrite(spec, pool.manifest(data), [""], undo=False)
+    with contextlib.nullcontext() if fits else pytest.raises(CannotUndo, match=r"needs 100.0 MiB, but .* s2 has only"):
+        assert (await pool.source.overwrite(spec, pool.manifest(data), [""])).restore_bytes == (("", data * MIB),)
 
 
 def test_running_uploads_count_on_their_own_drives_until_their_data_is_written():

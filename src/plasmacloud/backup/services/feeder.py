@@ -60,7 +60,7 @@ _MOST_YIELDED: Final = 3
 """It waits at most this many times as long as it has worked, so that a busy guest cannot keep it from finishing."""
 _RETRY_S: Final = 2.0
 _HANDICAPS_S: Final = (0.0, 2.0, 4.0)
-"""By the number of its failures: how long a machine leaves a free restore to the others."""
+"""How long a machine waits before it asks for a restore without a feeder. The index is its number of failures."""
 _LOSS_HANDICAPS_S: Final = (*_HANDICAPS_S, 8.0, 16.0)
 """Before a range may count as lost, a machine that is slow to open the backup must have had its turn too."""
 _FIRST_TIMEOUT_S: Final = 10.0

@@ -21,10 +21,11 @@ from plasmacloud.vmc.model.snapshots import next_rollback
 from plasmacloud.vmc.model.space_ledger import SpaceLedger
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service.disk_reader import find_copies
-from plasmacloud.vmc.service.pool_capacity import check_live_restore
+from plasmacloud.vmc.service.pool_capacity import PoolFull, check_live_restore
 from plasmacloud.vmc.service.snapshots.rollback import request_live_restore
 from plasmacloud.vmc.service.snapshots.upload import created_from
 from plasmacloud.vmc.service.vms import read_allocator
+from plasmacloud.vmc.service.vms.errors import NO_UNDO, CannotUndo
 from plasmacloud.vmc.service.vms.writes import join_transactions
 
 
@@ -95,15 +96,29 @@ class LiveSource:
                 raise ConfigError(problem, hint="wait for that to finish, or restore that disk too")
         source, hold = await self._prepare(spec, manifest, names, checkpoint_of(manifest, spec))
 
-        async def admit(wanted: VmSpec) -> tuple[VmSpec, Txn]:
+        data = {name: manifest.files[name].data_bytes for name in names}
+
+        async def admit(wanted: VmSpec, *, before_snapshot: bool = False) -> tuple[VmSpec, Txn]:
             now = await read_allocator(self._client, spec.project)
-            growth = _growth(manifest, names, sizes, SpaceLedger(now.placement.places.servers).size(copies))
-            wanted = replace(wanted, restore_bytes=tuple(each for each in growth.items() if each[1]))
-            check_live_restore(now.placement, wanted)
+            held_bytes = SpaceLedger(now.placement.places.servers).size(copies)
+            growth = _growth(manifest, names, sizes, held_bytes)
+            check_live_restore(now.placement, _promising(wanted, growth))
+            # The snapshot is a copy of all that is held, or with reflinks keeps the old blocks from being reused.
+            if undo and before_snapshot:
+                copy_bytes = max(0, held_bytes + sum(growth.values()) - sum(data.values()))
+                try:
+                    check_live_restore(now.placement, _promising(wanted, data | {ROOT: data.get(ROOT, 0) + copy_bytes}))
+                except PoolFull as error:
+                    raise CannotUndo(spec.name, f"with its snapshot, {error}", NO_UNDO) from error
+            wanted = _promising(wanted, data if undo else growth)
             return wanted, join_transactions(now.transaction(wanted), hold)
 
-        await admit(replace(spec, rollback=next_rollback("", str(source), 0)))  # Refuse before the snapshot.
+        await admit(replace(spec, rollback=next_rollback("", str(source), 0)), before_snapshot=True)
         return await request_live_restore(self._client, spec, source, admit, tls, undo=undo, say=self._say)
+
+
+def _promising(spec: VmSpec, sizes: Mapping[str, int]) -> VmSpec:
+    return replace(spec, restore_bytes=tuple(each for each in sizes.items() if each[1]))
 
 
 def _growth(manifest: Manifest, names: Sequence[str], sizes: Mapping[str, int], held_bytes: int) -> dict[str, int]:
