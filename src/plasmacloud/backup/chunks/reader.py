@@ -5,7 +5,7 @@ import bisect
 import collections
 import contextlib
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable, Iterator, Set
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Set
 from typing import Any, Final
 
 import msgspec
@@ -66,6 +66,8 @@ class ChunkReader:
         self.unreadable: set[str] = set()
         self.in_memory: dict[str, bytes] = {}
         """The chunks that are not stored in files, because they came from the manifest's sealed part."""
+        self.confirm_unreadable: Callable[[str], Awaitable[None]] | None = None
+        """Receives each chunk that has had a read error, and raises `StorageError` if it must not count as lost."""
         self._cache: dict[str, bytes] = {}
 
     def retry_unreadable(self) -> None:
@@ -252,6 +254,8 @@ class ChunkReader:
                 packed = await self._blobs.read(f"chunks/{chunk.name}")  # The mount may just have returned.
         except StorageError as error:
             if is_read_error(error):
+                if self.confirm_unreadable is not None:
+                    await self.confirm_unreadable(chunk.name)
                 raise ChunkUnreadable(str(error)) from error
             raise
         if packed is None or (data := await asyncio.to_thread(unpack, chunk, packed, self._key)) is None:

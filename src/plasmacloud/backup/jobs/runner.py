@@ -28,6 +28,7 @@ from plasmacloud.backup.jobs.sharing import DEFAULT_PARALLEL, INVITATIONS, Invit
 from plasmacloud.backup.jobs.store import BACKUP_JOBS, DESTINATIONS, list_jobs
 from plasmacloud.backup.records import BY_SCHEDULE, REPORTS, RUNNERS
 from plasmacloud.backup.schedule import JobRun, Schedule, log_backup
+from plasmacloud.backup.second_reads import answer_second_reads
 from plasmacloud.backup.selection import Selection
 from plasmacloud.backup.services.feeder import Feeder
 from plasmacloud.backup.services.vms import VmSource
@@ -106,6 +107,7 @@ class JobRunner:
             repeat_overlapping("sharing the backups of another machine", self.step_invitations),
             repeat("scanning a backup destination", self.step_catalog, _POLL_S),
             Feeder(self._client, self._schedule.machine, self._schedule.tls, destinations).run(),
+            answer_second_reads(self._client, self._machine.name, destinations),
         )
 
     async def step_invitations(self) -> None:

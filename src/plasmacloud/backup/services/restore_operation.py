@@ -1,6 +1,7 @@
 """The restore of a VM's backup, as the API, the console and all commands perform it."""
 
 import copy
+import functools
 from collections.abc import Callable
 from typing import Self
 
@@ -9,6 +10,7 @@ import msgspec
 from plasmacloud.backup.catalog.vm_backups import VmBackups
 from plasmacloud.backup.holds import holding
 from plasmacloud.backup.reading import open_chunks
+from plasmacloud.backup.second_reads import confirm_unreadable
 from plasmacloud.backup.services.disk_restore import attach_disk, restore_in_place
 from plasmacloud.backup.services.first_start import await_start
 from plasmacloud.backup.services.live_restore import LiveSource
@@ -112,6 +114,8 @@ class Restore:
         request, vm = self._request, self._history.vm
         target, start = request.target(vm), request.start or request.live
         live = LiveSource(client, self.chosen.backup, self.chosen.destination.label, say) if request.live else None
+        asking = functools.partial(confirm_unreadable, client, self.chosen.destination.place, self.chosen.folder)
+        confirm = None if self._lost is None else asking
         if request.mode == "new-vm":
             job = VmRestore(
                 client,
@@ -122,6 +126,7 @@ class Restore:
                 lost=self._lost,
                 lacking=self._lacking,
                 known_as=vm,
+                confirm_unreadable=confirm,
                 live=live,
             )
             spec = await job.run(*self._source, self.chosen.taken_as, target, start=start)
@@ -133,6 +138,7 @@ class Restore:
             open_chunks(*self._source, self.chosen.folder) as reader,
         ):
             await open_vm_secrets(client, reader, [request.disk or TPM_VOLUME], self._lacking)
+            reader.confirm_unreadable = confirm
             upload = VolumeUpload(client, reader, tls, progress, self._lost)
             if request.in_place:
                 await restore_in_place(

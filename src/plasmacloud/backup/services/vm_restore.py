@@ -4,7 +4,7 @@ import contextlib
 import copy
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -74,7 +74,9 @@ class VmRestore:
         known_as: str = "",
         site: SiteLink | None = None,
         live: LiveSource | None = None,
+        confirm_unreadable: Callable[[str], Awaitable[None]] | None = None,
     ) -> None:
+        self._confirm_unreadable = confirm_unreadable
         self._known_as, self._site, self._live = known_as, site, live
         self._lost, self._lacking = lost, lacking
         self._exempt = exempt
@@ -109,6 +111,7 @@ class VmRestore:
         self, place: BackupDestination, backup: Backup, key: bytes | None, vm: str, name: str, *, start: bool | None
     ) -> VmSpec:
         async with _opened(place, backup, key, vm) as reader:
+            reader.confirm_unreadable = self._confirm_unreadable
             seed = await open_vm_secrets(self._client, reader, lacking=self._lacking)
             saved = SavedVm.of(reader.manifest)
             saved = replace(saved, seed=seed or saved.seed)
