@@ -72,6 +72,7 @@ def test_the_count_of_disks_is_what_the_pool_admits(sizes):
     with pytest.raises(PoolFull):
         judge_capacity(Placement(read(cluster), disks), specs)
     assert answer.ends_first == "disk"
+    assert ask(cluster, disks, memory_mib=1000, disk_bytes=30).ends_first == "memory"
 
 
 def test_the_failovers_of_all_hosts_are_simulated_only_a_few_times(monkeypatch):

@@ -1,6 +1,7 @@
 """The overcommit check for new and growing disks, the space check for restores, and rebalance requests."""
 
 import itertools
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -61,10 +62,20 @@ def count_admitted(now: Placement, specs: Sequence[VmSpec]) -> int:
         return 0
     if not specs or not (servers := now.places.active(specs[0].pool)):
         return len(specs)
-    loads, shared = _with_specs(now, ()).loads(specs[0].pool), [name for name, it in servers.items() if it.backend]
-    size_bytes = promised_bytes(specs[0], None)
-    if all(server.total_bytes for server in servers.values()):  # Placing disks that cannot fit would only take time.
-        specs = specs[: int(sum(it.total_bytes * loads.overcommit // size_bytes for it in servers.values()))]
+    before, size_bytes = _with_specs(now, ()), promised_bytes(specs[0], None)
+    loads, shared = before.loads(specs[0].pool), [name for name, it in servers.items() if it.backend]
+    slots = Counter[str]()  # by machine. Placing thousands of disks takes seconds, so they bound the answer first.
+    for name, server in servers.items():
+        left = max(0, server.total_bytes * loads.overcommit - loads.promised[name]) // size_bytes
+        if before.accepts(server, specs[0]):
+            slots[before.machines[name]] += int(left) if server.total_bytes else len(specs)
+    replicas = min(_with_specs(now, specs[:1]).wanted(specs[0].name), len(slots))
+    if not shared and replicas:
+        hosts = now.inventory.hosts
+        usable = sorted(count for name, count in slots.items() if name not in hosts or not hosts[name].closed)
+        if sum(usable[: max(0, len(usable) - replicas + 1)]) >= replicas * len(specs):
+            return len(specs)  # In any order, enough machines remain below the limit.
+        specs = specs[: slots.total() // replicas]
     then = _with_specs(now, specs)
     for count, spec in enumerate(specs):
         chosen = then.order(spec.name)[: then.wanted(spec.name)]
