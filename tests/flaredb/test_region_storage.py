@@ -21,7 +21,7 @@ from plasmacloud.flaredb.formats import remote_write
 from plasmacloud.flaredb.formats.line_protocol import read_lines
 from plasmacloud.flaredb.formats.rejections import Rejections
 from plasmacloud.flaredb.groups.group_log import GroupState
-from plasmacloud.flaredb.labels import LabelMatcher, make_key
+from plasmacloud.flaredb.labels import LABEL_NAMES, LabelMatcher, make_key
 from plasmacloud.flaredb.remote import split_into_requests
 from plasmacloud.flaredb.storage import (
     blocks,
@@ -132,7 +132,12 @@ def test_a_region_matches_a_dictionary_model(seed, tmp_path, monkeypatch):
         ]
         assert sorted(flat(region.view().select(asked)), key=lambda each: each[0]) == sorted(wanted)
         if not every:
-            assert {*region.view().select(replace(asked, keys_only=True)).keys} == {key for key, _, _ in wanted}
+            keys = {key for key, _, _ in wanted}
+            assert {*region.view().select(replace(asked, keys_only=True)).keys} == keys
+            for label, values in ("n", len(keys)), ("__name__", 1), ("absent", 1), (LABEL_NAMES, 1):
+                chosen = region.view().select(replace(asked, keys_only=True, one_per=label)).keys
+                assert keys.issuperset(chosen)
+                assert len({*chosen}) == len(chosen) == min(values, len(keys))
     assert not any(block.info.file.is_parquet for block in region.blocks)
     with pytest.raises(TooManySamples):
         region.view().select(Selection([[]], 0, 99, 3))

@@ -12,6 +12,8 @@ from plasmacloud.base.checksum import crc32
 from plasmacloud.flaredb.errors import BadData
 
 NAME: Final = "__name__"
+LABEL_NAMES: Final = ""
+"""Stands in place of a label's name for the list of a series' label names. No real label has an empty name."""
 SLOTS: Final = 1 << 16
 MAX_LABELS: Final = 64
 MAX_KEY_BYTES: Final = 8 << 10

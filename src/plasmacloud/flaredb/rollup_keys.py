@@ -45,7 +45,8 @@ def rollup_selectors(selectors: list[list[LabelMatcher]], kind: str | None = Non
 def of_kind(selection: Selection, kind: str) -> Selection:
     """Translate a selection of series into a selection of one kind of their rollups."""
     keys = selection.keys and [with_kind(key, kind) for key in selection.keys]
-    return replace(selection, selectors=rollup_selectors(selection.selectors, kind), keys=keys)
+    one_per = selection.one_per and _escaped(selection.one_per)
+    return replace(selection, selectors=rollup_selectors(selection.selectors, kind), keys=keys, one_per=one_per)
 
 
 def _escaped(name: str) -> str:

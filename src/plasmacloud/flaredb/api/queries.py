@@ -8,6 +8,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 import numpy as np
 from aiohttp import web
+from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.flaredb.api.request import MetricsRequest
@@ -16,7 +17,7 @@ from plasmacloud.flaredb.errors import BadData, RegionUnavailable, TooManySample
 from plasmacloud.flaredb.formats import protobuf
 from plasmacloud.flaredb.formats.histograms import decode_histogram
 from plasmacloud.flaredb.histogram import Histogram
-from plasmacloud.flaredb.labels import label_value, read_key, unescaped
+from plasmacloud.flaredb.labels import LABEL_NAMES, label_value, read_key, unescaped
 from plasmacloud.flaredb.node.peers import StoreCall
 from plasmacloud.flaredb.node.querier import QUERY_S
 from plasmacloud.flaredb.node.router import DEADLINE_S, PAGE_SAMPLES, halves
@@ -77,11 +78,12 @@ async def series(request: MetricsRequest) -> web.Response:
 async def label_names(request: MetricsRequest) -> web.Response:
     """Return the sorted label names of the matching series."""
     return await _of_keys(
-        request, lambda keys: _limited(request, sorted({name for key in keys for name in read_key(key)}))
+        request, lambda keys: _limited(request, sorted({name for key in keys for name in read_key(key)})), LABEL_NAMES
     )
 
 
 async def label_values(request: MetricsRequest) -> web.Response:
+    """Return the sorted values that a label has in the matching series."""
     name = unescaped(request.http.path.split("/")[-2]).encode(errors="replace").decode()
     return await _of_keys(
         request, lambda keys: _limited(request, sorted({label_value(key, name).decode() for key in keys} - {""})), name
@@ -156,11 +158,15 @@ async def rules(request: MetricsRequest) -> web.Response:
     raise RegionUnavailable(problem)
 
 
-async def _of_keys(request: MetricsRequest, make: Callable[[list[bytes]], object], *mentioned: str) -> web.Response:
-    selection = await request.selection(MAX_KEYS, keys_only=True)
+async def _of_keys(
+    request: MetricsRequest, make: Callable[[list[bytes]], object], one_per: str | None = None
+) -> web.Response:
+    """Answer from the keys of the matching series, or from at least one key for each value of the label ``one_per``."""
+    selection = replace(await request.selection(MAX_KEYS, keys_only=True), one_per=one_per)
+    mentioned = {each.name for matchers in selection.selectors for each in matchers} | ({one_per} if one_per else set())
 
     def work(source: SampleSource) -> object:
-        source = source.ignoring({*mentioned, *(each.name for matchers in selection.selectors for each in matchers)})
+        source = source.ignoring(mentioned)
         return make([*dict.fromkeys(logical_keys(source.stored_keys(selection), source.replica_labels))])
 
     return request.success(await request.backend.querier.run(request.tenant, work))

@@ -88,6 +88,9 @@ class Selection(msgspec.Struct, frozen=True, array_like=True):
 
     ``every`` and ``width`` are those of `TimeSpan`, unless ``keys_only`` is set.
     ``keys`` narrows the selection to these series. A region with a higher ``epoch`` raises `OutdatedEpoch`.
+
+    With ``keys_only``, ``one_per`` names a label, or `LABEL_NAMES`, and the region needs to return only one series for
+    each of its values. It needs no release level, because a store that ignores it returns a superset.
     """
 
     selectors: list[list[LabelMatcher]]
@@ -100,6 +103,7 @@ class Selection(msgspec.Struct, frozen=True, array_like=True):
     width: int = 0
     keys: list[bytes] | None = None
     epoch: int | None = None
+    one_per: str | None = None
 
 
 RegionCommand = RegisterSeries | AppendSamples | DeleteSamples | ExpireSamples | FreezeRegion | DescribeTenant

@@ -55,6 +55,21 @@ def count_rows(ids: Array, times: Array, ordered: bool, row_of: Array, start: in
     return total
 
 
+@kernel("int32[]", "int64[]", "int64", "int64", "int64", "uint8[]!")
+def cross_off(ids: Array, times: Array, start: int, end: int, left: int, missing: Array) -> int:
+    """Clear ``missing`` for each ID that has a sample from ``start`` to ``end``, beginning with the last sample.
+
+    ``left`` is the number of IDs that are missing. The search ends when none is, and returns the new number.
+    """
+    at = len(ids)
+    while left and at:
+        at -= 1
+        if missing[np.uint32(ids[at])] and start <= times[at] <= end:
+            missing[np.uint32(ids[at])] = 0
+            left -= 1
+    return left
+
+
 @kernel(
     "int32[]",
     "int64[]",

@@ -12,7 +12,7 @@ from plasmacloud.flaredb.records import Tenant
 from plasmacloud.flaredb.storage import commands
 from plasmacloud.flaredb.storage.blocks import SampleBlock
 from plasmacloud.flaredb.storage.commands import FENCED, OUTDATED, Selection
-from plasmacloud.flaredb.storage.kernels import decode_deltas
+from plasmacloud.flaredb.storage.kernels import cross_off, decode_deltas
 from plasmacloud.flaredb.storage.native import Array
 from plasmacloud.flaredb.storage.parallel import CORES, in_threads
 from plasmacloud.flaredb.storage.samples import (
@@ -20,7 +20,6 @@ from plasmacloud.flaredb.storage.samples import (
     SampleRun,
     SeriesSet,
     TimeSpan,
-    count,
     gather,
     is_reference,
     only_floats,
@@ -76,11 +75,15 @@ class Extent(NamedTuple):
 
 
 class RegionView(NamedTuple):
-    """A snapshot of a region that another thread can read. ``ids`` may also have series that are newer than it."""
+    """A snapshot of a region that another thread can read.
+
+    ``ids`` may also have series that are newer than it, and ``newest`` may reflect later samples and removals.
+    """
 
     columns: LabelColumns
     ids: dict[bytes, int]
     slots: Array
+    newest: Array
     chunks: tuple[HeadChunk, ...]
     blocks: tuple[SampleBlock, ...]
     tombstones: tuple[Tombstone, ...]
@@ -99,7 +102,9 @@ class RegionView(NamedTuple):
             wanted &= listed[:-1]
         span = TimeSpan(max(selection.start, self.floor_ms), selection.end, selection.every, selection.width)
         if selection.keys_only:
-            ids = np.flatnonzero(self._present(wanted, TimeSpan(span.start, span.end)))
+            wanted &= self.newest >= span.start
+            span, label = TimeSpan(span.start, span.end), selection.one_per
+            ids = np.flatnonzero(self._present(wanted, span)) if label is None else self._one_per(label, wanted, span)
             found = SeriesSet([], np.zeros(len(ids) + 1, np.int64), np.empty(0, np.int64), np.empty(0))
         else:
             ids, found = self.read(wanted, span, selection.most)
@@ -139,12 +144,38 @@ class RegionView(NamedTuple):
                 if left < 0:
                     raise TooManySamples(most)
 
+    def _one_per(self, label: str, wanted: Array, span: TimeSpan) -> Array:
+        """Return one wanted ID with samples in the span for each value of a label.
+
+        Each value's latest series usually qualifies. Only if it does not, the value's other series are examined.
+        """
+        codes, latest = self.columns.codes(label, len(wanted))
+        chosen, candidates = np.full(len(latest), -1), np.zeros(len(wanted), bool)
+        candidates[latest[latest < len(wanted)]] = True
+        ids = np.flatnonzero(self._present(candidates & wanted, span))
+        chosen[codes[ids]] = ids
+        if len(ids) < len(chosen):
+            others = np.flatnonzero(wanted & ~candidates)
+            candidates = np.zeros(len(wanted), bool)
+            candidates[others[(chosen < 0).take(codes.take(others))]] = True
+            ids = np.flatnonzero(self._present(candidates, span))
+            chosen[codes.take(ids)] = ids
+        return np.sort(chosen[chosen >= 0])
+
     def _present(self, wanted: Array, span: TimeSpan) -> Array:
         """Return which IDs have samples in the span. Only blocks at its edges or with deletions are decoded."""
-        missing, unsure, rows = wanted.copy(), [], np.arange(len(wanted), dtype=np.int32)
+        missing, unsure = wanted.copy(), []
+
+        def search(part: RegionView, among: Array) -> None:
+            left = int(np.count_nonzero(missing))
+            for _, run in part._runs(among, span, CORES):
+                if not (left := cross_off(run.ids, run.times, span.start, span.end, left, missing.view(np.uint8))):
+                    break
+
+        search(self._replace(blocks=(), chunks=self.chunks[::-1]), wanted)
         for block in reversed(self.blocks):
             info = block.info
-            if not missing.any() or info.end < span.start or span.end < info.start:
+            if info.end < span.start or span.end < info.start or not missing.any():
                 continue
             there = block.series(len(wanted))
             deleted = any(each.hits(info.as_of, info.start, info.end) for each in self.tombstones)
@@ -152,10 +183,9 @@ class RegionView(NamedTuple):
                 unsure.append(block)
             else:
                 missing &= ~there
-        for part in (self._replace(blocks=()), *(self._replace(blocks=(each,), chunks=()) for each in unsure)):
-            there = part.blocks[0].series(len(wanted)) if part.blocks else None
-            runs = part._runs(missing if there is None else missing & there, span, CORES)
-            missing &= count((run for _, run in runs), rows, span) == 0
+        for block in unsure:
+            there = block.series(len(wanted))
+            search(self._replace(blocks=(block,), chunks=()), missing.copy() if there is None else missing & there)
         return wanted & ~missing
 
     def _runs(self, wanted: Array, span: TimeSpan, cores: int) -> Iterator[tuple[SampleBlock | HeadChunk, SampleRun]]:
@@ -252,9 +282,9 @@ class RegionData:
     def view(self) -> RegionView:
         """Return a snapshot of the current state."""
         slots, chunks = self.series.slots[: len(self.series.keys)].copy(), (*self.chunks, *self._open_chunk())
-        columns, ids = self.series.columns, self.series.ids
+        columns, ids, newest = self.series.columns, self.series.ids, self.series.newest[: len(slots)]
         return RegionView(
-            columns, ids, slots, chunks, (*self.blocks,), (*self.tombstones,), self.floor_ms, self.descriptor
+            columns, ids, slots, newest, chunks, (*self.blocks,), (*self.tombstones,), self.floor_ms, self.descriptor
         )
 
     def extent(self) -> Extent:
