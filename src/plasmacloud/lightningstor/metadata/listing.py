@@ -1,6 +1,7 @@
 """Ordered key listings with common prefixes. A page is from one revision, and keys under a prefix are skipped."""
 
 import contextlib
+from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable
 from typing import Final, NamedTuple, cast
 
@@ -15,6 +16,9 @@ from plasmacloud.lightningstor.records import NULL, Version, decode_version, hea
 
 _FEWEST: Final = 4
 _MOST: Final = 1001
+_KEYS_PER_READ: Final = 64
+"""About this many keys cost as much as a further read. A smaller folder is cheaper to read than to skip."""
+_TRY_EVERY: Final = 16
 
 
 class Rows(NamedTuple):
@@ -46,7 +50,7 @@ async def walk(
     """
     rows = Rows([], [])
     at, end = base + max(prefix, start).encode(), prefix_end(base + prefix.encode())
-    page, skip = min(limit, 64) if delimiter else limit, len(base)
+    page, skip, reads = min(limit, _KEYS_PER_READ) if delimiter else limit, len(base), 0
     while at < end or presumed:
         if presumed:
             first = await client.get_columns_if(as_compares(presumed), get(min(at, end), range_end=end, limit=page))
@@ -57,10 +61,10 @@ async def walk(
             found = await _read_page(client, get(at, range_end=end, limit=page, revision=revision))
         if not delimiter and visible is None:
             return Rows([key[skip:].decode() for key in found.keys], cast(list[bytes | None], found.values))
-        used = 0
-        for whole_key, value in zip(found.keys, found.values, strict=True):
-            if whole_key < at:
-                continue
+        position = used = needed = 0
+        while position < len(found.keys):
+            whole_key, value = found.keys[position], found.values[position]
+            position = needed = position + 1
             used += 1
             if visible is not None and not visible(value):
                 continue
@@ -68,6 +72,7 @@ async def walk(
             if delimiter and (cut := key.partition("\0")[0].find(delimiter, len(prefix))) >= 0:
                 common = key[: cut + len(delimiter)]
                 at = prefix_end(base + common.encode())
+                position = bisect_left(found.keys, at, position)
                 if common >= start:
                     rows.keys.append(common)
                     rows.values.append(None)
@@ -78,8 +83,17 @@ async def walk(
                 return rows
         if not found.more:
             break
-        at, page = max(at, found.keys[-1] + b"\0"), min(_MOST, _FEWEST * used)
+        at, page = max(at, found.keys[-1] + b"\0"), _next_page(needed, used, reads := reads + 1)
     return rows
+
+
+def _next_page(needed: int, used: int, reads: int) -> int:
+    """Return how many keys to read next. The last read has ``used`` some of its first ``needed`` keys.
+
+    Reads stay small among large folders, but some try more keys, to notice where the folders become small again.
+    """
+    least = _FEWEST if reads % _TRY_EVERY else _KEYS_PER_READ
+    return max(least, min(_MOST, _FEWEST * needed, _KEYS_PER_READ * used))
 
 
 async def _read_page(client: Client, page: Get) -> Columns:
