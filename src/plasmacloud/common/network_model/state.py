@@ -15,6 +15,7 @@ from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.records import Central, Host, HostStatus, PathReport, VmSummary
 from plasmacloud.common.network_model.rules import ANYWHERE, ANYWHERE6, LINK_LOCAL, Direction, Rule
 from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.control.partitioned_view import records_below
 from plasmacloud.identity.projects import project_of, qualify
 from plasmacloud.identity.records import DEFAULT_PROJECT
 
@@ -71,7 +72,7 @@ class NetworkState:
     @cached_property
     def trials(self) -> list[str]:
         """The projects whose last change is awaiting confirmation."""
-        return sorted(project_of(key) for key in self.view if key.startswith(records.TRIAL))
+        return sorted(project_of(key) for key in records_below(self.view, records.TRIAL))
 
     @property
     def on_trial(self) -> bool:
@@ -266,8 +267,8 @@ class NetworkState:
             ) from None
 
     def _all(self, prefix: str, kind: type[T]) -> Iterator[tuple[str, T]]:
-        for key, kv in self.view.items():
-            if key.startswith(prefix) and (record := decode_or_none(kv, kind)) is not None:
+        for key, kv in records_below(self.view, prefix).items():
+            if (record := decode_or_none(kv, kind)) is not None:
                 yield key.removeprefix(prefix), record
 
 

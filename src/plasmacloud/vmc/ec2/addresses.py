@@ -81,8 +81,8 @@ def without_address(topology: Topology, vm: str) -> Topology:
 def _address(call: Call, allocation_id: str) -> Document:
     view, name = call.view, call.view.addresses[allocation_id]
     floating = view.network.topology.floating[name]
-    instance = next((it for it in view.instances.values() if it.name == floating.to), None)
-    associated = floating.to in view.network.vms or floating.to in view.network.topology.port
+    instance = view.instance_named(floating.to)
+    associated = instance or floating.to in view.network.vms or floating.to in view.network.topology.port
     return {
         "allocationId": allocation_id,
         "publicIp": floating.address,

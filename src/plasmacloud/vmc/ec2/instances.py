@@ -2,13 +2,15 @@
 
 import base64
 import time
+from collections.abc import Mapping
 from typing import Final, Literal
 
 from plasmacloud.identity.projects import short_name
 from plasmacloud.vmc.ec2.call import TERMINATED_S, Call
 from plasmacloud.vmc.ec2.instance_tags import tags_of
 from plasmacloud.vmc.ec2.instance_types import type_of
-from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
+from plasmacloud.vmc.ec2.lazy_mapping import LazyMapping, candidates_of, mapped
+from plasmacloud.vmc.ec2.listing import Listing, completed, exact_values, filter_paths, select
 from plasmacloud.vmc.ec2.query import Document, Parameters, timestamp
 from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.ec2.tags import tag_set
@@ -101,13 +103,17 @@ def transition(name: str, before: str, after: str) -> Document:
     return {"instanceId": name, "previousState": state_document(before), "currentState": state_document(after)}
 
 
-def instance_documents(call: Call) -> dict[str, Document]:
-    """Describe the project's instances, including those that were terminated recently."""
-    now_s = time.time()
-    ended = {name: it for name, it in call.view.terminated.items() if now_s - (it.ended_s or now_s) <= TERMINATED_S}
-    return {name: _terminated(call, name, record) for name, record in ended.items()} | {
-        name: _instance(call, instance) for name, instance in call.view.instances.items()
-    }
+def instance_documents(call: Call) -> Mapping[str, Document]:
+    """Describe the project's instances, including those that were terminated recently. See `completed`."""
+    view, now_s = call.view, time.time()
+
+    def build(name: str) -> Document | None:
+        if instance := view.instances.get(name):
+            return _instance(call, instance)
+        record = view.terminated.get(name)
+        return _terminated(call, name, record) if record and now_s - (record.ended_s or now_s) <= TERMINATED_S else None
+
+    return LazyMapping(view.instance_ids, build)
 
 
 def _reservation_id(call: Call, instance: Document) -> str:
@@ -137,7 +143,7 @@ def _terminated(call: Call, name: str, record: Record) -> Document:
         "instanceState": state_document("terminated"),
         "keyName": record.key_name or None,
         "clientToken": record.client_token,
-        "launchTime": timestamp(record.created_s),
+        "launchTime": lambda: timestamp(record.created_s),
         "placement": {"availabilityZone": call.zone, "groupName": "", "tenancy": "default"},
         "monitoring": {"state": "disabled"},
         "enclaveOptions": {"enabled": False},
@@ -152,20 +158,32 @@ def _terminated(call: Call, name: str, record: Record) -> Document:
         "groupSet": [],
         "blockDeviceMapping": [],
         "networkInterfaceSet": [],
-        "tagSet": tag_set(record.tags),
+        "tagSet": lambda: tag_set(record.tags),
     }
 
 
 def _instance(call: Call, instance: Instance) -> Document:
-    view, spec = call.view, instance.spec
-    nic, reason = _interface(call, instance), reason_of(instance.vm, view.inventory)
-    attached = filter(None, (attachment_of(call, name) for name in view.disks_of(instance)))
-    return _terminated(call, instance.id, view.record(instance.id)) | {
-        "imageId": view.record(instance.id).image or short_name(spec.declared_image),
-        "instanceType": type_of(spec.cpus, spec.memory_mib, view.record(instance.id).instance_type),
+    view, spec, record = call.view, instance.spec, call.view.record(instance.id)
+    interfaces: list[Document | None] = []
+
+    def nic() -> Document:
+        interfaces[:] = interfaces or [_interface(call, instance)]
+        return interfaces[0] or {}
+
+    def reason() -> Document | None:
+        text = reason_of(instance.vm, view.inventory)
+        return {"code": "Server.Status", "message": text} if text else None
+
+    def devices() -> list[Document]:
+        attached = filter(None, (attachment_of(call, name) for name in view.volumes_of(instance.id)))
+        return [{"deviceName": it["device"], "ebs": it | {"device": None, "instanceId": None}} for it in attached]
+
+    return _terminated(call, instance.id, record) | {
+        "imageId": lambda: record.image or short_name(spec.declared_image),
+        "instanceType": lambda: type_of(spec.cpus, spec.memory_mib, record.instance_type),
         "instanceState": state_document(instance_state(instance)),
-        "stateReason": {"code": "Server.Status", "message": reason} if reason else None,
-        "launchTime": timestamp(spec.created_ns / 1e9),
+        "stateReason": reason,
+        "launchTime": lambda: timestamp(spec.created_ns / 1e9),
         "placement": {
             "availabilityZone": call.zone,
             "groupName": view.placement_group_of(spec),
@@ -173,17 +191,15 @@ def _instance(call: Call, instance: Instance) -> Document:
         },
         "cpuOptions": {"coreCount": spec.cpus, "threadsPerCore": 1},
         "privateDnsName": short_name(spec.name),
-        "privateIpAddress": nic and nic["privateIpAddress"],
-        "ipAddress": nic and nic["association"] and nic["association"]["publicIp"],
-        "subnetId": nic and nic["subnetId"],
+        "privateIpAddress": lambda: nic().get("privateIpAddress"),
+        "ipAddress": lambda: (nic().get("association") or {}).get("publicIp"),
+        "subnetId": lambda: nic().get("subnetId"),
         "vpcId": view.vpc_id,
-        "sourceDestCheck": not view.record(instance.id).forwards,
-        "tagSet": tag_set(tags_of(view, instance)),
-        "groupSet": groups_of(call, instance),
-        "networkInterfaceSet": [nic] if nic else [],
-        "blockDeviceMapping": [
-            {"deviceName": it["device"], "ebs": it | {"device": None, "instanceId": None}} for it in attached
-        ],
+        "sourceDestCheck": not record.forwards,
+        "tagSet": lambda: tag_set(tags_of(view, instance)),
+        "groupSet": lambda: groups_of(call, instance),
+        "networkInterfaceSet": lambda: [nic()] if nic() else [],
+        "blockDeviceMapping": devices,
     }
 
 
@@ -219,7 +235,8 @@ def _interface(call: Call, instance: Instance) -> Document | None:
 
 
 async def describe_instances(call: Call, asked: DescribeInstances) -> Document:
-    page, token = select(asked, "instance", instance_documents(call), asked.instance_id, _FILTERS)
+    among = exact_values(asked, "instance-id")
+    page, token = select(asked, "instance", instance_documents(call), asked.instance_id, _FILTERS, among)
     launches: dict[str, list[Document]] = {}
     for instance in page:
         launches.setdefault(_reservation_id(call, instance), []).append(instance)
@@ -227,14 +244,21 @@ async def describe_instances(call: Call, asked: DescribeInstances) -> Document:
 
 
 async def describe_network_interfaces(call: Call, asked: DescribeNetworkInterfaces) -> Document:
-    nics = filter(None, (_interface(call, instance) for instance in call.view.instances.values()))
-    documents = {nic["networkInterfaceId"]: nic for nic in nics}
+    def build(name: str) -> Document | None:
+        instance = call.view.instances.get(name.replace("eni-", "i-"))
+        return instance and _interface(call, instance)
+
+    ids = asked.network_interface_id or exact_values(asked, "network-interface-id")
+    owners = exact_values(asked, "attachment.instance-id") or candidates_of(call.view.instances)
+    names = ids or [name.replace("i-", "eni-") for name in owners]
+    documents = LazyMapping({name for name in names if name.startswith("eni-")}, build)
     page, token = select(asked, "network-interface", documents, asked.network_interface_id, _NIC_FILTERS)
     return {"networkInterfaceSet": page, "nextToken": token}
 
 
 async def describe_instance_status(call: Call, asked: DescribeInstanceStatus) -> Document:
-    documents = {name: _status(call, name, it["instanceState"]) for name, it in instance_documents(call).items()}
+    instances = instance_documents(call)
+    documents = mapped(instances, lambda name: _status(call, name, instances[name]["instanceState"]))
     page, token = select(asked, "instance", documents, asked.instance_id, _STATUS_FILTERS)
     shown = [it for it in page if asked.include_all_instances or it["instanceState"]["name"] == "running"]
     return {"instanceStatusSet": shown, "nextToken": token}
@@ -258,7 +282,7 @@ def _status(call: Call, name: str, state: Document) -> Document:
 
 async def describe_instance_attribute(call: Call, asked: DescribeInstanceAttribute) -> Document:
     instance = find("instance", call.view.instances, asked.instance_id)
-    values = _instance(call, instance) | {
+    values = completed(_instance(call, instance)) | {
         "disableApiStop": False,
         "disableApiTermination": is_protected(call, instance),
         "instanceInitiatedShutdownBehavior": "stop",

@@ -19,6 +19,7 @@ from plasmacloud.vmc.ec2.instance_tags import settings_in, vm_tags
 from plasmacloud.vmc.ec2.instance_types import size_of
 from plasmacloud.vmc.ec2.instances import instance_documents, reservation
 from plasmacloud.vmc.ec2.key_pairs import key_id
+from plasmacloud.vmc.ec2.listing import completed
 from plasmacloud.vmc.ec2.query import Document, Off, Parameters
 from plasmacloud.vmc.ec2.records import Record, derived_id, slug, unique_name
 from plasmacloud.vmc.ec2.security_groups import (
@@ -249,7 +250,7 @@ class _Launch:
         earlier = [it for it in view.terminated.values() if it.name and self._replaces(it)]
         earlier = [it for it in earlier if time.time() - it.ended_s <= TERMINATED_S]
         subnet_id = max(earlier, key=lambda it: it.ended_s).subnet if earlier else view.default_subnet
-        if subnet_id != view.default_subnet and self.wanted_name not in (it.name for it in view.instances.values()):
+        if subnet_id != view.default_subnet and view.instance_named(self.wanted_name) is None:
             problem = f"the previous instance named {short_name(self.wanted_name)} was on {subnet_id or 'no subnet'}"
             raise Ec2Error("MissingParameter", f"{problem}, but the default is {view.default_subnet}; give SubnetId")
         return view.default_subnet
@@ -401,4 +402,4 @@ async def run_instances(call: Call, asked: RunInstances) -> Document:
     documents = instance_documents(call)
     if not all(name in documents for name in ids):
         raise Ec2Error("IdempotentInstanceTerminated", "an instance that this client token has created is terminated")
-    return reservation(call, [documents[name] for name in ids])
+    return reservation(call, [completed(documents[name]) for name in ids])

@@ -1,18 +1,26 @@
-"""Selects the resources that a Describe action asks for: by ID, by filter and by page. No I/O."""
+"""Selects the resources that a Describe action asks for: by ID, by filter and by page. No I/O.
+
+A request pays for what it returns. Documents may be in a `LazyMapping`, and a field that is costly may be a function.
+Then only the documents up to the end of the page are built, and of the others only the fields that a filter names.
+"""
 
 import fnmatch
+import itertools
 import re
+import sys
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Final
 
 import msgspec
 
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid, not_found
+from plasmacloud.vmc.ec2.lazy_mapping import candidates_of
 from plasmacloud.vmc.ec2.query import Document, Parameters, text_of
 
 _TAG_FILTERS: Final = {"tag-key": "tagSet.key", "tag-value": "tagSet.value"}
 _MAX_FILTER_VALUES: Final = 200
+_SPECIAL: Final = re.compile(r"[*?\\]")
 
 
 class Filter(Parameters, frozen=True, kw_only=True):
@@ -37,9 +45,54 @@ def filter_paths(text: str) -> dict[str, str]:
 
 
 def select(
-    asked: Listing, kind: str, documents: Mapping[str, Document], ids: Sequence[str], filters: Mapping[str, str]
+    asked: Listing,
+    kind: str,
+    documents: Mapping[str, Document],
+    ids: Sequence[str],
+    filters: Mapping[str, str],
+    among: Iterable[str] | None = None,
 ) -> tuple[list[Document], str | None]:
-    """Return one page of the matching documents, and the token of the next page. Raises `Ec2Error`."""
+    """Return one page of the matching documents, and the token of the next page. Raises `Ec2Error`.
+
+    ``among``, if it is known, has at least the IDs that the filters can match.
+    """
+
+    def following(after: str) -> Iterator[tuple[str, Document]]:
+        named = ids or among
+        names = sorted(name for name in (candidates_of(documents) if named is None else set(named)) if name > after)
+        return ((name, documents[name]) for name in names if name in documents)
+
+    _paths(asked, filters)
+    for name in ids:
+        if name not in documents:
+            raise not_found(kind, name)
+    return select_in_order(asked, following, filters)
+
+
+def select_in_order(
+    asked: Listing, following: Callable[[str], Iterable[tuple[str, Document]]], filters: Mapping[str, str]
+) -> tuple[list[Document], str | None]:
+    """Work like `select`, with a function that yields the IDs and documents after a given ID, in order."""
+    paths = _paths(asked, filters)
+    tests = [_test(each, paths) for each in asked.filter]
+    matching = (it for it in following(_position(asked.next_token)) if all(test(it[1]) for test in tests))
+    page = list(itertools.islice(matching, min(asked.max_results, sys.maxsize) or None))
+    return [completed(document) for _, document in page], _token(page[-1][0]) if next(matching, None) else None
+
+
+def exact_values(asked: Listing, name: str) -> Sequence[str] | None:
+    """Return the only values that a filter of the request accepts, or None if it has wildcards or is absent."""
+    exact = (each.value for each in asked.filter if each.name == name and not _SPECIAL.search("".join(each.value)))
+    return next(exact, None)
+
+
+def completed(document: Document) -> Document:
+    """Return a document with all its fields computed."""
+    return {field: value() if callable(value) else value for field, value in document.items()}
+
+
+def _paths(asked: Listing, filters: Mapping[str, str]) -> dict[str, str]:
+    """Return the path of each filter that the action has. Raises `Ec2Error` if the request has another."""
     if sum(len(each.value) for each in asked.filter) > _MAX_FILTER_VALUES:
         raise invalid(f"a request can have at most {_MAX_FILTER_VALUES} filter values")
     paths = {**_TAG_FILTERS, **filters}
@@ -48,17 +101,7 @@ def select(
             raise invalid(
                 f"the filter {each.name!r} is not supported; use tag:KEY or one of {', '.join(sorted(paths))}"
             )
-    for name in ids:
-        if name not in documents:
-            raise not_found(kind, name)
-    after = _position(asked.next_token)
-    names = [
-        name
-        for name in sorted(set(ids or documents))
-        if name > after and all(_matches(documents[name], each, paths) for each in asked.filter)
-    ]
-    page = names[: asked.max_results or None]
-    return [documents[name] for name in page], _token(page[-1]) if len(page) < len(names) else None
+    return paths
 
 
 def _token(last_id: str) -> str:
@@ -75,13 +118,18 @@ def _position(token: str) -> str:
     return ""
 
 
-def _matches(document: Document, wanted: Filter, paths: Mapping[str, str]) -> bool:
-    if wanted.name.startswith("tag:"):
-        key = wanted.name.removeprefix("tag:")
-        values = [tag["value"] for tag in document.get("tagSet") or () if tag["key"] == key]
-    else:
-        values = list(_values_at(document, paths[wanted.name].split(".")))
-    return any(fnmatch.fnmatchcase(value, _pattern(text)) for text in wanted.value for value in values)
+def _test(wanted: Filter, paths: Mapping[str, str]) -> Callable[[Document], bool]:
+    patterns, path = [_pattern(text) for text in wanted.value], paths.get(wanted.name, "").split(".")
+
+    def holds(document: Document) -> bool:
+        if wanted.name.startswith("tag:"):
+            tags = completed({"tagSet": document.get("tagSet")})["tagSet"] or ()
+            values = [tag["value"] for tag in tags if tag["key"] == wanted.name.removeprefix("tag:")]
+        else:
+            values = list(_values_at(document, path))
+        return any(fnmatch.fnmatchcase(value, pattern) for pattern in patterns for value in values)
+
+    return holds
 
 
 def _pattern(text: str) -> str:
@@ -90,7 +138,9 @@ def _pattern(text: str) -> str:
 
 
 def _values_at(node: object, path: Sequence[str]) -> Iterator[str]:
-    if isinstance(node, list):
+    if callable(node):
+        yield from _values_at(node(), path)
+    elif isinstance(node, list):
         for item in node:
             yield from _values_at(item, path)
     elif isinstance(node, dict):

@@ -10,7 +10,8 @@ from msgspec import Meta
 
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error
-from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
+from plasmacloud.vmc.ec2.lazy_mapping import mapped
+from plasmacloud.vmc.ec2.listing import Listing, exact_values, filter_paths, select
 from plasmacloud.vmc.ec2.query import Document, Parameters, timestamp
 from plasmacloud.vmc.ec2.records import Record, random_id
 from plasmacloud.vmc.ec2.retained_volumes import delete_empty_holders
@@ -75,8 +76,8 @@ def _snapshot(call: Call, name: str) -> Document:
 
 
 async def describe_snapshots(call: Call, asked: DescribeSnapshots) -> Document:
-    documents = {name: _snapshot(call, name) for name in call.view.snapshots}
-    page, token = select(asked, "snapshot", documents, asked.snapshot_id, _FILTERS)
+    documents = mapped(call.view.snapshots, lambda name: _snapshot(call, name))
+    page, token = select(asked, "snapshot", documents, asked.snapshot_id, _FILTERS, exact_values(asked, "snapshot-id"))
     is_owner = not asked.owner or {"self", call.project} & {*asked.owner}
     return {"snapshotSet": page, "nextToken": token} if is_owner else {"snapshotSet": []}
 

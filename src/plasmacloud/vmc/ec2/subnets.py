@@ -12,6 +12,7 @@ from plasmacloud.identity.records import DEFAULT_PROJECT
 from plasmacloud.vmc.ec2.bridges import parse_bridge_subnet
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
+from plasmacloud.vmc.ec2.lazy_mapping import LazyMapping
 from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
 from plasmacloud.vmc.ec2.query import Document, Parameters
 from plasmacloud.vmc.ec2.records import Record, derived_id, slug, unique_name
@@ -127,10 +128,11 @@ def _subnet(call: Call, name: str) -> Document:
 async def describe_subnets(call: Call, asked: DescribeSubnets) -> Document:
     view = call.view
     built_in = {USER_SUBNET} & {view.default_subnet, *asked.subnet_id}
-    bridges = [view.subnet_of(instance.spec) for instance in view.instances.values()]
+    are_known = asked.subnet_id and all(it in view.subnets or it == USER_SUBNET for it in asked.subnet_id)
+    bridges = [] if are_known else [view.subnet_of(instance.spec) for instance in view.instances.values()]
     bridges += asked.subnet_id if call.project == DEFAULT_PROJECT else ()  # That project may use any VLAN.
     names = (*built_in, *filter(parse_bridge_subnet, bridges), *view.outside_subnets, *view.subnets)
-    documents = {name: _subnet(call, name) for name in dict.fromkeys(names)}
+    documents = LazyMapping(set(names), lambda name: _subnet(call, name))
     page, token = select(asked, "subnet", documents, asked.subnet_id, _FILTERS)
     return {"subnetSet": page, "nextToken": token}
 

@@ -1,6 +1,6 @@
 """The tags of all kinds of resources."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta
@@ -9,10 +9,11 @@ from msgspec.structs import replace
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid, not_found
 from plasmacloud.vmc.ec2.instance_tags import TagChange, TagEdit, tags_of
-from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
+from plasmacloud.vmc.ec2.lazy_mapping import candidates_of
+from plasmacloud.vmc.ec2.listing import Listing, exact_values, filter_paths, select_in_order
 from plasmacloud.vmc.ec2.query import Document, Parameters
 from plasmacloud.vmc.ec2.records import derived_id
-from plasmacloud.vmc.ec2.view import USER_SUBNET
+from plasmacloud.vmc.ec2.view import USER_SUBNET, ProjectView
 
 MAX_TAGS: Final = 50
 _FILTERS: Final = filter_paths("resource-id resource-type key value")
@@ -26,6 +27,18 @@ _KINDS: Final = {
     "sg": "security-group",
     "sgr": "security-group-rule",
     "eipalloc": "elastic-ip",
+}
+_TAGGABLE: Final[Mapping[str, Callable[[ProjectView], Mapping[str, object]]]] = {
+    "image": lambda view: view.images,
+    "instance": lambda view: view.instances,
+    "volume": lambda view: view.volumes,
+    "snapshot": lambda view: view.snapshots,
+    "key-pair": lambda view: view.key_pair_ids,
+    "placement-group": lambda view: view.placement_groups,
+    "subnet": lambda view: view.subnets,
+    "security-group": lambda view: view.groups,
+    "security-group-rule": lambda view: view.rules,
+    "elastic-ip": lambda view: view.addresses,
 }
 
 
@@ -89,14 +102,17 @@ def tag_set(tags: Mapping[str, str]) -> list[Document]:
 
 
 async def describe_tags(call: Call, asked: Listing) -> Document:
-    documents = {
-        f"{it.id}/{tag['key']}": {"resourceId": it.id, "resourceType": it.kind, **tag}
-        for it in _taggables(call)
-        for tag in tag_set(_tags(call, it))
-    }
-    for document in documents.values():
-        document["tagSet"] = [{"key": document["key"], "value": document["value"]}]
-    page, token = select(asked, "tag", documents, (), _FILTERS)
+    def following(after: str) -> Iterator[tuple[str, Document]]:
+        ids, kinds = exact_values(asked, "resource-id"), exact_values(asked, "resource-type")
+        if ids is None:
+            wanted = (of(call.view) for kind, of in _TAGGABLE.items() if kinds is None or kind in kinds)
+            ids = [name for resources in wanted for name in candidates_of(resources)]
+        for start in sorted({f"{name}/" for name in ids if f"{name}0" > after}):  # "0" follows the slash.
+            if it := _taggable(call, start[:-1]):
+                for tag in (tag for tag in tag_set(_tags(call, it)) if start + tag["key"] > after):
+                    yield start + tag["key"], {"resourceId": it.id, "resourceType": it.kind, **tag, "tagSet": [tag]}
+
+    page, token = select_in_order(asked, following, _FILTERS)
     return {"tagSet": [document | {"tagSet": None} for document in page], "nextToken": token}
 
 
@@ -141,7 +157,7 @@ def _with_tags(before: dict[str, str], tags: Sequence[Tag]) -> dict[str, str]:
 
 def _authorized(call: Call, ids: Sequence[str]) -> list[str]:
     """Check the permission to change each resource, and return the IDs of their records."""
-    known = {it.id: it for it in _taggables(call)}
+    known = {name: it for name in ids if (it := _taggable(call, name))}
     for name in ids:
         if name in (USER_SUBNET, call.view.vpc_id, *call.view.outside_subnets):
             raise invalid(f"{name} is built in and cannot be tagged")
@@ -152,22 +168,25 @@ def _authorized(call: Call, ids: Sequence[str]) -> list[str]:
     return [known[name].record_id for name in dict.fromkeys(ids)]
 
 
-def _taggables(call: Call) -> Iterator[_Taggable]:
-    view = call.view
-    for name in view.images:
-        yield _Taggable(name, "image", "image.put", call.qualify(name), derived_id("ami", name))
-    for name, instance in view.instances.items():
-        yield _Taggable(name, "instance", "vm.put", instance.name)
-    for name, volume in view.volumes.items():
-        yield _Taggable(name, "volume", "vm.put", volume.instance.name if volume.instance else call.qualify(name))
-    for name, snapshot in view.snapshots.items():
-        yield _Taggable(name, "snapshot", "vm.snapshot", snapshot.instance.name)
-    for name, record_id in view.key_pair_ids.items():
-        yield _Taggable(name, "key-pair", "vm.put", call.qualify(record_id), record_id)
-    for name in view.placement_groups:
-        yield _Taggable(name, "placement-group", "vm.put", call.qualify(name))
-    for kind, resources in (("subnet", view.subnets), ("security-group", view.groups), ("elastic-ip", view.addresses)):
-        for name, full_name in resources.items():
-            yield _Taggable(name, kind, "network.change", full_name)
-    for name, rule in view.rules.items():
-        yield _Taggable(name, "security-group-rule", "network.change", rule.group)
+def _taggable(call: Call, name: str) -> _Taggable | None:
+    """Find a resource by its ID. An image's ID is its name, which may look like any other."""
+    view, kinds = call.view, (_KINDS.get(name.partition("-")[0], "image"), "image")
+    match kind := next((kind for kind in kinds if name in _TAGGABLE[kind](view)), ""):
+        case "image":
+            return _Taggable(name, kind, "image.put", call.qualify(name), derived_id("ami", name))
+        case "instance":
+            return _Taggable(name, kind, "vm.put", view.instances[name].name)
+        case "volume":
+            instance = view.volumes[name].instance
+            return _Taggable(name, kind, "vm.put", instance.name if instance else call.qualify(name))
+        case "snapshot":
+            return _Taggable(name, kind, "vm.snapshot", view.snapshots[name].instance.name)
+        case "key-pair":
+            return _Taggable(name, kind, "vm.put", call.qualify(view.key_pair_ids[name]), view.key_pair_ids[name])
+        case "placement-group":
+            return _Taggable(name, kind, "vm.put", call.qualify(name))
+        case "subnet" | "security-group" | "elastic-ip":
+            return _Taggable(name, kind, "network.change", str(_TAGGABLE[kind](view)[name]))
+        case "security-group-rule":
+            return _Taggable(name, kind, "network.change", view.rules[name].group)
+    return None

@@ -6,6 +6,7 @@ record. It becomes a disk when it is first attached. `retained_volumes` moves it
 
 import contextlib
 import time
+from functools import partial
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta
@@ -15,7 +16,8 @@ from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Txn
 from plasmacloud.vmc.ec2.call import Call, ClientToken
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
-from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
+from plasmacloud.vmc.ec2.lazy_mapping import mapped
+from plasmacloud.vmc.ec2.listing import Listing, completed, exact_values, filter_paths, select
 from plasmacloud.vmc.ec2.query import Document, Off, Parameters, timestamp
 from plasmacloud.vmc.ec2.records import Record, random_id
 from plasmacloud.vmc.ec2.retained_volumes import delete_empty_holders, taking_disk
@@ -132,15 +134,15 @@ def _size_bytes(call: Call, name: str) -> int:
 
 
 def _volume(call: Call, name: str) -> Document:
-    instance, record, attachment = call.view.volumes[name].instance, call.view.record(name), attachment_of(call, name)
+    instance, record = call.view.volumes[name].instance, call.view.record(name)
     return {
         "volumeId": name,
         "size": in_gib(_size_bytes(call, name)),
         "snapshotId": record.snapshot,
         "availabilityZone": call.zone,
-        "status": "in-use" if attachment else "available",
-        "createTime": timestamp(record.created_s or (instance.spec.created_ns / 1e9 if instance else 0)),
-        "attachmentSet": [attachment] if attachment else [],
+        "status": lambda: "in-use" if attachment_of(call, name) else "available",
+        "createTime": lambda: timestamp(record.created_s or (instance.spec.created_ns / 1e9 if instance else 0)),
+        "attachmentSet": lambda: [*filter(None, [attachment_of(call, name)])],
         "volumeType": record.volume_type,
         "encrypted": False,
         "multiAttachEnabled": False,
@@ -170,8 +172,11 @@ async def _wait_for_termination(call: Call, name: str) -> None:
 
 
 async def describe_volumes(call: Call, asked: DescribeVolumes) -> Document:
-    documents = {name: _volume(call, name) for name in call.view.volumes}
-    page, token = select(asked, "volume", documents, asked.volume_id, _FILTERS)
+    documents, owners = mapped(call.view.volumes, partial(_volume, call)), exact_values(asked, "attachment.instance-id")
+    among = (
+        [it for owner in owners for it in call.view.volumes_of(owner)] if owners else exact_values(asked, "volume-id")
+    )
+    page, token = select(asked, "volume", documents, asked.volume_id, _FILTERS, among)
     return {"volumeSet": page, "nextToken": token}
 
 
@@ -199,7 +204,7 @@ async def create_volume(call: Call, asked: CreateVolume) -> Document:
         raise vms.Busy(f"the project {call.project} was changed by another request", hint="try again")
     find("volume", call.view.volumes, name)
     call.about.append(call.qualify(name))
-    return _volume(call, name)
+    return completed(_volume(call, name))
 
 
 async def attach_volume(call: Call, asked: AttachVolume) -> Document:
@@ -310,7 +315,7 @@ async def modify_volume(call: Call, asked: ModifyVolume) -> Document:
 
 
 async def describe_volumes_modifications(call: Call, asked: DescribeVolumes) -> Document:
-    documents = {name: _modification(call, name) for name in call.view.volumes}
+    documents = mapped(call.view.volumes, partial(_modification, call))
     page, token = select(asked, "volume", documents, asked.volume_id, filter_paths("volume-id modification-state"))
     return {"volumeModificationSet": page, "nextToken": token}
 

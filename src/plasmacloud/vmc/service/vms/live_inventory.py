@@ -15,8 +15,10 @@ from msgspec.structs import replace
 from plasmacloud.client import RangeResult, Txn, get
 from plasmacloud.client.errors import Compacted, RequestRefused
 from plasmacloud.client.ops import Get
+from plasmacloud.control.partitioned_view import PartitionedView, select_records
 from plasmacloud.rpc.status import StatusCode
-from plasmacloud.vmc.model import replica_status
+from plasmacloud.vmc.model import ec2_keys, replica_status
+from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import PREFIXES, Inventory, InventoryReader, View
 from plasmacloud.vmc.model.known_servers import KNOWN_SERVERS
 from plasmacloud.vmc.model.records import COPIES, PREFIX
@@ -24,10 +26,11 @@ from plasmacloud.vmc.model.replica_status import ReplicaStatus, replica_status_i
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client, KeyValue, Mirror
+    from plasmacloud.client import Client, Mirror
 
 _DECODED: Final = (*PREFIXES, *replica_status.PREFIXES)
-_MIRRORED: Final = (*_DECODED, SNAPSHOTS, KNOWN_SERVERS)
+_RAW: Final = (*_DECODED, SNAPSHOTS, KNOWN_SERVERS)
+_MIRRORED: Final = (*_RAW, IMAGES, ec2_keys.PREFIX)
 _LAG_S: Final = 3.0
 
 
@@ -46,7 +49,7 @@ class LiveInventory:
         self.mirror = mirror
         self._reader = InventoryReader()
         self._changed: set[str] = set()
-        self._stored: dict[str, KeyValue] = {}
+        self._stored = PartitionedView.empty(_MIRRORED)
         self._server_keys: set[str] = set()
         self._replicas = ReplicaStatus({}, {})
         mirror.subscribe(self._note)
@@ -57,14 +60,11 @@ class LiveInventory:
             self.current()
 
     def current(self) -> ClusterRecords:
-        """Return what the mirror shows. The view has all its keys, and may change at the next ``await``."""
+        """Return what the mirror shows. The view has all its keys."""
         changed, self._changed, mirrored = self._changed, set(), self.mirror.current
-        for key in changed:
-            if (kv := mirrored.get(key)) is None:
-                self._stored.pop(key, None)
-            else:
-                self._stored[key] = kv
-        inventory = self._reader.update(self._stored, changed)
+        records = {key: mirrored.get(key) for key in changed}
+        self._stored = self._stored.after(records)
+        inventory = self._reader.update({key: kv for key, kv in records.items() if kv is not None}, changed)
         if of_replicas := {key for key in changed if key.startswith(replica_status.PREFIXES)}:
             keys = self._server_keys | of_replicas
             self._server_keys = {key for key in keys if key in self._stored and not key.startswith(COPIES)}
@@ -120,39 +120,51 @@ async def read_cluster(client: "Client", *reads: Get, raw: bool = False) -> Clus
 
     With ``raw``, the view also has the stored records of hosts, VMs, replicas and snapshots.
     """
-    if client in _SHARED and (caught_up := await _SHARED[client].catch_up(reads)):
+    further = _beyond(_MIRRORED, reads) if raw else reads
+    if client in _SHARED and (caught_up := await _SHARED[client].catch_up(further)):
         live, revision, view = caught_up
         shown, (inventory, replicas, stored) = live.mirror.revision, live.current()
-        stored = dict(stored) if raw else {}
         with contextlib.suppress(Compacted):
-            if reads and shown > revision:
-                _, view = await _read(client, [replace(each, revision=shown) for each in reads])
-            return ClusterRecords(inventory, replicas, {**stored, **view})
+            if further and shown > revision:
+                _, view = await _read(client, [replace(each, revision=shown) for each in further])
+            if raw:
+                assert isinstance(stored, PartitionedView)
+                view = stored.after({key: kv for key, kv in view.items() if not key.startswith(_MIRRORED)})
+            return ClusterRecords(inventory, replicas, view)
+    prefixes, further = (_RAW, _beyond(_RAW, reads)) if raw else (_DECODED, reads)
     async with _SHARED[client].bypass if client in _SHARED else contextlib.nullcontext():
-        _, view = await _read(client, [*(get(it, prefix=True) for it in (_MIRRORED if raw else _DECODED)), *reads])
+        _, view = await _read(client, [*(get(it, prefix=True) for it in prefixes), *further])
     inventory = InventoryReader().read(view)
     servers = replica_status_in({key: kv for key, kv in view.items() if not key.startswith(COPIES)})
     return ClusterRecords(inventory, replace(servers, copies=inventory.replicas.copies), view)
 
 
-async def read_records(client: "Client", *prefixes: str) -> View:
-    """Read the stored records below some prefixes at one revision, sorted by key. Raises `ClientError`."""
-    if client in _SHARED and not _SHARED[client].is_refused:
-        others = (get(prefix, prefix=True) for prefix in prefixes if not prefix.startswith(_MIRRORED))
-        view = (await read_cluster(client, *others, raw=True)).view
-    else:
-        _, view = await _read(client, [get(prefix, prefix=True) for prefix in prefixes])
-    return {key: view[key] for key in sorted(view) if key.startswith(prefixes)}
+async def read_records(client: "Client", *prefixes: str, keys: Sequence[str] = ()) -> View:
+    """Read the stored records below some prefixes, and single keys, at one revision. Raises `ClientError`.
+
+    The result is sorted by key.
+    """
+    reads = [*(get(prefix, prefix=True) for prefix in prefixes), *map(get, keys)]
+    if client in _SHARED and not _SHARED[client].is_refused and len(_beyond(_MIRRORED, reads)) < len(reads):
+        return select_records((await read_cluster(client, *reads, raw=True)).view, prefixes, keys)
+    _, view = await _read(client, reads)
+    return dict(sorted(view.items()))
 
 
 @contextlib.asynccontextmanager
-async def follow_inventory(client: "Client") -> AsyncIterator[LiveInventory]:
-    """Follow hosts and VMs, beginning with every write so far. Raises `ClientError`."""
-    if client in _SHARED and (caught_up := await _SHARED[client].catch_up(())):
+async def follow_inventory(client: "Client", *further: str) -> AsyncIterator[LiveInventory]:
+    """Follow hosts and VMs, and ``further`` prefixes, beginning with every write so far. Raises `ClientError`."""
+    is_covered = all(prefix.startswith(_MIRRORED) for prefix in further)
+    if client in _SHARED and is_covered and (caught_up := await _SHARED[client].catch_up(())):
         yield caught_up[0]
     else:
-        async with client.mirror(PREFIXES) as mirror:
+        async with client.mirror((*PREFIXES, *further)) as mirror:
             yield LiveInventory(mirror)
+
+
+def _beyond(prefixes: tuple[str, ...], reads: Sequence[Get]) -> Sequence[Get]:
+    """Return the reads, each of a key or a prefix, that these prefixes do not cover."""
+    return [each for each in reads if not each.key.decode(errors="surrogateescape").startswith(prefixes)]
 
 
 async def _read(client: "Client", reads: Sequence[Get]) -> tuple[int, View]:
