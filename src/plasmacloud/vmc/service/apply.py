@@ -14,8 +14,11 @@ from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.settings import BASIC_SETTINGS, SETTINGS
 from plasmacloud.vmc.model.spec import WantedVm
 from plasmacloud.vmc.service import vms
-from plasmacloud.vmc.service.pool_capacity import check_capacity
+from plasmacloud.vmc.service.pool_capacity import judge_capacity
 from plasmacloud.vmc.service.vms import VmError, Warn
+from plasmacloud.vmc.service.vms.live_inventory import read_records
+from plasmacloud.vmc.storage.shared.disks.placement import PREFIXES
+from plasmacloud.vmc.storage.shared.disks.placement_rebalance import placement_in
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -96,7 +99,8 @@ async def check(client: "Client", steps: Iterable[Step], warn: Warn = None) -> N
     for project in sorted({spec.project for spec in specs if spec is not None}):
         for refusal in (await vms.read_allocator(client, project)).quota_refusals([*filter(None, specs)]):
             raise vms.QuotaExceeded(refusal.problem, hint=refusal.hint)
-    for warning in dict.fromkeys([*warnings, *await check_capacity(client, *filter(None, specs))]):
+    warnings += judge_capacity(placement_in(await read_records(client, *PREFIXES)), filter(None, specs))
+    for warning in dict.fromkeys(warnings):
         if warn is not None:
             warn(warning)
 

@@ -17,9 +17,9 @@ from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaMove
 from plasmacloud.vmc.model.snapshots import is_copy
 from plasmacloud.vmc.model.space_ledger import SpaceLedger
+from plasmacloud.vmc.service.disk_tally import DiskTally
 from plasmacloud.vmc.storage.shared.disks.drive_classes import can_store, class_capacity, offered_classes
 from plasmacloud.vmc.storage.shared.disks.placement import Placement, promised_by_class, promised_bytes
-from plasmacloud.vmc.storage.shared.disks.placement_rebalance import read_placement
 from plasmacloud.vmc.tasks.goals import RebalanceGoal, record_request
 
 if TYPE_CHECKING:
@@ -35,19 +35,14 @@ class PoolFull(PlasmaError):
     exit_code = ExitCode.NOT_EXECUTED
 
 
-async def check_capacity(client: "Client", *specs: VmSpec) -> list[str]:
-    """Check specs that are about to be written, and return warnings. Raises `PoolFull` or `ClientError`."""
-    return judge_capacity(await read_placement(client), specs)
-
-
-def judge_capacity(now: Placement, specs: Iterable[VmSpec]) -> list[str]:
+def judge_capacity(now: Placement, specs: Iterable[VmSpec], tally: DiskTally | None = None) -> list[str]:
     """Refuse new, larger or more replicated disks that would exceed their pool's limit, and return warnings.
 
-    A change that needs no more space always passes.
+    A change that needs no more space always passes. A ``tally`` from earlier checks saves work. Raises `PoolFull`.
     """
     changed = list(specs)
     needy = [spec for spec in changed if needs_capacity(now, spec) and now.places.active(spec.pool)]
-    then = _with_specs(now, changed) if needy else now
+    then = _with_specs(now, changed, tally) if needy else now
     for spec in (each for each in needy if _begins_restore(now, each)):
         _judge_restore(then, spec)
     warnings = (warning for spec in needy for warning in (*_judge(then, spec), *_judge_classes(now, then, spec)))
@@ -92,9 +87,10 @@ def needs_capacity(now: Placement, spec: VmSpec) -> bool:
         return True
     pool = now.inventory.pools.get(spec.pool)
     after, before = (promised_bytes(with_image_sizes(each, pool), copies) for each in (spec, old.spec))
-    more_replicas = spec.replicas != old.spec.replicas and _with_specs(now, [spec]).wanted(spec.name) > now.wanted(
-        spec.name
+    alone = Placement(
+        msgspec.structs.replace(now.inventory, vms={spec.name: Vm(name=spec.name, spec=spec)}), now.places
     )
+    more_replicas = spec.replicas != old.spec.replicas and alone.wanted(spec.name) > now.wanted(spec.name)
     has_new_class = bool(spec.drive_classes.items() - old.spec.drive_classes.items())
     return after > before or more_replicas or has_new_class or _begins_restore(now, spec)
 
@@ -144,15 +140,8 @@ def _check_room(placement: Placement, name: str, needed: Mapping[str, int], prom
             )
 
 
-def _with_specs(now: Placement, specs: Iterable[VmSpec]) -> Placement:
-    """Return the placement with these specs, in which disks that do not exist yet have the sizes of their images."""
-    vms, changed = dict(now.inventory.vms), {spec.name: spec for spec in specs}
-    pending = {name: vm.spec for name, vm in vms.items() if vm.spec is not None and now.copies_of(name) is None}
-    for name, spec in (pending | changed).items():
-        old = vms.get(name, Vm(name=name))
-        sized = with_image_sizes(spec, now.inventory.pools.get(spec.pool), None if name in pending else old.spec)
-        vms[name] = msgspec.structs.replace(old, spec=sized)
-    return Placement(msgspec.structs.replace(now.inventory, vms=vms), now.places)
+def _with_specs(now: Placement, specs: Iterable[VmSpec], tally: DiskTally | None = None) -> Placement:
+    return (tally or DiskTally()).placement_with(now, {spec.name: spec for spec in specs})
 
 
 def _judge(then: Placement, spec: VmSpec) -> Iterable[str]:

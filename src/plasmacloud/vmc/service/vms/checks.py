@@ -1,6 +1,7 @@
 """The checks that creating and changing a VM have in common."""
 
 import re
+import weakref
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
@@ -32,6 +33,7 @@ from plasmacloud.vmc.model.references import full_network, is_named_network
 from plasmacloud.vmc.model.settings import Configuration
 from plasmacloud.vmc.model.snapshots import is_copy
 from plasmacloud.vmc.model.storage_records import PoolRecord
+from plasmacloud.vmc.service.disk_tally import DiskTally
 from plasmacloud.vmc.service.pool_capacity import PoolFull, judge_capacity
 from plasmacloud.vmc.service.projects.allocation import Allocator
 from plasmacloud.vmc.service.vms.errors import (
@@ -49,6 +51,7 @@ if TYPE_CHECKING:
 
 UNCHANGED: Final = Configuration()
 _NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
+_TALLIES: Final["weakref.WeakKeyDictionary[Client, DiskTally]"] = weakref.WeakKeyDictionary()
 
 Warn = Callable[[str], None] | None
 """Receives warnings about a request that is accepted."""
@@ -113,7 +116,8 @@ async def admit(
             raise VmError(refusal.problem, hint=refusal.hint)
     try:
         about_networks = network_warnings(before, spec, hosts_that_count(now.inventory))
-        for warning in (*judge_capacity(now.placement, [spec]), *about_networks, *renaming_warnings(before, spec)):
+        about_capacity = judge_capacity(now.placement, [spec], _TALLIES.setdefault(client, DiskTally()))
+        for warning in (*about_capacity, *about_networks, *renaming_warnings(before, spec)):
             if warn is not None:
                 warn(warning)
     except PoolFull as error:

@@ -9,7 +9,7 @@ replica only when its replacement is in sync.
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from itertools import groupby, permutations
-from typing import Final
+from typing import Final, NamedTuple
 
 from plasmacloud.base.files.free_space import Fullness
 from plasmacloud.base.units import format_size
@@ -53,6 +53,15 @@ def promised_sizes(spec: VmSpec | None, copies: Copies | None) -> dict[str, int]
     return sizes
 
 
+class SettledDisks(NamedTuple):
+    """Disks that have all their replicas on the same ``servers``, with their total size."""
+
+    servers: Collection[str]
+    disks: int
+    size_bytes: int
+    by_class: Mapping[str, int]
+
+
 class Loads:
     """The replicas that each server of a pool has or is about to get."""
 
@@ -65,13 +74,16 @@ class Loads:
         self.primaries = Counter[str]()
         self.pairs = Counter[tuple[str, str]]()  # the disks that two servers share
 
-    def add(self, servers: Collection[str], size_bytes: int, by_class: Mapping[str, int] | None = None) -> None:
-        """Count a disk whose replicas are on these servers, beginning with its primary."""
-        self.pairs.update(permutations(servers, 2))
+    def add(
+        self, servers: Collection[str], size_bytes: int, by_class: Mapping[str, int] | None = None, disks: int = 1
+    ) -> None:
+        """Count disks of this total size whose replicas are on these servers, beginning with the primary."""
+        for pair in permutations(servers, 2):
+            self.pairs[pair] += disks
         for index, name in enumerate(servers):
             self.promised[name] += size_bytes
-            self.replicas[name] += 1
-            self.primaries[name] += index == 0
+            self.replicas[name] += disks
+            self.primaries[name] += 0 if index else disks
             for drive_class, class_bytes in (by_class or {}).items():
                 self.promised_in_class[name, drive_class] += class_bytes
 
@@ -98,9 +110,15 @@ class Loads:
 
 
 class Placement:
-    """The placement that one snapshot of the records calls for."""
+    """The placement that one snapshot of the records calls for.
 
-    def __init__(self, inventory: Inventory, places: ReplicaStatus) -> None:
+    ``settled`` has, by pool, the disks of VMs that the inventory omits.
+    """
+
+    def __init__(
+        self, inventory: Inventory, places: ReplicaStatus, settled: Mapping[str, Iterable[SettledDisks]] | None = None
+    ) -> None:
+        self._settled = settled or {}
         self.inventory = inventory
         self.places = places
         self.machines = places.machines()
@@ -352,6 +370,8 @@ class Placement:
             return self._pools[pool]
         record, servers = self.inventory.pools.get(pool), self.places.active(pool)
         loads, orders, lacking = Loads(record.overcommit if record else DEFAULT_OVERCOMMIT), {}, []
+        for each in self._settled.get(pool, ()):
+            loads.add(each.servers, each.size_bytes, each.by_class, each.disks)
         for server in servers.values():
             self._await_data(loads, [server.name], {"": server.uploading_bytes})
         for vm in self.inventory.vms.values():

@@ -7,7 +7,7 @@ from plasmacloud.base.files.free_space import Fullness
 from plasmacloud.client import Client
 from plasmacloud.client.mirror import read_prefixes
 from plasmacloud.vmc.model.drives import MOVE_SLACK, FileSystemUsage
-from plasmacloud.vmc.model.inventory import InventoryReader
+from plasmacloud.vmc.model.inventory import InventoryReader, View
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.replica_status import Rebalance, ReplicaMove, replica_status_in
 from plasmacloud.vmc.model.space_ledger import SpaceLedger
@@ -152,5 +152,9 @@ def _filled(used_bytes: int, promised: int) -> float:
 
 async def read_placement(client: Client) -> Placement:
     """Read the records that placement depends on, at one revision. Raises `ClientError`."""
-    view = await read_prefixes(client, *PREFIXES)
+    return placement_in(await read_prefixes(client, *PREFIXES))
+
+
+def placement_in(view: View) -> Placement:
+    """Return the placement of the records below `PREFIXES`, including the disks in the trash."""
     return Placement(InventoryReader(with_trash=True).read(view), replica_status_in(view, with_trash=True))
