@@ -91,6 +91,7 @@ def apply(settings: CloudSettings, file: Path, dry_run: bool) -> None:
             await warn_of_risk(cloud)
         return steps
 
+    settings.share_reads()
     steps = settings.run(work)
     if settings.output != "table":
         emit([_plain(step) | {"resets": resets(step)} for step in steps], settings.output)

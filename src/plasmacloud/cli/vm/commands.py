@@ -162,6 +162,7 @@ def _power(
             )
         return batch.exit_code
 
+    settings.share_reads()
     return settings.run(work)
 
 
@@ -204,6 +205,7 @@ def delete(settings: CloudSettings, name: str, force: bool, purge: bool, yes: bo
     from plasmacloud.common.network_model.references import describe_references
     from plasmacloud.vmc.service.convergence import has_converged
 
+    settings.share_reads()
     confirm_undoable(settings, lambda cloud: losses.of_vm(cloud, name), permanent=purge, yes=yes)
 
     def is_gone(vm: "Vm | None", ordered: "VmSpec") -> bool:
@@ -229,7 +231,7 @@ async def _references(cloud: "Cloud", name: str) -> "set[Reference] | None":
     from plasmacloud.common.network_model.state import NetworkState
 
     try:
-        return references_to(NetworkState((await cloud.state("networks")).view).topology, name)
+        return references_to(NetworkState((await cloud.state("networks", vm=name)).view).topology, name)
     except PlasmaError:
         return None
 
@@ -317,6 +319,7 @@ def carry_out(settings: CloudSettings, name: str, order: Order, *, takes_room: b
         if settings.output != "table":
             emit(result, settings.output)
 
+    settings.share_reads()
     settings.run(work)
 
 

@@ -50,7 +50,8 @@ async def follow(
 ) -> "tuple[Inventory, float]":
     """Submit a request, unless it is a stored spec, and wait for it. Return the inventory and the elapsed seconds.
 
-    Raises `WaitTimeout` on timeout, or if the request can no longer complete. ``unfinished`` then describes the VM.
+    The inventory may lack the other VMs. Raises `WaitTimeout` on timeout, or if the request can no longer
+    complete. ``unfinished`` then describes the VM.
     ``add_stop_timeout`` extends the wait by the time that the guest has to shut down.
     With ``by_progress``, the time counts from the last progress of a migration.
     """
@@ -59,7 +60,7 @@ async def follow(
     from plasmacloud.vmc.service.convergence import NotConverging, has_converged
 
     has_ended, stall_s, migrations = arrived or has_converged, within_s, MigrationWatch()
-    async with cloud.mirror("inventory") as mirror:
+    async with cloud.mirror("inventory", vm=name) as mirror:
         progress = _Progress(mirror, name)
         telling = asyncio.create_task(progress.run())
         ordered, spec_before = None, progress.spec
@@ -112,7 +113,7 @@ async def change_devices(cloud: "Cloud", name: str, order: Order, within_s: floa
 
     if within_s is None:
         await remembered(cloud)
-        inventory = await cloud.inventory()
+        inventory = await cloud.inventory(name)
     else:
         try:
             inventory, _ = await follow(cloud, name, remembered, within_s, has_devices, "is still being changed")

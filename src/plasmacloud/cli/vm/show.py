@@ -82,14 +82,17 @@ def show(settings: CloudSettings, name: str) -> None:
 
 async def _read(cloud: "Cloud", name: str) -> "tuple[Protections, tuple[Move, ...], dict[str, Any] | None]":
     """Read the protection status, the VM's moves, and its disk's replica status (None if it has no disk yet)."""
+    from plasmacloud.vmc.model.records import Phase
     from plasmacloud.vmc.model.replica_status import replica_status_in
     from plasmacloud.vmc.service.vms import no_such_vm
 
-    protections = await cloud.protections(name)
+    protections = await cloud.protections(name, alone=True)
+    if (vm := protections.inventory.vms.get(name)) is None or (vm.owner and vm.owner.phase is Phase.WAITING):
+        protections = await cloud.protections(name)  # The other VMs give a similar name, or the reason for waiting.
     vms = protections.inventory.vms
     if name not in vms:
         raise no_such_vm(name, vms)
-    state, owner = await cloud.state("replicas", "moves"), vms[name].owner
+    state, owner = await cloud.state("replicas", "moves", vm=name), vms[name].owner
     places = replica_status_in(state.view)
     copies = next((it for it in places.copies.values() if owner and (it.vm, it.uuid) == (name, owner.uuid)), None)
     return protections, _moves_in(state.view, name), None if copies is None else places.plain(copies)

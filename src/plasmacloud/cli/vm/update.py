@@ -87,6 +87,7 @@ def set_vm(
     add_tags = given.pop("tags", ())
     patch = VmPatch(**given, add_tags=add_tags, remove_tags=untag, repeat_first_boot=repeat_first_boot or None)
     resizes = given.keys() & {"cpus", "memory_mib"}
+    settings.share_reads()
     warned = _warn_of_renamed_disks(settings, name, patch, yes=yes)
 
     async def change(cloud: "Cloud") -> "VmSpec":
@@ -120,7 +121,7 @@ def _warn_of_renamed_disks(settings: CloudSettings, name: str, patch: "VmPatch",
     adds_seed = patch.seed_edit() is not None or any((patch.ip, patch.gateway, patch.dns, patch.dns_search))
 
     async def predict(cloud: "Cloud") -> list[str]:
-        if (vm := (await cloud.inventory()).vms.get(name)) is None or (before := vm.spec) is None:
+        if (vm := (await cloud.inventory(name)).vms.get(name)) is None or (before := vm.spec) is None:
             return []
         after = msgspec.structs.replace(
             before,
@@ -144,7 +145,7 @@ async def _follow_growth(cloud: "Cloud", spec: "VmSpec", within_s: float | None)
     from plasmacloud.vmc.service.pending_settings import needs_restart
     from plasmacloud.vmc.service.vm_state import describe_growth
 
-    inventory = await cloud.inventory()
+    inventory = await cloud.inventory(spec.name)
     if within_s is not None and not has_grown(inventory.vms.get(spec.name), spec):
         inventory, _ = await follow(cloud, spec.name, spec, within_s, has_grown, "is still being resized")
     vm = inventory.vms.get(spec.name)

@@ -5,12 +5,14 @@ from typing import Final, Literal
 
 import msgspec
 
+from plasmacloud.base.stored_json import decode_or_none
 from plasmacloud.client.types import KeyValue
 from plasmacloud.common.network_model import records as network_records
 from plasmacloud.vmc.model import records, replica_status
 from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import View
 from plasmacloud.vmc.model.known_servers import KNOWN_SERVERS
+from plasmacloud.vmc.model.storage_records import Copies
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.protection import Protection
 from plasmacloud.vmc.service.store_health import StoreHealth
@@ -24,6 +26,7 @@ _PREFIXES: Final[Mapping[Part, tuple[str, ...]]] = {
     "moves": (records.MOVES,),
     "networks": (network_records.PREFIX, records.VMS, records.OWNERS),
 }
+_BY_VM: Final = (records.VMS, records.OWNERS, records.EXPORTS, records.REPORTS, records.ARRIVALS, records.DEPARTURES)
 
 
 def prefixes_of(parts: Iterable[Part]) -> tuple[str, ...]:
@@ -37,6 +40,27 @@ def prefixes_of(parts: Iterable[Part]) -> tuple[str, ...]:
         else:
             found += _PREFIXES[part]
     return tuple(dict.fromkeys(found))
+
+
+def scope_of(parts: Iterable[Part], vm: str) -> tuple[list[str], list[str]]:
+    """Return the prefixes and the single keys of the records in ``parts``. With ``vm``, other VMs are left out.
+
+    The replicas of all disks remain, because they decide what the caller may see of a storage server.
+    """
+    prefixes = prefixes_of(parts)
+    if not vm:
+        return [*prefixes], []
+    shared = [f"{it}{vm}/" if it == records.MOVES else it for it in prefixes if it not in _BY_VM]
+    return shared, [prefix + vm for prefix in prefixes if prefix in _BY_VM]
+
+
+def without_other_disks(view: View, vm: str) -> View:
+    """Return a view without the replicas of other disks than that of ``vm``, if one is given."""
+
+    def is_own(kv: KeyValue) -> bool:
+        return vm.encode() in kv.value and (copies := decode_or_none(kv, Copies)) is not None and copies.vm == vm
+
+    return {key: kv for key, kv in view.items() if not key.startswith(records.COPIES) or is_own(kv)} if vm else view
 
 
 class StateRecord(msgspec.Struct, frozen=True):

@@ -11,11 +11,18 @@ from litestar.response import ServerSentEvent, ServerSentEventMessage
 from litestar.types import Scope
 
 from plasmacloud.base.problems import NOT_FOUND, STORE, Problem
-from plasmacloud.client import Client, ClientError
+from plasmacloud.client import Client, ClientError, Mirror
 from plasmacloud.common.http_api.guard import actor_of, lists, needs, still_admitted
 from plasmacloud.common.http_api.problems import refusals
-from plasmacloud.operations.api.state import ClusterState, ConsoleLocation, Part, changes_between, prefixes_of
-from plasmacloud.operations.api.state_reader import read_state
+from plasmacloud.operations.api.state import (
+    ClusterState,
+    ConsoleLocation,
+    Part,
+    changes_between,
+    prefixes_of,
+    without_other_disks,
+)
+from plasmacloud.operations.api.state_reader import VmMirror, follow_vm, read_state
 from plasmacloud.operations.health.snapshot_watcher import follow
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.model.inventory import View
@@ -29,6 +36,7 @@ _Parts = Annotated[list[Part] | None, QueryParameter(name="part", description="D
 _Protections = Annotated[bool, QueryParameter(name="protections", description="Say which VMs are protected.")]
 _ProtectionOf = Annotated[str, QueryParameter(name="protection_of", description="Say that only for this VM.")]
 _Assessed = Annotated[bool, QueryParameter(name="assessed", description="Prefer the overview to the records.")]
+_Vm = Annotated[str, QueryParameter(name="vm", description="Omit the records of other VMs, except with health.")]
 _Last = Annotated[bool, QueryParameter(name="last", description="If the VM has no host now, return its last one.")]
 
 
@@ -40,6 +48,7 @@ async def get_state(
     protections: _Protections = False,
     protection_of: _ProtectionOf = "",
     assessed: _Assessed = False,
+    vm: _Vm = "",
 ) -> ClusterState:
     """Return the records that the caller may see. Their format follows the release, unlike other routes."""
     return await read_state(
@@ -49,22 +58,25 @@ async def get_state(
         protections=protections,
         protection_of=protection_of,
         assessed=assessed,
+        vm=vm,
     )
 
 
 @get("/v1/state/stream", summary="Follow the state", responses=refusals(STORE), opt=lists("vm.read"), tags=["state"])
-async def follow_state(client: Client, waits: Waits, scope: Scope, part: _Parts = None) -> ServerSentEvent:
+async def follow_state(
+    client: Client, waits: Waits, scope: Scope, part: _Parts = None, vm: _Vm = ""
+) -> ServerSentEvent:
     """Stream the state and then its changes as server-sent events, with at least one message a second.
 
     The stream ends when the caller's token or permission does.
     """
     parts = part or ["inventory"]
     await client.get(prefixes_of(parts)[0], count_only=True)  # Refuse with a status code while that is still possible.
-    return ServerSentEvent(_messages(client, waits, scope, parts))
+    return ServerSentEvent(_messages(client, waits, scope, parts, "" if "health" in parts else vm))
 
 
 async def _messages(
-    client: Client, waits: Waits, scope: Scope, parts: list[Part]
+    client: Client, waits: Waits, scope: Scope, parts: list[Part], vm: str
 ) -> AsyncIterator[ServerSentEventMessage]:
     actor = actor_of(scope)
     sent: View = {}
@@ -72,9 +84,13 @@ async def _messages(
         async with contextlib.AsyncExitStack() as stack:
             prefixes = prefixes_of(parts)
             watcher = await stack.enter_async_context(follow(client, prefixes)) if "health" in parts else None
-            mirror = watcher.mirror if watcher else await stack.enter_async_context(client.mirror(prefixes))
+            mirror: Mirror | VmMirror
+            if vm:
+                mirror = await stack.enter_async_context(follow_vm(client, parts, vm))
+            else:
+                mirror = watcher.mirror if watcher else await stack.enter_async_context(client.mirror(prefixes))
             while not waits.over and still_admitted(scope):
-                revision, now = mirror.revision, visible_view((watcher or mirror).view, actor)
+                revision, now = mirror.revision, without_other_disks(visible_view((watcher or mirror).view, actor), vm)
                 records, deleted = changes_between(sent, now)
                 state = ClusterState(
                     records=records,

@@ -4,27 +4,32 @@ That API drops these records once the VM is gone. Without them, Terraform would 
 """
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
-from plasmacloud.client import Client, put
+from plasmacloud.client import Client, KeyValue, put
+from plasmacloud.client.mirror import read_prefixes
 from plasmacloud.client.ops import Op
 from plasmacloud.vmc.model.ec2_keys import prefix_of
 from plasmacloud.vmc.model.origins import is_same_vm
 from plasmacloud.vmc.model.records import VmSpec
 
 
-async def read_ec2_records(client: Client, spec: VmSpec) -> dict[str, dict[str, Any]]:
+class ReadPrefixes(Protocol):
+    """A linearizable read of the keys below some prefixes, which a server answers from its mirror."""
+
+    async def __call__(self, client: Client, /, *prefixes: str) -> Mapping[str, KeyValue]: ...
+
+
+async def read_ec2_records(
+    client: Client, spec: VmSpec, read: ReadPrefixes = read_prefixes
+) -> dict[str, dict[str, Any]]:
     """Return the records of a VM and of its volumes, by their EC2 IDs."""
-    prefix, records = prefix_of(spec.project), {}
-    for kind in ("i-", "vol-"):
-        for stored in await client.get(prefix + kind, prefix=True):
-            if (
-                spec.uuid.encode() in stored.value
-                and (record := msgspec.json.decode(stored.value)).get("vm") == spec.uuid
-            ):
-                records[stored.key.decode().removeprefix(prefix)] = record
+    prefix, uuid, records = prefix_of(spec.project), spec.uuid.encode(), {}
+    for key, stored in (await read(client, prefix + "i-", prefix + "vol-")).items():
+        if uuid in stored.value and (record := msgspec.json.decode(stored.value)).get("vm") == spec.uuid:
+            records[key.removeprefix(prefix)] = record
     return records
 
 

@@ -11,6 +11,7 @@ import msgspec
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.api_connection import ApiConnection
+from plasmacloud.cli.common.cloud.transport import Query
 from plasmacloud.client.errors import ClientError, Unavailable
 from plasmacloud.common.http_api.http_session import HttpFailed
 from plasmacloud.operations.api.state import ClusterState, Part, with_changes
@@ -29,9 +30,9 @@ _FIRST_ATTEMPTS: Final = 3
 class ApiMirror:
     """The records in ``parts``. ``revision`` counts the changes that this process has seen."""
 
-    def __init__(self, api: ApiConnection, parts: Sequence[Part]) -> None:
+    def __init__(self, api: ApiConnection, parts: Sequence[Part], vm: str = "") -> None:
         self._api = api
-        self._parts = parts
+        self._query: Query = {"part": parts, "vm": vm}
         self._heard_s = time.monotonic()
         self._updated = asyncio.Event()
         self._error: PlasmaError | None = None
@@ -87,7 +88,7 @@ class ApiMirror:
             await asyncio.sleep(_PAUSE_S)
 
     async def _messages(self) -> AsyncGenerator[ClusterState, None]:
-        async with self._api.stream("/v1/state/stream", {"part": self._parts}) as response:
+        async with self._api.stream("/v1/state/stream", self._query) as response:
             pending = bytearray()
             while True:
                 async with asyncio.timeout(self._api.timeout_s + _SILENT_S):

@@ -17,11 +17,13 @@ if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.api_connection import ApiConnection
     from plasmacloud.cli.common.cloud.api_target import ApiTarget
     from plasmacloud.cli.common.cloud.interface import Cloud
+    from plasmacloud.cli.common.cloud.store_session import StoreSession
     from plasmacloud.cli.common.cloud.transport import Transport
     from plasmacloud.client import Client
 
 T = TypeVar("T")
 _LONGEST_S: Final = 30 * 86400.0
+_SESSION: Final = f"{__name__}.session"
 THROUGH_API: Final = "works_through_api"
 """The attribute that marks the function of such a command."""
 
@@ -76,12 +78,29 @@ class CloudSettings:
 
         return self.project in ("", project_of(full_name))
 
+    def share_reads(self) -> None:
+        """Let the rest of this command, and its repetitions, load the cluster from the store only once.
+
+        Call it in a command that changes VMs. One that reads only once is quicker without a mirror.
+        """
+        context = click.get_current_context()
+        if self._api is None and _SESSION not in context.meta:
+            from plasmacloud.cli.common.cloud.store_session import StoreSession
+
+            session = context.meta[_SESSION] = StoreSession(self._settings)
+            context.call_on_close(session.close)
+
+    def _run_on_store(self, work: "Callable[[Client], Awaitable[T]]") -> T:
+        context = click.get_current_context(silent=True)
+        runner: Settings | StoreSession = (context.meta if context else {}).get(_SESSION, self._settings)
+        return runner.run(work)
+
     def run(self, work: "Callable[[Cloud], Awaitable[T]]") -> T:
-        """Run ``work`` on a new event loop, and return its result."""
+        """Run ``work`` on an event loop, and return its result."""
         if self._api is None:
             from plasmacloud.cli.common.cloud.direct import DirectCloud
 
-            return self._settings.run(lambda client: work(DirectCloud(client, self._settings.tls)))
+            return self._run_on_store(lambda client: work(DirectCloud(client, self._settings.tls)))
         from plasmacloud.cli.common.cloud.remote import RemoteCloud
 
         return run_remotely(self._api, lambda api: work(RemoteCloud(api)))
@@ -111,7 +130,7 @@ class CloudSettings:
                 raise ConfigError("this command works only through the API", hint=hint)
             with contextlib.suppress(Unavailable):  # The request was not executed.
                 return run_remotely(own, send)
-        return self._settings.run(lambda client: send(LocalTransport(client, self._settings.tls)))
+        return self._run_on_store(lambda client: send(LocalTransport(client, self._settings.tls)))
 
     def follow(
         self, path: str, body: object, say: Callable[[str], None] = errors.say, token_file: Path | None = None

@@ -15,7 +15,7 @@ from plasmacloud.cli.common.cloud.transport import ApiRefused, Query, Transport
 from plasmacloud.identity.actor import UNRESTRICTED
 from plasmacloud.identity.projects import project_of, short_name
 from plasmacloud.operations.api.state import Part, prefixes_of
-from plasmacloud.operations.api.state_reader import read_state
+from plasmacloud.operations.api.state_reader import follow_vm, read_state
 from plasmacloud.vmc.service.console_location import VmLocation, locate_vm
 
 if TYPE_CHECKING:
@@ -76,8 +76,8 @@ class DirectCloud(Cloud):
         self._tls = tls
         self._api = LocalTransport(client, tls)
 
-    def mirror(self, *parts: Part) -> AbstractAsyncContextManager[LiveState]:
-        return self._client.mirror(prefixes_of(parts))
+    def mirror(self, *parts: Part, vm: str = "") -> AbstractAsyncContextManager[LiveState]:
+        return follow_vm(self._client, parts, vm) if vm else self._client.mirror(prefixes_of(parts))
 
     def follow_health(self) -> AbstractAsyncContextManager[LiveHealth]:
         from plasmacloud.operations.health.snapshot_watcher import follow

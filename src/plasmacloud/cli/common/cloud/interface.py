@@ -86,11 +86,12 @@ class Cloud(VmOperations, SnapshotOperations, HostOperations, ClusterOperations,
     """
 
     @abstractmethod
-    def mirror(self, *parts: Part) -> AbstractAsyncContextManager[LiveState]: ...
+    def mirror(self, *parts: Part, vm: str = "") -> AbstractAsyncContextManager[LiveState]:
+        """Follow the records that `state` reads."""
 
-    async def protections(self, vm: str = "") -> Protections:
-        """Return the visible VMs, with the protection of ``vm`` or of each, as computed from all VMs."""
-        query = {"part": ["inventory"], "protections": True, "protection_of": vm}
+    async def protections(self, vm: str = "", *, alone: bool = False) -> Protections:
+        """Return the visible VMs, or ``vm`` ``alone``, with the protection of ``vm`` or of each."""
+        query = {"part": ["inventory"], "protections": True, "protection_of": vm, "vm": vm if alone else ""}
         state = await self._api.get("/v1/state", ClusterState, query)
         return _ReportedProtections(InventoryReader().read(with_changes({}, state)), state.protections)
 
@@ -155,7 +156,7 @@ class Cloud(VmOperations, SnapshotOperations, HostOperations, ClusterOperations,
             )
         )
         reader, told, deadline_s = InventoryReader(), {""}, time.monotonic() + within_s
-        async with self.mirror("inventory") as mirror:
+        async with self.mirror("inventory", vm=vm) as mirror:
             while True:
                 revision, now = mirror.revision, reader.read(mirror.view).vms.get(vm)
                 if now is None or now.spec is None or now.spec.uuid != ordered.uuid:

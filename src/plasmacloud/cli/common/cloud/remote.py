@@ -57,8 +57,8 @@ class RemoteCloud(Cloud):
     def __init__(self, api: ApiConnection) -> None:
         self._api = api
 
-    def mirror(self, *parts: Part) -> contextlib.AbstractAsyncContextManager[ApiMirror]:
-        return ApiMirror(self._api, parts).opened()
+    def mirror(self, *parts: Part, vm: str = "") -> contextlib.AbstractAsyncContextManager[ApiMirror]:
+        return ApiMirror(self._api, parts, vm).opened()
 
     @contextlib.asynccontextmanager
     async def follow_health(self) -> AsyncIterator[LiveHealth]:

@@ -74,7 +74,7 @@ async def delete(
     await record_vm_request(client, "delete", written, "deletion requested")
     if not written.deleted:
         with contextlib.suppress(PlasmaError):  # The controller does it otherwise.
-            await complete(client, name)
+            await complete(client, name, read=read_records)
     return replace(written, deleted=True)
 
 
@@ -97,7 +97,7 @@ async def _wish(client: "Client", spec: VmSpec, actor: Actor, *, purge: bool) ->
         if not await allows(client, "trash"):
             raise CannotUndo(spec.name, "the trash needs release level 8; see `plasma cluster level`", PURGE)
         check_trash_space((await read_cluster(client)).replicas, spec, PURGE)
-    ec2 = await read_ec2_records(client, spec)
+    ec2 = await read_ec2_records(client, spec, read_records)
     instance = next((name for name in ec2 if name.startswith("i-")), instance_id(spec.uuid))
     record = {"vm": spec.uuid, "name": spec.name, "created_s": spec.created_ns / 1e9} | ec2.get(instance, {})
     is_holder = record.get("final_starts") == spec.starts

@@ -44,12 +44,13 @@ class CloudAccess:
 
     _api: "Transport"
 
-    async def state(self, *parts: Part) -> State:
-        state = await self._api.get("/v1/state", ClusterState, {"part": parts})
+    async def state(self, *parts: Part, vm: str = "") -> State:
+        """Read records of the store. With ``vm``, those of the other VMs may be missing."""
+        state = await self._api.get("/v1/state", ClusterState, {"part": parts, "vm": vm})
         return State(with_changes({}, state), state.complete)
 
-    async def inventory(self) -> Inventory:
-        return (await self.state("inventory")).inventory
+    async def inventory(self, vm: str = "") -> Inventory:
+        return (await self.state("inventory", vm=vm)).inventory
 
     async def _stored(self, response: "VmResponse | VmChange", warn: Say | None = None, **requested: bool) -> VmSpec:
         """Return the spec that an API request has written.
@@ -60,7 +61,7 @@ class CloudAccess:
             for warning in response.warnings:
                 warn(warning)
         try:
-            vm = (await self.inventory()).vms.get(response.name)
+            vm = (await self.inventory(response.name)).vms.get(response.name)
         except PlasmaError as error:
             message = f"the request for {response.name} is stored, but its progress is unknown: {error}"
             raise PlasmaError(message, hint=f"see `plasma vm show {response.name}`") from error
