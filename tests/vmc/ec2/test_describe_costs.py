@@ -76,6 +76,7 @@ async def cost_of(action, form, size, *functions):
     [
         ("DescribeInstances", {"InstanceId.1": FIRST}, 1),
         ("DescribeInstances", where("instance-id", FIRST), 1),
+        ("DescribeInstances", where("tag:Name", "v0"), 1),
         ("DescribeInstances", {"MaxResults": "5"}, 5),
         ("DescribeInstanceStatus", {"InstanceId.1": FIRST, "IncludeAllInstances": "true"}, 1),
         ("DescribeNetworkInterfaces", where("attachment.instance-id", FIRST), 1),
@@ -100,7 +101,7 @@ async def test_a_request_for_some_resources_does_not_visit_the_others(action, fo
 @in_virtual_time
 async def test_a_filter_computes_only_its_own_field_of_the_other_instances():
     functions = (instances, "_interface"), (instances, "attachment_of"), (instances, "reason_of")
-    result, cost = await cost_of("DescribeInstances", where("tag:Name", "v0"), 60, *functions)
+    result, cost = await cost_of("DescribeInstances", where("tag:Name", "*v0"), 60, *functions)
     assert [it["instancesSet"][0]["instanceId"] for it in result["reservationSet"]] == [FIRST]
     assert +cost == {"_interface": 1, "attachment_of": 1, "reason_of": 1}
 
@@ -118,6 +119,18 @@ async def test_the_shared_index_shows_each_change_at_once():
         ] == ["b"]
         client.erase(VMS + "v0")
         assert not (await describe(client, "DescribeVolumes", where("volume-id", VOLUME)))["volumeSet"]
+
+
+@pytest.mark.parametrize(("tag", "value"), [("Name", "v1"), ("team", "shop"), ("plasma:priority", "7")])
+@in_virtual_time
+async def test_a_tag_filter_finds_values_that_only_the_vm_has(tag, value):
+    client = VirtualClient()
+    for number in range(2):
+        add_instance(client, number)
+    client.erase(prefix_of("default") + instance_id(UUIDS[1]))
+    client.edit(prefix_of("default") + FIRST, tags={"team": "old", "plasma:priority": "1"}, shared_keys=["team"])
+    client.edit(VMS + "v0", tags=["team=shop"], priority=7)
+    assert len((await describe(client, "DescribeInstances", where(f"tag:{tag}", value)))["reservationSet"]) == 1
 
 
 @in_virtual_time

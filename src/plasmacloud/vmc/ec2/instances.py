@@ -7,7 +7,7 @@ from typing import Final, Literal
 
 from plasmacloud.identity.projects import short_name
 from plasmacloud.vmc.ec2.call import TERMINATED_S, Call
-from plasmacloud.vmc.ec2.instance_tags import tags_of
+from plasmacloud.vmc.ec2.instance_tags import instances_with_tag, tags_of
 from plasmacloud.vmc.ec2.instance_types import type_of
 from plasmacloud.vmc.ec2.lazy_mapping import LazyMapping, candidates_of, mapped
 from plasmacloud.vmc.ec2.listing import Listing, completed, exact_values, filter_paths, select
@@ -236,6 +236,9 @@ def _interface(call: Call, instance: Instance) -> Document | None:
 
 async def describe_instances(call: Call, asked: DescribeInstances) -> Document:
     among = exact_values(asked, "instance-id")
+    for name in (each.name for each in asked.filter if each.name.startswith("tag:")):
+        if among is None and (values := exact_values(asked, name)):
+            among = instances_with_tag(call.view, name.removeprefix("tag:"), values)
     page, token = select(asked, "instance", instance_documents(call), asked.instance_id, _FILTERS, among)
     launches: dict[str, list[Document]] = {}
     for instance in page:
