@@ -62,7 +62,7 @@ def sent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Sent]:
     mirror = contextlib.nullcontext(SimpleNamespace(view=view, revision=1))
     monkeypatch.setattr(ApiConnection, "call", call)
     monkeypatch.setattr(ApiConnection, "upload", upload)
-    monkeypatch.setattr(RemoteCloud, "mirror", lambda *_: mirror)
+    monkeypatch.setattr(RemoteCloud, "mirror", lambda *_, **__: mirror)
     monkeypatch.setattr(IamClient, "call", send)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))

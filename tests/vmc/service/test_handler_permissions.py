@@ -189,6 +189,20 @@ async def test_the_state_stream_has_only_the_users_projects(cloud):
 
 
 @with_cloud
+async def test_the_state_of_one_vm_has_no_other_vm_and_none_of_another_project(cloud):
+    names = ("web@shop", "web2@shop", "web@zebra")
+    for name in names:
+        await cloud.ok("root", "PUT", f"/v1/vms/{name}?wait=50s", {"image": "ticker"})
+    for name, shown in ("web@shop", ["web@shop"]), ("web@zebra", []):
+        query = f"part=inventory&part=replicas&part=moves&vm={name}"
+        state = await cloud.ok("ann", "GET", f"/v1/state?{query}&protections=true")
+        with mock.patch.object(state_routes, "still_admitted", side_effect=[True, False]):
+            stream = (await cloud.send("ann", "GET", f"/v1/state/stream?{query}")).text
+        assert [it for it in names if it in str(state)] == [it for it in names if it in stream] == shown
+        assert list(state["protections"]) == shown
+
+
+@with_cloud
 async def test_running_tasks_and_evacuated_vms_leave_out_a_vm_that_the_user_may_not_read(cloud):
     async def lists_vm(path):
         return "web@shop" in (await cloud.send("root", "GET", path)).text
