@@ -105,10 +105,10 @@ def derived_address(mac: str) -> str:
 
 def new_uuid(taken: Collection[str]) -> str:
     """Return a new VM UUID whose MAC address differs from those of the ``taken`` UUIDs."""
-    cards = {mac_address(each) for each in taken}
     while True:
         found = str(uuid.uuid4())
-        card = mac_address(found)
+        card, start = mac_address(found), found[:2]  # UUIDs that differ in these digits have different addresses.
+        cards = {mac_address(each) for each in taken if each.startswith(start)}
         if card not in cards and address_of(bytes.fromhex(card.replace(":", ""))) is not None:
             return found
 

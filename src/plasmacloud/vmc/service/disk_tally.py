@@ -73,14 +73,16 @@ class DiskTally:
             before = vms[name].spec if name in vms and now.copies_of(name) is not None else None
             changed[name] = with_image_sizes(spec, pools.get(spec.pool), before)
         settled, unsettled = dict[str, list[SettledDisks]](), set[str]()
+        places = replace(now.places, copies={})  # Disks that fit anywhere need no search for partners.
         for pool in {spec.pool for spec in specs.values()}:
             settled[pool], groups = self._split(now, pool)
             own = [spec for spec in changed.values() if spec.pool == pool]
             if not _fits_anywhere(now, own, settled[pool], sum(group.size_bytes for group in groups)):
                 unsettled.update(name for group in groups for name in group.vms)
+                places = now.places
         sized = {name: self._disks[name].sized for name in unsettled} | changed
         listed = {name: replace(vms.get(name, Vm(name=name)), spec=sized[name]) for name in sorted(sized)}
-        return Placement(replace(now.inventory, vms=listed), now.places, settled)
+        return Placement(replace(now.inventory, vms=listed), places, settled)
 
     def _split(self, now: Placement, pool: str) -> tuple[list[SettledDisks], list[_Group]]:
         """Return the pool's settled disks, and the groups of the others."""
