@@ -296,6 +296,6 @@ def test_every_page_is_accessible_and_fits_the_screen(cloud: BrowserCloud, web: 
     if path == "/vms/web/console":
         wait_for_shell(page)
     elif path == "/vms/web":
-        expect(page.locator(".chart").last).to_be_in_viewport(ratio=0.99)
+        expect(page.locator(".chart").nth(3)).to_be_in_viewport(ratio=0.99)
     freeze(page)
     assert problems_of(page, path.strip("/").replace("/", "-") or "overview") == []

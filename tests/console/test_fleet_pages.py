@@ -94,7 +94,7 @@ def test_a_stopped_vm_has_no_empty_panels_but_keeps_their_places_for_live_update
     running = seen_by(story, "root")
     for tab in TABS:
         assert draw(f"/vms/web/{tab}", stopped).parts.keys() == draw(f"/vms/web/{tab}", running).parts.keys()
-    assert {name for name, part in draw("/vms/web", stopped).parts.items() if not part} == {"notes", "usage"}
+    assert {name for name, part in draw("/vms/web", stopped).parts.items() if not part} == {"notes", "usage", "waits"}
     assert all(draw("/vms/web", running).parts.values())
 
 

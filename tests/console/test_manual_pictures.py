@@ -21,9 +21,13 @@ from plasmacloud.console.web.forms.model import Entry
 from plasmacloud.console.web.layout import document
 from plasmacloud.console.web.page_context import PageContext, TimedEvent, Usage
 from plasmacloud.console.web.pages import draw
-from plasmacloud.vmc.host.usage.samples import Point
+from plasmacloud.identity.actor import UNRESTRICTED
+from plasmacloud.vmc.host.usage.samples import Point, Waits
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.storage_records import DiskServer
+from plasmacloud.vmc.service.slowness.diagnosis import diagnose
+from plasmacloud.vmc.service.slowness.evidence import Evidence
+from plasmacloud.vmc.service.slowness.rates import VmUsage
 from support.browser import chromium, needs_chromium, new_page
 
 pytestmark = [pytest.mark.release("scenarios"), needs_chromium]
@@ -91,6 +95,10 @@ def serve(route: Route, scene: PageContext) -> None:
         kind, body = ASSETS[path.removeprefix(asset_url(""))]
     elif path.startswith("/graphs/"):
         kind, body = "application/json", msgspec.json.encode(graphs(scene.overview.now_ns / 1e9))
+    elif path.endswith("/why-slow"):
+        usage = VmUsage(seconds=30, waits=Waits(cpu=0.01, disk=0.2, memory=0.0, network=0.0))
+        answer = diagnose(Evidence(vm=path.split("/")[-2], usage=usage, backend="Ceph"), UNRESTRICTED)
+        kind, body = "application/json", msgspec.json.encode(answer)
     elif path.startswith("/forms/"):
         asked = msgspec.json.decode(route.request.post_data or "", type=FormQuestion)
         form = FORMS[asked.command]

@@ -152,6 +152,9 @@ def graphs_show_usage_to_the_project_only(cloud: BrowserCloud, vm: str) -> None:
         assert before["plasma_vmc_vm_cpu_seconds_total"] > 0
         assert before["plasma_vmc_vm_memory_used_bytes"] > 16 << 20
         assert "plasma_vmc_vm_disk_read_bytes_total" in before
+        assert {"plasma_vmc_vm_wait_seconds_total", "plasma_vmc_vm_drive_seconds_total"} <= before.keys()
+        page.goto(cloud.url + _path(vm))
+        expect(page.locator(".vm-waits [role=status]")).to_have_text(re.compile(f"^{vm} (is slow|has not waited)"))
         assert 0 < before["plasma_vmc_pool_used_bytes"] < before["plasma_vmc_pool_size_bytes"]
         for path in (_path(vm), f"/hosts/{host}"):
             page.goto(cloud.url + path)

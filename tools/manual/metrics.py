@@ -46,7 +46,8 @@ def _vms() -> object:
         vms.cluster_page(MachineLosses(inventory, None, None), MagicMock(), SiteState())
         asyncio.run(vms.get_metrics.fn(AsyncMock(), metrics, MagicMock(), {"state": {}}, usage=False))
     balancers = usage.render_balancers(NetworkState({}), UNRESTRICTED)
-    return usage.render_usage(inventory, replica_status_in({}), {}, UNRESTRICTED) + balancers
+    nothing = inventory, replica_status_in({}), {}, UNRESTRICTED
+    return usage.render_usage(*nothing) + usage.render_drives(*nothing) + balancers
 
 
 def _objects() -> object:

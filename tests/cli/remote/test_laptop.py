@@ -238,6 +238,7 @@ def test_an_administrator_manages_hosts_and_sees_what_root_sees(rig: Rig) -> Non
         "host what-if",
         "status",
         "top",
+        "vm why-slow mobile@shop",
         "pool list",
         "task list",
     ):

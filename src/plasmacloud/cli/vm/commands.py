@@ -42,6 +42,7 @@ if TYPE_CHECKING:
         "create": Lazy("plasmacloud.cli.vm.create:create", "Create a VM from an image, and start it."),
         "list": Lazy("plasmacloud.cli.vm.listing:list_vms", "List VMs; --watch follows their events."),
         "show": Lazy("plasmacloud.cli.vm.show:show", "Show a VM's state, placement and recent moves."),
+        "why-slow": Lazy("plasmacloud.cli.vm.why_slow:why_slow", "Say what a VM waits for, and what helps."),
         "console": Lazy("plasmacloud.cli.vm.console:console", "Connect to a VM's serial console."),
         "screen": Lazy("plasmacloud.cli.vm.screen:screen", "View a VM's screen with any VNC viewer."),
         "forward": Lazy("plasmacloud.cli.vm.forward:forward", "Forward local TCP ports to a VM."),

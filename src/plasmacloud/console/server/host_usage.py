@@ -7,8 +7,8 @@ from typing import Final
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.console.server.live import LivePages
 from plasmacloud.console.web.page_context import Usage
-from plasmacloud.vmc.api.usage import ask_hosts
 from plasmacloud.vmc.host.usage.samples import INTERVAL_S, UsageReport, points
+from plasmacloud.vmc.service.usage_reports import ask_hosts
 
 _FIRST_INTERVAL_S: Final = 2.0
 

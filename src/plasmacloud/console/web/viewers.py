@@ -45,6 +45,14 @@ def vm_graphs(vm: Vm) -> Markup:
     return _graphs("Usage", f"vms/{quote(vm.name, safe='')}")
 
 
+def vm_waits(vm: Vm) -> Markup:
+    """Render the place for the answer of `plasma vm why-slow`."""
+    head = el("div", el("h2", "Waiting"), el("span", role="status"), class_="toolbar")
+    details = el("details", el("summary", "Time spent on each resource"), el("div"), hidden=True)
+    source = f"/v1/vms/{quote(vm.name, safe='')}/why-slow"
+    return el("section", head, el("div", class_="causes"), details, class_="vm-waits", data_source=source)
+
+
 def host_parts(scene: PageContext, name: str) -> Parts:
     """Render a host's graphs, for users who may see all projects."""
     return {"usage": _graphs("Usage", f"hosts/{quote(name, safe='')}")} if sees_cluster(scene.actor) else {}

@@ -62,7 +62,8 @@ def _content(scene: PageContext, vm: Vm, tab: str) -> tuple[tuple[Parts, ...], P
         case "history":
             return (), {**_history(scene, vm.name), "usage": Markup() if has_guest else viewers.vm_graphs(vm)}
         case _:
-            return summary_columns(scene, vm), {"usage": viewers.vm_graphs(vm) if has_guest else Markup()}
+            parts = {"waits": viewers.vm_waits(vm), "usage": viewers.vm_graphs(vm)}
+            return summary_columns(scene, vm), parts if has_guest else dict.fromkeys(parts, Markup())
 
 
 def _heading(scene: PageContext, vm: Vm, state: str) -> Markup:

@@ -17,6 +17,7 @@ VM_ROUTES: Final[dict[str, tuple[str, ...]]] = {
     "plasmacloud.vmc.api.move_route": ("vms",),
     "plasmacloud.vmc.api.pool_routes": ("drives", "orphaned-disks", "pools", "vms"),
     "plasmacloud.vmc.api.rename_route": ("vms",),
+    "plasmacloud.vmc.api.slowness_routes": ("vm-usage", "vms"),
     "plasmacloud.vmc.api.snapshot_routes": ("vms",),
     "plasmacloud.vmc.api.task_routes": ("tasks",),
     "plasmacloud.vmc.api.trash_routes": ("trash",),

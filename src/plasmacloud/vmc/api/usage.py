@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
@@ -9,7 +10,6 @@ import msgspec
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
-from websockets.exceptions import WebSocketException
 
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
@@ -20,10 +20,10 @@ from plasmacloud.common.network_model.visibility import visible_state
 from plasmacloud.identity.actor import UNRESTRICTED, Actor
 from plasmacloud.identity.projects import project_of
 from plasmacloud.vmc.host.usage.samples import HOST, Sample, UsageReport
+from plasmacloud.vmc.model.drive_load import LoadReport
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
-from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
-from plasmacloud.vmc.service.host_connection import connect_to_host
+from plasmacloud.vmc.service.usage_reports import ask_hosts, ask_servers
 from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm
 from plasmacloud.vmc.service.vms.live_inventory import read_cluster
 from plasmacloud.vmc.service.vms.reads import read_networks
@@ -36,39 +36,35 @@ SERIES: Final = {
     "disk_written_bytes_total": ("written_bytes", "Bytes written to disks"),
     "network_received_bytes_total": ("received_bytes", "Bytes received from networks"),
     "network_sent_bytes_total": ("sent_bytes", "Bytes sent to networks"),
+    "disk_requests_total": ("disk_requests", "Finished reads, writes and flushes"),
+    "disk_latency_seconds_total": ("disk_latency_s", "The sum of the latencies of all disk requests"),
 }
 """The `Sample` field and the help text of each metric of a VM or host, in the order of the fields of `Point`."""
-_ANSWER_S: Final = 3.0
-
-
-async def ask_hosts(
-    inventory: Inventory, names: Iterable[str], tls: TlsFiles | None, history_of: str = ""
-) -> dict[str, UsageReport]:
-    """Return the reports of those hosts that are alive and answer."""
-    reports: dict[str, UsageReport] = {}
-
-    async def ask(place: VmLocation) -> None:
-        try:
-            async with asyncio.timeout(_ANSWER_S):
-                async with await connect_to_host(place, f"/v1/usage?history={history_of}", tls) as host:
-                    reports[place.host] = msgspec.json.decode(await host.recv(), type=UsageReport)
-        except (NoConsole, OSError, WebSocketException, msgspec.DecodeError):
-            pass  # `host_usage_reported` and the graphs show that the host is missing.
-
-    places = [
-        VmLocation(name, host.record.console, tls=host.record.tls)
-        for name in names
-        if (host := inventory.hosts.get(name)) and host.lease is not None and host.record and host.record.console
-    ]
-    await asyncio.gather(*map(ask, places))
-    return reports
+WAIT_SERIES: Final = f"{PREFIX}vm_wait_seconds_total"
 
 
 async def usage_metrics(client: Client, tls: TlsFiles | None, actor: Actor = UNRESTRICTED) -> bytes:
     """Return the current usage that ``actor`` may see, in Prometheus' text format. Raises `ClientError`."""
     inventory, replicas, _ = await read_cluster(client)
-    reports = await ask_hosts(inventory, inventory.hosts, tls)
-    return render_usage(inventory, replicas, reports, actor) + render_balancers(await read_networks(client), actor)
+    reports, loads = await asyncio.gather(
+        ask_hosts(inventory, inventory.hosts, tls), ask_servers(replicas.servers.values(), tls, 0.0)
+    )
+    page = render_usage(inventory, replicas, reports, actor) + render_drives(inventory, replicas, loads, actor)
+    return page + render_balancers(await read_networks(client), actor)
+
+
+def render_drives(inventory: Inventory, disks: ReplicaStatus, loads: Mapping[str, LoadReport], actor: Actor) -> bytes:
+    """Render the time that the drive of each replica has taken, for the VMs that ``actor`` may see."""
+    busy_s = defaultdict[tuple[str, str], float](float)
+    for server, report in loads.items():
+        for load in report.volumes:
+            busy_s[load.disk, server] += load.use.busy_s
+    what = "Time that a replica's drive has taken for writes, syncs and uncached reads"
+    family = CounterMetricFamily(f"{PREFIX}vm_drive_seconds_total", what, labels=["vm", "project", "uuid", "server"])
+    for (disk, server), seconds in busy_s.items():
+        if (copies := disks.copies.get(disk)) and copies.vm in inventory.vms and sees_vm(actor, copies.vm):
+            family.add_metric([copies.vm, project_of(copies.vm), copies.uuid, server], seconds)
+    return _render([family])
 
 
 def render_balancers(networks: NetworkState, actor: Actor) -> bytes:
@@ -101,7 +97,7 @@ def render_usage(inventory: Inventory, disks: ReplicaStatus, reports: Mapping[st
         if vm.spec is not None and vm.owner is not None and vm.owner.host in reports and sees_vm(actor, vm.name)
         if (samples := reports[vm.owner.host].samples.get(vm.spec.uuid))
     ]
-    families = list(_families("vm", vms))
+    families = [*_families("vm", vms), _wait_family(vms)]
     if sees_cluster(actor):
         families += _families("host", [({"host": name}, each.samples[HOST][-1]) for name, each in reports.items()])
         pools = pool_usage(disks)
@@ -134,6 +130,15 @@ def _families(kind: str, samples: list[tuple[dict[str, str], Sample]]) -> Iterat
             if (value := getattr(sample, field)) is not None:
                 family.add_sample(name, labels, value)
         yield family
+
+
+def _wait_family(samples: list[tuple[dict[str, str], Sample]]) -> Metric:
+    family = CounterMetricFamily(WAIT_SERIES, "Time in which a guest waited for a resource, or for its own limit")
+    for labels, sample in samples:
+        for resource, seconds in msgspec.structs.asdict(sample.waits).items():
+            if seconds is not None:
+                family.add_sample(WAIT_SERIES, labels | {"resource": resource}, seconds)
+    return family
 
 
 class _Families(Collector):

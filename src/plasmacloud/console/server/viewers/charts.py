@@ -8,8 +8,9 @@ import msgspec
 from plasmacloud.vmc.host.usage.samples import Point
 from plasmacloud.vmc.service.space_outlook import PoolSpace
 
-Unit = Literal["cores", "bytes", "bytes/s", ""]
+Unit = Literal["cores", "bytes", "bytes/s", "share", "ms", "1/s", ""]
 RANGES: Final = {"1h": 3600, "6h": 6 * 3600, "24h": 86_400, "7d": 7 * 86_400, "30d": 30 * 86_400}
+_WAITS: Final = {"cpu": "CPU", "disk": "disk", "memory": "swap", "network": "NIC"}
 Range = Literal["1h", "6h", "24h", "7d", "30d"]
 PoolPoint = tuple[float, float, float]
 """A time, the used bytes and the total bytes."""
@@ -57,6 +58,20 @@ def usage_charts(points: Sequence[Point], cpus: int | None, memory_bytes: int | 
         chart("Memory", "bytes", memory_bytes, "memory"),
         chart("Disk", "bytes/s", None, "read", "written"),
         chart("Network", "bytes/s", None, "received", "sent"),
+    ]
+
+
+def wait_charts(points: Sequence[Point]) -> list[Chart]:
+    """Return the charts of a guest's waits, and of the rate and the latency of its disk requests."""
+    times, waits = [point.at_s for point in points], [point.waits for point in points]
+    limits = [[it for it in (w.cpu_limit, w.disk_limit, w.network_limit) if it is not None] for w in waits]
+    lines = [Line(label, [getattr(each, name) for each in waits]) for name, label in _WAITS.items()]
+    lines.append(Line("own limits", [max(each, default=None) for each in limits]))
+    latencies = [1000 * p.in_flight / p.requests if p.requests and p.in_flight is not None else None for p in points]
+    return [
+        Chart(title="Waiting", unit="share", times=times, lines=lines, top=1.0),
+        Chart(title="Disk requests", unit="1/s", times=times, lines=[Line("finished", [p.requests for p in points])]),
+        Chart(title="Disk latency", unit="ms", times=times, lines=[Line("mean", latencies)]),
     ]
 
 

@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from litestar import get
@@ -13,19 +13,31 @@ from plasmacloud.base.problems import NOT_FOUND, Problem
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.units import format_size
 from plasmacloud.common.http_api.guard import needs
-from plasmacloud.console.server.viewers.charts import RANGES, Chart, Charts, PoolPoint, Range, pool_chart, usage_charts
+from plasmacloud.console.server.viewers.charts import (
+    RANGES,
+    Chart,
+    Charts,
+    PoolPoint,
+    Range,
+    pool_chart,
+    usage_charts,
+    wait_charts,
+)
 from plasmacloud.console.server.viewers.flaredb_client import FlareDb, Series, times_of
 from plasmacloud.flaredb.records import USAGE_TENANT
 from plasmacloud.identity.records import EVERYWHERE
 from plasmacloud.operations.health.snapshot import Snapshot
-from plasmacloud.vmc.api.usage import PREFIX, SERIES, ask_hosts, pool_usage
-from plasmacloud.vmc.host.usage.samples import HOST, INTERVAL_S, KEPT_S, Point, UsageReport, points
+from plasmacloud.vmc.api.usage import PREFIX, SERIES, WAIT_SERIES, pool_usage
+from plasmacloud.vmc.host.usage.samples import HOST, INTERVAL_S, KEPT_S, Point, UsageReport, Waits, points
 from plasmacloud.vmc.service.space_outlook import space_of
+from plasmacloud.vmc.service.usage_reports import ask_hosts
 
 _MIN_WINDOW_S: Final = 60
 _UNMEASURED: Final = {
     "Disk": "Not measured: QEMU does not answer, or the VM's hardware version is older than 3.",
     "Network": "Not measured: the VM has no NIC on a VM network, bridge or OVN network.",
+    "Waiting": "Not measured: the host runs an older release.",
+    "Disk requests": "Not measured: QEMU does not answer, or the host runs an older release.",
 }
 
 
@@ -56,11 +68,11 @@ class UsageGraphs:
             hosts |= {each.host for each in (vm.owner, vm.report) if each is not None}
             reports = await ask_hosts(now.inventory, hosts, self._tls, spec.uuid)
             found, range_s = _points(reports.values(), spec.uuid), RANGES["1h"]
-        charts = usage_charts(found, spec.cpus, None)
+        charts = usage_charts(found, spec.cpus, None) + wait_charts(found)
         if any(point.cpu is not None for point in found):
             charts = [
                 msgspec.structs.replace(chart, note=_UNMEASURED.get(chart.title, ""))
-                if all(value is None for value in chart.lines[0].values)
+                if all(value is None for line in chart.lines for value in line.values)
                 else chart
                 for chart in charts
             ]
@@ -106,9 +118,17 @@ class UsageGraphs:
         window = f"[{max(times.step, _MIN_WINDOW_S)}s]"
         functions = {suffix: "rate" if suffix.endswith("_total") else "avg_over_time" for suffix in SERIES}
         queries = [f"max({how}({PREFIX}{kind}_{suffix}{{{selector}}}{window}))" for suffix, how in functions.items()]
-        answers, note = await self._query(queries, times)
+        queries.append(f"max by (resource) (rate({WAIT_SERIES}{{{selector}}}{window}))")
+        (*answers, by_resource), note = await self._query(queries, times)
         columns = [answer[0].by_time() if answer else {} for answer in answers]
-        return [Point(at_s, *(column.get(at_s) for column in columns)) for at_s in times] if columns[0] else [], note
+        waits = {each.metric.get("resource"): each.by_time() for each in by_resource}
+
+        def point(at_s: int) -> Point:
+            shares = Waits(*(waits.get(name, {}).get(at_s) for name in Waits.__struct_fields__))
+            values: list[Any] = [column.get(at_s) for column in columns]
+            return Point(at_s, *values)._replace(waits=shares)
+
+        return [point(at_s) for at_s in times] if columns[0] else [], note
 
     async def _query(self, queries: list[str], times: range) -> tuple[list[list[Series]], str]:
         """Query with the console's own identity. The routes have checked that the user may see the subject."""

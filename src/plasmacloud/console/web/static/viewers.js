@@ -8,6 +8,7 @@ const WIDGETS = {
   ".buckets": () => import("./buckets.js"),
   ".vm-backups": () => import("./vm_backups.js"),
   ".vm-cloud-init": () => import("./vm_cloud_init.js"),
+  ".vm-waits": () => import("./vm_waits.js"),
   ".query": () => import("./query_box.js"),
 };
 const running = new Map(); // each element's AbortController, which stops its widget

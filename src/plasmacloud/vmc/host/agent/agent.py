@@ -89,7 +89,7 @@ async def run_agent(config: AgentConfig) -> None:
             progress,
             devices,
         )
-        usage = UsageSampler(data_dir, lambda: keeper.guests, guests.monitor_of)
+        usage = UsageSampler(data_dir, lambda: keeper.guests, guests.monitor_of, lambda it: plugged.of(it).devices)
         consoles = ConsoleServer(data_dir, lambda: keeper.guests, gateways, tls, usage)
 
         reach = DiskReach(client, PoolTls(credentials), config.host.name)

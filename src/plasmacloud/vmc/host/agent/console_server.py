@@ -9,7 +9,8 @@ viewer can resume. The connection closes when the guest exits. There is no authe
 any web page could make them connect.
 
 For ``/v1/vms/NAME/screen`` and ``…/screenshot`` see `screens`; for ``…/ports/22`` see `gateways`.
-``/v1/usage`` sends one `UsageReport` as JSON; ``?history=KEY`` asks for the last hour of one key.
+``/v1/usage`` sends one `UsageReport` as JSON; ``?history=KEY`` asks for the last hour of one key, and
+``?period=SECONDS`` for both ends of that period.
 """
 
 import asyncio
@@ -131,7 +132,9 @@ class ConsoleServer:
         if self._usage is not None and _kind(viewer.request.path) == _USAGE:
             key = parse_qs(urlsplit(viewer.request.path).query).get("history", [""])[-1]
             with contextlib.suppress(ConnectionClosed):
-                await viewer.send(msgspec.json.encode(await self._usage.report(key)))
+                await viewer.send(
+                    msgspec.json.encode(await self._usage.report(key, _number(viewer.request.path, "period") or 0))
+                )
             return None
         vm = _name(viewer.request.path)
         match _kind(viewer.request.path):

@@ -2,7 +2,7 @@
 
 import itertools
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -12,6 +12,18 @@ KEPT_S: Final = 3600.0
 HOST: Final = "host"
 """The key of the host's own samples. The key of a guest is its VM's UUID."""
 _GAP_S: Final = 3.5 * INTERVAL_S
+
+
+class Waits(msgspec.Struct, frozen=True):
+    """How long a guest has waited for each resource, and for each of its own limits. Null means not measured."""
+
+    cpu: float | None = None
+    cpu_limit: float | None = None
+    disk: float | None = None
+    disk_limit: float | None = None
+    memory: float | None = None
+    network: float | None = None
+    network_limit: float | None = None
 
 
 class Sample(msgspec.Struct, frozen=True, array_like=True):
@@ -28,6 +40,11 @@ class Sample(msgspec.Struct, frozen=True, array_like=True):
     written_bytes: int | None = None
     received_bytes: int | None = None
     sent_bytes: int | None = None
+    disk_requests: int | None = None
+    disk_latency_s: float | None = None
+    """The sum over all requests, which may overlap."""
+    waits: Waits = Waits()
+    """In seconds. A host of release 0.7.0 sends none."""
 
 
 class UsageReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -38,10 +55,12 @@ class UsageReport(msgspec.Struct, frozen=True, kw_only=True):
     samples: dict[str, list[Sample]]
     root_disk: tuple[int, int] | None = None
     """The free and the total bytes of the root file system."""
+    vms: dict[str, str] = {}
+    """The names of the guests by key, if a period was asked for."""
 
 
 class Point(NamedTuple):
-    """Usage at one time: busy cores, bytes of memory, and bytes per second. None is a gap."""
+    """Usage at one time: busy cores, bytes of memory, rates per second, and shares of the time. None is a gap."""
 
     at_s: float
     cpu: float | None = None
@@ -50,6 +69,10 @@ class Point(NamedTuple):
     written: float | None = None
     received: float | None = None
     sent: float | None = None
+    requests: float | None = None
+    in_flight: float | None = None
+    """The average number of unfinished disk requests."""
+    waits: Waits = Waits()
 
 
 class History:
@@ -94,12 +117,15 @@ def points(samples: Iterable[Sample]) -> list[Point]:
             found.append(
                 Point(
                     new.at_s,
-                    _rate(old.cpu_s, new.cpu_s, took_s),
+                    rate(old.cpu_s, new.cpu_s, took_s),
                     new.memory_bytes,
-                    _rate(old.read_bytes, new.read_bytes, took_s),
-                    _rate(old.written_bytes, new.written_bytes, took_s),
-                    _rate(old.received_bytes, new.received_bytes, took_s),
-                    _rate(old.sent_bytes, new.sent_bytes, took_s),
+                    rate(old.read_bytes, new.read_bytes, took_s),
+                    rate(old.written_bytes, new.written_bytes, took_s),
+                    rate(old.received_bytes, new.received_bytes, took_s),
+                    rate(old.sent_bytes, new.sent_bytes, took_s),
+                    rate(old.disk_requests, new.disk_requests, took_s),
+                    rate(old.disk_latency_s, new.disk_latency_s, took_s),
+                    wait_shares(old, new),
                 )
             )
             continue
@@ -107,6 +133,20 @@ def points(samples: Iterable[Sample]) -> list[Point]:
     return found
 
 
-def _rate(old: float | None, new: float | None, took_s: float) -> float | None:
+def nearest(samples: Sequence[Sample], period_s: float) -> Sample:
+    """Return the sample of the newest process that is closest to ``period_s`` before the last one."""
+    last = samples[-1]
+    earlier = itertools.takewhile(lambda it: it.run == last.run, reversed(samples))
+    recent = itertools.takewhile(lambda it: last.at_s - it.at_s <= period_s + _GAP_S, earlier)
+    return min(recent, key=lambda it: abs(last.at_s - period_s - it.at_s))
+
+
+def wait_shares(old: Sample, new: Sample) -> Waits:
+    """Return the shares of the time between two samples in which the guest waited."""
+    pairs = zip(msgspec.structs.astuple(old.waits), msgspec.structs.astuple(new.waits), strict=True)
+    return Waits(*((share := rate(*pair, new.at_s - old.at_s)) and min(1.0, share) for pair in pairs))
+
+
+def rate(old: float | None, new: float | None, took_s: float) -> float | None:
     """Return a counter's rate. A counter falls when a device is removed, and the rate is then unknown."""
     return None if old is None or new is None or new < old else (new - old) / took_s

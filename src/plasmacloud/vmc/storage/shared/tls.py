@@ -11,11 +11,11 @@ import msgspec
 
 from plasmacloud.base.address import Address, parse_address
 from plasmacloud.base.logging import get_logger
-from plasmacloud.base.tls import ClientTls
+from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.vmc.model.records import HOSTS, HostRecord, decode_record
 from plasmacloud.vmc.model.storage_records import DiskServer
-from plasmacloud.vmc.tls_credentials import FLAGS, TlsCredentials
+from plasmacloud.vmc.tls_credentials import FLAGS, TlsCredentials, is_complete
 
 _TLS: Final = "nbds://"
 
@@ -34,6 +34,13 @@ class PoolTls:
         self.credentials = credentials
         self.required = required
         self._client = None if credentials is None else ClientTls(credentials.files, protocols=())
+
+    @classmethod
+    def for_client(cls, files: TlsFiles | None) -> "PoolTls":
+        """Return the settings of a process that only connects to storage servers."""
+        tls = cls()
+        tls._client = ClientTls(files, protocols=()) if files is not None and is_complete(files) else None
+        return tls
 
     def context(self) -> ssl.SSLContext:
         """Return the context for connecting to another server. Raises `TlsMissing`."""

@@ -9,6 +9,7 @@ from plasmacloud.vmc.service.tasks import Task
 if TYPE_CHECKING:
     from plasmacloud.operations.api.status import StatusReport
     from plasmacloud.operations.health.advice import Advice
+    from plasmacloud.vmc.service.slowness.rates import VmUsage
 
 
 class ClusterOperations(CloudAccess):
@@ -23,6 +24,11 @@ class ClusterOperations(CloudAccess):
         from plasmacloud.operations.health.advice import Advice
 
         return await self._api.get("/v1/doctor", list[Advice])
+
+    async def usage(self) -> "dict[str, VmUsage]":
+        from plasmacloud.vmc.service.slowness.rates import VmUsage
+
+        return await self._api.get("/v1/vm-usage", dict[str, VmUsage])
 
     async def tasks(self) -> list[Task]:
         return await self._api.get("/v1/tasks", list[Task])

@@ -53,6 +53,8 @@ class DiskExport:
         self.arrivals = arrivals
         self.write_through = write_through
         self.closed = False
+        self.is_resyncing = False
+        """Whether the writes come from a primary that has not finished its resync."""
         self._on_idle = on_idle
         self.connections: set[Client] = set()
         self._writers: dict[str, Client] = {}  # by volume: the newest connection that has written

@@ -15,6 +15,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc import local_disk_socket
 from plasmacloud.vmc.guest_certificates import guest_of
+from plasmacloud.vmc.model.drive_load import LOAD_OPTION
 from plasmacloud.vmc.model.grants import GRANT_OPTION
 from plasmacloud.vmc.storage.builtin.engine.channel import Channel
 from plasmacloud.vmc.storage.builtin.engine.closed_exports import ClosedExports, fail_requests
@@ -43,6 +44,8 @@ _MAX_OPTION_BYTES: Final = 64 << 10
 _LOCAL_RETRY_S: Final = 1.0
 _PULSE_BYTES: Final = 64 << 10
 _EXPORT_OPTIONS: Final = (wire.OPT_EXPORT_NAME, wire.OPT_INFO, wire.OPT_GO)
+_MAIN_OPTIONS: Final = (wire.OPT_LIST, wire.OPT_STORED_FILE, GRANT_OPTION, LOAD_OPTION)
+"""The options that only the main process can answer."""
 _NO_EXPORT: Final = "the client chose no open export"
 
 log = get_logger("pool")
@@ -193,7 +196,7 @@ class NbdListener:
             name = _export_name(option, data)
             # If the disk has appeared since it was announced, a retry is better than a permanent relay.
             return None if name == handshake.announced else self.router.route(name)
-        return self.router.route("") if option in (wire.OPT_LIST, wire.OPT_STORED_FILE, GRANT_OPTION) else None
+        return self.router.route("") if option in _MAIN_OPTIONS else None
 
     def _serve_option(self, channel: Channel, handshake: Handshake, option: int, data: bytes) -> _Transmission | None:
         if option == wire.OPT_ABORT:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 from plasmacloud.base.tasks import run_all
+from plasmacloud.vmc.model.drive_load import VolumeLoad
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata
@@ -33,6 +34,15 @@ class LocalDisks:
 
     async def reopen(self) -> None:
         await asyncio.gather(*(disk.reopen() for disk in self.disks.values()))
+
+    async def read_load(self) -> list[VolumeLoad]:
+        """Return the totals of all volumes. This does no I/O."""
+        groups = ((name, disk.replica.files.group) for name, disk in self.disks.items())
+        return [
+            VolumeLoad(disk, name, volume.meter.read(), group.activity.oldest_s(), volume.meter.began_s)
+            for disk, group in groups
+            for name, volume in group.volumes.items()
+        ]
 
     async def run(self) -> None:
         """Detect hangs, sync, record checkpoints and verify checksums, until cancelled."""

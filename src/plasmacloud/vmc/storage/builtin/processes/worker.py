@@ -12,6 +12,7 @@ from plasmacloud.base.logging import configure_logging, get_logger
 from plasmacloud.base.memory.allocator import keep_large_buffers
 from plasmacloud.base.memory.out_of_memory import crash_when_out_of_memory
 from plasmacloud.base.tasks import run_until_first_ends
+from plasmacloud.vmc.model.drive_load import VolumeLoad
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.moments import MomentFacts, MomentSource
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
@@ -106,6 +107,9 @@ class Worker:
                 del self._stored.damage[subject]
                 self._server.post(ServerCalls.found_damage, subject, chunks)
         return time.process_time()
+
+    async def read_load(self) -> list[VolumeLoad]:
+        return await self._local.read_load()
 
     async def reclaim(self, path: Path) -> None:
         await in_thread(reserve.reclaim_here, path)

@@ -10,6 +10,7 @@ from typing import Final
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.waiting import until_tick_s
+from plasmacloud.vmc.model.drive_load import VolumeLoad
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.engine.routing import ConnectionPipe, disk_of
@@ -84,6 +85,17 @@ class WorkerPool:
                 self.share_view()
                 for supervisor in self._supervisors:
                     supervisor.find_stalled_disks()
+
+    async def read_load(self) -> list[VolumeLoad]:
+        """Return the totals of the volumes whose workers answer."""
+
+        async def read(supervisor: Supervisor) -> list[VolumeLoad]:
+            with contextlib.suppress(OSError):  # This includes the timeout.
+                if supervisor.worker is not None and supervisor.is_responsive:
+                    return await asyncio.wait_for(supervisor.worker.call(Worker.read_load), HEARTBEAT_S)
+            return []
+
+        return [load for loads in await asyncio.gather(*map(read, self._supervisors)) for load in loads]
 
     def share_view(self) -> None:
         """Tell the workers what has changed. They learn it before any later step."""

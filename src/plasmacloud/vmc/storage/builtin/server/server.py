@@ -19,6 +19,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.client import Client, ClientError
 from plasmacloud.client.types import KeyValue
+from plasmacloud.vmc.model.drive_load import LOAD_OPTION
 from plasmacloud.vmc.model.drives import DRIVE_DRAINS
 from plasmacloud.vmc.model.failover_settings import FAILOVER, failover_settings_in
 from plasmacloud.vmc.model.grants import GRANT_OPTION
@@ -58,6 +59,7 @@ from plasmacloud.vmc.storage.builtin.server.definitions import Definitions
 from plasmacloud.vmc.storage.builtin.server.feeder_sessions import FeederSessions
 from plasmacloud.vmc.storage.builtin.server.grant_server import GrantServer
 from plasmacloud.vmc.storage.builtin.server.isolated_guests import IsolatedGuests
+from plasmacloud.vmc.storage.builtin.server.load_history import LoadHistory
 from plasmacloud.vmc.storage.builtin.server.placement_view import VM_PREFIXES, PlacementView
 from plasmacloud.vmc.storage.builtin.server.quarantine import Quarantine
 from plasmacloud.vmc.storage.builtin.server.rate_control import RateControl
@@ -136,6 +138,7 @@ class PoolServer:
         self.disks: Mapping[str, DiskHandle] = self._disk_set.disks
         self._drives = DriveManager(self._pool, self._server, settings.drives, self._health, self.disks)
         self._usage = UsageMeter(files.directory, self._health, files.drives, self.disks)
+        self._load = LoadHistory(self._disk_set.read_load)
         self._rebalancer = Rebalancer(client, own.pool)
         self.scrubber = Scrubber(client, own, self._pool, self.disks, settings)
         self._monitor: PeerMonitor = PeerMonitor(client, self._server, tls, self.disks, self._wake.set)
@@ -186,6 +189,7 @@ class PoolServer:
     async def _serve(self) -> None:
         self._listener.options[GRANT_OPTION] = self._grants.option_handler()
         self._listener.options[wire.OPT_STORED_FILE] = self.stored.respond
+        self._listener.options[LOAD_OPTION] = self._load.option_handler()
         self._client.share_watch([*_PREFIXES, SNAPSHOTS])
         files = self._pool.files
         await self._drives.check()
@@ -208,6 +212,7 @@ class PoolServer:
                 tasks.create_task(self._serials.run())
                 tasks.create_task(self._drives.run())
                 tasks.create_task(self._usage.run())
+                tasks.create_task(self._load.run())
                 tasks.create_task(self._rate.run())
                 tasks.create_task(self._rebalancer.run(self._servers_to_balance))
                 tasks.create_task(self._definitions.run())
