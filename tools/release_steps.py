@@ -66,7 +66,7 @@ _LAB_RUNS = (
 )
 """Test modules that run scenarios of the lab part again, with fixed seeds."""
 _MEASURED = (
-    *("partial-failures", "cluster-storm", "cluster-upgrade", "cluster-year"),
+    *("partial-failures", "cluster-storm", "cluster-upgrade", "cluster-year", "vm-why-slow"),
     *("vm-power-cut", "vm-power-cut-one-link", "vm-cable-replug", "leader-kill", "pause"),
 )
 """Scenarios that need both cores, or whose times the README publishes."""

@@ -141,7 +141,7 @@ def lab() -> None:
     multiple=True,
     metavar="NAME",
     help="val13x, partial-failures: run only this case; cluster-storm: draw only this operation or fault; "
-    "cluster-year: run only this part; cluster-ups: only this order. Repeatable.",
+    "cluster-year: run only this part; cluster-ups: only this order; vm-why-slow: only this fault. Repeatable.",
 )
 @option(
     "--store",

@@ -116,3 +116,11 @@ DATABASE_GUEST: Final = Recipe(
 NETWORK_GUEST: Final = Recipe(
     name="linux-network", init=_script("network_init.sh"), modules=("virtio_pci", "virtio_net")
 )
+LOAD_GUEST: Final = Recipe(
+    name="linux-load",
+    init=_script("load_init.sh", DATABASE=DATABASE_FILE),
+    modules=("virtio_pci", "virtio_blk"),
+    programs=("sqlite3",),
+    schema=SCHEMA,
+)
+"""Commits without a pause. With a further disk named ``spin`` or ``write``, it loads its CPUs or that disk instead."""

@@ -95,6 +95,7 @@ COMPONENTS: Final = (
             "cluster-links",
             "cluster-scale",
             "cluster-overload",
+            "vm-why-slow",
             "cluster-acceptance",
             "cluster-storm",
             "cluster-year",

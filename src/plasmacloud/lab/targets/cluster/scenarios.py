@@ -1,6 +1,6 @@
 """The suites for events that affect a whole cluster: shutdown, disaster recovery and upgrade."""
 
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ClassVar
@@ -27,8 +27,10 @@ from plasmacloud.lab.targets.cluster.upgrade.steps import drive_plain_upgrade, d
 from plasmacloud.lab.targets.cluster.upgrade.stored_data import SECOND_SITE
 from plasmacloud.lab.targets.cluster.ups_orders import UPS_ORDERS
 from plasmacloud.lab.targets.cluster.ups_steps import ORDERS, drive_ups
+from plasmacloud.lab.targets.cluster.why_slow_steps import FAULTS, ONLY, RECOVERED, drive_why_slow
 from plasmacloud.lab.targets.previous_release import RELEASE, why_missing
 from plasmacloud.lab.targets.vmc.scenarios import find_qemu
+from plasmacloud.sandbox.disks.throttled import ThrottledDrives, throttle_problem
 from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.verify.checks import Check
 from plasmacloud.verify.events import FaultInjected, Observed
@@ -209,6 +211,50 @@ class ClusterOverload(_ClusterSuite):
     steps = staticmethod(drive_overload)
 
 
+class _ThrottledRig(ClusterRig):
+    """A cluster whose pools lie on `ThrottledDrives`."""
+
+    def __init__(self, plan: ScenarioPlan, data: Path, recorder: Recorder, role_names: Sequence[str]) -> None:
+        super().__init__(plan, data, recorder, role_names)
+        self.drives = ThrottledDrives()
+        for name in self.names:
+            self.server(name).wrappers["pool"] = self.drives.wrapper
+
+    def _close(self) -> None:
+        try:
+            super()._close()
+        finally:
+            self.drives.close()
+
+
+class WhySlow(_ClusterSuite):
+    name = "vm-why-slow"
+    must_hold = (
+        "a Linux guest is slowed by its own limit, a CPU hog, a neighbour's writes, a resync and a slow drive: "
+        "`plasma vm why-slow` names each cause, and none before, and its command restores "
+        f"{RECOVERED:.0%} of the commit rate"
+    )
+    checks = ("undisturbed", "slowed", "cause-named", "recovered")
+
+    def missing(self) -> str | None:
+        return super().missing() or throttle_problem()
+
+    def plan(self, request: RunRequest) -> ScenarioPlan:
+        faults = request.only_names or list(FAULTS)
+        if unknown := [name for name in faults if name not in FAULTS]:
+            raise ConfigError(f"{self.name} has no fault {unknown[0]!r}", hint=f"--only accepts {', '.join(FAULTS)}")
+        return msgspec.structs.replace(super().plan(request), options={ONLY: ",".join(faults)})
+
+    def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
+        return _ThrottledRig(plan, data, recorder, self.roles)
+
+    async def drive(self, rig: AnyRig) -> None:
+        assert isinstance(rig, _ThrottledRig)
+        with rig.drives.mounted({name: rig.data.absolute() / name / "pool" for name in rig.names}):
+            rig.machines.open()
+        await drive_why_slow(rig, rig.drives)
+
+
 CLUSTER_SUITES = (
     ClusterShutdown(),
     ClusterUps(),
@@ -218,6 +264,7 @@ CLUSTER_SUITES = (
     ClusterLinks(),
     ClusterScale(),
     ClusterOverload(),
+    WhySlow(),
 )
 
 
