@@ -89,6 +89,7 @@ class BackupCloud(DiskCloud):
     async def start(self) -> None:
         rng = self.kernel.rng_for("backups")
         self._machine, self._place = self.kernel.add_machine("backup"), FolderDestination(Path(FOLDER))
+        self._machine.drive.install("/proc/self/mounts", b"/dev/sda / ext4 rw 0 0\n")  # The copy is on a local drive.
         self._source, self._key, self._keep = _TimedSource(), rng.choice((None, bytes(32))), rng.choice((1, 2, 4))
         self._restorable: list[Restorable] = []  # newest first
         self._twins = {name: _Twin(name) for name in ("twin1", "twin2")}
