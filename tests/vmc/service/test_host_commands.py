@@ -13,6 +13,8 @@ from running_plane import Plasma, RunningPlane
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import launch
 from plasmacloud.cli.host.drain import _DrainWatcher
+from plasmacloud.vmc.model.records import COPIES, SERVERS, encode_record
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer
 from plasmacloud.vmc.service.vms import read_inventory
 from support.cli import PLASMA
 from support.wait import DEADLINE_S, wait_until, wait_until_async
@@ -142,6 +144,24 @@ def test_vms_that_fit_nowhere_else_stay_and_the_exit_code_says_so(plane: Running
     assert json.loads(plasma("vm", "show", "a", "-o", "json").stdout)["generation"] == 1
     again = json.loads(plasma("host", "drain", "h1", "-o", "json").stdout)
     assert (again["state"], again["staying"]) == ("draining", {"a": why})
+
+
+def test_a_drain_is_incomplete_while_the_host_has_the_only_copy_of_a_disk(plane: RunningPlane, plasma: Plasma) -> None:
+    plasma.ok("vm", "create", "ticker", "a", "--stopped")
+    spec = plane.do(lambda plane: read_inventory(plane.client)).vms["a"].spec
+    records = {
+        f"{SERVERS}default/s1": DiskServer(name="s1", pool="default", address="", host="h1"),
+        COPIES + spec.disk: Copies(vm="a", uuid=spec.uuid, pool="default", epoch=1, server="s1"),
+    }
+    for key, record in records.items():
+        plane.do(lambda plane, key=key, record=record: plane.client.put(key, encode_record(record)))
+
+    needed = plasma("host", "drain", "h1", "--keep-disks")
+    assert (needed.exit_code, needed.stdout) == (ExitCode.INCOMPLETE, "")
+    assert "h1 must stay powered on, because it has the only current copy of the disks of a" in needed.stderr
+    again = plasma("host", "drain", "h1", "-o", "json")
+    assert (again.exit_code, json.loads(again.stdout)["only_copies"]) == (ExitCode.INCOMPLETE, ["a"])
+    assert plasma("host", "drain", "h2").exit_code == ExitCode.OK
 
 
 def test_what_if_checks_the_loss_of_each_host(plane: RunningPlane, plasma: Plasma) -> None:

@@ -56,8 +56,8 @@ def drain(settings: CloudSettings, name: str, reason: str, keep_disks: bool, dry
 
     VMs are live-migrated two at a time. A VM that cannot be migrated is shut down and restarted on another host,
     unless it has the setting require-live-migration. The disks that the host serves move last. If a VM cannot move, it
-    keeps running here and the exit code is 9. The host stays drained until `plasma host undrain`, even if this command
-    is interrupted.
+    keeps running here. The exit code is then 9, and also if the host keeps the only current copy of a disk. The host
+    stays drained until `plasma host undrain`, even if this command is interrupted.
     """
     if dry_run:
         return _print_plan(settings, name, keep_disks=keep_disks)
@@ -72,7 +72,7 @@ def drain(settings: CloudSettings, name: str, reason: str, keep_disks: bool, dry
         if following.ordered:
             errors.say(f"the drain of {name} continues; cancel it with `plasma host undrain {name}`")
         raise
-    return _print_result(settings, name, progress, following.passed_s)
+    return _print_result(settings, name, progress, following.only_copies, following.passed_s)
 
 
 def _print_plan(settings: CloudSettings, name: str, *, keep_disks: bool) -> int:
@@ -112,12 +112,15 @@ def _print_plan(settings: CloudSettings, name: str, *, keep_disks: bool) -> int:
     return ExitCode.INCOMPLETE if staying else ExitCode.OK
 
 
-def _print_result(settings: CloudSettings, name: str, progress: "Progress", took_s: float) -> int:
+def _print_result(
+    settings: CloudSettings, name: str, progress: "Progress", only_copies: list[str], took_s: float
+) -> int:
     """Print where the host's VMs ended up, and return the exit code."""
-    incomplete = bool(progress.staying or progress.down)
+    incomplete = bool(progress.staying or progress.down or only_copies)
     if settings.output != "table":
         state = "draining" if progress.staying else "drained"
         facts = {key: getattr(progress, key) for key in ("moved", "staying", "down", "restarted", "powered_off")}
+        facts["only_copies"] = only_copies
         emit({"name": name, "state": state, "seconds": round(took_s, 3), **facts}, settings.output)
         return ExitCode.INCOMPLETE if incomplete else ExitCode.OK
     if progress.moved:
@@ -131,6 +134,12 @@ def _print_result(settings: CloudSettings, name: str, progress: "Progress", took
         return ExitCode.OK
     parts = [f"{safe(vm)} keeps running on {name}: {safe(why)}" for vm, why in progress.staying.items()]
     parts += [f"{safe(vm)} is not running: {safe(why)}" for vm, why in progress.down.items()]
+    if only_copies:
+        vms = ", ".join(map(safe, only_copies))
+        needed = f"{name} must stay powered on, because it has the only current copy of the disks of {vms}"
+        if not parts:
+            raise Incomplete(needed, hint="give these disks a replica on another machine; see `plasma pool list`")
+        parts.append(needed)
     hint = f"they will move as soon as a host can take them; cancel the drain with `plasma host undrain {name}`"
     raise Incomplete("\n  ".join([f"not all VMs could be moved off {name}", *parts]), hint=hint)
 
@@ -144,6 +153,7 @@ class _DrainWatcher:
         self._began_with: set[str] = set()
         self.ordered = False
         self.passed_s = 0.0
+        self.only_copies: list[str] = []  # the VMs whose disks no other machine can serve
 
     async def run(self, cloud: "Cloud", reason: str, wait_s: float, *, keep_disks: bool) -> "Progress":
         """Return the final progress of the drain. Raises `WaitTimeout` on timeout."""
@@ -177,13 +187,9 @@ class _DrainWatcher:
                     raise PlasmaError(f"the drain of {self._name} was cancelled by another request")
                 before, in_force = now, drained
                 if in_force and (wait.is_over(so_far, clock()) or (self.passed_s >= wait_s and not so_far.leaving)):
-                    if needed := await wait_for_drained_disks(
+                    self.only_copies = await wait_for_drained_disks(
                         cloud, self._name, wait_s - self.passed_s, by_progress=self._by_progress
-                    ):
-                        self._say(
-                            self._name,
-                            f"must stay powered on: it has the only copy of the disks of {', '.join(needed)}",
-                        )
+                    )
                     self.passed_s = clock() - began_s
                     return so_far
                 if self.passed_s >= wait_s:

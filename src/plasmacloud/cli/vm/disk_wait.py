@@ -82,5 +82,5 @@ async def wait_for_drained_disks(cloud: Cloud, host: str, within_s: float, *, by
     return sorted(
         copies.vm
         for copies in moves.on_host(host).values()
-        if all(moves.machines[server.name] == host for server in moves.places.sources(copies))
+        if {moves.machines[server.name] for server in moves.places.sources(copies)} == {host}
     )
