@@ -16,6 +16,7 @@ from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.base.files.sparse_files import punch_hole
 from plasmacloud.sim.kernel import Kernel
+from plasmacloud.sim.kernel.directory_watch import watch_directories
 from plasmacloud.sim.violation import Violation
 
 
@@ -70,6 +71,20 @@ def test_files_behave_like_real_ones_and_leave_those_alone(tmp_path):
 def test_file_status_has_every_field_of_a_real_one():
     status = simulate(lambda kernel: on(kernel.outside, Path("/tmp").stat))
     assert vars(status).keys() == {name for name in dir(os.stat_result) if name.startswith("st_")}
+
+
+def test_a_directory_watch_ends_its_wait_only_for_a_change_in_a_watched_directory():
+    async def scenario(kernel):
+        waits_s = []
+        with watch_directories(Path("/tmp")) as files_change:
+            for path in ("/tmp/a", "/tmp/a/b", "/other"):
+                began_s = kernel.world.now_s
+                Path(path).mkdir()
+                await files_change(60.0)
+                waits_s.append(round(kernel.world.now_s - began_s))
+        return waits_s
+
+    assert simulate(scenario) == [0, 60, 60]
 
 
 def test_power_cut_keeps_synced_data_and_any_part_of_the_rest():

@@ -7,20 +7,20 @@ import weakref
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from plasmacloud.base.files import directory_watch
 from plasmacloud.client import Client
 from plasmacloud.sim.cloud.limits import scale_down
 from plasmacloud.sim.cloud.oracle import AREAS, IMAGE, ROOT, VOLUMES, locate
 from plasmacloud.sim.kernel import Kernel, Machine, Process, current_process
+from plasmacloud.sim.kernel.directory_watch import watch_directories
 from plasmacloud.sim.kernel.drive import Inode
 from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.builtin.engine import channel, pacing
 from plasmacloud.vmc.storage.builtin.engine.connection import Connection
 from plasmacloud.vmc.storage.builtin.engine.volume_checksums import VolumeChecksums
-from plasmacloud.vmc.storage.builtin.images import inbox, scanner
+from plasmacloud.vmc.storage.builtin.images import catalog, inbox, scanner
 from plasmacloud.vmc.storage.builtin.replication import resync
-from plasmacloud.vmc.storage.builtin.server import main
+from plasmacloud.vmc.storage.builtin.server import main, registration
 from plasmacloud.vmc.storage.builtin.settings import PoolSettings
 from plasmacloud.vmc.storage.shared import reserve, workers
 
@@ -140,7 +140,7 @@ def _separate_processes(kernel: Kernel) -> None:
         kernel.hash_in_order(kind)
     kernel.patch(resync.VolumeResync, "complete", _complete_slowly)
     kernel.patch(VolumeChecksums, "_load", _load_checksums)
-    kernel.patch(directory_watch, "_open_watch", lambda _: None)
-    kernel.patch(directory_watch, "_UNWATCHED_S", math.inf)
+    for module in (catalog, registration):
+        kernel.patch(module, "watch_directories", watch_directories)
     for module in (main, scanner, inbox):
         kernel.patch(module, "find_qemu", lambda: _QEMU)

@@ -187,6 +187,13 @@ class Inode:
         self.commit(0, metadata=True)
         self.entries, self.links = dict(self.durable_entries), 0
 
+    def durable_copy(self) -> "Inode":
+        """Return a new file without a name, which has what a power cut would certainly leave of this one."""
+        copy = Inode(self.drive, self.mode)
+        for contents in (copy.cached, copy.durable):
+            contents.apply(self.durable.size_bytes, dict(self.durable.pages))
+        return copy
+
     def walk(self) -> Iterator["Inode"]:
         """Yield this inode and those below it on the same drive."""
         yield self
@@ -226,6 +233,8 @@ class Drive:
         self.fails: Callable[[str, Inode], bool] | None = None
         """Returns whether such an operation ends with an I/O error."""
         self.has_bad_sectors = False
+        self.watches: list[Callable[[Inode], None]] = []
+        """These get each directory whose entries change."""
         self._in_use: dict[Inode, Contents] = {}
         self._journal: list[tuple[int, tuple[Entry, ...]]] = []
 
@@ -267,6 +276,8 @@ class Drive:
             if inode is not None:
                 directory.entries[name] = inode
                 self.reference(inode, links=1)
+            for watch in self.watches:
+                watch(directory)
         self._journal.append((self.world.now_ns, entries))
 
     def sync(self, inode: Inode, *, metadata: bool) -> None:
