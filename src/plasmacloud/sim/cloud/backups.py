@@ -214,9 +214,10 @@ class BackupCloud(DiskCloud):
 
     # Steps
 
-    async def _take(self, client: Client, *, full: bool = False) -> None:
+    async def _take(self, client: Client, *, full: bool = False, keeps_more: bool = False) -> None:
+        keep = self._keep + keeps_more
         backup = await take_backup(
-            client, self._place, self._source, machine="backup", key=self._key, trial=True, keep=self._keep, full=full
+            client, self._place, self._source, machine="backup", key=self._key, trial=True, keep=keep, full=full
         )
         if backup.compared_bytes:
             self.note("backup-compared")
@@ -318,7 +319,7 @@ class BackupCloud(DiskCloud):
         self._in_turn(run)
 
     async def _hold(self, rng: random.Random) -> None:
-        """Hold a backup while another command prunes, or release the previous hold."""
+        """Release the previous hold, and hold a backup while another command prunes. Each round races anew."""
 
         async def hold(client: Client, backup: Backup) -> None:
             await hold_backup(client, self._place, backup, "", 0)
@@ -328,17 +329,21 @@ class BackupCloud(DiskCloud):
         async def prune(client: Client) -> None:
             await prune_source(client, self._place, {BY_COMMAND: Retention(last=1)})
 
-        async def run() -> None:
+        async def race() -> None:
             if released := self._held.pop("operator", None):
                 await self._run(lambda client: release_backup(client, released), None)
-            if len(self._restorable) < min(2, self._keep):
-                await self._run(self._take, None)
+            if len(self._restorable) < 2:
+                await self._run(functools.partial(self._take, keeps_more=True), None)
                 await self._check_backups()
             if self._restorable:
                 oldest = self._restorable[-1].backup
                 rival = rng.choice((self._take, prune, prune)) if len(self._restorable) > 1 else self._take
                 await self._race((lambda client: hold(client, oldest), rival), rng)
                 await self._check_backups()
+
+        async def run() -> None:
+            for _ in range(rng.randint(1, 4)):
+                await race()
             if self._restorable and "operator" not in self._held:  # The prune may have come first.
                 await self._run(lambda client: hold(client, self._restorable[-1].backup), None)
 

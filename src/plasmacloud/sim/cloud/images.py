@@ -44,32 +44,34 @@ class Images:
     async def change(self, rng: random.Random) -> str:
         """Begin a few commands, during each of which one server has a slow sync.
 
-        Some commands miss a server, as they do if it registers just after they have listed the pool.
+        Some commands miss a server, as they do if it registers just after they have listed the pool. The slow sync is
+        then on that server, so that the next command meets it while it catches up.
         """
 
         async def run() -> None:
             async with self._turn:
                 for data in versions:
-                    slow = [rng.choice(self._cloud.servers).machine]
-                    hang = asyncio.create_task(hang_in_sync(slow, rng.randint(1, 4), rng.uniform(0, 1)))
-                    await self._command(data, rng)
+                    slow, is_missed = rng.choice(self._cloud.servers), rng.random() < 0.5
+                    hang = asyncio.create_task(hang_in_sync([slow.machine], rng.randint(1, 4), rng.uniform(0, 1)))
+                    await self._command(data, rng, missed=slow.name * is_missed)
                     self.check_recipients()
-                    await asyncio.sleep(rng.random() * rng.choice((0.05, 0.05, 0.5, 3.0)))
+                    await asyncio.sleep(rng.random() * rng.choice((0.05, 0.05, 0.5) if is_missed else (0.05, 3.0, 3.0)))
                     self.check_recipients()
                     hang.cancel()
 
-        sizes = rng.choices((0, 16 << 10, 128 << 10, 256 << 10), k=rng.randint(2, 5))
+        sizes = rng.choices((0, 16 << 10, 128 << 10, 256 << 10), k=rng.randint(2, 8))
         versions = [labelled(f"image {rng.getrandbits(32)}", 0, size_bytes) for size_bytes in sizes]
         self._cloud.in_background(run())
         return ", ".join("import" if data else "delete" for data in versions)
 
-    async def _command(self, data: bytes, rng: random.Random) -> None:
+    async def _command(self, data: bytes, rng: random.Random, *, missed: str) -> None:
         cloud, began_s = self._cloud, self._cloud.kernel.world.now_s
         self._confirmed = None
         try:
             async with asyncio.timeout(_COMMAND_S), cloud.connect() as client:
                 places = (await image_servers(client, _POOL, None))[_POOL]
-                places = rng.sample(places, max(1, len(places) - rng.choice((0, 1))))
+                places = rng.sample(places, len(places))
+                places = [place for place in places if place.server != missed] or places
                 await (_import(places, data) if data else delete_everywhere(places, _NAME))
         except (PlasmaError, ClientError, TimeoutError) as error:
             cloud.kernel.trace.note("operator", f"the command has failed: {error}")

@@ -135,8 +135,8 @@ class ServerCloud(Cloud):
         """Often take one replica of redundant disks out, so that what follows meets its absence or its resync."""
         if rng.random() < 0.3 or self._replicas < 2 or storage_steps.missing_redundancy(self, self._replicas):
             return ""
-        server, how = choose_server(self, rng), rng.choice(("stopped", "killed", "read-only", "read-only"))
-        outage = self._take_out(server, how, lasts_s := rng.choice((_DEGRADING_S, 100.0, 100.0)), rng)
+        server, how = choose_server(self, rng), rng.choice(("stopped", "killed", *["read-only"] * 4))
+        outage = self._take_out(server, how, lasts_s := rng.choice((_DEGRADING_S, 100.0, 100.0, 100.0)), rng)
         self._degraded_until_s = self.kernel.world.now_s + lasts_s
         for _ in range(4):
             for guest in self.guests():

@@ -30,7 +30,7 @@ from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.model.migration_settings import HOST_STOP_KEY, HostStop
 from plasmacloud.vmc.model.storage_records import REPLICA_HOLD
 
-_INTERVALS_S = (0, 0, 4, 15, 100)
+_INTERVALS_S = (0, 4, 15, 15, 40, 100)
 _STOP_S = 150.0
 """The longest stop of these small clusters: the patience, a shutdown, and one stall."""
 _BOOT_S = 45.0
@@ -45,7 +45,7 @@ class UpsCloud(HostCloud):
 
     async def start(self) -> None:
         rng = self.kernel.rng
-        self.add_machines(rng.choice((2, 2, 3, 3, 4)), guests_per_host=4)
+        self.add_machines(rng.choice((2, 2, 2, 3, 3, 4)), guests_per_host=4)
         self._machines = {host.name: host.machine for host in self.hosts}
         has_witness = len(self.hosts) < 3 or rng.random() < 0.3
         self._voters = [*rng.sample(list(self._machines), 3 - has_witness), *[_WITNESS] * has_witness]
@@ -159,10 +159,16 @@ class UpsCloud(HostCloud):
         await self._recover(only_guests=rng.random() < 0.4)
         return await self.degrade(rng)
 
+    def _stop_order(self, rng: random.Random) -> list[str]:
+        """Return the machines in any order, but often begin with those that have the last in-sync replica of a disk."""
+        names = rng.sample(list(self._machines), len(self._machines))
+        needed = {servers[0].name for _, _, servers in storage_steps.replicas(self) if len(servers) == 1}
+        return sorted(names, key=lambda name: name not in needed) if rng.random() < 0.7 else names
+
     async def _power_off_all(self, rng: random.Random, *, is_dark: bool) -> str:
         """Check that every guest that can still write shuts down, and that all run again after the boot."""
         before = await self._prepare(rng)
-        names, interval_s = rng.sample(list(self._machines), len(self._machines)), rng.choice(_INTERVALS_S)
+        names, interval_s = self._stop_order(rng), rng.choice(_INTERVALS_S)
         delays_s = list(itertools.accumulate(rng.choice((0.0, interval_s, interval_s)) for _ in names))
         doomed = self._guests_with_remote_primary() if is_dark else []
         if is_dark:
@@ -207,7 +213,7 @@ class UpsCloud(HostCloud):
     async def _reboot_machines(self, rng: random.Random) -> str:
         """Reboot one or two machines without looking at the status. No guest that can migrate may restart."""
         before = await self._prepare(rng)
-        names, guests = rng.sample(list(self._machines), rng.choice((1, 2, 2))), self.guests()
+        names, guests = self._stop_order(rng)[: rng.choice((1, 2, 2))], self.guests()
 
         async def reboot(name: str) -> None:
             await self._stop_machine(name, Intent.REBOOT, rng.choice((0, 4, 15)), rng)
