@@ -17,9 +17,10 @@ SEEDS = {
     "backups": 5,
     "restores": 6,
     "hosts": 8,
+    "network": 0,  # see test_room_faults.py and test_link_faults.py
     "sites": 3,
-    "ups": 0,
-}  # see test_ups_orders.py
+    "ups": 0,  # see test_ups_orders.py
+}
 CASES = Path(__file__).parent
 SCHEDULES = 30
 """Any change of the product shifts the schedule, so a known failure may need its steps under another seed."""
@@ -56,6 +57,7 @@ def test_a_seed_has_no_new_failure(run, profile, seed):
             },
         ),
         ("disks", {"change-image": "image-imported"}),
+        ("disks", {"revert-checksums": "reverted.crc", "revert-change-logs": "reverted.changes"}),
         ("backups", {"share-chunks": "borrowed-chunks-read", "prune": "borrowed-chunks-read"}),
         ("backups", {"copy-backups": "copied-backup-read", "delete-backup": "backup-deleted"}),
         ("restores", {"recover": "live-restore-finished"}),

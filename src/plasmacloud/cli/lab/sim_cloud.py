@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 )
 @option(
     "--profile",
-    type=click.Choice(["disks", "drives", "backups", "restores", "hosts", "sites", "ups"]),
+    type=click.Choice(["disks", "drives", "backups", "restores", "hosts", "network", "sites", "ups"]),
     help="Simulate only this profile. [default: all]",
 )
 @option("--seed", type=click.IntRange(0), help="Run this single seed, and print its steps and trace hash.")
@@ -65,7 +65,8 @@ def cloud(
     The seed determines the faults, the operators' commands, all delays and the order of threads. The profile `disks`
     runs only storage servers, `drives` gives them several drives, and `backups` backs up and restores their VM.
     `restores` restores it live.
-    `hosts` runs a whole cluster, and `sites` two clusters that replicate a VM.
+    `hosts` runs a whole cluster, `network` concentrates on its cables and switch, and `ups` on stopping its machines.
+    `sites` runs two clusters that replicate a VM.
 
     The exit status is 1 if a rule was violated. A known failure counts only with --seed or --case.
     """

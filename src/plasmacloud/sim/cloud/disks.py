@@ -16,6 +16,7 @@ from plasmacloud.sim.cloud.guest import Guest
 from plasmacloud.sim.cloud.oracle import VOLUMES
 from plasmacloud.sim.cloud.scripted_vm import LOST_WRITES, ScriptedVm
 from plasmacloud.sim.cloud.server_cloud import OUTAGES, ServerCloud
+from plasmacloud.sim.cloud.storage import StorageServer
 from plasmacloud.sim.cloud.storage_steps import (
     check_flushed_writes,
     choose_server,
@@ -24,6 +25,7 @@ from plasmacloud.sim.cloud.storage_steps import (
     replicas,
     stall,
 )
+from plasmacloud.sim.kernel.drive import Inode
 from plasmacloud.sim.violation import Violation
 from plasmacloud.vmc.model.bad_blocks import Resolution
 from plasmacloud.vmc.model.records import SERVERS
@@ -223,17 +225,40 @@ class DiskCloud(ServerCloud):
 
     async def _lose_side_files(self, suffix: str, rng: random.Random) -> str:
         """Delete the change logs or the checksums of a stopped server, as a check of its file system may do."""
+        await self._stop_briefly(server := choose_server(self, rng))
+        for directory, name in () if server.is_running else self._side_files(server, suffix):
+            self.note(f"lost{suffix}")
+            directory.drive.set_entries((directory, name, None))
+            directory.durable_entries.pop(name, None)
+        return server.name
+
+    async def _revert_side_files(self, suffix: str, rng: random.Random) -> str:
+        """Stop a server cleanly, and put earlier copies of its change logs or checksums back."""
         server = choose_server(self, rng)
+        files = {(directory, name): directory.entries[name] for directory, name in self._side_files(server, suffix)}
+        copies = {place: file.durable_copy() for place, file in files.items()}
+        await self._burst(rng)
+        await asyncio.sleep(age_s := duration_s(rng))
+        await self._stop_briefly(server)
+        if server.is_running or server.crashed_s > server.restarted_s:
+            return "not attempted"
+        for (directory, name), file in files.items():
+            if directory.entries.get(name) is file:
+                self.note(f"reverted{suffix}")
+                directory.drive.set_entries((directory, name, copies[directory, name]))
+                directory.durable_entries[name] = copies[directory, name]
+                server.crashed_s = self.kernel.world.now_s  # A copy of an open file shows no clean stop.
+        return f"{server.name} by {age_s} s"
+
+    async def _stop_briefly(self, server: StorageServer) -> None:
         self._down_until_s[server] = self.kernel.world.now_s + 1.0
         if server.process is not None:
             server.process.terminate()
         await asyncio.sleep(0.8)
-        for (disk, _, _), volume in itertools.product(() if server.is_running else replicas(self), VOLUMES):
-            if place := server.sidecar(disk, volume, suffix):
-                self.note(f"lost{suffix}")
-                place[0].drive.set_entries((*place, None))
-                place[0].durable_entries.pop(place[1], None)
-        return server.name
+
+    def _side_files(self, server: StorageServer, suffix: str) -> list[tuple[Inode, str]]:
+        volumes = itertools.product(replicas(self), VOLUMES)
+        return [place for (disk, _, _), volume in volumes if (place := server.sidecar(disk, volume, suffix))]
 
     async def _copy_bad_block(self, rng: random.Random) -> None:
         await self._recover()
@@ -286,6 +311,8 @@ class DiskCloud(ServerCloud):
         "break-checksums": (0.5, lambda cloud, rng: cloud._damage_side_file(".crc", rng, is_unreadable=True)),
         "lose-change-logs": (1, lambda cloud, rng: cloud._lose_side_files(".changes", rng)),
         "lose-checksums": (0.5, lambda cloud, rng: cloud._lose_side_files(".crc", rng)),
+        "revert-change-logs": (0.5, lambda cloud, rng: cloud._revert_side_files(".changes", rng)),
+        "revert-checksums": (1, lambda cloud, rng: cloud._revert_side_files(".crc", rng)),
         "copy-bad-block": (0.2, _copy_bad_block),
         "resolve-bad-blocks": (0.3, _resolve_bad_blocks),
     }

@@ -17,6 +17,7 @@ from plasmacloud.sim.cloud.cloud import Cloud
 from plasmacloud.sim.cloud.disks import DiskCloud
 from plasmacloud.sim.cloud.drives import DriveCloud
 from plasmacloud.sim.cloud.hosts.cluster import HostCloud
+from plasmacloud.sim.cloud.hosts.network import NetworkCloud
 from plasmacloud.sim.cloud.hosts.sites import SiteCloud
 from plasmacloud.sim.cloud.hosts.ups import UpsCloud
 from plasmacloud.sim.cloud.restores import RestoreCloud
@@ -27,6 +28,7 @@ PROFILES: Mapping[str, type[Cloud]] = {
     "backups": BackupCloud,
     "restores": RestoreCloud,
     "hosts": HostCloud,
+    "network": NetworkCloud,
     "sites": SiteCloud,
     "ups": UpsCloud,
 }
