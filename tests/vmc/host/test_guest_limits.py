@@ -9,21 +9,36 @@ import sys
 import pytest
 from host_rig import World
 from msgspec.structs import replace
+from virtual_cloud import VirtualCloud
 
 from plasmacloud.base import control_groups
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL, LevelError, encode_registration
 from plasmacloud.client import KeyValue
 from plasmacloud.common.network_model.nics import burst_bytes
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Network, Topology
+from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.prismnet.northbound import desired_rows
 from plasmacloud.vmc.model.configuration import configure
 from plasmacloud.vmc.model.devices import Devices
-from plasmacloud.vmc.model.records import REPORTS, VMS, Phase, Report, RunState, VmSpec, encode_record
+from plasmacloud.vmc.model.records import (
+    HOSTS,
+    REPORTS,
+    VMS,
+    HostRecord,
+    Phase,
+    Report,
+    RunState,
+    VmSpec,
+    encode_record,
+)
 from plasmacloud.vmc.model.settings import SETTINGS, Configuration, WantedNic
 from plasmacloud.vmc.network.token_bucket import TokenBucket
 from plasmacloud.vmc.service.spec_file import read_setting
+from plasmacloud.vmc.service.vms.changes import change
 from support.cloud import require_namespaces
+from support.virtual_time import in_virtual_time
 from support.wait import DEADLINE_S, wait_until
 
 SPEC = VmSpec(name="web", uuid="0b4ba9f0-8bd9-4ed8-a1ba-0d7a27dfb7a5", image="ticker", hardware=4)
@@ -49,6 +64,21 @@ def test_a_limited_vm_cannot_have_a_nic_that_escapes_the_limit():
     limited = configure(SPEC, Configuration(net_limit_mbit=10))
     with pytest.raises(ConfigError, match="nic1: a NIC on the network user"):
         configure(limited, Configuration(nics={"nic1": WantedNic(network="user")}))
+
+
+@pytest.mark.parametrize("limit", [{"cpu_limit": 1.0}, {"net_limit_mbit": 10}])
+@in_virtual_time
+async def test_a_limit_is_refused_while_a_host_of_the_previous_release_would_ignore_it(limit):
+    cloud = VirtualCloud()
+    host = HostRecord(name="h1", incarnation="1", boot_id="", accelerator="kvm", qemu="", cpus=4, memory_mib=1024)
+    cloud.write(HOSTS + "h1", encode_registration(host, PREVIOUS_LEVEL))
+    await cloud.put(LEVEL_KEY, str(PREVIOUS_LEVEL))
+    with pytest.raises(LevelError, match="h1"):
+        await change(cloud, "web", **limit)
+    assert cloud.spec.devices == Devices()
+    cloud.write(HOSTS + "h1", encode_registration(host))
+    await cloud.put(LEVEL_KEY, str(LEVEL))
+    assert (await change(cloud, "web", **limit)).devices == Devices(**limit)
 
 
 def test_the_switch_admits_one_burst_and_then_the_rate():
@@ -118,7 +148,7 @@ def test_a_cpu_limit_covers_the_vcpus_and_is_reported_only_once_it_does(world: W
 
     world.launch(hardware=4, cpus=2, devices=Devices(cpu_limit=0.5))
     report = world.wait_until(RunState.RUNNING)
-    assert report.plugged.devices.cpu_limit == 0
+    assert report.plugged.devices.cpu_limit == 0, "it is applied only in the phase RUNNING"
     world.set_phase(Phase.RUNNING)
     if problem := reported(0.5).problem:
         assert "the CPU limit is not in effect" in problem
