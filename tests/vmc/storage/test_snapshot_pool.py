@@ -35,7 +35,7 @@ from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import delete_aban
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, open_volumes
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ReadSnapshot
 from plasmacloud.vmc.storage.shared.images.session import Session
-from plasmacloud.vmc.storage.shared.images.volume_io import FileSource
+from plasmacloud.vmc.storage.shared.images.volume_io import FileSource, reflink
 from support.cli import PLASMA
 from support.wait import DEADLINE_S, wait_until_async
 
@@ -173,6 +173,35 @@ def test_clones_images_and_exports_have_the_data_of_their_source(store, tmp_path
             assert saved(first) == saved(second) == {}
 
     asyncio.run(main())
+
+
+def test_without_reflinks_the_snapshot_behind_a_clone_or_an_image_is_written_once_and_then_linked(
+    store, tmp_path, monkeypatch
+):
+    async def discard(client, key):
+        assert not saved(servers[1])
+        (file,) = servers[0].directory.glob(f"pool/snapshots/{key.rpartition('/')[2]}/root.raw")
+        files.append(stack.enter_context(file.open("rb")))  # This keeps its inode from being reused.
+        await real_discard(client, key)
+
+    async def main():
+        async with replicated(store, tmp_path) as (first, second):
+            servers.extend((first, second))
+            await copies.save_image(first.client, "web", "base", None)
+            (image,) = first.directory.glob("pool/images/.stored/base*/base.volume")
+            clone = await copies.clone_vm(first.client, "web", "now", None)
+            await set_owner(first, "now", 1, running=False)
+            volume = first.directory / "pool" / "disks" / f"{clone.disk}.raw"
+            await wait_until_async(volume.exists, explain=first.log)
+            assert [os.fstat(each.fileno()).st_ino for each in files] == [it.stat().st_ino for it in (image, volume)]
+
+    (tmp_path / "probe").write_bytes(bytes(4096))
+    if reflink(tmp_path / "probe", tmp_path / "probe-copy"):
+        pytest.skip("the temporary directory has reflinks")
+    servers, files, real_discard = [], [], operations.discard_snapshot
+    monkeypatch.setattr(operations, "discard_snapshot", discard)
+    with contextlib.ExitStack() as stack:
+        asyncio.run(main())
 
 
 def test_changes_are_known_after_a_failover(store, tmp_path):

@@ -362,7 +362,13 @@ def test_a_fetch_survives_a_restart_sends_each_range_once_and_carries_a_bad_bloc
     offsets, stored, sent = (0, 1 << 30, 1 << 40), StoredFiles(tmp_path / "a"), []
     flip(path := snapshot(tmp_path / "a", offsets), 0)
     record = SimpleNamespace(
-        id=ID, disk="web-1", name="one", holders=("a",), is_upload=False, sizes={"": path.stat().st_size}
+        id=ID,
+        disk="web-1",
+        name="one",
+        holders=("a",),
+        is_upload=False,
+        single_use=False,
+        sizes={"": path.stat().st_size},
     )
     files = SnapshotFiles(tmp_path / "b")
 

@@ -13,6 +13,8 @@ UNVERIFIED_ADVICE: Final = (
     "its checksums were lost, and no other replica has verified its data; start any offline storage server, "
     "or accept the data with `plasma pool bad-blocks VM --keep SERVER`"
 )
+UNVERIFIED_EXPORT: Final = "the exported disk is unverified, so the file may contain damage"
+UNVERIFIED_HEADER: Final = "Plasma-Disk-Unverified"
 DISK_BYTES_HEADER: Final = "Plasma-Disk-Bytes"
 INCOMPLETE_CLONE: Final = "the clone is incomplete"
 """Begins the warning from which the CLI derives its exit code."""

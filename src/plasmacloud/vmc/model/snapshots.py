@@ -45,6 +45,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     deleted: bool = False  # the files go once no clone or rollback needs them; the last server removes the record
     created_ns: int = 0
     bad_ranges: dict[str, list[tuple[int, int]]] = {}  # by volume: the first offsets and lengths that it lacks
+    single_use: bool = False  # only the taker stores it, and its files become a clone's volumes or an image
 
     @property
     def key(self) -> str:

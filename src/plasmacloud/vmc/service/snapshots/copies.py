@@ -14,7 +14,7 @@ from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.client.errors import after_commit
 from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.identity.projects import project_of
-from plasmacloud.vmc.model.bad_blocks import INCOMPLETE_CLONE, describe_bad_ranges
+from plasmacloud.vmc.model.bad_blocks import INCOMPLETE_CLONE, UNVERIFIED_EXPORT, describe_bad_ranges
 from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.devices import CD_PREFIX, ROOT_DISK, Devices
 from plasmacloud.vmc.model.origins import with_origins
@@ -109,7 +109,9 @@ async def clone_vm(
     seed, groups = await stored_seed(client, spec), await read_groups(client, spec)
     async with (
         recording(client, "clone", vm, uuid=spec.uuid) as task,
-        snapshot_or_now(client, spec, snapshot, f"for the clone {name}", tls, task.tee_bytes(progress)) as source,
+        snapshot_or_now(
+            client, spec, snapshot, f"for the clone {name}", tls, task.tee_bytes(progress), single_use=True
+        ) as source,
     ):
         task.result = f"created {name}" if project_of(name) == spec.project else "created a VM in another project"
         template = with_origins(clone_template(spec, source), spec)
@@ -154,7 +156,7 @@ async def save_image(
     cloud_init = bool(spec.cloud_init) and not no_cloud_init and await default_cloud_init(client, spec.pool, name)
     async with (
         recording(client, "save-image", name, "image") as task,
-        snapshot_or_now(client, spec, snapshot, f"for the image {name}", tls, progress) as source,
+        snapshot_or_now(client, spec, snapshot, f"for the image {name}", tls, progress, single_use=True) as source,
     ):
         task.result, progress = f"saved in the pool {spec.pool}", task.tee_bytes(progress)
         volume = volume_named(source.sizes, disk, vm)
@@ -180,9 +182,11 @@ async def open_volume(
     async with recording(client, "export", vm, uuid=spec.uuid) as task, source as volumes:
         task.log(f"reading the disk {disk}")
         task.result = f"exported the disk {disk}"
-        yield volumes, volume_named(volumes.sizes, disk, vm)
+        yield volumes, (volume := volume_named(volumes.sizes, disk, vm))
         for each in volumes.bad_ranges.items():
             task.fail(f"the export is incomplete: {describe_bad_ranges(*each)}")
+        if volume in volumes.unverified:
+            task.fail(UNVERIFIED_EXPORT)
 
 
 async def export_volume(volumes: VolumeSource, volume: str, target: Path, kind: str, progress: Progress) -> None:

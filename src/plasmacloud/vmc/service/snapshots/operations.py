@@ -122,6 +122,8 @@ async def find_snapshot(client: "Client", spec: VmSpec, name: str, *, usable: bo
         if snapshot.name == name:
             if usable and not snapshot.holders:
                 raise VmError(f"the snapshot {name} {'is lost' if snapshot.sizes else 'is still being taken'}")
+            if usable and snapshot.single_use:
+                raise Busy(f"the snapshot {name} is about to become a clone or an image")
             return snapshot
     known = ", ".join(snapshot.name for snapshot in snapshots)
     raise NoSuchSnapshot(f"{spec.name} has no snapshot {name!r}", hint=f"it has {known}" if known else None)
@@ -190,16 +192,26 @@ async def ensure_snapshot(client: "Client", spec: VmSpec, name: str, purpose: st
 
 @contextlib.asynccontextmanager
 async def snapshot_or_now(
-    client: "Client", spec: VmSpec, name: str, purpose: str, tls: "TlsFiles | None", progress: Progress
+    client: "Client",
+    spec: VmSpec,
+    name: str,
+    purpose: str,
+    tls: "TlsFiles | None",
+    progress: Progress,
+    *,
+    single_use: bool = False,
 ) -> AsyncIterator[Snapshot]:
-    """Yield the snapshot ``name``. Without a name, take one for the duration of the block."""
+    """Yield the snapshot ``name``. Without a name, take one for the duration of the block.
+
+    One for a ``single_use`` may be stored on only one server, and can become only one clone or image.
+    """
     if name:
         if (named := await find_snapshot(client, spec, name)).is_patch:
             raise Busy(f"the snapshot {name} holds only the blocks that a restore in place replaces")
         yield named
         return
     async with client.lease(LEASE_S) as lease:
-        snapshot = await _take(client, spec, temporary_name(lease.id), purpose, tls, progress)
+        snapshot = await _take(client, spec, temporary_name(lease.id), purpose, tls, progress, single_use=single_use)
         try:
             if lease.lost.is_set():
                 raise Busy(f"the store was unreachable for too long while {spec.name} was copied", hint="try again")
@@ -224,6 +236,7 @@ async def _take(
     progress: Progress,
     *,
     counted: bool = False,
+    single_use: bool = False,
 ) -> Snapshot:
     """Take a snapshot, within the quota if it is ``counted``. If the primary fails, its successor takes a new one."""
     await wait_for_volume_changes(client, spec)
@@ -237,6 +250,7 @@ async def _take(
         snapshot_id = new_snapshot_id(spec.uuid)
         keys.append(f"{SNAPSHOTS}{spec.uuid}/{snapshot_id}")
         request = functools.partial(TakeSnapshot, disk=disk, id=snapshot_id, name=name, description=description)
+        request = functools.partial(request, single_use=single_use and not place.shared)
         async with Connection(place) as server:
             _, quiesced = await while_frozen(client, spec, lambda frozen: server.ask_first(request(quiesced=frozen)))
             if not quiesced:  # The guest may have been thawed before the moment was fixed.
@@ -244,7 +258,7 @@ async def _take(
             if counted:
                 await check_snapshot_quota(client, spec, keys[-1])
             await server.follow(await server.send(b""), lambda answer: progress(answer.done_bytes, answer.total_bytes))
-        return await find_snapshot(client, spec, name)
+        return await find_snapshot(client, spec, name, usable=not single_use)
 
     try:
         return await on_primary(client, spec, tls, attempt)

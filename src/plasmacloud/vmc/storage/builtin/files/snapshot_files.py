@@ -2,7 +2,7 @@
 
 ::
 
-    DIR/snapshots/ID/disk               the name of the disk that it was taken of; empty for an upload
+    DIR/snapshots/ID/disk               the name of the disk that it was taken of; empty if it is for a single use
     DIR/snapshots/ID/root.raw           the root volume
     DIR/snapshots/ID/volume-NAME.raw    each other volume
     DIR/snapshots/ID/*.crc              the checksums of each volume, unless they are with it on a further drive
@@ -97,7 +97,7 @@ class SnapshotFiles:
         return path
 
     def uploaded_file(self, image: str) -> Path | None:
-        """Return the file that an image name refers to, if it is a client's upload."""
+        """Return the file that an image name refers to, if it is an upload or a single-use snapshot."""
         if (source := parse_snapshot_image(image)) is not None:
             with contextlib.suppress(OSError):
                 path = self.path(*source)

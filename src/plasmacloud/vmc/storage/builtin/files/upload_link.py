@@ -1,4 +1,4 @@
-"""Makes an uploaded file a disk's volume without copying it.
+"""Makes an uploaded file, or that of a single-use snapshot, a disk's volume or an image without copying it.
 
 The volume is a hard link, so the upload stays complete until the disk's record lists the volume, and every interruption
 is handled as for a copy. A guest writes only after that, when no disk needs this file of the upload any more. The
@@ -40,7 +40,7 @@ def link_upload(source: Path, target: Path, volume: str) -> bool:
     (crcs := CrcFile(crc_path(target), create=True)).truncate(0)
     for offset in (region * REGION_BYTES for region in sorted(original.regions(status.st_size))):
         crcs.copy_in(offset, original.read(offset, min(REGION_BYTES, status.st_size - offset)))
-    crcs.seal(status, original.header().damage)
+    crcs.seal(status, original.header().damage, provenance=original.header().provenance)
     sync_directory(target.parent)
     try:
         os.link(data_path(source), target)

@@ -2,14 +2,20 @@
 
 import asyncio
 import contextlib
+import os
 import secrets
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.vmc.model.bad_blocks import UNVERIFIED_ADVICE
+from plasmacloud.vmc.model.snapshots import snapshot_image
 from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.storage.builtin.files.crc_file import CrcFile, crc_path, provenance_of
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
+from plasmacloud.vmc.storage.builtin.files.upload_link import link_upload
 from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
 from plasmacloud.vmc.storage.builtin.images.scanner import ImageScanner
 from plasmacloud.vmc.storage.shared.images.catalog import listing
@@ -127,9 +133,8 @@ class ImageRequestHandler:
                     cloud_init=request.cloud_init,
                 )
         else:
-            source, progress = SnapshotFiles(self._directory.parent).path(request.id, request.volume), CopyProgress()
             with catalog.draft(name) as draft:
-                await session.reporting(catalog.verifier.clone(source, draft, 0, progress), progress)
+                await session.reporting(self._copy_snapshot(request, draft, progress := CopyProgress()), progress)
                 await catalog.add(
                     name,
                     draft,
@@ -142,6 +147,22 @@ class ImageRequestHandler:
         info = next((each for each in await self._list() if each.name == name), deleted)
         log.info("imported an image", image=name, format=info.format, bytes=info.file_bytes)
         return info
+
+    async def _copy_snapshot(self, request: SaveImage, draft: Path, progress: CopyProgress) -> None:
+        """Fill an image's draft. No command could lift an image's mark, so unverified data is refused."""
+
+        def link() -> bool:
+            if provenance_of(source):
+                raise ImageRefused("no image was saved, because the disk is unverified", hint=UNVERIFIED_ADVICE)
+            if files.uploaded_file(snapshot_image(request.id, request.volume)) is None or not crc_path(source).exists():
+                return False
+            return not CrcFile(crc_path(source), mode=os.O_RDONLY).header().damage and link_upload(
+                source, draft, "image"
+            )
+
+        source = (files := SnapshotFiles(self._directory.parent)).path(request.id, request.volume)
+        if not await asyncio.to_thread(link):
+            await self._catalog.verifier.clone(source, draft, 0, progress)
 
     async def _list(self) -> tuple[ImageInfo, ...]:
         async with self._scanning:

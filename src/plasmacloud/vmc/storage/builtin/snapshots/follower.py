@@ -278,7 +278,8 @@ class SnapshotFollower:
         """Return the files of an interrupted fetch, or else new ones."""
         files, state = self._files, UploadState(FETCH, dict(snapshot.sizes), 0)
         if files.uploads().get(snapshot.id) != state:
-            files.begin(snapshot.id, "" if snapshot.is_upload and not snapshot.is_patch else snapshot.disk)
+            may_be_linked = snapshot.single_use or (snapshot.is_upload and not snapshot.is_patch)
+            files.begin(snapshot.id, "" if may_be_linked else snapshot.disk)
             live = {name: volume_path(files.directory.parent, snapshot.disk, name) for name in snapshot.sizes}
             live = {name: path for name, path in live.items() if os.path.lexists(path)}
             for name, path in files.allocate(snapshot.id, snapshot.disk, snapshot.sizes, live).items():

@@ -2,13 +2,15 @@
 
 The primary writes the record, captures the disk, saves it, and then records the sizes, which makes the snapshot usable.
 Each in-sync secondary captures the same moment and saves it too, so nothing crosses the network. A server that has
-missed that moment fetches the files (`follower`).
+missed that moment fetches the files (`follower`). Without reflinks, the snapshot behind a clone or an image is for a
+single use: only the primary saves it, and its files are then linked instead of being copied again (`upload_link`).
 
 A replica keeps its snapshots while it is out of sync.
 """
 
 import asyncio
 import contextlib
+import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -16,6 +18,7 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.files.free_space import Fullness, measure
+from plasmacloud.base.files.sparse_files import clone_range
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client
@@ -31,7 +34,7 @@ from plasmacloud.vmc.storage.builtin.images.peers import Peers
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.builtin.snapshots.importing import UploadPromises, find_upload, receive_snapshot
 from plasmacloud.vmc.storage.builtin.snapshots.space import rollback_bytes, whole_chunks
-from plasmacloud.vmc.storage.shared.chunks import intersection
+from plasmacloud.vmc.storage.shared.chunks import BLOCK_BYTES, intersection
 from plasmacloud.vmc.storage.shared.images.protocol import (
     DISK_CHANGED,
     Answer,
@@ -122,11 +125,14 @@ class SnapshotManager:
     async def _take(self, request: TakeSnapshot, session: Session) -> None:
         """Take a snapshot. If this fails, the follower finds an abandoned record and deletes it."""
         self._files.path(request.id, ROOT)  # This validates the ID.
+        if request.single_use and await asyncio.to_thread(_can_share_blocks, self._volumes_of(request.disk)):
+            request = replace(request, single_use=False)  # A reflink is not verified, so it needs a copy for repairs.
+        label, owner = ("", "") if request.single_use else (request.id, request.disk)
         async with self._naming:
             snapshot, progress = await reserve_snapshot(self._client, self._server, request), CopyProgress()
-        async with contextlib.aclosing(await self._capture(request.disk, label=request.id)) as source:
+        async with contextlib.aclosing(await self._capture(request.disk, label=label)) as source:
             await session.respond(Answer())
-            async with self.follower.writing(request.id, request.disk):
+            async with self.follower.writing(request.id, owner):
                 paths = await self._allocate(request.id, request.disk, source.sizes)
                 await session.reporting(source.save(paths, progress), progress)
         saved = {volume: self._files.path(request.id, volume) for volume in source.sizes}
@@ -226,3 +232,13 @@ class SnapshotManager:
         if self._files.drives.all and (self._files.directory.parent / "disks" / f"{disk}.raw").is_symlink():
             return True  # Its drive need not be available.
         return any(path.is_symlink() or path.exists() for path in self._volumes_of(disk).values())
+
+
+def _can_share_blocks(volumes: Mapping[str, Path]) -> bool:
+    """Return whether a copy of any of these volumes would be a reflink. Raises `OSError`."""
+    for path in map(data_path, volumes.values()):
+        with tempfile.TemporaryFile(dir=path.parent) as first, tempfile.TemporaryFile(dir=path.parent) as second:
+            first.truncate(BLOCK_BYTES)
+            if clone_range(first.fileno(), second.fileno(), 0, BLOCK_BYTES):
+                return True
+    return False

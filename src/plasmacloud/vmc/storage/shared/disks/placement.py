@@ -26,6 +26,8 @@ from plasmacloud.vmc.model.trash import is_trashed
 from plasmacloud.vmc.storage.shared.disks.drive_classes import can_store, class_capacity, is_suitable, offered_classes
 from plasmacloud.vmc.storage.shared.disks.partners import PARTNERS, choose_partners
 
+_PRIMARIES_PER_COPY: Final = 8
+"""A clone is created on its original's primary, which saves a copy, unless that has this many more primaries."""
 PREFIXES: Final = (VMS, OWNERS, REPORTS, DRAINS, POOLS, ZONES, *replica_status.PREFIXES)
 """The key prefixes that a `Placement` reads."""
 _IN_TRANSITION: Final = (Phase.FENCING, Phase.STARTING, Phase.MIGRATING, Phase.STOPPING)
@@ -477,12 +479,25 @@ class Placement:
         images = {vm.spec.image, *(it.image for it in vm.spec.volumes if it.image and not it.deleted)}
         images = {image for image in images if parse_snapshot_image(image) is None}  # Any server can fetch those.
         able = [name for name in ranked if images.issubset(servers[name].images)]
+        takers: set[str] = set()
         if parse_snapshot_image(vm.spec.image) is not None:  # A replica of the original can clone it by reflink.
             originals = [it for it in self.places.copies.values() if is_snapshot_of(vm.spec.image, it.uuid)]
             able = [name for name in able if any(name in it.complete for it in originals)] or able
             able = [name for name in able if was_imported_to(vm.spec.image, name)] or able
+            most = min((loads.primaries[name] for name in able), default=0) + _PRIMARIES_PER_COPY
+            takers = {
+                it.server for it in originals if loads.primaries[it.server] <= most and not self.is_drained(it.server)
+            }
+            able.sort(key=lambda name: name not in takers)
         best = [name for name in self._apart(ranked)[: self.wanted(vm.name)] if name in able]
-        best.sort(key=lambda name: (self.is_drained(name), self.machines[name] != host, loads.primaries[name]))
+        best.sort(
+            key=lambda name: (
+                self.is_drained(name),
+                self.machines[name] != host,
+                name not in takers,
+                loads.primaries[name],
+            )
+        )
         first = (best or able or leader)[:1]
         return [*first, *ranked] if first else []
 

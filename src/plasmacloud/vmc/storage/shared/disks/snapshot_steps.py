@@ -87,6 +87,8 @@ def next_step(
     replicas = () if copies is None or copies.deleted else (*copies.complete, *filter(None, [copies.joining]))
     if snapshot.is_upload:
         replicas = replicas[:1]  # The secondaries get a backup's data through the primary's writes.
+    elif snapshot.single_use:
+        replicas = ()
     wanted = server in uses.cloners or (server in replicas and (uses.rollback or not snapshot.deleted))
     if volumes is not None and volumes >= snapshot.sizes.keys():
         has_replica = server in replicas or (copies is not None and server in copies.holders)
@@ -101,7 +103,7 @@ def next_step(
 
 def is_uncopied(snapshot: Snapshot, uses: Uses, alive: Collection[str]) -> bool:
     """Return whether a live replica of the disk has yet to get the snapshot."""
-    if uses.copies is None or snapshot.deleted or snapshot.is_upload:
+    if uses.copies is None or snapshot.deleted or snapshot.is_upload or snapshot.single_use:
         return False
     return any(name in alive and name not in snapshot.holders for name in (*uses.copies.complete, uses.copies.joining))
 

@@ -196,6 +196,7 @@ class TakeSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="take-snapshot
     name: str
     description: str = ""
     quiesced: bool = False
+    single_use: bool = False
 
 
 class ImportSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="import-snapshot"):

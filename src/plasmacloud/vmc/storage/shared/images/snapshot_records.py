@@ -25,7 +25,8 @@ async def reserve_snapshot(client: Client, server: str, request: TakeSnapshot) -
     if any(other.name == request.name and not other.deleted for other in others):
         raise ImageRefused(f"there is already a snapshot {request.name!r}", hint="choose another name")
     fields = msgspec.structs.asdict(request) | {"uuid": copies.uuid, "pool": copies.pool}
-    snapshot = Snapshot(**fields, taker=server, servers=copies.complete, created_ns=time.time_ns())
+    servers = (server,) if request.single_use else copies.complete
+    snapshot = Snapshot(**fields, taker=server, servers=servers, created_ns=time.time_ns())
     txn = Txn().when(missing(snapshot.key), mod_revision(COPIES + request.disk) == stored.mod_revision)
     if not (await client.txn(txn.then(put(snapshot.key, msgspec.json.encode(snapshot))))).succeeded:
         raise DiskTakenAway
