@@ -55,8 +55,11 @@ class SharingCopy:
                     self._caches.append(DropBehind(self._base))
                     break
 
-    def write(self, offset: int, data: bytes, crcs: bytes = b"") -> None:
-        """Write data that has these CRCs. Data without CRCs is new to the pool, and need not be aligned."""
+    def write(self, offset: int, data: bytes, crcs: bytes = b"", *, is_intact: bool = False) -> None:
+        """Write data that has these CRCs. Data without CRCs is new to the pool, and need not be aligned.
+
+        Blocks that differ from their CRCs are listed as damage, unless the caller has just found that all are intact.
+        """
         if offset >= CACHED_BYTES:
             self._caches[0].visit(offset, len(data))
         for start, length, part in sparse_parts(offset, data):
@@ -68,7 +71,7 @@ class SharingCopy:
                 tail = read_at(self.file.fileno(), start + length, -(start + length) % BLOCK_BYTES)
                 self.crcs.copy_in(start - len(head), block_crcs(head + (part or bytes(length)) + tail))
         if crcs:
-            self._advance(offset, data, crcs)
+            self._advance(offset, data, crcs, is_intact=is_intact)
 
     def clone(self, source: int, offset: int, length: int, crcs: bytes) -> bool:
         """Share a range of another file, which has these CRCs, and return whether that was possible."""
@@ -109,11 +112,11 @@ class SharingCopy:
                 if len(part) > measure(descriptor).until(Fullness.BACKFILLFULL):
                     raise ReserveError
                 write_at(descriptor, offset + starts[0], len(part), None if is_empty else part)
-        self._advance(offset, data, crcs or block_crcs(data))
+        self._advance(offset, data, crcs or block_crcs(data), is_intact=not crcs)
 
-    def _advance(self, offset: int, data: bytes, crcs: bytes) -> None:
+    def _advance(self, offset: int, data: bytes, crcs: bytes, *, is_intact: bool) -> None:
         self.crcs.copy_in(offset, crcs)
-        for at in bad_blocks(offset, data, crcs) if len(self._damage) < _MAX_LISTED else ():
+        for at in bad_blocks(offset, data, crcs) if not is_intact and len(self._damage) < _MAX_LISTED else ():
             self._damage[at // BLOCK_BYTES] = Problem.CHECKSUM, block_crcs(data[at - offset :][:BLOCK_BYTES])
         self._unsynced_bytes += len(data)
         if self._unsynced_bytes >= SYNC_BYTES:

@@ -278,11 +278,10 @@ class StoredFile:
                     left_bytes = 0
                 else:
                     check_space(target.parent, max(length, left_bytes if intact else 0))
-                    copy.write(offset, *(intact or self._read_repaired(offset, length)))
+                    copy.write(offset, *(intact or self._read_repaired(offset, length)), is_intact=bool(intact))
                     left_bytes -= length
                 yield length, total_bytes
-        # No command could lift the mark of an image, and every new disk would inherit it.
-        copy.finish(size_bytes, self._crcs.header().provenance if self._crcs and not strict else Provenance.ORIGINAL)
+        copy.finish(size_bytes, self._crcs.header().provenance if self._crcs else Provenance.ORIGINAL)
         cache.close()
 
     def find_bad_blocks(self) -> dict[int, bytes]:
