@@ -10,9 +10,12 @@ from msgspec.structs import replace
 from replica_rig import BLOCK, DATA, OPEN, checksum, flip, write
 
 from plasmacloud.backup.services import differences
+from plasmacloud.base.errors import StorageError
+from plasmacloud.cli.storage.bad_blocks import check_exported
 from plasmacloud.vmc.model.bad_blocks import UNVERIFIED, Resolution
 from plasmacloud.vmc.model.snapshots import snapshot_image
 from plasmacloud.vmc.model.storage_records import Copies
+from plasmacloud.vmc.service.snapshots.upload import content_of_disk
 from plasmacloud.vmc.storage.builtin.decisions.state import DeriveChecksums, Detach
 from plasmacloud.vmc.storage.builtin.disk import receiver
 from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
@@ -22,12 +25,15 @@ from plasmacloud.vmc.storage.builtin.files.crc_file import provenance_of
 from plasmacloud.vmc.storage.builtin.files.provenance import Provenance
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.images.fetching import fetch_volume
+from plasmacloud.vmc.storage.builtin.images.server import ImageRequestHandler
 from plasmacloud.vmc.storage.builtin.replication import survey
 from plasmacloud.vmc.storage.builtin.replication.verification import mark_all
 from plasmacloud.vmc.storage.builtin.scrub import bad_blocks, offers
 from plasmacloud.vmc.storage.builtin.sites.sender import Sender
 from plasmacloud.vmc.storage.shared.images import rounds
-from plasmacloud.vmc.storage.shared.images.protocol import BadBlock, ImageRefused
+from plasmacloud.vmc.storage.shared.images.connection import RemoteVolumes
+from plasmacloud.vmc.storage.shared.images.protocol import Answer, BadBlock, ImageRefused, SaveImage
+from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress
 from support.memory_store import asynchronous
 from support.wait import wait_until_async
 
@@ -196,6 +202,27 @@ async def test_a_snapshot_passes_the_mark_on_to_clones_copies_and_rolled_back_re
         assert marks(primary, intact) == {Provenance.ORIGINAL}
         await roll_back(primary, snapshot, 0)
         assert marks(primary, intact) == {Provenance.DERIVED}
+
+
+@asynchronous
+async def test_a_linked_snapshot_keeps_the_mark_and_copies_with_new_checksums_are_refused(tmp_path):
+    async with after_the_loss(tmp_path, IN_SYNC) as (primary, _):
+        (snapshot := save_snapshot(primary)).with_name("disk").write_text("\n")
+        catalog = Mock(directory=primary.pool.files.images, verifier=primary.pool.stored)
+        with pytest.raises(ImageRefused, match="the disk is unverified"):
+            await ImageRequestHandler(catalog, *[None] * 5)._copy_snapshot(
+                SaveImage(name="base", id="0" * 16), tmp_path / "image", CopyProgress()
+            )
+        await primary.pool.make_volume(primary.files, "clone", snapshot_image("0" * 16, ""), 0, str)
+        assert snapshot.stat().st_nlink == 2
+        assert primary.files.group.volumes["clone"].provenance is Provenance.DERIVED
+
+    disk = RemoteVolumes(None, Answer(sizes={"": SIZE}, unverified=("",)))
+    with pytest.raises(ImageRefused, match="the disk root is unverified"):
+        async with content_of_disk(disk, {"data": ""}, "move", "", Mock()):
+            pass
+    with pytest.raises(StorageError, match="may contain damage"):
+        check_exported(tmp_path / "export", [], is_unverified=True)
 
 
 @asynchronous

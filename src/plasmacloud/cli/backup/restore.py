@@ -252,10 +252,10 @@ def fetch(
     async def work() -> None:
         if chosen.layout:
             async with open_chunks(*found, of) as reader:
-                bad = reader.accept_bad_ranges().get("" if item == "root" else item, [])
+                bad = reader.accept_bad_ranges().get(volume := "" if item == "root" else item, [])
                 with private_file(target) as output:
                     await export_item(reader, item, output)
-            check_exported(target, bad)
+            check_exported(target, bad, is_unverified=volume in reader.manifest.unverified)
             return
         if item:
             raise ConfigError(f"{chosen.name} is a single file", hint="omit --item")

@@ -65,12 +65,16 @@ def bad_blocks(
         raise StorageError("some blocks have no intact copy", hint=hint)
 
 
-def check_exported(file: Path, bad: Sequence[tuple[int, int]]) -> None:
-    """List the ranges that an exported disk lacks, and raise `StorageError` if there are any."""
+def check_exported(file: Path, bad: Sequence[tuple[int, int]], *, is_unverified: bool) -> None:
+    """List the ranges that an exported disk lacks. Raise `StorageError` if there are any, or if it is unverified."""
+    from plasmacloud.vmc.model.bad_blocks import UNVERIFIED_ADVICE, UNVERIFIED_EXPORT
+
     for offset, length in bad:
         say(f"NOT exported: {length} bytes at offset {offset}")
     if bad:
         raise StorageError(f"{file} was written with zeros in place of bad blocks", hint="see `plasma pool bad-blocks`")
+    if is_unverified:
+        raise StorageError(f"{file}: {UNVERIFIED_EXPORT}", hint=UNVERIFIED_ADVICE)
 
 
 def incomplete_copy(copy: str, vm: str) -> StorageError:

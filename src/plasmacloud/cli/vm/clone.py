@@ -85,7 +85,7 @@ def export_disk(
     """Write a disk of a VM to FILE on this machine, as of one moment. The VM may keep running.
 
     Formats other than raw need qemu-img, and space for a temporary raw copy beside FILE. Ctrl-C leaves no file.
-    Bad blocks are written as zeros and listed, and the exit code is then 7.
+    Bad blocks are written as zeros and listed, and the exit code is then 7, as it is for an unverified disk.
     """
     from plasmacloud.vmc.service.snapshots.copies import export_volume
 
@@ -98,14 +98,14 @@ def export_disk(
     if file.exists() and not force:
         raise ConfigError(f"{file} already exists", hint="pass --force to overwrite it")
 
-    async def work(cloud: "Cloud") -> tuple[int, list[tuple[int, int]]]:
+    async def work(cloud: "Cloud") -> tuple[int, list[tuple[int, int]], bool]:
         async with cloud.open_disk(vm, snapshot, disk) as (volumes, volume):
             await export_volume(volumes, volume, file, _FORMATS[kind], TransferProgress().tell)
-            return volumes.sizes[volume], volumes.bad_ranges.get(volume, [])
+            return volumes.sizes[volume], volumes.bad_ranges.get(volume, []), volume in volumes.unverified
 
     began_s = time.monotonic()
-    size_bytes, bad = settings.run(work)
+    size_bytes, bad, is_unverified = settings.run(work)
     text = f"{file}: {kind}, a disk of {format_size(size_bytes)}, after {format_duration(time.monotonic() - began_s)}"
     result = {"vm": vm, "disk": disk, "file": str(file), "format": kind, "size_bytes": size_bytes}
     print_result({**result, "bad_ranges": bad} if bad else result, settings.output, text)
-    check_exported(file, bad)
+    check_exported(file, bad, is_unverified=is_unverified)

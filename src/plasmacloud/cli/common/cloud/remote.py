@@ -15,7 +15,7 @@ from plasmacloud.cli.common.cloud.transport import ANSWER_S, ApiRefused, Query
 from plasmacloud.client.errors import Unavailable
 from plasmacloud.identity.api_paths import at
 from plasmacloud.operations.api.state import ConsoleLocation, Part
-from plasmacloud.vmc.model.bad_blocks import DISK_BYTES_HEADER
+from plasmacloud.vmc.model.bad_blocks import DISK_BYTES_HEADER, UNVERIFIED_HEADER
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
 from plasmacloud.vmc.storage.shared.images.volume_io import ExportSource
 
@@ -27,6 +27,7 @@ class _Download:
 
     def __init__(self, response: aiohttp.ClientResponse) -> None:
         self.sizes = {"": int(response.headers[DISK_BYTES_HEADER])}
+        self.unverified: tuple[str, ...] = ("",) * (UNVERIFIED_HEADER in response.headers)
         self.bad_ranges: dict[str, list[tuple[int, int]]] = {}
         self._content = response.content
         self._position = 0

@@ -8,7 +8,6 @@ never been started has nothing to copy, but its old pool must be online to confi
 import asyncio
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -36,11 +35,9 @@ from plasmacloud.vmc.service.moving.plan import IdleDisk
 from plasmacloud.vmc.service.moving.staging import discard
 from plasmacloud.vmc.service.requests.vm_requests import VmChange
 from plasmacloud.vmc.service.snapshots.operations import Progress, no_progress, read_spec
-from plasmacloud.vmc.service.snapshots.upload import SnapshotData, Write, upload_for_new_vm
+from plasmacloud.vmc.service.snapshots.upload import content_of_disk, upload_for_new_vm
 from plasmacloud.vmc.service.vms.reads import read_keys
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
-from plasmacloud.vmc.storage.shared.images.protocol import Extent, WriteExtents
-from plasmacloud.vmc.storage.shared.images.volume_io import VolumeSource, split_extents
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles
@@ -50,7 +47,6 @@ _SOURCE_S: Final = 30.0
 """How long the old pool may take to fence the last guest and to finish its work on the volumes."""
 _TARGET_S, _TARGET_S_PER_GIB = 120.0, 30.0
 """How long the new pool may report no progress. It reports none while it creates a further volume."""
-_KEEPALIVE_S: Final = 30.0
 _MIN_POLL_S, _MAX_POLL_S = 0.05, 2.0
 
 
@@ -179,20 +175,17 @@ class _Move:
                 raise vms.Busy(
                     f"the disks of {source.spec.name} are changing, so they were not moved", hint="try again"
                 )
-            extents = {volume: await disk.extents(volume) for volume in source.sizes}
-            lengths = {volume: sum(length for _, length in each) for volume, each in extents.items()}
-            total_bytes = sum(lengths.values())
 
-            def advanced() -> None:
-                self._progress(disk.bytes_read, total_bytes)
+            def advanced(done_bytes: int, total_bytes: int) -> None:
+                self._progress(done_bytes, total_bytes)
                 self._task.expect(total_bytes)
-                self._task.count(disk.bytes_read)
+                self._task.count(done_bytes)
 
-            self._say(f"copying {format_size(total_bytes)} to the pool {self._pool}")
-            writes = _writes(disk, extents, advanced)
-            content = SnapshotData(source.sizes, total_bytes, writes, "move", "temporary, from a move", "", lengths)
-            async with upload_for_new_vm(client, staging, servers, content) as (staging, record):
-                await vms.create(client, staging, also=lambda _: record, exempt=True)
+            volumes = {volume: volume for volume in source.sizes}
+            async with content_of_disk(disk, volumes, "move", "temporary, from a move", advanced) as content:
+                self._say(f"copying {format_size(content.data_bytes)} to the pool {self._pool}")
+                async with upload_for_new_vm(client, staging, servers, content) as (staging, record):
+                    await vms.create(client, staging, also=lambda _: record, exempt=True)
         self._say(f"waiting for the pool to store the copy, which is listed as {staging.name} until the move ends")
 
     async def _finish(self, view: View, placement: Placement, source: IdleDisk, staging: Vm) -> bool:
@@ -219,18 +212,3 @@ class _Move:
         if time.monotonic() > self._status_since_s + within_s:
             hint = f"{self._spec.name} stays in its pool; repeat the request to resume the move"
             raise vms.Busy(f"after {format_duration(within_s)}, {status}", hint=hint)
-
-
-async def _writes(
-    disk: VolumeSource, extents: dict[str, list[Extent]], advanced: Callable[[], None]
-) -> AsyncIterator[Write]:
-    sent_s = time.monotonic()
-    for volume, allocated in extents.items():
-        for offset, length in split_extents(allocated):
-            if (data := await disk.read(volume, offset, length)) == bytes(length):
-                # The receiver must not time out during the zeros of a thick volume.
-                data = data[:1] if time.monotonic() > sent_s + _KEEPALIVE_S else b""
-            if data:
-                yield WriteExtents(volume=volume, extents=((offset, len(data)),)), data
-                sent_s = time.monotonic()
-            advanced()

@@ -4,7 +4,7 @@ As in a restore in place, the data is uploaded as a snapshot, and the disk is un
 """
 
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from typing import Final
 
 from plasmacloud.base.tls import TlsFiles
@@ -21,11 +21,8 @@ from plasmacloud.vmc.service.snapshots.copies import open_volume
 from plasmacloud.vmc.service.snapshots.operations import Progress, no_progress, read_spec, volume_named
 from plasmacloud.vmc.service.snapshots.rollback import await_rollback, is_stopped, request_rollback
 from plasmacloud.vmc.service.snapshots.undo import check_undo
-from plasmacloud.vmc.service.snapshots.upload import SnapshotData, Write, as_temporary_snapshot
+from plasmacloud.vmc.service.snapshots.upload import as_temporary_snapshot, content_of_disk
 from plasmacloud.vmc.service.vms.errors import NO_UNDO, check_writable, refuse_if_protected
-from plasmacloud.vmc.storage.shared.images.connection import RemoteVolumes
-from plasmacloud.vmc.storage.shared.images.protocol import WriteExtents
-from plasmacloud.vmc.storage.shared.images.volume_io import split_extents
 
 _STALLED_S: Final = 600.0
 
@@ -64,8 +61,11 @@ async def replace_disk(
     async with recording(client, "restore", vm, uuid=spec.uuid) as task:
         task.result, say = f"replaced the disk {disk}", task.tee(say)
         async with contextlib.AsyncExitStack() as stack:
-            async with open_volume(client, source_vm, tls, disk=source_disk) as (volumes, saved):
-                content = await _content(volumes, saved, volume, task.tee_bytes(progress))
+            purpose = "temporary, for the replacement of a disk"
+            async with (
+                open_volume(client, source_vm, tls, disk=source_disk) as (volumes, saved),
+                content_of_disk(volumes, {volume: saved}, "restore", purpose, task.tee_bytes(progress)) as content,
+            ):
                 snapshot = await stack.enter_async_context(as_temporary_snapshot(client, spec, tls, content))
             # This request would supersede a rollback, which would leave the other disks half overwritten.
             await refuse_during_rollback(client, (await read_spec(client, vm))[0])
@@ -79,23 +79,3 @@ async def _find_disk(client: Client, spec: VmSpec, disk: str) -> tuple[str, int]
     sizes = (await find_copies(client, spec))[1].sizes
     sizes = {name: size for name, size in sizes.items() if not name or name in disks_of(spec)}
     return (volume := volume_named(sizes, disk, spec.name)), sizes[volume]
-
-
-async def _content(volumes: RemoteVolumes, saved: str, volume: str, progress: Progress) -> SnapshotData:
-    extents = await volumes.extents(saved)
-    data_bytes = sum(length for _, length in extents)
-
-    async def writes() -> AsyncIterator[Write]:
-        done_bytes = 0
-        for extent in split_extents(extents):
-            yield WriteExtents(volume=volume, extents=(extent,)), await volumes.read(saved, *extent)
-            progress(done_bytes := done_bytes + extent[1], data_bytes)
-
-    return SnapshotData(
-        sizes={volume: volumes.sizes[saved]},
-        data_bytes=data_bytes,
-        volume_bytes={volume: data_bytes},
-        writes=writes(),
-        name_prefix="restore",
-        description="temporary, for the replacement of a disk",
-    )

@@ -7,7 +7,7 @@ snapshot: that work survives crashes and failovers, and the pool deletes the sna
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -22,15 +22,23 @@ from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service.disk_reader import find_copies
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.pool_capacity import check_upload, judge_capacity
-from plasmacloud.vmc.service.snapshots.operations import NoSuchSnapshot, delete_snapshot
+from plasmacloud.vmc.service.snapshots.operations import NoSuchSnapshot, Progress, delete_snapshot
 from plasmacloud.vmc.service.vms import read_allocator
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import LEASE_S, temporary_name
-from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint, ask
-from plasmacloud.vmc.storage.shared.images.protocol import FindUpload, ImageRefused, ImportSnapshot, WriteExtents
-from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES
+from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint, RemoteVolumes, ask
+from plasmacloud.vmc.storage.shared.images.protocol import (
+    READ_BYTES,
+    FindUpload,
+    ImageRefused,
+    ImportSnapshot,
+    WriteExtents,
+)
+from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES, read_ahead
 
 _FIND_S: Final = 10.0
+_KEEPALIVE_S: Final = 30.0
+_ZEROS: Final = bytes(READ_BYTES)
 
 Write = tuple[WriteExtents, bytes]
 
@@ -48,6 +56,33 @@ class SnapshotData(NamedTuple):
     description: str
     token: str = ""
     volume_bytes: Mapping[str, int] = {}
+
+
+@contextlib.asynccontextmanager
+async def content_of_disk(
+    disk: RemoteVolumes, volumes: Mapping[str, str], name_prefix: str, description: str, progress: Progress
+) -> AsyncIterator[SnapshotData]:
+    """Yield the data of an open disk for an upload. ``volumes`` maps the volumes of the upload to those of the disk."""
+    disk.require_verified(volumes.values(), "it was not copied")
+    extents = {volume: await disk.extents(source) for volume, source in volumes.items()}
+    lengths = {volume: sum(length for _, length in each) for volume, each in extents.items()}
+    total_bytes = sum(lengths.values())
+
+    async def writes() -> AsyncGenerator[Write, None]:
+        done_bytes, sent_s = 0, time.monotonic()
+        for volume, source in volumes.items():
+            async with read_ahead(disk, source, extents[volume]) as pieces:
+                async for offset, data in pieces:
+                    done_bytes, is_due = done_bytes + len(data), time.monotonic() > sent_s + _KEEPALIVE_S
+                    # Zeros are left out, but the receiver must not time out during those of a thick volume.
+                    if sent := data[:is_due] if _ZEROS.startswith(data) else data:
+                        yield WriteExtents(volume=volume, extents=((offset, len(sent)),)), sent
+                        sent_s = time.monotonic()
+                    progress(done_bytes, total_bytes)
+
+    async with contextlib.aclosing(writes()) as stream:
+        sizes = {volume: disk.sizes[source] for volume, source in volumes.items()}
+        yield SnapshotData(sizes, total_bytes, stream, name_prefix, description, "", lengths)
 
 
 @contextlib.asynccontextmanager

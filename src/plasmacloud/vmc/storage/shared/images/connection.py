@@ -4,12 +4,14 @@ import asyncio
 import bisect
 import contextlib
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from typing import Final, NamedTuple, Self
 
 import msgspec
 
 from plasmacloud.base.address import parse_address
+from plasmacloud.vmc.model.bad_blocks import UNVERIFIED_ADVICE
+from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.storage.shared.chunks import chunk_range, digest, intersection, joined, split_chunks
 from plasmacloud.vmc.storage.shared.images.protocol import (
     LINE_BYTES,
@@ -183,6 +185,11 @@ class RemoteVolumes:
         self._listings: dict[tuple[str, bool], list[Extent]] = {}
         self._connection = connection
         self._lock = asyncio.Lock()
+
+    def require_verified(self, volumes: Iterable[str], outcome: str) -> None:
+        """Refuse a copy of these volumes that would get new checksums, and so would lose their unverified mark."""
+        for volume in (each for each in volumes if each in self.unverified):
+            raise ImageRefused(f"the disk {volume or ROOT_DISK} is unverified, so {outcome}", hint=UNVERIFIED_ADVICE)
 
     async def extents(self, volume: str, *, changed: bool = False, within: Extent | None = None) -> list[Extent]:
         """Return the sorted extents that have changed, or by default those that may contain anything but zeros."""

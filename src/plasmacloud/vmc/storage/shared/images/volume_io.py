@@ -9,11 +9,12 @@ import contextlib
 import errno
 import fcntl
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, Protocol, Self
 
 from plasmacloud.base.files.free_space import Fullness, measure
+from plasmacloud.base.tasks import overlapped
 from plasmacloud.base.units import format_size
 from plasmacloud.vmc.storage.shared.chunks import joined, sparse_parts, write_at
 from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES, READ_BYTES, Extent, NoSpace
@@ -45,6 +46,7 @@ class ExportSource(VolumeSource, Protocol):
     """Volumes whose bad blocks read as zeros. ``bad_ranges`` lists those blocks once the volume has been read."""
 
     bad_ranges: dict[str, list[Extent]]
+    unverified: tuple[str, ...]
 
 
 class Verifier(Protocol):
@@ -146,6 +148,22 @@ def split_extents(extents: Iterable[Extent], most_bytes: int = READ_BYTES) -> It
             yield start, min(most_bytes, offset + length - start)
 
 
+@contextlib.asynccontextmanager
+async def read_ahead(
+    source: VolumeSource, volume: str, extents: Iterable[Extent]
+) -> AsyncIterator[AsyncIterator[tuple[int, bytes]]]:
+    """Yield the offset and the data of each piece of some extents, in order. The next piece is read meanwhile."""
+
+    async def read(offset: int, length: int) -> tuple[int, bytes]:
+        async with turn:  # A download can only be read in order.
+            return offset, await source.read(volume, offset, length)
+
+    # Only a remote source gains from large reads. A verified local read holds several copies of its data.
+    turn, most_bytes = asyncio.Lock(), PART_BYTES if isinstance(source, FileSource) else READ_BYTES
+    async with overlapped((read(*each) for each in split_extents(extents, most_bytes)), 2) as pieces:
+        yield pieces
+
+
 def reflink(source: Path, target: Path) -> bool:
     """Make ``target`` share the blocks of ``source``. Without reflinks, leave it empty and return False. Blocks."""
     with source.open("rb") as reader, target.open("wb") as writer:
@@ -176,16 +194,15 @@ async def copy_volume(
         check_space(target.parent, sum(length for _, length in extents))
     progress.total_bytes += sum(length for _, length in extents)
     unsynced = 0
-    # Only a remote source gains from large reads. A verified local read holds several copies of its data.
-    for offset, length in split_extents(extents, PART_BYTES if isinstance(source, FileSource) else READ_BYTES):
-        if keep_reserve:
-            check_space(target.parent, length)
-        data = await source.read(volume, offset, length)
-        await asyncio.to_thread(write_sparse, target, offset, data)
-        if (unsynced := unsynced + length) >= SYNC_BYTES:
-            await asyncio.to_thread(sync_path, target)
-            unsynced = 0
-        progress.advance(length)
+    async with read_ahead(source, volume, extents) as pieces:
+        async for offset, data in pieces:
+            if keep_reserve:
+                check_space(target.parent, len(data))
+            await asyncio.to_thread(write_sparse, target, offset, data)
+            if (unsynced := unsynced + len(data)) >= SYNC_BYTES:
+                await asyncio.to_thread(sync_path, target)
+                unsynced = 0
+            progress.advance(len(data))
     await asyncio.to_thread(sync_path, target)
 
 
