@@ -1,5 +1,6 @@
 """How often a command receives the record of a VM that it has nothing to do with."""
 
+import asyncio
 import threading
 
 import msgspec
@@ -7,9 +8,13 @@ import pytest
 
 from plasmacloud.cli.common.cloud import api_mirror, interface, store_session
 from plasmacloud.cli.common.cloud.operations import base
-from plasmacloud.client import Client
+from plasmacloud.client import Client, Mirror
 from plasmacloud.vmc.model.records import VMS, VmSpec
+from plasmacloud.vmc.service.vms import read_inventory
+from plasmacloud.vmc.service.vms.live_inventory import share_mirror
 from support.cli import Cli
+from support.memory_store import VirtualClient
+from support.virtual_time import in_virtual_time
 
 BYSTANDER = VmSpec(name="bystander", uuid="ffffffff-0000-4000-8000-000000000000", image="ticker", running=False)
 KEY = VMS + BYSTANDER.name
@@ -71,3 +76,15 @@ def test_a_command_connects_again_after_a_pause(plasma, transfers, monkeypatch):
     transfers.clear()
     assert plasma.ok("vm", "delete", "web1", "--purge").startswith("web1 is deleted")
     assert transfers.count("store") == 2
+
+
+@in_virtual_time
+async def test_a_command_does_not_wait_for_a_mirror_that_has_to_poll(monkeypatch):
+    client, loop = VirtualClient(), asyncio.get_running_loop()
+    async with share_mirror(client, needs_watch=True):
+        await read_inventory(client)
+        client.stall_watches()
+        monkeypatch.setattr(Mirror, "is_polling", True)
+        client.write(KEY, BYSTANDER)
+        began_s = loop.time()
+        assert (list((await read_inventory(client)).vms), loop.time()) == ([BYSTANDER.name], began_s)

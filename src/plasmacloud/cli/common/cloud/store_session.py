@@ -38,7 +38,7 @@ class StoreSession:
         async def main() -> T:
             if self._client is None:
                 self._client = await self._stack.enter_async_context(make_client())
-                await self._stack.enter_async_context(share_mirror(self._client))
+                await self._stack.enter_async_context(share_mirror(self._client, needs_watch=True))
             return await work(self._client)
 
         try:

@@ -74,8 +74,8 @@ class LiveInventory:
 
 
 class _SharedMirror:
-    def __init__(self, client: "Client", stack: contextlib.AsyncExitStack) -> None:
-        self._client, self._stack = client, stack
+    def __init__(self, client: "Client", stack: contextlib.AsyncExitStack, *, needs_watch: bool) -> None:
+        self._client, self._stack, self._needs_watch = client, stack, needs_watch
         self._opening = asyncio.Lock()
         self.bypass = asyncio.Lock()
         """Complete reads take turns, because a mirror lags when the store is already slow."""
@@ -87,6 +87,7 @@ class _SharedMirror:
         rollbacks, shown = (self._live.mirror.rollbacks, self._live.mirror.revision) if self._live else (0, 0)
         revision, view = await _read(self._client, reads or [get(PREFIX)])
         async with self._opening:
+            self.is_refused |= self._needs_watch and self._live is not None and self._live.mirror.is_polling
             if self.is_refused:
                 return None
             if self._live is None:
@@ -105,10 +106,13 @@ _SHARED: Final["dict[Client, _SharedMirror]"] = {}
 
 
 @contextlib.asynccontextmanager
-async def share_mirror(client: "Client") -> AsyncIterator[None]:
-    """Answer this client's `read_cluster` and `follow_inventory` from one mirror, for the duration of the block."""
+async def share_mirror(client: "Client", *, needs_watch: bool = False) -> AsyncIterator[None]:
+    """Answer this client's `read_cluster` and `follow_inventory` from one mirror, for the duration of the block.
+
+    ``needs_watch`` is for a client that reads after each of its writes. It reads the store if the mirror has to poll.
+    """
     async with contextlib.AsyncExitStack() as stack:
-        _SHARED[client] = _SharedMirror(client, stack)
+        _SHARED[client] = _SharedMirror(client, stack, needs_watch=needs_watch)
         try:
             yield
         finally:
