@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 from msgspec.structs import replace
-from test_large_vms import read, running, unprotected
+from sized_cluster import read, running, unprotected
 
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.replica_status import ReplicaStatus

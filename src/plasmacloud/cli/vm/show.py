@@ -212,7 +212,7 @@ def _device_facts(vm: "Vm", spec: "VmSpec") -> list[tuple[str, str]]:
         ("growth", describe_growth(vm)),
         ("passthrough", ", ".join(devices.host_devices)),
         ("disk limits", ", ".join(f"{value} {unit}" for unit, value in limits.items() if value)),
-        ("cpu limit", f"{devices.cpu_limit:g} cores" if devices.cpu_limit else ""),
+        ("cpu limit", f"{devices.cpu_limit:g} of the host's cores" if devices.cpu_limit else ""),
         ("net limit", f"{devices.net_limit_mbit} Mbit/s" if devices.net_limit_mbit else ""),
         ("cdrom", settings.cdrom or ""),
         ("driver cd", settings.driver_cdrom or ""),
