@@ -60,7 +60,7 @@ class _Scene:
             self.has_writer = True
             self.limit_drives(0)
             await self.plasma(f"vm pause {_VM}")
-            await self.create("bulk", "--replicas 1 --disk write=512MiB --hosts h2")
+            await self.create("bulk", "--replicas 1 --disk 0 --disk 512MiB,name=write --hosts h2")
             await self.plasma("vm pause bulk")
             await self.plasma(f"vm resume {_VM}")
             self.limit_drives()
@@ -92,7 +92,7 @@ class _Scene:
         return answer
 
     def pin(self, vm: str, cpus: set[int]) -> None:
-        pids = [pid for name in NAMES for pid in self.rig.machines.processes(name, f"/vms/{vm}-")]
+        pids = [pid for name in NAMES for pid in self.rig.machines.processes(name, f"guest={vm}.g")]
         if not pids:
             raise WaitTimeout(f"no process of {vm} was found")
         for thread in (int(each) for pid in pids for each in os.listdir(f"/proc/{pid}/task")):
@@ -107,7 +107,7 @@ _Fault = tuple[str, str, Callable[[], Awaitable[object]]]
 @contextlib.asynccontextmanager
 async def _cpu_hog(scene: _Scene) -> AsyncIterator[_Fault]:
     every = os.sched_getaffinity(0)
-    await scene.create("hog", f"--cpus 2 --disk spin=1MiB --hosts {_HOST}")
+    await scene.create("hog", f"--cpus 2 --disk 0 --disk 1MiB,name=spin --hosts {_HOST}")
     await scene.plasma("vm pause hog")
     for vm in (_VM, "hog"):
         scene.pin(vm, {max(every)})
@@ -132,7 +132,7 @@ async def _neighbour_writes(scene: _Scene) -> AsyncIterator[_Fault]:
 async def _resync(scene: _Scene) -> AsyncIterator[_Fault]:
     await scene.prepare_writer()
     yield "resync", "bulk", lambda: scene.plasma("vm set bulk --replicas 2 --no-wait")
-    is_running = "syncing" in await scene.plasma("vm show bulk")
+    is_running = not (await scene.rig.ask(_HOST, "vm", "show", "bulk"))["copies"]["in_sync"]
     scene.rig.observe("recovered", f"the resync {'still ran' if is_running else 'had ended'} by then", ok=is_running)
     await scene.plasma("vm delete bulk --force --purge --yes")
     await scene.plasma("pool resync-rate --reset")
