@@ -102,12 +102,20 @@ def test_each_cause_is_named_with_its_command_and_a_tenant_learns_no_neighbour(k
     assert answer.causes[0].command == "" or DB in answer.causes[0].command
 
 
-def test_a_drive_that_is_slower_than_its_peer_under_the_same_load_is_blamed_instead_of_the_neighbour() -> None:
-    neighbour = DriveUse(guest_bytes=200 * MIB)
+@pytest.mark.parametrize(
+    ("neighbour", "kind", "command"),
+    [
+        (DriveUse(guest_bytes=200 * MIB), "slow-drive", "plasma host drain n2"),
+        (DriveUse(resync_bytes=200 * MIB), "resync", "plasma pool resync-rate 2MiB"),
+    ],
+)
+def test_a_drive_is_blamed_if_its_peer_is_faster_with_the_same_writes_but_not_as_the_source_of_a_resync(
+    neighbour: DriveUse, kind: str, command: str
+) -> None:
     fast, slow = drives(BUSY, neighbour)
     fast = dataclasses.replace(fast, users={**fast.users, SECRET: neighbour})
     (cause,) = diagnose(dataclasses.replace(CALM, usage=usage(0.02), drives=(fast, slow)), UNRESTRICTED).causes
-    assert (cause.kind, cause.command) == ("slow-drive", "plasma host drain n2")
+    assert (cause.kind, cause.command) == (kind, command)
 
 
 def test_a_vm_that_cannot_move_is_not_told_to_migrate() -> None:

@@ -164,11 +164,17 @@ def _heavy_user(drive: Drive, vm: str) -> _User | None:
 
 
 def _is_outlier(drive: Drive, evidence: Evidence) -> bool:
-    """Return whether the drive of another replica is much faster under a similar or higher load."""
+    """Return whether the drive of another replica is much faster although its guests alone load it as much.
+
+    Background work does not count there: the source of a resync only reads, while its target writes.
+    """
 
     def sync_s(of: Drive) -> float:
         use = of.users.get(evidence.vm, DriveUse())
         return use.sync_s / use.syncs if use.syncs else 0.0
 
+    def guest_load(of: Drive) -> float:
+        return sum(user.load for user in _users(of) if user.kind not in _WORK)
+
     faster = (it for it in evidence.drives if it.seconds and 0 < _OUTLIER_FACTOR * sync_s(it) < sync_s(drive))
-    return any(_load(it) >= 0.8 * _load(drive) for it in faster)
+    return any(guest_load(it) >= 0.8 * _load(drive) for it in faster)
