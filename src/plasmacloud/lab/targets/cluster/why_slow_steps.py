@@ -60,7 +60,7 @@ class _Scene:
             self.has_writer = True
             self.limit_drives(0)
             await self.plasma(f"vm pause {_VM}")
-            await self.create("bulk", "--replicas 1 --disk 0 --disk 512MiB,name=write --hosts h2")
+            await self.create("bulk", "--replicas 1 --disk 0 --disk 1GiB,name=write --hosts h2")
             await self.plasma("vm pause bulk")
             await self.plasma(f"vm resume {_VM}")
             self.limit_drives()
