@@ -151,6 +151,19 @@ async def test_the_sealing_key_is_created_once_and_is_a_gap_until_its_own_copy_i
 
 
 @asynchronous
+async def test_a_restored_cluster_seals_with_its_former_key_and_never_with_a_mistyped_one():
+    cluster = MemoryClient()
+    key, restored = await ensure_sealing_key(cluster), cluster.copy()
+    restored.compact = mock.AsyncMock()
+    await redact_store(restored, cluster)
+    await import_sealing_key(restored, mistyped := bytes(32))
+    assert await ensure_sealing_key(without_key := restored.copy()) not in (mistyped, key)
+    assert list((await read_setup(without_key)).gaps()) == [SEALING_KEY_GAP]
+    await import_sealing_key(restored, key)
+    assert (await ensure_sealing_key(restored), list((await read_setup(restored)).gaps())) == (key, [])
+
+
+@asynchronous
 async def test_restored_object_servers_agree_on_a_new_secret():
     client = MemoryClient()
     await found_installation(client, INSTALLATION, has_data=False)

@@ -12,10 +12,12 @@ from plasmacloud.backup.encryption import SealBroken, key_check, seal_bytes, uns
 from plasmacloud.backup.records import UNCONFIRMED_SEALING_KEY
 from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.client import Client, Txn, create_revision, delete, missing, put, value
+from plasmacloud.client import Client, Txn, delete, missing, mod_revision, put, value
 
 SEALING_KEYS: Final = store_keys.BACKUP_SECRETS + "sealing/"
-"""The key prefix of the sealing keys; the `key_check` follows. The oldest one seals, and imported ones only open."""
+"""The key prefix of the sealing keys; the `key_check` follows. All of them open, but only one seals."""
+_CURRENT: Final = store_keys.BACKUP + "sealing-key-id"
+"""Names the key that seals. Every backup keeps this, so that a mistyped or foreign key never takes its place."""
 IMPORT_COMMAND: Final = "plasma backup sealing-key import"
 _CHECK_CHARS: Final = 16
 
@@ -24,19 +26,15 @@ class SealingKeyMissing(ConfigError):
     """A backup is intact, but a part of it is sealed with a key that this cluster lacks."""
 
 
-async def read_sealing_key(client: Client) -> bytes | None:
-    """Return the key that seals new backups, if there is one yet. Raises `ClientError`."""
-    stored = min(await client.get(SEALING_KEYS, prefix=True), key=lambda each: each.create_revision, default=None)
-    return None if stored is None else stored.value
-
-
 async def ensure_sealing_key(client: Client) -> bytes:
-    """Return the key that seals new backups, and create it if necessary. Raises `ClientError`."""
-    while (key := await read_sealing_key(client)) is None:
+    """Return the key that seals new backups, and create one if the cluster lacks it. Raises `ClientError`."""
+    while True:
+        current = (await client.get(_CURRENT)).first
+        if current is not None and (stored := (await client.get(SEALING_KEYS + current.value.decode())).first):
+            return stored.value
         check = key_check(new := secrets.token_bytes(32))
-        writes = put(SEALING_KEYS + check, new), put(UNCONFIRMED_SEALING_KEY, check)
-        await client.txn(Txn().when(create_revision(SEALING_KEYS, prefix=True) < 1).then(*writes))
-    return key
+        writes = put(SEALING_KEYS + check, new), put(_CURRENT, check), put(UNCONFIRMED_SEALING_KEY, check)
+        await client.txn(Txn().when(mod_revision(_CURRENT) == (current.mod_revision if current else 0)).then(*writes))
 
 
 async def import_sealing_key(client: Client, key: bytes) -> bool:
