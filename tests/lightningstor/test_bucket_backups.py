@@ -16,9 +16,12 @@ from botocore.exceptions import ClientError
 from msgspec.structs import replace
 from s3_cluster import MIB, ROOT, S3Cluster, keys, open_up, read
 
+from plasmacloud.backup.catalog.addition import NewDestination, add_destination
+from plasmacloud.backup.catalog.index import note_listing
+from plasmacloud.backup.catalog.registry import Destinations
 from plasmacloud.backup.chunks.manifest import Manifest, StoredFile
 from plasmacloud.backup.creation import take_backup
-from plasmacloud.backup.destinations import FolderDestination, open_destination
+from plasmacloud.backup.destinations import BucketDestination, FolderDestination, open_destination
 from plasmacloud.backup.management.deletion import BackupInUse, Selected, delete_backups
 from plasmacloud.backup.services.buckets import BucketSource
 from plasmacloud.base.errors import ExitCode
@@ -28,6 +31,7 @@ from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
 from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.metadata.catalog import Catalog
+from plasmacloud.operations.api.backup_coverage_routes import _read_coverage
 from support.wait import wait_until
 
 
@@ -277,6 +281,55 @@ def test_an_unencrypted_destination_gets_sse_s3_objects_only_as_ciphertext(
     assert "only the ciphertext" in objects.run("backup", "fetch", tmp_path, *item, code=ExitCode.CONFIG).stderr
     assert restore(bucket, "--as", "from-ciphertext")["restored"] == 4
     assert describe(s3, "from-ciphertext") == describe(s3, bucket)
+
+
+def state_of(call, bucket):
+    rows = call(lambda client: _read_coverage(client, None)).sources
+    return next(each.state for each in rows if each.source == f"buckets/{bucket}")
+
+
+def run_backup(call, place, source, key=None):
+    async def run(client):
+        backup = await take_backup(client, folder, source, machine="n1", key=key, trial=True, keep=1)
+        await note_listing(client, str(place), source.below, await folder.backups())
+        return backup
+
+    folder = place.below(source.below)
+    return call(run)
+
+
+def test_a_backup_of_ciphertext_protects_only_once_the_master_key_is_confirmed(objects, s3, bucket, call, tmp_path):
+    s3.put_object(Bucket=bucket, Key="a", Body=b"salary", ServerSideEncryption="AES256")
+    run_backup(call, FolderDestination(tmp_path / "nas"), BucketSource(bucket, None).without_secrets())
+    for key, code in ((b"x" * 32, ExitCode.CONFIG), (bytes(32), 0)):
+        assert state_of(call, bucket) == "master key unconfirmed"
+        (copy := tmp_path / "copy").write_bytes(b64encode(key))
+        objects.run("backup", "confirm-master-key", "--key-file", copy, code=code)
+    assert state_of(call, bucket) == "ok"
+
+
+def test_a_backup_in_the_clusters_own_object_storage_is_no_protection(objects, s3, bucket, call, tmp_path):
+    s3.create_bucket(Bucket="inside")
+    account, source = (
+        S3Account(endpoint=objects.url(), access_key=ROOT[0], secret_key=ROOT[1]),
+        BucketSource(bucket, None),
+    )
+    run_backup(call, BucketDestination(account, S3Path("inside", "plasma")), source, bytes(32))
+    assert state_of(call, bucket) == "only in this cluster"
+    run_backup(call, FolderDestination(tmp_path), source, bytes(32))
+    assert state_of(call, bucket) == "ok"
+
+
+def test_a_restore_uses_the_clusters_key_and_so_refuses_a_forged_backup(objects, s3, bucket, call, restore, tmp_path):
+    place, source = FolderDestination(tmp_path), BucketSource(bucket, None)
+    call(lambda client: add_destination(client, Destinations(), "nas", NewDestination(place=str(place), key="5a" * 32)))
+    s3.put_object(Bucket=bucket, Key="a", Body=b"data")
+    run_backup(call, place, source)
+    (link := tmp_path / "link").symlink_to(tmp_path)
+    assert "is not encrypted" in objects.run("backup", "restore-bucket", link, bucket, code=ExitCode.STORAGE).stderr
+    assert restore(bucket, "--as", "trusted", "--unencrypted")["restored"] == 1
+    run_backup(call, place, source, b"\x5a" * 32)
+    assert restore(bucket, "--as", "genuine")["restored"] == 1
 
 
 def test_a_restore_does_not_overwrite_the_replica(objects, s3, bucket, call, back_up, restore):

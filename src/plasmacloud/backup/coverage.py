@@ -17,6 +17,24 @@ DAY_S: Final = 86400
 _UNSCHEDULED_S: Final = 7 * DAY_S
 _FIRST_BACKUP_S: Final = 3600
 _NAMED: Final = 5
+IN_OWN_STORAGE: Final = "only in this cluster"
+NEEDS_MASTER_KEY: Final = "master key unconfirmed"
+
+
+class Dependence(NamedTuple):
+    """Why a backup would be lost together with the cluster. ``says`` completes "the backups of SOURCE"."""
+
+    says: str
+    command: str
+
+
+DEPENDENCES: Final = {
+    IN_OWN_STORAGE: Dependence("are only in this cluster's own object storage", "plasma backup destination create"),
+    NEEDS_MASTER_KEY: Dependence(
+        "need an S3 master key of which no copy outside the cluster is confirmed", "plasma backup confirm-master-key"
+    ),
+}
+"""By the state of the source."""
 
 
 class Coverage(NamedTuple):
@@ -24,13 +42,15 @@ class Coverage(NamedTuple):
 
     excluded: frozenset[str] = frozenset()
     lost: tuple[str, ...] = ()
+    confirmed_keys: frozenset[str] = frozenset()
 
     @classmethod
     def of(cls, keys: Collection[str]) -> "Coverage":
-        """Read both from the keys of the store."""
+        """Read it from the keys of the store."""
         return cls(
             frozenset(key.removeprefix(EXCLUDED) for key in keys if key.startswith(EXCLUDED)),
             tuple(sorted(key.removeprefix(LOST) for key in keys if key.startswith(LOST))),
+            frozenset(key.removeprefix(CONFIRMED_KEYS) for key in keys if key.startswith(CONFIRMED_KEYS)),
         )
 
 
@@ -128,6 +148,24 @@ def find_uncovered(
     ]
 
 
+def find_dependent(
+    sources: Mapping[str, int], reports: Sequence[Report], coverage: Coverage, now_ns: int
+) -> dict[str, list[str]]:
+    """Return the sources whose recent backups would all be lost with the cluster, by their state in `DEPENDENCES`."""
+    flawed: dict[str, dict[str, str]] = {}
+    for report in reports:
+        for source, defects in report.defects.items():
+            if defects.in_own_storage or not coverage.confirmed_keys.issuperset(defects.master_keys):
+                state = IN_OWN_STORAGE if defects.in_own_storage else NEEDS_MASTER_KEY
+                flawed.setdefault(source, {})[report.folder] = state
+    dependent: dict[str, list[str]] = {}
+    for source in sorted((flawed.keys() & sources.keys()) - coverage.excluded.union(coverage.lost)):
+        one, elsewhere = {source: sources[source]}, [each for each in reports if each.folder not in flawed[source]]
+        if find_uncovered(one, elsewhere, (), now_ns) and not find_uncovered(one, reports, (), now_ns):
+            dependent.setdefault(min(flawed[source].values()), []).append(source)
+    return dependent
+
+
 def _covering(source: str, reports: Sequence[Report]) -> Sequence[Report]:
     """Return the schedules that include a source, or else all. A monthly job's VMs are not late after two days."""
     return [each for each in reports if each.every_s and source in each.others] or reports
@@ -144,11 +182,13 @@ def describe_gaps(
     """Return what status says about the sources that backups do not cover, or an empty string."""
     buckets = {name: created_ns for report in reports for name, created_ns in report.buckets.items()}
     left_out = coverage.excluded.union(coverage.lost)
-    uncovered = find_uncovered(sources_of(inventory, buckets, tenants), reports, left_out, now_ns)
+    current = sources_of(inventory, buckets, tenants)
+    uncovered = find_uncovered(current, reports, left_out, now_ns)
     unstarted = [source for source in unstarted_copies(inventory) if source not in left_out]
     gaps = (
         ("no recent backup of", uncovered),
         ("not backed up until started:", unstarted),
         ("not restored yet:", coverage.lost),
+        *((f"{state}:", names) for state, names in find_dependent(current, reports, coverage, now_ns).items()),
     )
     return "; ".join(f"{what} {name_sources(sources)}" for what, sources in gaps if sources)

@@ -35,12 +35,14 @@ from plasmacloud.backup.pruning import prune
 from plasmacloud.backup.reading import open_chunks
 from plasmacloud.backup.records import BY_COMMAND, Backup
 from plasmacloud.backup.retention import Retention
+from plasmacloud.backup.services.own_s3 import is_in_own_storage
 from plasmacloud.backup.share_calls import on_share
 from plasmacloud.backup.sources import BackupSource, ChunkedSource, Source
 from plasmacloud.backup.templates import RelatedSource, find_templates
 from plasmacloud.base.errors import PlasmaError, StorageError, reported_as
 from plasmacloud.base.files.scratch import scratch_root
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client
 from plasmacloud.common.tasks.recorder import recording
@@ -72,6 +74,7 @@ async def take_backup(
     full: bool = False,
     notice: Callable[[str], object] = lambda _: None,
     identity: str | None = None,
+    tls: TlsFiles | None = None,
 ) -> Backup:
     """Take a backup, and prune old ones before and after it. Raises `PlasmaError`.
 
@@ -112,6 +115,8 @@ async def take_backup(
             **facts,
         )
         await place.finish(backup, draft)
+        if await is_in_own_storage(client, tls, place, f"{name}.json"):
+            await place.describe(backup := msgspec.structs.replace(backup, in_own_storage=True))
         if backup.layout:
             async with place.blobs() as blobs:
                 committed = {each.name for each in (backup, *await place.backups()) if each.layout}
@@ -208,6 +213,7 @@ async def _save_chunks(
                 "skipped": manifest.skipped,
                 "volumes": manifest.volumes,
                 "excluded": manifest.excluded,
+                "master_keys": manifest.master_keys,
                 "quiesced": manifest.quiesced,
                 "incomplete": manifest.incomplete,
                 "read_bytes": writer.read_bytes,

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import msgspec
 
 from plasmacloud.backup.coverage import Coverage, sources_of
-from plasmacloud.backup.records import EXCLUDED, LOST, REPORTS, Backup, read_report
+from plasmacloud.backup.records import CONFIRMED_KEYS, EXCLUDED, LOST, REPORTS, Backup, read_report
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client, ClientError, Txn, delete, mod_revision
 from plasmacloud.flaredb.records import TENANTS
@@ -73,7 +73,8 @@ async def read_names(client: Client, prefix: str) -> list[str]:
 
 
 async def read_coverage(client: Client) -> Coverage:
-    return Coverage(frozenset(await read_names(client, EXCLUDED)), tuple(await read_names(client, LOST)))
+    excluded, lost, confirmed = [await read_names(client, each) for each in (EXCLUDED, LOST, CONFIRMED_KEYS)]
+    return Coverage(frozenset(excluded), tuple(lost), frozenset(confirmed))
 
 
 async def read_buckets(client: Client) -> dict[str, records.Bucket]:

@@ -101,7 +101,8 @@ def check_key(backup: Backup, key: bytes | None) -> None:
     if key is not None and not backup.sealed:
         raise StorageError(
             f"{backup.name} is not encrypted, so the key cannot prove who made it",
-            hint="name an encrypted backup from `plasma backup list`; if you trust this one, omit --key-file",
+            hint="name an encrypted backup from `plasma backup list`; if you trust this one, omit --key-file, "
+            "and pass --unencrypted if the command has that option",
         )
 
 

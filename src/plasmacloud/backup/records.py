@@ -38,7 +38,10 @@ RUNNERS: Final = store_keys.BACKUP + "runners/"
 USAGE: Final = store_keys.BACKUP + "usage/"
 """The key prefix of the `Usage` records; the digest of the destination's place follows."""
 CONFIRMED_KEYS: Final = store_keys.BACKUP + "confirmed-keys/"
-"""The key prefix of the encryption keys of which an operator has shown a copy; `Destination.key_check` follows."""
+"""The key prefix of the encryption keys of which an operator has shown a copy.
+
+`Destination.key_check` follows, or the ID of an SSE-S3 master key.
+"""
 UNCONFIRMED_SEALING_KEY: Final = store_keys.BACKUP + "unconfirmed-sealing-key"
 """Holds the ID of the cluster's sealing key, from its creation until an operator has shown a copy. See `sealing`."""
 NAME: Final = re.compile(r"(store|vm|election|metrics|bucket|images|machine)-\d{8}T\d{6}Z")
@@ -123,6 +126,10 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     """Why its older chunks are not locked for as long as it is. It can be restored, but its run has failed."""
     incomplete: str = ""
     """Says what the source failed to deliver, if anything."""
+    in_own_storage: bool = False
+    """Whether it was written to the object storage of the cluster that took it."""
+    master_keys: tuple[str, ...] = ()
+    """The IDs of the SSE-S3 master keys without which some of its objects cannot be read."""
     damaged_chunks: int = 0
     """How many of its chunks are known to be missing or corrupt. A listing derives this from `chunks.damage`."""
 
@@ -179,6 +186,8 @@ class Defects(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     excluded: tuple[str, ...] = ()
     warning: str = ""
     error: str = ""
+    in_own_storage: bool = False
+    master_keys: tuple[str, ...] = ()
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):

@@ -76,6 +76,8 @@ def _state_of(entry: Entry, since_ns: int) -> tuple[int, Defects]:
         skipped=newest.skipped,
         excluded=newest.excluded,
         warning=newest.warning,
+        in_own_storage=newest.in_own_storage,
+        master_keys=newest.master_keys,
     )
 
 

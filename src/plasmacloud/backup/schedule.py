@@ -354,6 +354,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             series=self.series,
             progress=progress,
             full=self.full,
+            tls=self.tls,
             identity=run.identity_of(subject.below),
             notice=lambda text: self.notice(f"{subject.below}: {text}"),
         )

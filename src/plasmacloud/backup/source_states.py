@@ -4,7 +4,14 @@ from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
-from plasmacloud.backup.coverage import Coverage, defects_of, find_uncovered, last_verified_ns, unstarted_copies
+from plasmacloud.backup.coverage import (
+    Coverage,
+    defects_of,
+    find_dependent,
+    find_uncovered,
+    last_verified_ns,
+    unstarted_copies,
+)
 from plasmacloud.backup.gaps import STORE, Setup
 from plasmacloud.backup.records import Defects, Report
 from plasmacloud.vmc.model.inventory import Inventory
@@ -36,6 +43,8 @@ def judge_sources(
     """Return the state of these sources, given with their creation times, and of all others that need attention."""
     states = dict.fromkeys(sources, "ok")
     states |= dict.fromkeys(find_uncovered(sources, reports, (), now_ns), "no recent backup")
+    for state, names in find_dependent(sources, reports, coverage, now_ns).items():
+        states |= dict.fromkeys(names, state)
     verified = {name: last_verified_ns(name, created_ns, reports) for name, created_ns in sources.items()}
     for name in sorted({name for report in reports for name in report.defects}):
         if name in sources or not name.startswith(("vms/", "buckets/", "metrics/", "images/")):

@@ -6,7 +6,9 @@ secrets are in the store, under a prefix of their own that no route, page or sup
 """
 
 import asyncio
+import contextlib
 import hashlib
+import os
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
@@ -16,17 +18,19 @@ import msgspec
 from plasmacloud.backup.destinations import BackupDestination, BucketDestination, open_destination
 from plasmacloud.backup.encryption import key_check, read_key
 from plasmacloud.backup.ownership import find_home, read_identity, read_owner
+from plasmacloud.backup.share_calls import ShareHung, on_share
 from plasmacloud.base import store_keys
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.files.text_file import expand_path
 from plasmacloud.client import Client, KeyValue
-from plasmacloud.common.s3_protocol.accounts import S3Account, parse_path
+from plasmacloud.common.s3_protocol.accounts import S3Account, is_s3, parse_path
 
 PLACES: Final = store_keys.BACKUP_PLACES
 """The key prefix of the `Destination` records; the ID follows."""
 SECRETS: Final = store_keys.BACKUP_SECRETS
 """The key prefix of the `Secrets` records; the destination's ID follows."""
 _ANSWER_S: Final = 30.0
+_RESOLVE_S: Final = 5.0
 
 T = TypeVar("T")
 
@@ -135,6 +139,20 @@ async def existing_home(client: Client, destination: Destination) -> BackupDesti
     if not cluster.id or await read_owner(home) != cluster.id:
         raise ConfigError(f"{destination.place} is not mounted, or does not hold this cluster's backups")
     return home
+
+
+async def key_of_place(client: Client, home: BackupDestination) -> bytes | None:
+    """Return the key with which the cluster encrypts its backups at a location, if it does. Raises `PlasmaError`."""
+
+    async def canonical(place: str) -> str:
+        return place if is_s3(place) else await on_share(Path(place), lambda: os.path.realpath(place))
+
+    named = await canonical(str(home).removesuffix(f"/clusters/{(await read_identity(client)).id}"))
+    for each in sorted(await read_destinations(client), key=lambda each: each.place != named):
+        with contextlib.suppress(ShareHung, TimeoutError):  # Another destination's share may hang.
+            if each.place == named or await asyncio.wait_for(canonical(each.place), _RESOLVE_S) == named:
+                return each.read_key()
+    return None
 
 
 class Destinations:

@@ -136,6 +136,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """The regions whose weekly turn had come by this time were compared with the disk. 0 means that none was yet."""
     full_read: str = ""
     """Why all data of a volume was read, instead of only its changes."""
+    master_keys: tuple[str, ...] = ()
     sealed: bytes = b""
     sealed_parts: tuple[str, ...] = ()
     """The secrets that an unencrypted backup of a VM has in ``sealed``, and nowhere else. See `services.vm_secrets`."""

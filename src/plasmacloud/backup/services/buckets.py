@@ -27,9 +27,10 @@ from plasmacloud.common.s3_protocol.accounts import S3Path
 from plasmacloud.common.s3_protocol.client import S3Client, S3Failed, cut
 from plasmacloud.control.cluster_level import allows
 from plasmacloud.lightningstor import records
-from plasmacloud.lightningstor.encryption import BY_CUSTOMER, BY_SERVER
+from plasmacloud.lightningstor.encryption import BY_CUSTOMER, BY_SERVER, wrapping_of
 from plasmacloud.lightningstor.metadata.limits import check_hold
 from plasmacloud.lightningstor.metadata.restoring import SUBRESOURCE
+from plasmacloud.lightningstor.operations import read_layout
 from plasmacloud.lightningstor.records import Part, Version
 from plasmacloud.lightningstor.rules.values import iso_time
 
@@ -65,6 +66,9 @@ class BucketSource:
                 copy = _BucketCopy(metadata, s3, writer, has_ciphertext=has_ciphertext, decrypts=self._decrypts)
                 for key, versions in listing.items():
                     await copy.save_key(S3Path(self._name, key), versions)
+            master_keys = copy.master_keys - {""}
+            if "" in copy.master_keys:  # Release 0.3.0 recorded no ID, so any of the keys may be needed.
+                master_keys.update(*(each.key_ids for each in (await read_layout(metadata)).servers.values()))
         head = Manifest(
             source=self.below,
             layout=VERSIONS_LAYOUT,
@@ -72,6 +76,7 @@ class BucketSource:
             settings=msgspec.json.encode(replace(bucket, remote=None, site=records.Site())),
             skipped=copy.skipped,
             unreadable=copy.unreadable,
+            master_keys=tuple(sorted(master_keys)),
         )
         return await writer.finish(head, copy.files)
 
@@ -106,6 +111,7 @@ class _BucketCopy:
         self._decrypts = decrypts
         self.files: dict[str, StoredFile] = {}
         self.unreadable: dict[str, str] = {}
+        self.master_keys: set[str] = set()
         self.skipped, self._has_ciphertext = 0, has_ciphertext
         self._metadata, self._s3, self._writer = metadata, s3, writer
         before = {} if writer.base is None or writer.base.is_fragmented else writer.base.files
@@ -140,6 +146,8 @@ class _BucketCopy:
                 unreadable[name] = extents
                 continue
             sealed_key = version.sealed_key if as_ciphertext else version.sealed_key[:1]
+            if as_ciphertext and not _is_sse_c(version):
+                self.master_keys.add(wrapping_of(sealed_key)[2].decode(errors="replace"))
             record = records.pack(replace(version, blob=None, upload_id="", sealed_key=sealed_key))
             files[name] = self._stored[path.key, content] = replace(
                 file, extents=extents, version=content, record=record

@@ -8,9 +8,11 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.backup.destinations import BackupDestination, BucketDestination
+from plasmacloud.backup.inventory import object_metadata
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.tls import ClientTls, TlsFiles
-from plasmacloud.client import Client
+from plasmacloud.client import Client, ClientError
 from plasmacloud.common.s3_protocol.access_keys import AccessKey
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
 from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
@@ -37,6 +39,26 @@ async def versions_of_key(metadata: Client, path: S3Path) -> list[records.Versio
     head = await metadata.get(records.head_key(*path))
     older = metadata.scan(records.older_key(*path, ""), prefix=True, revision=head.header.revision, page=250)
     return [records.decode_version(stored.value) for stored in (*head.kvs, *[each async for each in older])]
+
+
+async def is_in_own_storage(client: Client, tls: TlsFiles | None, place: BackupDestination, name: str) -> bool:
+    """Return whether a file that was just written to ``place`` has arrived in this cluster. Raises `S3Failed`.
+
+    The endpoint cannot tell, because it may be any name of a load balancer. The ETags are compared because two clusters
+    that back up to each other may use the same names.
+    """
+    if not isinstance(place, BucketDestination):
+        return False
+    async with place.connected() as (s3, prefix):
+        try:
+            async with object_metadata(client, tls) as metadata:
+                stored = (await metadata.get(records.head_key(*prefix.below(name)))).first
+        except ClientError:  # The cluster's object storage is down, so it has not accepted the file.
+            return False
+        if stored is None:
+            return False
+        async with s3.open("HEAD", prefix.below(name)) as answer:
+            return answer.headers.get("ETag", "").strip('"') == records.decode_version(stored.value).etag
 
 
 async def explain_failure(s3: S3Client, path: S3Path, error: S3Failed) -> str:

@@ -190,6 +190,9 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
         "sealing-key": Lazy(
             "plasmacloud.cli.backup.sealing_key:sealing_key", "Export or import the key of sealed secrets."
         ),
+        "confirm-master-key": Lazy(
+            "plasmacloud.cli.backup.master_key:confirm_master_key", "Confirm your copy of the S3 master key."
+        ),
         "verify": Lazy("plasmacloud.cli.backup.verify:verify", "Read back stored backups, and record any damage."),
         "prune": Lazy("plasmacloud.cli.backup.prune:prune", "Delete expired backups without taking one."),
         "delete": Lazy("plasmacloud.cli.backup.delete:delete", "Delete one backup."),

@@ -14,9 +14,10 @@ from plasmacloud.cli.common.output import emit, format_time, table
 def status(settings: CloudSettings) -> int:
     """List each source with its newest verified backup, and the jobs that cover it.
 
-    Exit code 1 means that the cluster is not protected: a source that is not excluded has no recent intact backup, no
-    machine runs the jobs, a job has failed, or no copy of a key has been confirmed.
+    Exit code 1 means that the cluster is not protected: a source that is not excluded has no recent intact backup
+    outside the cluster, no machine runs the jobs, a job has failed, or no copy of a key has been confirmed.
     """
+    from plasmacloud.backup.coverage import DEPENDENCES, name_sources
     from plasmacloud.operations.api.backup_coverage_routes import BackupCoverage
 
     coverage = settings.call("GET", "/v1/backup-coverage", BackupCoverage)
@@ -42,6 +43,9 @@ def status(settings: CloudSettings) -> int:
                 click.echo(f"{row.source}: object versions left out because they need a client's key: {row.skipped}")
             if row.state == "incomplete":
                 click.echo(f"{row.source}: to accept that, run: plasma backup exclude --only-sse-c {row.source}")
+    for state, (says, command) in DEPENDENCES.items():
+        if names := [row.source for row in found if row.state == state]:
+            errors.say(f"not protected: the backups of {name_sources(names)} {says}; run: {command}")
     for gap in coverage.gaps:
         errors.say(f"not protected: {gap}")
     is_protected = not coverage.gaps and all(row.state in ("ok", "excluded") for row in found)

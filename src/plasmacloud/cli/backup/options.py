@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.auditing import IN_CLUSTER
@@ -21,6 +22,10 @@ if TYPE_CHECKING:
 
 CREDENTIALS = option("--s3-credentials", type=FILE, help="S3 endpoint and keys.  [default: the `aws` CLI's settings]")
 KEY = option("--key-file", type=FILE, help="The key that the backup was encrypted with.")
+RESTORE_KEY = options(
+    option("--key-file", type=FILE, help="The key of the backup.  [default: the cluster's key for PLACE]"),
+    option("--unencrypted", is_flag=True, help="Trust an unencrypted backup although the cluster encrypts at PLACE."),
+)
 METRICS_TOKEN = option("--metrics-token-file", type=FILE, help="File with the FlareDB token, if one is required.")
 OF = option(
     "--of",
@@ -52,7 +57,9 @@ def place_command(command: Callable[..., Any]) -> Callable[..., Any]:
     def with_api(settings: Settings, place: str, api: str | None, **given: Any) -> Any:
         if api and not place.startswith(IN_CLUSTER):
             raise click.UsageError(f"with --api, PLACE must be {IN_CLUSTER}NAME; see `plasma backup destination list`")
-        if place.startswith(IN_CLUSTER) and (given.get("key_file") or given["s3_credentials"]):
+        if place.startswith(IN_CLUSTER) and (
+            given.get("key_file") or given.get("unencrypted") or given["s3_credentials"]
+        ):
             raise click.UsageError(f"{place} has its own key and credentials")
         settings.api = api or settings.api
         return command(settings, place, **given)
@@ -71,6 +78,23 @@ def open_place(settings: Settings | None, place: str, s3_credentials: Path | Non
         if settings is None:
             raise
     return settings.run(lambda client: open_for_reading(place, s3_credentials, client))
+
+
+def key_for_restore(
+    settings: Settings, home: "BackupDestination", key_file: Path | None, *, unencrypted: bool
+) -> bytes | None:
+    """Return the key that `RESTORE_KEY` selects. Without one, anyone who can write to PLACE could forge a backup."""
+    from plasmacloud.backup.catalog.registry import key_of_place
+    from plasmacloud.backup.encryption import read_key
+
+    if key_file is not None:
+        if unencrypted:
+            raise click.UsageError("--unencrypted cannot be combined with --key-file")
+        return read_key(key_file)
+    try:
+        return None if unencrypted else settings.run(lambda client: key_of_place(client, home))
+    except ConfigError as error:
+        raise ConfigError(str(error), hint="pass --key-file, or --unencrypted for a backup without a key") from error
 
 
 def _check_pattern(_ctx: click.Context, _param: click.Parameter, value: str) -> str:

@@ -17,6 +17,8 @@ from plasmacloud.cli.backup.options import (
     KEY,
     METRICS_TOKEN,
     OF,
+    RESTORE_KEY,
+    key_for_restore,
     open_place,
     place_command,
     route_of,
@@ -127,11 +129,11 @@ def restore_store(
 @click.argument("bucket")
 @click.argument("name", required=False, metavar="[BACKUP]")
 @option("--as", "new_name", metavar="NAME", help="The bucket to restore into.  [default: the original name]")
-@KEY
+@RESTORE_KEY
 @CREDENTIALS
 @place_command
 def restore_bucket(
-    settings: Settings, place: str, key_file: Path | None, s3_credentials: Path | None, **given: Any
+    settings: Settings, place: str, key_file: Path | None, s3_credentials: Path | None, unencrypted: bool, **given: Any
 ) -> int:
     """Restore the object versions of BACKUP, or of the newest backup, that the bucket lacks.
 
@@ -140,14 +142,14 @@ def restore_bucket(
 
     Exit code 7 means that the listed objects could not be restored.
     """
-    from plasmacloud.backup.encryption import read_key
     from plasmacloud.backup.services.bucket_restore import BucketRestore
 
     request = BucketRestore(**given)
     if route := route_of(place, "restore-bucket"):
         result = CloudSettings(settings).follow(route, request)
     else:
-        home, key = open_place(settings, place, s3_credentials), None if key_file is None else read_key(key_file)
+        home = open_place(settings, place, s3_credentials)
+        key = key_for_restore(settings, home, key_file, unencrypted=unencrypted)
         result = settings.run(lambda client: request.run(client, home, key, settings.tls, errors.say))
     lines = [f"restored {result['restored']} objects of {request.target} from {result['backup']}"]
     lines += (f"NOT restored: {item!r}: {reason}" for item, reason in sorted(result["missing"].items()))
@@ -158,7 +160,7 @@ def restore_bucket(
 @click.command(epilog=examples("plasma backup restore-all /mnt/nas/plasma --key-file backup.key"))
 @click.argument("place")
 @option("--accept-loss", is_flag=True, help="Give up what still cannot be restored, so that backups cover the rest.")
-@KEY
+@RESTORE_KEY
 @CREDENTIALS
 @METRICS_TOKEN
 @cluster_command
@@ -170,6 +172,7 @@ def restore_all(
     metrics_token_file: Path | None,
     *,
     accept_loss: bool,
+    unencrypted: bool,
 ) -> int:
     """Restore all images, VMs, objects and metrics after `plasma cluster init --from-backup --disks-lost`.
 
@@ -177,12 +180,12 @@ def restore_all(
 
     Exit code 9 means that something was not restored.
     """
-    from plasmacloud.backup.encryption import read_key
     from plasmacloud.backup.lost_disks import unmark_lost
     from plasmacloud.backup.recovery import Recovery
     from plasmacloud.control.silence import REMINDER, is_silent
 
-    where, key = open_place(settings, place, s3_credentials), None if key_file is None else read_key(key_file)
+    where = open_place(settings, place, s3_credentials)
+    key = key_for_restore(settings, where, key_file, unencrypted=unencrypted)
 
     async def work(client: "Client") -> Recovery:
         job = Recovery(client, where, key, settings.tls, errors.say, metrics_token_file, accepts_loss=accept_loss)

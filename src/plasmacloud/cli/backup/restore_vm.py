@@ -8,7 +8,14 @@ import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.throttling import throttled
-from plasmacloud.cli.backup.options import CREDENTIALS, KEY, TRUST_DISK, open_place, print_progress
+from plasmacloud.cli.backup.options import (
+    CREDENTIALS,
+    RESTORE_KEY,
+    TRUST_DISK,
+    key_for_restore,
+    open_place,
+    print_progress,
+)
 from plasmacloud.cli.backup.restore_output import confirm_overwrite, show_plan, show_result
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
@@ -56,7 +63,7 @@ class _LostRanges:
 @option("--dry-run", is_flag=True, help="Only show the plan.")
 @option("--yes", is_flag=True, help="With --in-place: do not ask for confirmation.")
 @_ALLOW_DAMAGED
-@KEY
+@RESTORE_KEY
 @CREDENTIALS
 @cluster_command
 def restore_vm(
@@ -94,7 +101,7 @@ def restore_vm(
 @option("--to", "target", required=True, metavar="VM", help="The VM that gets the disk.")
 @option("--name", "disk_name", default="restored", help="The name of the new disk.")
 @_ALLOW_DAMAGED
-@KEY
+@RESTORE_KEY
 @CREDENTIALS
 @cluster_command
 def attach_disk(settings: Settings, *, disk: str, target: str, disk_name: str, **given: Any) -> int:
@@ -117,18 +124,24 @@ def _restore(
     allow_damaged: bool,
     yes: bool = False,
     dry_run: bool = False,
-    **files: Path | None,
+    key_file: Path | None,
+    unencrypted: bool,
+    s3_credentials: Path | None,
 ) -> int:
 
-    from plasmacloud.backup.catalog.registry import Destination
+    from msgspec.structs import replace
+
+    from plasmacloud.backup.catalog.registry import Destination, Secrets
     from plasmacloud.backup.catalog.vm_backups import find_backups_at
     from plasmacloud.backup.services.restore_operation import Restore
     from plasmacloud.backup.services.restore_plan import LATEST
 
-    home, lost = open_place(settings, place, files["s3_credentials"]), _LostRanges()
+    home, lost = open_place(settings, place, s3_credentials), _LostRanges()
+    key = key_for_restore(settings, home, key_file, unencrypted=unencrypted)
+    destination = replace(Destination.of(place, place, None, s3_credentials), secrets=Secrets(key or b""))
 
     async def prepare(client: "Client") -> "tuple[Restore, RestorePlan]":
-        history = await find_backups_at(client, home, Destination.of(place, place, **files), vm)
+        history = await find_backups_at(client, home, destination, vm)
         restore = Restore(history, name or LATEST, request, *((lost, lost.lacks) if allow_damaged else (None, None)))
         if request.mode == "new-disk" or (request.mode == "new-vm" and "@" not in request.name):
             await _check_project(client, restore.chosen.backup, vm)

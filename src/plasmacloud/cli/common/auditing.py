@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 IN_CLUSTER: Final = "cluster://"
 """The prefix of a backup destination that a command reaches through a route."""
 AUDITED: Final = {
-    "backup": "attach-disk browse delete fetch-files prune hold restore-all restore-bucket restore-vm run verify",
+    "backup": "attach-disk browse confirm-master-key delete fetch-files prune hold "
+    "restore-all restore-bucket restore-vm run verify",
     "backup sealing-key": "export import",
     "cluster": "close leave monitoring token",
     "cluster store": "add remove set",

@@ -4,7 +4,7 @@ import functools
 
 from msgspec.structs import replace
 
-from plasmacloud.backup.coverage import Coverage
+from plasmacloud.backup.catalog.entries import place_digest
 from plasmacloud.backup.records import Defects, Report
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.identity.actor import Actor
@@ -45,7 +45,9 @@ def visible_context(whole: PageContext, actor: Actor, directory: Directory | Non
         inventory=visible_inventory(now.inventory, actor, catalog=whole.view),
         disks=visible_replicas(now.disks, actor, whole.view),
         backups=now.backups if sees_cluster else tuple(_of_own_vms(each, actor) for each in now.backups),
-        coverage=Coverage(frozenset(it for it in now.coverage.excluded if _is_own_vm(it, actor))),
+        coverage=now.coverage._replace(
+            excluded=frozenset(it for it in now.coverage.excluded if _is_own_vm(it, actor)), lost=()
+        ),
         moves={name: moves for name, moves in now.moves.items() if sees_vm(actor, name)},
     )
     protections = {name: each for name, each in whole.overview.protections.items() if name not in hidden}
@@ -92,11 +94,15 @@ def _is_own_vm(source: str, actor: Actor) -> bool:
 def _of_own_vms(report: Report, actor: Actor) -> Report:
     own = {source: at_ns for source, at_ns in report.others.items() if _is_own_vm(source, actor)}
     defects = {
-        source: Defects(damaged_ns=each.damaged_ns, error=each.error and "the last attempt has failed")
+        source: Defects(
+            damaged_ns=each.damaged_ns,
+            error=each.error and "the last attempt has failed",
+            in_own_storage=each.in_own_storage,
+        )
         for source, each in report.defects.items()
         if source in own
     }
-    return Report(machine="", folder="", others=own, every_s=report.every_s, defects=defects)
+    return Report(machine="", folder=place_digest(report.folder), others=own, every_s=report.every_s, defects=defects)
 
 
 def _without_vms(overview: Overview, hidden: set[str], actor: Actor) -> Overview:

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.backup.coverage import Coverage, find_uncovered, name_sources
+from plasmacloud.backup.coverage import DEPENDENCES, Coverage, find_dependent, find_uncovered, name_sources
 from plasmacloud.backup.gaps import STORE, Setup, backup_machines
 from plasmacloud.backup.jobs.model import REPORTER
 from plasmacloud.backup.records import MachineAccess, Report
@@ -177,6 +177,9 @@ def _of_coverage(facts: DoctorInputs) -> Iterator[Advice]:
         yield Advice(
             subject=name_sources(uncovered), says=says, command="plasma backup status", runbook="no-recent-backup"
         )
+    for state, names in find_dependent(facts.sources, facts.backups, facts.coverage, int(facts.now_s * 1e9)).items():
+        subject, (says, command) = f"the backups of {name_sources(names)}", DEPENDENCES[state]
+        yield Advice(subject=subject, says=says, command=command, runbook="no-recent-backup")
 
 
 def _of_space(facts: DoctorInputs) -> Iterator[Advice]:
